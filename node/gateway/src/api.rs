@@ -10,7 +10,9 @@ use hyper::body::Incoming;
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
-use rolecast::{ElectorState, LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName};
+use rolecast::{
+    ElectorState, Filter, Headers, LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName,
+};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -29,11 +31,11 @@ use crate::page::page;
 use crate::problem::Problem;
 use crate::programs::Programs;
 use crate::public_url::PublicUrl;
-use crate::query::{Query, decode};
+use crate::query::{Query, WHERE, decode};
 use crate::readers::Readers;
 use crate::tenants::Tenant;
 use crate::tickets::Tickets;
-use crate::{sending, submitting};
+use crate::{headers, sending, submitting};
 
 /// The largest buffered body. It matches the node's default message size limit.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
@@ -222,7 +224,9 @@ impl Api {
         let response = match path[..] {
             ["v1", "roles", role, "messages"] if is_post => {
                 let role = sending::role_name_or_pattern(role)?;
-                self.send(role, &query(&sending::PARAMETERS)?, body).await?
+                let headers = headers::from_fields(&parts.headers)?;
+                self.send(role, &query(&sending::PARAMETERS)?, &headers, body)
+                    .await?
             }
             ["v1", "roles", role, "messages"] if method == Method::DELETE => {
                 let query = query(&["after"])?;
@@ -235,8 +239,10 @@ impl Api {
                 no_content()
             }
             ["v1", "roles", role, "messages"] => {
-                let options = ClaimOptions::parse(&query(&["unique", "lease", "renew"])?)?;
-                events(self.read(parts, role_name(role)?, options).await?)
+                let query = query(&["unique", "lease", "renew", WHERE])?;
+                let (options, filter) = (ClaimOptions::parse(&query)?, headers::filter(&query)?);
+                let role = sending::role_name_or_pattern(role)?;
+                events(self.read(parts, role, options, &filter).await?)
             }
             ["v1", "claims", claim, "renew"] => {
                 query(&[])?;
@@ -266,7 +272,8 @@ impl Api {
             ["v1", "roles", role, "requests"] => self.request(parts, role, body).await?,
             ["v1", "requests", number, "reply"] => {
                 query(&[])?;
-                self.reply(self::number(number)?, body).await?
+                self.reply(self::number(number)?, &parts.headers, body)
+                    .await?
             }
             ["v1", "queues", queue, "jobs"] => {
                 let query = query(&submitting::PARAMETERS)?;
@@ -301,13 +308,20 @@ impl Api {
         Ok((response, None))
     }
 
-    /// Holds or claims a role for a reader. `HEAD` does neither.
+    /// Holds or claims a role for a reader, or subscribes to a pattern. `HEAD` does none of that.
     async fn read(
         &self,
         parts: &Parts,
         role: RoleName,
         options: Option<ClaimOptions>,
+        filter: &Filter,
     ) -> Result<Events, Problem> {
+        if role.is_pattern() && options.is_some() {
+            let detail = format!(
+                "the pattern {role} cannot have an owner: leave out unique=true, or name one role"
+            );
+            return Err(Problem::malformed(detail));
+        }
         if parts.method == Method::HEAD {
             return Ok(stream::empty().boxed());
         }
@@ -318,8 +332,8 @@ impl Api {
         let last_id = parts.headers.get(LAST_EVENT_ID);
         let last_id = last_id.and_then(|id| id.to_str().ok());
         match options {
-            Some(options) => self.claims.read(role, options, last_id).await,
-            None => self.readers.read(role, last_id).await,
+            Some(options) => self.claims.read(role, options, filter, last_id).await,
+            None => self.readers.read(role, filter, last_id).await,
         }
     }
 
@@ -360,7 +374,7 @@ impl Api {
             }
             ["v1", "roles", role] => {
                 let members = self.node.members().await;
-                object(&holders(&role_name(role)?, &members))
+                object(&holders(&sending::role_name_or_pattern(role)?, &members))
             }
             ["v1", "queues"] => {
                 let queues = self.node.queues().await;
@@ -440,9 +454,15 @@ impl Api {
         Ok(text("ready\n"))
     }
 
-    async fn reply(&self, number: u64, body: Incoming) -> Result<Response<Body>, Problem> {
+    async fn reply(
+        &self,
+        number: u64,
+        fields: &HeaderMap,
+        body: Incoming,
+    ) -> Result<Response<Body>, Problem> {
+        let headers = headers::from_fields(fields)?;
         let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.budget).await?;
-        let answered = self.arrivals.requests.reply(number, payload).await;
+        let answered = self.arrivals.requests.reply(number, payload, headers).await;
         let gone = || {
             let detail = "this request has been answered, or its sender has stopped waiting";
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
@@ -494,10 +514,22 @@ fn number(text: &str) -> Result<u64, Problem> {
     text.parse().map_err(unknown)
 }
 
+/// The nodes that have registered this very name, and those with a pattern that covers it.
 fn holders(role: &RoleName, members: &[MemberInfo]) -> Value {
-    let holders = members.iter().filter(|member| member.roles.contains(role));
-    let holders: Vec<String> = holders.map(|member| member.id.to_hex()).collect();
-    json!({ "role": role.as_str(), "holders": holders })
+    let nodes_with = |is_match: &dyn Fn(&RoleName) -> bool| -> Vec<String> {
+        let nodes = members
+            .iter()
+            .filter(|member| member.roles.iter().any(is_match));
+        nodes.map(|member| member.id.to_hex()).collect()
+    };
+    let covers = |held: &RoleName| match (held.prefix(), role.prefix()) {
+        (Some(wide), Some(narrow)) => narrow.starts_with(wide),
+        _ => held.subscribes_to(role),
+    };
+    json!({
+        "role": role.as_str(), "holders": nodes_with(&|held| held == role),
+        "subscribers": nodes_with(&covers),
+    })
 }
 
 /// The membership events, as an event stream.
@@ -546,24 +578,35 @@ pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
     accepted.any(|value| value.as_bytes().windows(kind.len()).any(is_kind))
 }
 
-/// Responds with a payload from a node: raw, or in a JSON object if the client accepts that.
+/// Responds with a payload from a node: raw, or in a JSON object if the client accepts that. The result of a job has no `headers`.
 pub(crate) fn payload_response(
-    headers: &HeaderMap,
+    fields: &HeaderMap,
     payload: Bytes,
+    headers: Option<&Headers>,
     node: NodeId,
     mut details: Value,
 ) -> Response<Body> {
     let node = node.to_hex();
-    let mut response = match accepts(headers, "application/json") {
+    let mut response = match accepts(fields, "application/json") {
         true => {
             details["node"] = node.as_str().into();
+            if let Some(headers) = headers {
+                details["headers"] = describe::headers(headers);
+            }
             describe::add_payload(&mut details, &payload);
             object(&details)
         }
-        false => with_type("application/octet-stream", payload),
+        false => raw(payload, headers.unwrap_or(&Headers::new())),
     };
     let node = HeaderValue::try_from(node).expect("it has hexadecimal digits");
     response.headers_mut().insert(NODE, node);
+    response
+}
+
+/// Responds with a bare payload, and its headers as fields.
+pub(crate) fn raw(payload: Bytes, headers: &Headers) -> Response<Body> {
+    let mut response = with_type("application/octet-stream", payload);
+    headers::to_fields(headers, response.headers_mut());
     response
 }
 
@@ -586,7 +629,7 @@ fn text(text: impl Into<Bytes>) -> Response<Body> {
     with_type("text/plain; charset=utf-8", text)
 }
 
-pub(crate) fn with_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+fn with_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(full(body));
     let kind = HeaderValue::from_static(kind);
     response.headers_mut().insert(CONTENT_TYPE, kind);

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use rolecast::{InboxItem, LargeMessage, Message, RoleName};
+use rolecast::{Inbox, InboxItem, LargeMessage, Message, RoleName};
 use serde_json::{Value, json};
 
 use crate::backlog::{Recipient, event};
 use crate::budget::MemoryBudget;
-use crate::describe::{self, MessageLine, unix_ms};
+use crate::describe::{self, MessageLine, is_to_all, unix_ms};
 use crate::hub::Hub;
 use crate::payloads::Payloads;
 use crate::requests::{Requests, next_id};
@@ -37,14 +37,20 @@ impl Arrivals {
         }
     }
 
-    pub(crate) fn deliver(&self, role: &RoleName, hub: &Arc<Hub>, item: InboxItem) {
-        let now = unix_ms();
-        let is_one_way = match &item {
-            InboxItem::Message(message) => !message.is_request(),
-            item => matches!(item, InboxItem::Large(_)),
+    /// Delivers the item that was last taken from this inbox. One that every reader's filter leaves out is dropped, and counts as taken.
+    pub(crate) fn deliver(&self, inbox: &Inbox, hub: &Arc<Hub>, item: InboxItem) {
+        let (role, now) = (inbox.item_role(), unix_ms());
+        let (is_one_way, filtered_by) = match &item {
+            InboxItem::Message(message) if message.is_request() => (false, None),
+            InboxItem::Message(message) => (true, is_to_all(message).then(|| message.headers())),
+            InboxItem::Large(large) => (true, Some(large.headers())),
+            _ => (false, None),
         };
+        if filtered_by.is_some_and(|headers| !hub.backlog().accepts(headers)) {
+            return;
+        }
         if is_one_way {
-            self.set_unread(role, true);
+            self.set_unread(inbox.role(), true);
         }
         let (name, data) = match item {
             InboxItem::Message(message) => {
@@ -67,9 +73,8 @@ impl Arrivals {
     }
 
     fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
-        let is_to_all = message.seq().is_some() || message.position().is_some();
-        let recipient = match is_to_all {
-            true => Recipient::All,
+        let recipient = match is_to_all(&message) {
+            true => Recipient::Accepting(message.headers().clone()),
             false => Recipient::One(None),
         };
         let origin = message.origin().to_hex();
@@ -94,13 +99,15 @@ impl Arrivals {
         let mut data = json!({
             "event": "large", "role": large.role().as_str(), "origin": origin.to_hex(),
             "epoch": large.epoch().0, "seq": seq.map(|seq| seq.0), "bytes": bytes, "unix_ms": unix_ms(),
+            "headers": describe::headers(large.headers()),
         });
+        let recipient = Recipient::Accepting(large.headers().clone());
         let permit = self.budget.reserve(LARGE_BYTES_MAX as usize);
         let (true, Ok(permit)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), permit)
         else {
             let number = self.payloads.insert(large);
             data["payload_at"] = format!("{}/v1/payloads/{number}", self.base_path).into();
-            return hub.push(event("large", &data), Recipient::All);
+            return hub.push(event("large", &data), recipient);
         };
         let hub = Arc::clone(hub);
         tokio::spawn(async move {
@@ -108,7 +115,7 @@ impl Arrivals {
                 Ok(payload) => describe::add_payload(&mut data, &payload),
                 Err(problem) => data["problem"] = problem.to_string().into(),
             }
-            hub.push(event("large", &data), Recipient::All);
+            hub.push(event("large", &data), recipient);
             drop(permit);
         });
     }

@@ -2,13 +2,17 @@
 //!
 //! Readers never block the producer: a slow one falls behind, up to a limit, and is told what it missed.
 //! A disconnected reader's position is kept for a while, so that it can resume there.
+//! Readers with the same filter share an [`EventLog`], and succeed each other in it, whatever readers with other filters do.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use rolecast::{Filter, Headers};
 use serde_json::json;
 use tokio::time::Instant;
+
+use crate::event_log::{Audience, BYTES_MAX, EVENTS_MAX, Entry, EventLog};
 
 /// The interval of keep-alive comments: below the 5 s after which httpx gives up by default.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
@@ -16,17 +20,17 @@ pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n");
 /// How long a disconnected reader may resume.
 pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(30);
-/// How many events a reader may fall behind.
-const EVENTS_MAX: usize = 4_096;
-/// How many bytes a reader may fall behind.
-const BYTES_MAX: usize = 16 << 20;
+/// How many different filters the readers of a role may have, including those that may still resume.
+pub(crate) const FILTERS_MAX: usize = 256;
 /// The approximate size of one chunk of a response.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Which readers get an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Recipient {
     All,
+    /// Those whose filter accepts these headers.
+    Accepting(Headers),
     /// One reader, chosen round-robin. It holds the request's number if the event is a request.
     One(Option<u64>),
 }
@@ -51,38 +55,29 @@ struct EventId {
 pub(crate) struct Backlog {
     /// Makes the ids of this backlog's events different from those of any other.
     number: u64,
-    events: VecDeque<Entry>,
+    /// One for each filter, by the number of the reader that began it.
+    logs: BTreeMap<u64, EventLog>,
+    last_serial: u64,
     /// Events for a single reader that arrived while none was connected.
     unassigned: VecDeque<(Bytes, Option<u64>)>,
+    unassigned_bytes: usize,
     /// How many unassigned events were dropped at the limit.
     lost: u64,
     /// Requests that no reader will get.
     refused: Vec<u64>,
     /// The event that every new reader gets, such as who owns the role.
     announcement: Option<Bytes>,
-    /// The number of the first event that is still there.
-    first: u64,
-    bytes: usize,
     readers: BTreeMap<u64, Reader>,
     last_reader: u64,
     /// The reader that round-robin chose last.
     last_chosen: u64,
-    /// The number of the first event that none of the expired readers was given.
-    first_unsent: u64,
     is_closed: bool,
 }
 
 #[derive(Debug)]
-struct Entry {
-    event: Bytes,
-    /// The only reader that gets it, unless all do.
-    reader: Option<u64>,
-    /// The request's number, if the event is a request.
-    request: Option<u64>,
-}
-
-#[derive(Debug)]
 struct Reader {
+    /// The key of its log.
+    log: u64,
     connection: u64,
     /// The number of the first event that it has not been given.
     next: u64,
@@ -94,22 +89,36 @@ impl Backlog {
     pub(crate) fn new(number: u64) -> Self {
         Backlog {
             number,
-            first: 1,
-            first_unsent: 1,
             ..Backlog::default()
         }
     }
 
-    /// Adds a reader, or resumes one after the event with `last_id`.
+    /// Whether a reader with this filter can join.
+    pub(crate) fn has_room_for(&self, filter: &Filter) -> bool {
+        self.logs.len() < FILTERS_MAX || self.log_of(filter).is_some()
+    }
+
+    /// Whether any reader, connected or not, would get a multicast with these headers.
+    pub(crate) fn accepts(&self, headers: &Headers) -> bool {
+        self.logs.values().any(|log| log.filter.accepts(headers))
+    }
+
+    /// Adds a reader, or resumes one with the same filter after the event with `last_id`.
     ///
     /// Returns its cursor and its first events: the greeting, preceded by a `skipped` without a count if it cannot resume.
-    pub(crate) fn join(&mut self, last_id: Option<&str>, greeting: &[u8]) -> (Cursor, Bytes) {
+    pub(crate) fn join(
+        &mut self,
+        last_id: Option<&str>,
+        filter: &Filter,
+        greeting: &[u8],
+    ) -> (Cursor, Bytes) {
         let known = last_id.and_then(|id| self.find(id));
-        let known = known.filter(|(reader, _)| self.readers.contains_key(reader));
+        let known =
+            known.filter(|(reader, _)| Some(self.readers[reader].log) == self.log_of(filter));
         let mut first = BytesMut::new();
         let cursor = match known {
             Some((reader, next)) => self.reconnect(reader, next),
-            None => self.add_reader(),
+            None => self.add_reader(filter),
         };
         let next = self.readers[&cursor.reader].next;
         let id = EventId {
@@ -131,8 +140,7 @@ impl Backlog {
             write(&mut first, id, &event("skipped", &skipped));
             self.lost = 0;
         }
-        for (event, request) in std::mem::take(&mut self.unassigned) {
-            self.bytes -= event.len();
+        for (event, request) in self.take_unassigned() {
             self.push(event, Recipient::One(request));
         }
         (cursor, first.freeze())
@@ -149,40 +157,69 @@ impl Backlog {
         }
     }
 
-    /// If no other reader is connected, the new one takes over the unread events.
-    fn add_reader(&mut self) -> Cursor {
-        let next = match self.connected_readers() {
-            0 => {
-                let sent = self.readers.values().map(|reader| reader.next);
-                sent.fold(self.first_unsent, u64::max)
-            }
-            _ => self.end(),
-        };
+    /// If no other reader with its filter is connected, the new one takes over the unread events.
+    fn add_reader(&mut self, filter: &Filter) -> Cursor {
         self.last_reader += 1;
-        let reader = self.last_reader;
+        let (reader, connection) = (self.last_reader, 0);
+        let log = self.log_of(filter).unwrap_or_else(|| {
+            self.logs.insert(reader, self.begin_log(filter));
+            reader
+        });
+        let is_peer = |other: &Reader| other.log == log && other.disconnected_at.is_none();
+        let next = match self.readers.values().any(is_peer) {
+            true => self.logs[&log].end(),
+            false => self.first_unread(log),
+        };
         self.readers.insert(
             reader,
             Reader {
-                connection: 0,
+                log,
+                connection,
                 next,
                 disconnected_at: None,
             },
         );
-        let connection = 0;
         Cursor { reader, connection }
     }
 
-    /// Parses an event id into its reader and the number of the next event.
+    /// A log for another filter. If no reader is connected, it takes over their unread events: a program may restart with a changed filter.
+    fn begin_log(&self, filter: &Filter) -> EventLog {
+        let (mut unread, mut missed) = (BTreeMap::new(), 0);
+        if self.connected_readers() == 0 {
+            for (key, log) in &self.logs {
+                let next = self.first_unread(*key);
+                missed = log.first().saturating_sub(next).max(missed);
+                unread.extend(log.since(next).map(|entry| (entry.serial, entry)));
+            }
+        }
+        let mut log = EventLog::new(filter.clone(), missed);
+        for entry in unread.into_values() {
+            if log.admits(&entry.audience) {
+                log.push(entry.clone());
+            }
+        }
+        log
+    }
+
+    fn log_of(&self, filter: &Filter) -> Option<u64> {
+        let found = self.logs.iter().find(|(_, log)| log.filter == *filter);
+        found.map(|(key, _)| *key)
+    }
+
+    /// The number of the first event of a log that none of its readers was given.
+    fn first_unread(&self, log: u64) -> u64 {
+        let readers = self.readers.values().filter(|reader| reader.log == log);
+        let sent = readers.map(|reader| reader.next);
+        sent.fold(self.logs[&log].first_unsent, u64::max)
+    }
+
+    /// Parses the event id of a known reader into that reader and the number of its next event.
     fn find(&self, id: &str) -> Option<(u64, u64)> {
         let mut parts = id.trim().split('-').map(|part| part.parse::<u64>().ok());
         let [backlog, reader, event] = [parts.next()??, parts.next()??, parts.next()??];
-        let is_known = backlog == self.number && event < self.end() && parts.next().is_none();
-        is_known.then_some((reader, event + 1))
-    }
-
-    /// The number of the next event.
-    fn end(&self) -> u64 {
-        self.first + self.events.len() as u64
+        let end = self.logs[&self.readers.get(&reader)?.log].end();
+        let is_known = backlog == self.number && event < end && parts.next().is_none();
+        is_known.then(|| (reader, event + 1))
     }
 
     /// Marks a reader as disconnected.
@@ -197,9 +234,7 @@ impl Backlog {
 
     /// Ends a reader that has handled nothing after the event with `last_id`, so that the next reader gets the rest. Returns false if the id is unknown.
     pub(crate) fn hand_back(&mut self, now: Instant, last_id: &str) -> bool {
-        let known = self.find(last_id);
-        let Some((reader, next)) = known.filter(|(reader, _)| self.readers.contains_key(reader))
-        else {
+        let Some((reader, next)) = self.find(last_id) else {
             return false;
         };
         // No connection has this cursor, so the reader's own ends.
@@ -217,15 +252,14 @@ impl Backlog {
 
     /// Removes the unread events that were assigned to this reader alone.
     fn take_unread(&mut self, from: u64) -> Vec<(Bytes, Option<u64>)> {
-        let next = self.readers.get(&from).map_or(0, |reader| reader.next);
-        let read = next.saturating_sub(self.first) as usize;
-        let events = self.events.iter_mut().skip(read);
-        let unread = events.filter(|entry| entry.reader == Some(from) && !entry.event.is_empty());
-        let unread: Vec<_> = unread
-            .map(|entry| (std::mem::take(&mut entry.event), entry.request.take()))
-            .collect();
-        self.bytes -= unread.iter().map(|(event, _)| event.len()).sum::<usize>();
-        unread
+        let reader = &self.readers[&from];
+        let log = self.logs.get_mut(&reader.log).expect("it has a reader");
+        log.take_assigned(from, reader.next)
+    }
+
+    fn take_unassigned(&mut self) -> VecDeque<(Bytes, Option<u64>)> {
+        self.unassigned_bytes = 0;
+        std::mem::take(&mut self.unassigned)
     }
 
     /// How many readers are connected.
@@ -235,34 +269,48 @@ impl Backlog {
             .count()
     }
 
-    /// Removes readers that have not reconnected in time.
+    /// Removes readers that have not reconnected in time, and the logs that only they read.
     pub(crate) fn expire_disconnected(&mut self, now: Instant) {
         self.readers.retain(|_, reader| {
             let disconnected_at = reader.disconnected_at;
             let stays = disconnected_at.is_none_or(|since| now < since + RECONNECT_GRACE);
-            if !stays {
-                self.first_unsent = self.first_unsent.max(reader.next);
+            if !stays && let Some(log) = self.logs.get_mut(&reader.log) {
+                log.first_unsent = log.first_unsent.max(reader.next);
             }
             stays
         });
+        // A renewed claim outlasts its readers, and keeps its events for the next one.
+        if self.logs.len() > 1 && !self.readers.is_empty() {
+            let read: BTreeSet<u64> = self.readers.values().map(|reader| reader.log).collect();
+            self.logs.retain(|key, _| read.contains(key));
+        }
     }
 
     /// Adds an event.
     pub(crate) fn push(&mut self, event: Bytes, recipient: Recipient) {
-        self.bytes += event.len();
-        let (reader, request) = match recipient {
-            Recipient::All => (None, None),
+        let (audience, own_log) = match recipient {
+            Recipient::All => (Audience::All, None),
+            Recipient::Accepting(headers) => (Audience::Accepting(headers), None),
             Recipient::One(request) => match self.next_round_robin() {
-                Some(reader) => (Some(reader), request),
+                Some(reader) => (
+                    Audience::One { reader, request },
+                    Some(self.readers[&reader].log),
+                ),
                 None => return self.keep_unassigned(event, request),
             },
         };
-        self.events.push_back(Entry {
+        self.last_serial += 1;
+        let entry = Entry {
             event,
-            reader,
-            request,
-        });
-        self.trim(BYTES_MAX);
+            serial: self.last_serial,
+            audience,
+        };
+        for (key, log) in &mut self.logs {
+            if own_log == Some(*key) || log.admits(&entry.audience) {
+                log.push(entry.clone());
+            }
+        }
+        self.trim_each(BYTES_MAX);
     }
 
     /// Sends an event to all readers, and to every later one until the next announcement.
@@ -271,26 +319,34 @@ impl Backlog {
         self.push(event, Recipient::All);
     }
 
-    /// Drops the oldest events until the limits hold, but keeps the last one.
+    /// Drops the oldest events until all logs together are within this limit, but keeps the last one of each.
     pub(crate) fn trim(&mut self, bytes_max: usize) {
-        while self.events.len() > 1 && (self.events.len() > EVENTS_MAX || self.bytes > bytes_max) {
-            let gone = self.events.pop_front().expect("there are two");
-            self.bytes -= gone.event.len();
-            let reader = gone.reader.and_then(|reader| self.readers.get(&reader));
-            if reader.is_none_or(|reader| reader.next <= self.first) {
-                self.refused.extend(gone.request);
+        self.trim_each(bytes_max.saturating_sub(self.unassigned_bytes) / self.logs.len().max(1));
+    }
+
+    fn trim_each(&mut self, bytes_max: usize) {
+        for log in self.logs.values_mut() {
+            while let Some((number, gone)) = log.pop_excess(bytes_max) {
+                if let Audience::One { reader, request } = gone.audience
+                    && self
+                        .readers
+                        .get(&reader)
+                        .is_none_or(|reader| reader.next <= number)
+                {
+                    self.refused.extend(request);
+                }
             }
-            self.first += 1;
         }
     }
 
     fn keep_unassigned(&mut self, event: Bytes, request: Option<u64>) {
+        self.unassigned_bytes += event.len();
         self.unassigned.push_back((event, request));
         while self.unassigned.len() > 1
-            && (self.unassigned.len() > EVENTS_MAX || self.bytes > BYTES_MAX)
+            && (self.unassigned.len() > EVENTS_MAX || self.unassigned_bytes > BYTES_MAX)
         {
             let (event, request) = self.unassigned.pop_front().expect("there are two");
-            self.bytes -= event.len();
+            self.unassigned_bytes -= event.len();
             self.lost += 1;
             self.refused.extend(request);
         }
@@ -322,12 +378,7 @@ impl Backlog {
                 .into_iter()
                 .flat_map(|reader| self.take_unread(reader));
             let unread: Vec<_> = unread.collect();
-            let unassigned = std::mem::take(&mut self.unassigned);
-            self.bytes -= unassigned
-                .iter()
-                .map(|(event, _)| event.len())
-                .sum::<usize>();
-            let requests = unread.into_iter().chain(unassigned);
+            let requests = unread.into_iter().chain(self.take_unassigned());
             self.refused
                 .extend(requests.filter_map(|(_, request)| request));
         }
@@ -335,15 +386,16 @@ impl Backlog {
 
     /// Returns a reader's next events, `None` if there are none yet, or `Closed` after the last one.
     pub(crate) fn read(&mut self, cursor: Cursor) -> Result<Option<Bytes>, Closed> {
-        let (end, first, number) = (self.end(), self.first, self.number);
         let reader = self.readers.get_mut(&cursor.reader);
         // A reader that has reconnected reads only over its latest connection.
         let reader = reader.filter(|reader| reader.connection == cursor.connection);
         let Some(reader) = reader else {
             return Err(Closed);
         };
+        let log = &self.logs[&reader.log];
+        let first = log.first();
         let id = |event| EventId {
-            backlog: number,
+            backlog: self.number,
             reader: cursor.reader,
             event,
         };
@@ -354,10 +406,11 @@ impl Backlog {
             let skipped = json!({ "event": "skipped", "events": missed });
             write(&mut chunk, id(first - 1), &event("skipped", &skipped));
         }
-        while reader.next < end && chunk.len() < CHUNK_BYTES {
-            let entry = &self.events[(reader.next - first) as usize];
-            let is_own = entry.reader.is_none_or(|own| own == cursor.reader);
-            if is_own && !entry.event.is_empty() {
+        for entry in log.since(reader.next) {
+            if chunk.len() >= CHUNK_BYTES {
+                break;
+            }
+            if entry.is_for(cursor.reader) {
                 write(&mut chunk, id(reader.next), &entry.event);
             }
             reader.next += 1;
@@ -381,7 +434,7 @@ pub(crate) struct Closed;
 
 /// Formats an event, without its id.
 pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
-    let data = serde_json::to_string(data).expect("it has string keys and no maps of its own");
+    let data = serde_json::to_string(data).expect("its maps have string keys");
     // JSON escapes line ends, except for these, at which some clients also split a stream.
     let data = match data.is_ascii() {
         true => data,
@@ -420,16 +473,35 @@ mod tests {
 
     /// A reader, and whether it is told that it missed something.
     fn join(backlog: &mut Backlog, last_id: Option<&str>) -> (Cursor, bool) {
-        let (cursor, first) = backlog.join(last_id, b"event: holding\n\n");
+        join_where(backlog, last_id, &Filter::new())
+    }
+
+    fn join_where(backlog: &mut Backlog, last_id: Option<&str>, filter: &Filter) -> (Cursor, bool) {
+        let (cursor, first) = backlog.join(last_id, filter, b"event: holding\n\n");
         let first = String::from_utf8(first.to_vec()).unwrap();
         assert!(first.ends_with("event: holding\n\n"), "{first}");
         (cursor, first.contains("skipped"))
     }
 
+    #[expect(clippy::needless_pass_by_value, reason = "the calls read better")]
     fn push(backlog: &mut Backlog, numbers: std::ops::Range<u64>, recipient: Recipient) {
         for number in numbers {
-            backlog.push(event("n", &number), recipient);
+            backlog.push(event("n", &number), recipient.clone());
         }
+    }
+
+    fn bytes(backlog: &Backlog) -> usize {
+        backlog.unassigned_bytes + backlog.logs.values().map(EventLog::bytes).sum::<usize>()
+    }
+
+    fn only(region: &str) -> Filter {
+        Filter::new().matching("region", region).unwrap()
+    }
+
+    fn from(region: &str) -> Recipient {
+        let mut headers = Headers::new();
+        headers.insert("region", region).unwrap();
+        Recipient::Accepting(headers)
     }
 
     #[test]
@@ -517,7 +589,7 @@ mod tests {
         assert_eq!(skipped, ["{\"event\":\"skipped\",\"events\":10}"]);
         let large = event("n", &"x".repeat(BYTES_MAX / 2));
         (0..3).for_each(|_| backlog.push(large.clone(), Recipient::All));
-        assert!(backlog.bytes <= BYTES_MAX && backlog.events.len() < 3);
+        assert!(bytes(&backlog) <= BYTES_MAX);
     }
 
     #[test]
@@ -556,14 +628,76 @@ mod tests {
         push(&mut backlog, 3..4, Recipient::One(Some(13)));
         backlog.close();
         assert_eq!(backlog.take_refused(), [12, 13]);
-        assert_eq!(backlog.bytes, 0);
+        assert_eq!(bytes(&backlog), 0);
     }
 
     #[test]
     fn a_new_reader_hears_who_owns_the_role() {
         let mut backlog = Backlog::new(7);
         backlog.announce(event("owner", &17));
-        let (_, first) = backlog.join(None, b"");
+        let (_, first) = backlog.join(None, &Filter::new(), b"");
         assert!(first.ends_with(b"event: owner\ndata: 17\n\n"));
+    }
+
+    #[test]
+    fn what_a_filter_leaves_out_takes_no_room_and_is_not_missed() {
+        let mut backlog = Backlog::new(7);
+        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
+        let (us, _) = join_where(&mut backlog, None, &only("us"));
+        push(&mut backlog, 0..2, from("eu"));
+        assert_eq!(read(&mut backlog, eu).0, [0, 1]);
+        backlog.leave(Instant::now(), eu);
+        push(&mut backlog, 0..EVENTS_MAX as u64 + 10, from("us"));
+        push(&mut backlog, 2..3, from("eu"));
+        let (eu, missed) = join_where(&mut backlog, Some("7-1-1"), &only("eu"));
+        assert_eq!(
+            (missed, read(&mut backlog, eu)),
+            (false, (vec![1, 2], vec![]))
+        );
+        assert_eq!(
+            read(&mut backlog, us).1,
+            ["{\"event\":\"skipped\",\"events\":10}"]
+        );
+        let (_, missed) = join_where(&mut backlog, Some("7-1-1"), &only("e*"));
+        assert!(missed, "nothing was kept for another filter");
+    }
+
+    #[test]
+    fn a_reader_that_restarts_succeeds_the_one_with_its_filter() {
+        let (mut backlog, now) = (Backlog::new(7), Instant::now());
+        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
+        let (us, _) = join_where(&mut backlog, None, &only("us"));
+        push(&mut backlog, 10..12, Recipient::One(None));
+        backlog.leave(now, eu);
+        push(&mut backlog, 0..2, from("eu"));
+        assert_eq!(read(&mut backlog, us).0, [11, 10]);
+        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
+        assert_eq!(read(&mut backlog, eu).0, [0, 1]);
+        backlog.leave(now, eu);
+        backlog.expire_disconnected(now + RECONNECT_GRACE);
+        assert_eq!(backlog.logs.len(), 1);
+    }
+
+    #[test]
+    fn a_changed_filter_gets_its_part_of_what_nobody_has_read() {
+        let (mut backlog, now) = (Backlog::new(7), Instant::now());
+        let (all, _) = join(&mut backlog, None);
+        let (west, _) = join_where(&mut backlog, None, &only("eu-west"));
+        for (number, region) in (0..).zip(["eu-west", "us", "eu-north", "eu-west"]) {
+            push(&mut backlog, number..number + 1, from(region));
+        }
+        backlog.leave(now, all);
+        backlog.leave(now, west);
+        let (eu, _) = join_where(&mut backlog, None, &only("eu*"));
+        assert_eq!(read(&mut backlog, eu), (vec![0, 2, 3], vec![]));
+    }
+
+    #[test]
+    fn the_number_of_filters_is_limited() {
+        let mut backlog = Backlog::new(7);
+        for number in 0..FILTERS_MAX {
+            join_where(&mut backlog, None, &only(&number.to_string()));
+        }
+        assert!(backlog.has_room_for(&only("0")) && !backlog.has_room_for(&only("eu")));
     }
 }

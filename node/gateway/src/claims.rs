@@ -15,7 +15,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use rolecast::{InboxItem, Node, NodeId, Owner, Ownership, RegisterError, RoleName, UniqueRole};
+use rolecast::{
+    Filter, InboxItem, Node, NodeId, Owner, Ownership, RegisterError, RoleName, UniqueRole,
+};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep_until};
@@ -137,12 +139,13 @@ impl Claims {
         self: &Arc<Self>,
         role: RoleName,
         options: ClaimOptions,
+        filter: &Filter,
         last_id: Option<&str>,
     ) -> Result<Events, Problem> {
         let resumed = last_id.and_then(|id| self.find(backlog_id_of(id)?).ok());
         if let Some(claim) = resumed.filter(|claim| claim.role == role && claim.options == options)
         {
-            return Ok(claim.hub.join(last_id));
+            return claim.hub.join(last_id, filter);
         }
         if lock(&self.by_number).len() >= CLAIMS_MAX {
             let detail = format!("at most {CLAIMS_MAX} claims of unique roles exist at once");
@@ -172,7 +175,7 @@ impl Claims {
             }),
             released: Notify::new(),
         });
-        let events = claim.hub.join(last_id);
+        let events = claim.hub.join(last_id, filter)?;
         lock(&self.by_number).insert(number, Arc::clone(&claim));
         tokio::spawn(Arc::clone(self).run(claim, active));
         Ok(events)
@@ -325,7 +328,7 @@ impl Claims {
                 };
                 match item {
                     Some(InboxItem::Closed(_)) | None => pending().await,
-                    Some(item) => self.arrivals.deliver(&claim.role, &claim.hub, item),
+                    Some(item) => self.arrivals.deliver(&inbox, &claim.hub, item),
                 }
             }
         };

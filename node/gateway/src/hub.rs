@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use rolecast::{Inbox, InboxItem};
+use rolecast::{Filter, Inbox, InboxItem};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::backlog::{Backlog, Closed, Cursor, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Recipient};
+use crate::backlog::{
+    Backlog, Closed, Cursor, FILTERS_MAX, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Recipient,
+};
+use crate::problem::Problem;
 
 /// How many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
 const UNREAD_BYTES_MAX: usize = 2 << 20;
@@ -50,9 +53,19 @@ impl Hub {
     }
 
     /// Connects a reader, which may resume after the event with `last_id`.
-    pub(crate) fn join(self: &Arc<Self>, last_id: Option<&str>) -> Events {
+    pub(crate) fn join(
+        self: &Arc<Self>,
+        last_id: Option<&str>,
+        filter: &Filter,
+    ) -> Result<Events, Problem> {
         let mut backlog = self.backlog();
-        let (cursor, first) = backlog.join(last_id, &self.greeting);
+        if !backlog.has_room_for(filter) {
+            let detail = format!(
+                "the readers of a role at one node have at most {FILTERS_MAX} different filters"
+            );
+            return Err(Problem::busy(detail));
+        }
+        let (cursor, first) = backlog.join(last_id, filter, &self.greeting);
         self.readers.send_replace(backlog.connected_readers());
         drop(backlog);
         // The reader's former connection ends.
@@ -66,7 +79,7 @@ impl Hub {
             let chunk = subscription.next().await?;
             Some((chunk, subscription))
         });
-        stream::iter([first]).chain(rest).boxed()
+        Ok(stream::iter([first]).chain(rest).boxed())
     }
 
     /// See [`Backlog::hand_back`].

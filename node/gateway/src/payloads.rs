@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use crate::api::BODY_BYTES_MAX;
 use crate::body::{Body, full, pieces};
 use crate::budget::MemoryBudget;
+use crate::headers::to_fields;
 use crate::problem::Problem;
 use crate::requests::next_id;
 
@@ -56,12 +57,13 @@ impl Payloads {
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
         };
         let large = self.take(number).ok_or_else(gone)?;
-        let length = large.length();
+        let (length, message_headers) = (large.length(), large.headers().clone());
         let mut response = Response::new(match (length, version) {
             (None, Version::HTTP_10) => full(read_to_end(large, budget).await?),
             _ => pieces(read(large)),
         });
         let headers = response.headers_mut();
+        to_fields(&message_headers, headers);
         let kind = HeaderValue::from_static("application/octet-stream");
         headers.insert(CONTENT_TYPE, kind);
         if let Some(length) = length {

@@ -10,7 +10,10 @@ use percent_encoding::percent_decode_str;
 use crate::problem::Problem;
 use crate::units::parse_time;
 
-/// Validated parameters: each is known to the resource and occurs once.
+/// The only parameter that may be repeated.
+pub(crate) const WHERE: &str = "where";
+
+/// Validated parameters: each is known to the resource and, but for [`WHERE`], occurs once.
 #[derive(Debug, Default)]
 pub(crate) struct Query(Vec<(String, String)>);
 
@@ -21,8 +24,7 @@ impl Query {
         let pairs = text.unwrap_or_default().split('&');
         for pair in pairs.filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, "true"));
-            let decoded = |text: &str| decode(&text.replace('+', " ")).map(Cow::into_owned);
-            let (name, value) = (decoded(name)?, decoded(value)?);
+            let (name, value) = (decode_form(name)?, decode_form(value)?);
             // The flags of the command have hyphens.
             let name = Some(name.replace('-', "_"))
                 .filter(|name| known.contains(&name.as_str()))
@@ -35,7 +37,7 @@ impl Query {
                 let detail = format!("this resource has no parameter {name:?}: {known}");
                 return Err(Problem::malformed(detail));
             }
-            if query.text(&name).is_some() {
+            if name != WHERE && query.text(&name).is_some() {
                 return Err(Problem::malformed(format!("{name} is given twice")));
             }
             query.0.push((name, value));
@@ -45,6 +47,12 @@ impl Query {
 
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         let found = self.0.iter().find(|(known, _)| known == name);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    /// Every value of a parameter.
+    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+        let found = self.0.iter().filter(move |(known, _)| known == name);
         found.map(|(_, value)| value.as_str())
     }
 
@@ -97,6 +105,11 @@ impl Query {
 pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, Problem> {
     let decoded = percent_decode_str(text).decode_utf8();
     decoded.map_err(|_| Problem::malformed("the address is not UTF-8"))
+}
+
+/// Decodes a name or a value of a form, in which `+` is a space.
+pub(crate) fn decode_form(text: &str) -> Result<String, Problem> {
+    decode(&text.replace('+', " ")).map(Cow::into_owned)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use rolecast::RoleName;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use crate::api::{Api, BODY_BYTES_MAX, Handled, WAIT_MAX, accepts, no_content, object, with_type};
+use crate::api::{Api, BODY_BYTES_MAX, Handled, WAIT_MAX, accepts, no_content, object, raw};
 use crate::body::{self, Body};
 use crate::describe;
 use crate::jobs::{JobEnd, TakeOptions};
@@ -42,11 +42,11 @@ impl Api {
         let wants_bytes = accepts(headers, "application/octet-stream");
         let taken = self.jobs.take(&queue, options, |number, job| {
             let mut response = match wants_bytes {
-                true => with_type("application/octet-stream", job.payload().clone()),
+                true => raw(job.payload().clone(), job.headers()),
                 false => {
                     let mut taken = json!({
                         "job": number, "attempt": job.attempt(), "priority": job.priority(),
-                        "origin": job.origin().to_hex(),
+                        "origin": job.origin().to_hex(), "headers": describe::headers(job.headers()),
                     });
                     describe::add_payload(&mut taken, job.payload());
                     object(&taken)

@@ -1,6 +1,6 @@
-//! Ordinary roles that this node holds for readers over HTTP.
+//! Ordinary roles and patterns that this node holds for readers over HTTP.
 //!
-//! One inbox feeds all readers of a role, through a [`Hub`].
+//! One inbox feeds all readers of a role, through a [`Hub`]. It has no filter, because each reader has its own.
 //! The role is held as long as it has a reader, and a little longer, so that a reader that restarts or reconnects misses nothing.
 //! In that time messages stay in the inbox: if no reader comes, the senders' receipts report them as lost.
 
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use rolecast::{Inbox, Node, RegisterError, RoleName};
+use rolecast::{Filter, Inbox, Node, RegisterError, RoleName};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -52,6 +52,7 @@ impl Readers {
     pub(crate) async fn read(
         self: &Arc<Self>,
         role: RoleName,
+        filter: &Filter,
         last_id: Option<&str>,
     ) -> Result<Events, Problem> {
         let lock = {
@@ -61,7 +62,7 @@ impl Readers {
         };
         let _opening = lock.lock().await;
         if let Some(hub) = self.hubs().get(&role) {
-            return Ok(hub.join(last_id));
+            return hub.join(last_id, filter);
         }
         if self.hubs().len() >= ROLES_MAX {
             let detail = format!("at most {ROLES_MAX} roles are held for readers at once");
@@ -71,7 +72,7 @@ impl Readers {
         let holding =
             json!({ "event": "holding", "role": role.as_str(), "node": self.node.id().to_hex() });
         let hub = Hub::new(next_id(), event("holding", &holding));
-        let events = hub.join(last_id);
+        let events = hub.join(last_id, filter)?;
         self.hubs().insert(role.clone(), Arc::clone(&hub));
         tokio::spawn(Arc::clone(self).feed(role, hub, inbox));
         Ok(events)
@@ -108,7 +109,7 @@ impl Readers {
     /// Delivers the inbox's items to the readers, until the last reader has gone.
     async fn feed(self: Arc<Self>, role: RoleName, hub: Arc<Hub>, mut inbox: Inbox) {
         loop {
-            let has_ended = self.feed_while_wanted(&role, &hub, &mut inbox).await;
+            let has_ended = self.feed_while_wanted(&hub, &mut inbox).await;
             // A reader may have connected in the meantime.
             let mut hubs = self.hubs();
             if has_ended || hub.readers() == 0 {
@@ -124,13 +125,13 @@ impl Readers {
     }
 
     /// Returns true if the inbox has ended, and false if the role should be released because it has no reader.
-    async fn feed_while_wanted(&self, role: &RoleName, hub: &Arc<Hub>, inbox: &mut Inbox) -> bool {
+    async fn feed_while_wanted(&self, hub: &Arc<Hub>, inbox: &mut Inbox) -> bool {
         let mut abandoned = pin!(self.abandoned(hub));
         loop {
             tokio::select! {
                 biased;
                 next = hub.next_item(inbox) => match next {
-                    Next::Item(item) => self.arrivals.deliver(role, hub, item),
+                    Next::Item(item) => self.arrivals.deliver(inbox, hub, item),
                     Next::End => return true,
                     Next::Backpressure => return false,
                 },

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use rolecast::{ReplyError, Responder};
+use rolecast::{Headers, ReplyError, Responder};
 use tokio::sync::oneshot;
 
 use crate::describe::unix_ms;
@@ -24,6 +24,7 @@ pub(crate) fn next_id() -> u64 {
 #[derive(Debug)]
 struct Reply {
     payload: Bytes,
+    headers: Headers,
     outcome_tx: oneshot::Sender<Result<(), ReplyError>>,
 }
 
@@ -60,11 +61,12 @@ impl Requests {
             requests.open().remove(&number);
             if let Some(Reply {
                 payload,
+                headers,
                 outcome_tx,
             }) = reply
             {
                 // The client that answered may have gone.
-                let _ = outcome_tx.send(responder.reply(payload).await);
+                let _ = outcome_tx.send(responder.reply(payload).headers(&headers).await);
             }
         });
         true
@@ -75,12 +77,14 @@ impl Requests {
         &self,
         number: u64,
         payload: Bytes,
+        headers: Headers,
     ) -> Option<Result<(), ReplyError>> {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let request = self.open().remove(&number)?;
         request
             .send(Reply {
                 payload,
+                headers,
                 outcome_tx,
             })
             .ok()?;

@@ -7,7 +7,8 @@ use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use rolecast::{
-    Answer, Channel, NoAnswer, NodeId, NotSent, Receipt, Refusal, RoleName, SendError, Unknown,
+    Answer, Channel, Headers, NoAnswer, NodeId, NotSent, Receipt, Refusal, RoleName, SendError,
+    Unknown,
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -15,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use crate::api::{Api, BODY_BYTES_MAX, object, payload_response};
 use crate::body::{self, Body};
 use crate::describe;
+use crate::headers::from_fields;
 use crate::problem::Problem;
 use crate::query::Query;
 
@@ -33,6 +35,7 @@ impl Api {
         &self,
         role: RoleName,
         query: &Query,
+        headers: &Headers,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         let (channel, _caller) = (self.node.channel(role.as_str()), self.admit_caller()?);
@@ -44,7 +47,7 @@ impl Api {
         let refusal = match (query.text("order"), to) {
             (None, None) => {
                 let began = Instant::now();
-                let receipt = multicast(&channel, limit, body).await?;
+                let receipt = multicast(&channel, limit, headers, body).await?;
                 let mut sent = sent(&receipt, role.is_pattern()).await;
                 if wants_ack {
                     add_acks(&mut sent, &receipt, limit.saturating_sub(began.elapsed())).await?;
@@ -54,12 +57,16 @@ impl Api {
             _ if wants_ack => {
                 "ack=true is for multicasts without an order: leave out `to` and `order`"
             }
-            (None, Some(to)) => return self.send_to_one(&channel, to, limit, body).await,
+            (None, Some(to)) => return self.send_to_one(&channel, to, limit, headers, body).await,
             (Some("total"), None) => {
                 let (payload, _permit) =
                     body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
                 let ordered = channel.total_order();
-                let sent = ordered.multicast(payload).timeout(limit).await;
+                let sent = ordered
+                    .multicast(payload)
+                    .headers(headers)
+                    .timeout(limit)
+                    .await;
                 let receipt = sent.map_err(not_ordered)?;
                 return Ok(object(&json!({ "position": receipt.position() })));
             }
@@ -76,6 +83,7 @@ impl Api {
         channel: &Channel,
         to: &str,
         limit: Duration,
+        headers: &Headers,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         let node = (to != "one").then(|| node_id(to)).transpose()?;
@@ -84,7 +92,7 @@ impl Api {
             Some(node) => channel.unicast(node, payload),
             None => channel.anycast(payload),
         };
-        let sending = sending.timeout(limit);
+        let sending = sending.headers(headers).timeout(limit);
         let id = sending.id();
         let taken = sending.await?;
         let sent = json!({ "id": id.to_string(), "node": taken.node.to_hex() });
@@ -106,20 +114,22 @@ impl Api {
         let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
         let to = to.filter(|to| *to != "one" && !is_to_all);
         let to = to.map(node_id).transpose()?;
+        let headers = from_fields(&parts.headers)?;
         let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
         if is_to_all {
-            return Box::pin(self.request_all(&channel, payload, limit)).await;
+            return Box::pin(self.request_all(&channel, payload, &headers, limit)).await;
         }
-        let mut request = channel.request(payload).timeout(limit);
+        let mut request = channel.request(payload).headers(&headers).timeout(limit);
         if let Some(node) = to {
             request = request.to(node);
         }
         let reply = request.await?;
-        let details = json!({});
+        let (headers, details) = (reply.headers().clone(), json!({}));
         Ok(payload_response(
             &parts.headers,
             reply.payload,
+            Some(&headers),
             reply.node,
             details,
         ))
@@ -129,16 +139,19 @@ impl Api {
         &self,
         channel: &Channel,
         payload: Bytes,
+        headers: &Headers,
         limit: Duration,
     ) -> Result<Response<Body>, Problem> {
-        let mut answers = channel.request_all(payload).timeout(limit).await?;
+        let mut answers = channel
+            .request_all(payload)
+            .headers(headers)
+            .timeout(limit)
+            .await?;
         let (mut all, mut held) = (Vec::new(), self.budget.reserve(0)?);
         while let Some(answer) = answers.next().await {
-            let permit = self
-                .budget
-                .reserve(answer.result.as_ref().map_or(0, Bytes::len));
+            let permit = self.budget.reserve(answer_bytes(&answer));
             held.merge(permit.map_err(|problem| problem.may_have_arrived(true))?);
-            all.push(describe_answer(answer));
+            all.push(describe_answer(&answer));
         }
         Ok(object(&json!({ "answers": all })))
     }
@@ -148,6 +161,7 @@ impl Api {
 async fn multicast(
     channel: &Channel,
     limit: Duration,
+    headers: &Headers,
     mut body: Incoming,
 ) -> Result<Receipt, Problem> {
     let length = body.size_hint().exact();
@@ -157,14 +171,23 @@ async fn multicast(
             Some(piece) => {
                 start.extend_from_slice(&piece.map_err(|error| body::read_failed(&error))?);
             }
-            None => return Ok(channel.multicast(start).timeout(limit).await?),
+            None => {
+                return Ok(channel
+                    .multicast(start)
+                    .headers(headers)
+                    .timeout(limit)
+                    .await?);
+            }
         }
     }
     if channel.role().is_some_and(RoleName::is_pattern) {
         return Err(Problem::too_large(BUFFERED_BYTES_MAX));
     }
     let pieces = body::stream_after(start.into(), body);
-    let mut sending = channel.multicast_stream(pieces).timeout(limit);
+    let mut sending = channel
+        .multicast_stream(pieces)
+        .headers(headers)
+        .timeout(limit);
     if let Some(length) = length {
         sending = sending.length(length);
     }
@@ -194,10 +217,19 @@ async fn add_acks(sent: &mut Value, receipt: &Receipt, limit: Duration) -> Resul
     Ok(())
 }
 
-fn describe_answer(answer: Answer) -> Value {
+fn answer_bytes(answer: &Answer) -> usize {
+    let headers = answer.headers().iter();
+    let header_bytes: usize = headers.map(|(name, value)| name.len() + value.len()).sum();
+    header_bytes + answer.result.as_ref().map_or(0, Bytes::len)
+}
+
+fn describe_answer(answer: &Answer) -> Value {
     let mut object = json!({ "node": answer.node.to_hex() });
-    match answer.result {
-        Ok(payload) => describe::add_payload(&mut object, &payload),
+    match &answer.result {
+        Ok(payload) => {
+            object["headers"] = describe::headers(answer.headers());
+            describe::add_payload(&mut object, payload);
+        }
         Err(why) => {
             let did_nothing = matches!(
                 why,

@@ -13,7 +13,7 @@ use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
-use rolecast::{KeyedJob, Queue, RoleName, Submit, TicketState};
+use rolecast::{Headers, KeyedJob, Queue, RoleName, Submit, TicketState};
 use serde_json::json;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::oneshot;
@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use crate::api::{Api, BODY_BYTES_MAX, WAIT_MAX, object, payload_response};
 use crate::body::{self, Body};
+use crate::headers::from_fields;
 use crate::problem::{PART_NOT_KEPT, Problem};
 use crate::query::Query;
 use crate::tickets::{Outcome, PendingJob, TicketStatus, Tickets, compact};
@@ -46,6 +47,7 @@ struct JobOptions {
     timeout: Option<Duration>,
     /// After this long the client gets a ticket instead of the result.
     wait: Option<Duration>,
+    headers: Headers,
 }
 
 impl Api {
@@ -56,7 +58,7 @@ impl Api {
         query: &Query,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
-        let options = JobOptions::parse(query)?;
+        let options = JobOptions::parse(query, headers)?;
         // A job with a ticket outlives an instance, so it waits at the node that keeps the ticket.
         let node = options.wait.map_or(&self.node, |_| &self.ticket_node);
         let queue = node.queue(queue.as_str());
@@ -200,18 +202,19 @@ impl Drop for Unissued<'_> {
 }
 
 impl JobOptions {
-    fn parse(query: &Query) -> Result<Self, Problem> {
+    fn parse(query: &Query, fields: &HeaderMap) -> Result<Self, Problem> {
         Ok(JobOptions {
             priority: query.number("priority")?,
             attempts: query.number("attempts")?,
             back_off: query.parsed("back_off", parse_back_off)?,
             timeout: query.duration("timeout")?,
             wait: query.duration("wait")?.map(|wait| wait.min(WAIT_MAX)),
+            headers: from_fields(fields)?,
         })
     }
 
     fn apply(&self, job: Submit, deadline: Option<Duration>) -> Submit {
-        let job = set(job, self.priority, Submit::priority);
+        let job = set(job.headers(&self.headers), self.priority, Submit::priority);
         let job = set(job, self.attempts, Submit::attempts);
         let job = set(job, self.back_off.clone(), Submit::back_off);
         let job = set(job, self.timeout, Submit::timeout);
@@ -233,7 +236,11 @@ fn keyed_job(
         Some(_) if parts == Some(0) => "parts=0: a keyed job has at least one part",
         Some(_) if query.text("deadline").is_some() => "a keyed job has no deadline: use timeout",
         Some(key) => {
-            let job = set(queue.job(key), parts, KeyedJob::parts);
+            let job = set(
+                queue.job(key).headers(&options.headers),
+                parts,
+                KeyedJob::parts,
+            );
             let job = set(job, part, |job, name| job.part(name));
             let job = set(job, options.priority, KeyedJob::priority);
             let job = set(job, options.attempts, KeyedJob::attempts);
@@ -255,7 +262,7 @@ fn set<Builder, T>(builder: Builder, value: Option<T>, set: fn(Builder, T) -> Bu
 fn result(headers: &HeaderMap, outcome: Outcome) -> Result<Response<Body>, Problem> {
     let done = outcome?;
     let details = json!({ "attempts": done.attempts });
-    let mut response = payload_response(headers, done.payload, done.worker, details);
+    let mut response = payload_response(headers, done.payload, None, done.worker, details);
     let attempts = done.attempts.into();
     response.headers_mut().insert(ATTEMPTS, attempts);
     Ok(response)
