@@ -25,6 +25,7 @@ from .events import (
     Taken,
     Unread,
 )
+from .headers import Headers
 from .listening import Events, Messages, Ownership
 from .mesh import Mesh, Ticket
 from .operations import NoReply, Reply, Result, Sent
@@ -36,6 +37,7 @@ __all__ = [
     "Event",
     "Events",
     "Gap",
+    "Headers",
     "Holding",
     "Job",
     "JobFailed",

@@ -103,6 +103,8 @@ class Caller:
         content = None
         if body is not None:
             content = body.blocks() if body.data is None else body.data
+            if body.fields:
+                headers.update(body.fields)
             if body.length is not None:
                 headers["Content-Length"] = str(body.length)
         elif call.method == "POST":

@@ -22,7 +22,7 @@ from .retry import Retry
 
 T = TypeVar("T")
 
-Query: TypeAlias = dict[str, str | int | float | bool | None]
+Query: TypeAlias = dict[str, str | int | float | bool | list[str] | None]
 
 # The node's own answer that the time is over comes first.
 _GRACE_S = 10.0
@@ -37,7 +37,7 @@ class Call:
     method: str
     path: str
     query: Query = field(default_factory=dict)
-    """What stands behind the `?`, but for None."""
+    """What stands behind the `?`, but for None. A list repeats its parameter."""
     body: Body | None = None
     accept: str = "*/*"
     timeout: float | None = None
@@ -106,7 +106,12 @@ class Endpoint:
 
     def target(self, call: Call) -> str:
         """Give the path of a request as it is sent."""
-        query = {name: _text(value) for name, value in call.query.items() if value is not None}
+        query = [
+            (name, _text(value))
+            for name, values in call.query.items()
+            if values is not None
+            for value in (values if isinstance(values, list) else (values,))
+        ]
         return f"{self.address.path}{call.path}{'?' if query else ''}{urlencode(query)}"
 
     def headers(self, accept: str) -> dict[str, str]:

@@ -63,9 +63,15 @@ class Claimant:
     """Claims a role until `close`, and gives the events that the program is allowed to see."""
 
     def __init__(
-        self, caller: Caller, role: str, lease_s: float | None, waits: bool = False
+        self,
+        caller: Caller,
+        role: str,
+        lease_s: float | None,
+        waits: bool = False,
+        where: list[str] | None = None,
     ) -> None:
         self.role = role
+        self._where = where
         self.wakers: set[Callable[[], object]] = set()
         """Functions that are called, in any thread, whenever something has changed."""
         self.is_closed = False
@@ -274,7 +280,9 @@ class Claimant:
         claim.is_released = True
 
     def _make_source(self, waits: bool) -> EventSource:
-        cursor = Cursor.of_role(self._caller.endpoint, self.role, True, self._lease_s, waits)
+        cursor = Cursor.of_role(
+            self._caller.endpoint, self.role, True, self._lease_s, waits, self._where
+        )
         return EventSource(self._caller, cursor)
 
     def _read(self) -> None:

@@ -23,7 +23,7 @@ from . import operations
 from .caller import Caller, answer_of
 from .calls import Answer, Call, Endpoint, Query, segment
 from .connection import Interrupt, shut_down
-from .errors import MayHaveArrived, RolecastError, reason_of
+from .errors import MayHaveArrived, NotSent, RolecastError, reason_of
 from .retry import Retry
 
 Arrival: TypeAlias = tuple[str, dict[str, Any]]
@@ -128,9 +128,15 @@ class Cursor:
         unique: bool = False,
         lease: float | None = None,
         waits: bool = False,
+        where: list[str] | None = None,
     ) -> Cursor:
         """Read a role; with `waits`, also wait for ever for a node that was never reached."""
-        query: Query = {"unique": unique or None, "renew": unique or None, "lease": lease}
+        query: Query = {
+            "unique": unique or None,
+            "renew": unique or None,
+            "lease": lease,
+            "where": where,
+        }
         cursor = cls(
             endpoint,
             Call("GET", f"/v1/roles/{segment(role)}/messages", query),
@@ -154,7 +160,7 @@ class Cursor:
     def handle_answer(self, answer: Answer) -> None:
         """Begin to read a connection; raise unless its answer is a stream."""
         if answer.status != 200:
-            raise answer.error()
+            raise _explained(answer.error())
         if not answer.headers.get("content-type", "").startswith("text/event-stream"):
             raise self._endpoint.foreign("it sends no events", answer.status)
         self._parser = EventParser(self._last_id)
@@ -319,6 +325,14 @@ class EventSource(Iterator[Arrival]):
 def stream_broke(error: BaseException) -> RolecastError:
     """Make the error for a connection that broke in the middle of a stream."""
     return MayHaveArrived(f"the connection broke ({reason_of(error)})", type="cut-off")
+
+
+def _explained(error: RolecastError) -> RolecastError:
+    """Add what to do to the refusal of a node that knows no filters."""
+    if 'no parameter "where"' not in error.detail:
+        return error
+    detail = f"the node is of a release without filters: upgrade it to use where= ({error.detail})"
+    return NotSent(detail, type=error.type, status=error.status)
 
 
 def _read_piece(response: HTTPResponse) -> bytes:

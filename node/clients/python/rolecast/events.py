@@ -8,7 +8,8 @@ from dataclasses import dataclass, field, fields
 from functools import partial
 from typing import Any
 
-from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of
+from .headers import NO_HEADERS, Headers
+from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
 
 logger = logging.getLogger("rolecast")
 
@@ -29,6 +30,7 @@ class Message(Event, Readable):
 
     payload: bytes = b""
     role: str = ""
+    """The role to which it was sent, also for a listener of a pattern."""
     kind: str = ""
     """`multicast` to every holder, `single` to this one, or `request`, which waits for a reply."""
     origin: str = ""
@@ -45,20 +47,29 @@ class Message(Event, Readable):
     """With `unique=True`: a number larger than that of every owner before, to be checked by what the
     owner writes to."""
     _reply: Callable[[Body], Any] | None = field(default=None, repr=False, compare=False)
+    headers: Headers = NO_HEADERS
 
     @property
     def is_request(self) -> bool:
         """Whether its sender waits for a reply."""
         return self._reply is not None
 
-    def reply(self, payload: Payload | None = None, *, json: Any = NO_JSON) -> bool:
+    def reply(
+        self,
+        payload: Payload | None = None,
+        *,
+        json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
+    ) -> bool:
         """Answer a request; say whether the node took the reply.
 
         It did not if nobody waits for one: the message is no request, its sender has gone, or the
         node has restarted. A program that answers many goes on then, so that this is no error.
-        `NotSent` says that the reply is too large, or that the token is wrong.
+        `NotSent` says that the reply is too large, that a header is invalid, or that the token is wrong.
         """
-        return self._reply is not None and self._reply(body_of(payload, json))
+        return self._reply is not None and self._reply(
+            with_headers(body_of(payload, json), headers)
+        )
 
 
 @dataclass(frozen=True)
@@ -71,6 +82,7 @@ class Unread(Event):
     bytes: int | None = None
     """How long it is, if that is known."""
     problem: str = ""
+    headers: Headers = NO_HEADERS
 
 
 @dataclass(frozen=True)
@@ -252,6 +264,8 @@ class RoleParser:
             "fence": self._fence,
             "_reply": None if request is None else partial(self._reply, request),
         }
+        if headers := get("headers"):
+            fields["headers"] = Headers(headers)
         object.__setattr__(message, "__dict__", fields)
         return message
 
@@ -268,14 +282,18 @@ def log_event(role: str, event: Event) -> None:
     if logger.isEnabledFor(level):
         details = {name: value for name, value in event.data.items() if name not in _KNOWN_ANYWAY}
         about = (event.__doc__ or "").partition("\n")[0]
+        # For a listener of a pattern, the event names the role.
+        role = event.data.get("role", role)
         logger.log(level, "role %s: %s: %s %s", role, event.name, about, details or "")
 
 
 def _event(event: type[Event], name: str, data: dict[str, Any], **more: Any) -> Event:
     known = {field.name for field in fields(event)} - {"name", "data", "payload"}
     said = {name: value for name, value in data.items() if name in known}
+    if "headers" in said:
+        said["headers"] = Headers(said["headers"])
     return event(name=name, data=data, **{**said, **more})
 
 
 _MISSING = (Gap, Missed, Skipped, Unread, Lost, NoQuorum, Closed)
-_KNOWN_ANYWAY = {"event", "role", "unix_ms"}
+_KNOWN_ANYWAY = {"event", "role", "unix_ms", "headers"}

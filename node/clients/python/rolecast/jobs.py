@@ -11,6 +11,7 @@ from . import operations
 from .caller import Caller
 from .calls import Answer, Call, Query, Steps, segment
 from .errors import RolecastError
+from .headers import Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of
 from .retry import Retry
 
@@ -64,6 +65,9 @@ class BaseJob(Readable):
     payload: bytes
     """What is to be done."""
 
+    headers: Headers
+    """The headers with which it was submitted."""
+
     attempt: int
     """1 at first; with a larger number, some of it may have been done already."""
 
@@ -73,6 +77,7 @@ class BaseJob(Readable):
     def __init__(self, queue: str, answer: Answer) -> None:
         self.queue = queue
         self.payload = answer.body
+        self.headers = from_fields(answer.headers)
         self.attempt = int(answer.headers.get("rolecast-attempt", "1"))
         self.is_lost = False
         self.has_ended = False

@@ -131,12 +131,15 @@ class _ClaimSource(Iterator[Arrival]):
         """Do nothing: the claimant's thread frees the connection."""
 
 
-def events_of_role(caller: Caller, role: str, unique: bool, lease: float | None) -> Events:
+def events_of_role(
+    caller: Caller, role: str, unique: bool, lease: float | None, where: list[str]
+) -> Events:
     """Hold a role, and read all that comes."""
     parse = RoleParser(Message, caller.reply)
     if unique:
-        return Events(_ClaimSource(Claimant(caller, role, lease)), parse)
-    return Events(EventSource(caller, Cursor.of_role(caller.endpoint, role, lease=lease)), parse)
+        return Events(_ClaimSource(Claimant(caller, role, lease, where=where)), parse)
+    cursor = Cursor.of_role(caller.endpoint, role, lease=lease, where=where)
+    return Events(EventSource(caller, cursor), parse)
 
 
 def events_of_mesh(caller: Caller) -> Events:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from . import listening, operations
 from .caller import Caller
 from .client import BaseMesh
+from .headers import conditions_of
 from .jobs import WorkerConfig
 from .listening import Events, Messages, Ownership
 from .operations import (
@@ -20,7 +21,7 @@ from .operations import (
     Sent,
     Submission,
 )
-from .payload import NO_JSON, Payload, body_of
+from .payload import NO_JSON, Payload, body_of, with_headers
 from .working import Handler, Job, Worker
 
 if TYPE_CHECKING:
@@ -84,17 +85,20 @@ class Mesh(BaseMesh):
         timeout: float | None = None,
         *,
         json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
         order: Literal["total"] | None = None,
         ack: bool = False,
     ) -> Sent:
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node.
 
+        - `headers`: up to 32 names with text as values, and 8 KiB together.
         - `order="total"`: every holder gets the messages of all senders in the same order.
         - `ack=True`: wait until every holder has acknowledged the message, or has lost it.
 
         `NotSent` says that nobody got it, and `MayHaveArrived` that nobody knows.
         """
-        call, body = self._role_call(role, "messages", to, timeout), body_of(payload, json)
+        call = self._role_call(role, "messages", to, timeout)
+        body = with_headers(body_of(payload, json), headers)
         return self._blocking.run(operations.send(self._endpoint, call, body, order, ack))
 
     def request(
@@ -105,6 +109,7 @@ class Mesh(BaseMesh):
         timeout: float | None = None,
         *,
         json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Ask one holder of a role, or the node `to`, and wait for its reply.
 
@@ -112,8 +117,8 @@ class Mesh(BaseMesh):
         it, but has not replied.
         """
         call = self._role_call(role, "requests", to, timeout)
-        answer = self._blocking.call(call, body_of(payload, json))
-        return Reply(answer.body, answer.headers.get("rolecast-node", ""))
+        answer = self._blocking.call(call, with_headers(body_of(payload, json), headers))
+        return operations.reply_of(answer)
 
     def request_all(
         self,
@@ -122,13 +127,26 @@ class Mesh(BaseMesh):
         timeout: float | None = None,
         *,
         json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
     ) -> list[Reply | NoReply]:
         """Ask every holder of a role or pattern, and give what each has answered in time."""
-        call, body = self._role_call(role, "requests", "all", timeout), body_of(payload, json)
+        call = self._role_call(role, "requests", "all", timeout)
+        body = with_headers(body_of(payload, json), headers)
         return self._blocking.run(operations.request_all(self._endpoint, call, body))
 
-    def listen(self, role: str, unique: bool = False, lease: float | None = None) -> Messages:
+    def listen(
+        self,
+        role: str,
+        unique: bool = False,
+        lease: float | None = None,
+        *,
+        where: Mapping[str, str] | None = None,
+    ) -> Messages:
         """Hold a role, and give the messages to it; requests among them wait for `reply`.
+
+        A pattern such as `orders:*` gives the multicasts to every matching role, and no requests.
+        `where={"region": "eu*"}` leaves out the multicasts without these headers; a value that ends
+        with `*` is a prefix.
 
         The node holds the role when this returns; with `unique`, it does so when this program's turn
         comes, and messages come only while the program has a valid lease.
@@ -138,11 +156,18 @@ class Mesh(BaseMesh):
         It waits for a node that is away; there is an error only if the node refuses it, or cannot be
         reached at the start within `patience`.
         """
-        return Messages(self.events(role, unique, lease), role)
+        return Messages(self.events(role, unique, lease, where=where), role)
 
-    def events(self, role: str, unique: bool = False, lease: float | None = None) -> Events:
+    def events(
+        self,
+        role: str,
+        unique: bool = False,
+        lease: float | None = None,
+        *,
+        where: Mapping[str, str] | None = None,
+    ) -> Events:
         """Hold a role, and give all that comes: messages, gaps, changes of the owner and so on."""
-        return listening.events_of_role(self._blocking, role, unique, lease)
+        return listening.events_of_role(self._blocking, role, unique, lease, conditions_of(where))
 
     def own(
         self, role: str, *, lease: float | None = None, timeout: float | None = None
@@ -189,6 +214,7 @@ class Mesh(BaseMesh):
         """Have a job done, and wait for its result; with `wait=False`, give a ticket for it.
 
         - `json`: a value to send instead of a payload.
+        - `headers`: as for `send`; the worker finds them in `job.headers`.
         - `priority`: 0 to 255; the largest comes first.
         - `attempts`: how often it is tried if it fails or its worker dies; 3 if nothing else is said.
         - `back_off`: the first and the longest pause between attempts, in seconds; they double.

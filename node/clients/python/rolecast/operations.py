@@ -11,7 +11,8 @@ from typing import Any, Literal, TypeAlias, TypedDict
 
 from .calls import Answer, Call, Endpoint, Query, Steps, segment
 from .errors import MayHaveArrived, RolecastError
-from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of
+from .headers import NO_HEADERS, Headers, from_fields
+from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
 
 logger = logging.getLogger("rolecast")
 
@@ -57,6 +58,7 @@ class Reply(Readable):
     payload: bytes
     node: str
     """Who replied."""
+    headers: Headers = NO_HEADERS
 
 
 @dataclass(frozen=True)
@@ -85,6 +87,7 @@ class JobOptions(TypedDict, total=False):
     """The keyword arguments of `Mesh.submit`."""
 
     json: Any
+    headers: Mapping[str, str] | None
     priority: int | None
     attempts: int | None
     back_off: tuple[float, float] | None
@@ -117,7 +120,7 @@ class Submission:
         if unknown := others.keys() - JobOptions.__annotations__.keys():
             raise TypeError(f"submit() got an unexpected keyword argument {min(unknown)!r}")
         body = body_of(payload, others.pop("json", NO_JSON))
-        return cls(queue, body, **others)
+        return cls(queue, with_headers(body, others.pop("headers", None)), **others)
 
     def result(self) -> Steps[Result]:
         """Submit the job, and wait for its result."""
@@ -240,9 +243,15 @@ def request_all(endpoint: Endpoint, call: Call, body: Body) -> Steps[list[Reply 
     return [
         NoReply(answer["node"], answer["problem"], answer.get("may_have_arrived", True))
         if "problem" in answer
-        else Reply(payload_of(answer), answer["node"])
+        else Reply(payload_of(answer), answer["node"], Headers(answer.get("headers")))
         for answer in said["answers"]
     ]
+
+
+def reply_of(answer: Answer) -> Reply:
+    """Read the answer to a request to one holder."""
+    fields = answer.headers
+    return Reply(answer.body, fields.get("rolecast-node", ""), from_fields(fields))
 
 
 @lru_cache(maxsize=1024)

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, BinaryIO, TypeAlias
 
 from .errors import MayHaveArrived, NotSent
+from .headers import to_fields
 
 Payload: TypeAlias = bytes | bytearray | memoryview | str | BinaryIO
 """What can be sent: bytes, text (as UTF-8), or a file that is open for reading in binary mode."""
@@ -23,6 +24,9 @@ _BLOCK_BYTES = 256 * 1024
 
 class Body:
     """A payload on its way, which can be sent again unless it is a pipe."""
+
+    fields: Mapping[str, str] | None = None
+    """The HTTP fields that carry its headers, if it has any."""
 
     def __init__(self, payload: Payload) -> None:
         self.data: bytes | memoryview | None = None
@@ -107,6 +111,13 @@ def body_of(payload: Payload | None, value: Any, default: bytes | None = None) -
     if default is None:
         raise TypeError("give a payload or json=...")
     return Body(default)
+
+
+def with_headers(body: Body, headers: Mapping[str, str] | None) -> Body:
+    """Give a body the argument `headers`; `NotSent` says that no message can have these."""
+    if headers:
+        body.fields = to_fields(headers)
+    return body
 
 
 def _length_of(file: BinaryIO, start: int) -> int | None:

@@ -24,6 +24,7 @@ from ..events import (
     Taken,
     Unread,
 )
+from ..headers import Headers
 from ..operations import NoReply, Reply, Result, Sent
 from ..payload import Payload
 from .listening import Events, Message, Messages, Ownership
@@ -35,6 +36,7 @@ __all__ = [
     "Event",
     "Events",
     "Gap",
+    "Headers",
     "Holding",
     "Job",
     "JobFailed",

@@ -96,6 +96,8 @@ class Caller:
         """Send a request and wait for the answer, with the retries of the blocking caller."""
         head = self._heads.get(call) or self._head_of(call, is_shared=body is not None)
         body, began, retry = body or call.body, time.monotonic(), None
+        if body is not None and body.fields:
+            head += _lines(body.fields)
         while True:
             try:
                 connection = self.take_idle() or await self.open(call.connect_within)
@@ -264,6 +266,10 @@ class Caller:
             loop.call_later(_TICK_S, self._tick)
 
 
+def _lines(fields: Mapping[str, str]) -> bytes:
+    return "".join(f"{name}: {value}\r\n" for name, value in fields.items()).encode("latin-1")
+
+
 async def _send_long(connection: Connection, head: bytes, body: Body) -> bool:
     """Send a body block by block; say whether all of it went out before the answer or the end."""
     write, blocks = connection.transport.write, body.blocks()
@@ -290,13 +296,14 @@ async def _send_long(connection: Connection, head: bytes, body: Body) -> bool:
 class _Reply:
     """A reply on its way to the node."""
 
-    __slots__ = ("_replies", "_settled", "body", "request", "taken")
+    __slots__ = ("_replies", "_settled", "body", "fields", "request", "taken")
 
     def __init__(self, replies: _Replies, request: int, body: Body) -> None:
         self._replies = replies
         self._settled: asyncio.Future[None] | None = None
         self.request = request
         self.body = body
+        self.fields = _lines(body.fields) if body.fields else b""
         self.taken: asyncio.Future[bool] = replies.loop.create_future()
 
     def settled(self) -> asyncio.Future[None]:
@@ -344,7 +351,7 @@ class _Replies:
         self._caller = caller
         head = caller.head(_REPLY, caller.endpoint.headers(_REPLY.accept))
         self._format = head.replace(b"%", b"%%").replace(b"\0", b"%d", 1)
-        self._format += b"Content-Length: %d\r\n\r\n%b"
+        self._format += b"%bContent-Length: %d\r\n\r\n%b"
         self._silence_max = Call("POST", "", timeout=caller.endpoint.timeout).silence_max
         self._connection: Connection | None = None
         self._batch: list[_Reply] = []
@@ -390,7 +397,7 @@ class _Replies:
             return
         connection.silence_max = self._silence_max
         connection.waiters.extend(batch)
-        requests = [self._format % (r.request, r.body.length, r.body.data) for r in batch]
+        requests = [self._format % (r.request, r.fields, r.body.length, r.body.data) for r in batch]
         connection.transport.write(b"".join(requests))
 
     async def _call(self, reply: _Reply) -> None:

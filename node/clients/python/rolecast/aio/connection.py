@@ -282,7 +282,8 @@ def _parse_head(text: bytes) -> _Head:
         raise ValueError("the answer has no status line")
     status = int(rest[:3])
     fields = (line.partition(":") for line in lines)
-    headers = {name.lower(): value.strip() for name, _, value in fields}
+    # Python's other white space includes bytes with which a character of UTF-8 may end.
+    headers = {name.lower(): value.strip(" \t") for name, _, value in fields}
     is_chunked = "chunked" in headers.get("transfer-encoding", "").lower()
     length = None
     if status in (204, 304):

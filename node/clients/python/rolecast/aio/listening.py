@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -16,7 +16,7 @@ from ..errors import RolecastError
 from ..event_source import SILENT_MAX_S, Arrival, Cursor, stream_broke
 from ..events import Event, RoleParser, log_event
 from ..lease import Lease, now
-from ..payload import NO_JSON, Payload, body_of
+from ..payload import NO_JSON, Payload, body_of, with_headers
 from .caller import Caller
 from .connection import Connection
 from .threads import Background, Finished, call_soon
@@ -29,7 +29,11 @@ class Message(events.Message):
     """A message to the role."""
 
     def reply(  # type: ignore[override]
-        self, payload: Payload | None = None, *, json: Any = NO_JSON
+        self,
+        payload: Payload | None = None,
+        *,
+        json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
     ) -> asyncio.Future[bool]:
         """Answer a request, whether or not the future is awaited; it gives False if nobody waits.
 
@@ -40,7 +44,7 @@ class Message(events.Message):
             refused: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             refused.set_result(False)
             return refused
-        taken: asyncio.Future[bool] = self._reply(body_of(payload, json))
+        taken: asyncio.Future[bool] = self._reply(with_headers(body_of(payload, json), headers))
         return taken
 
 

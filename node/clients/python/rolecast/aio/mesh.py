@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Mapping
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, overload
 
@@ -12,9 +12,10 @@ from ..claimant import Claimant
 from ..client import BaseMesh
 from ..event_source import Cursor
 from ..events import RoleParser, mesh_event
+from ..headers import conditions_of
 from ..jobs import WorkerConfig
 from ..operations import BaseTicket, JobOptions, JobState, NoReply, Reply, Result, Sent, Submission
-from ..payload import NO_JSON, Payload, body_of
+from ..payload import NO_JSON, Payload, body_of, with_headers
 from .caller import Caller
 from .listening import ClaimSource, Events, EventSource, Message, Messages, Owning
 from .working import Handler, Job, Worker, run_all
@@ -72,11 +73,13 @@ class Mesh(BaseMesh):
         timeout: float | None = None,
         *,
         json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
         order: Literal["total"] | None = None,
         ack: bool = False,
     ) -> Sent:
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node."""
-        call, body = self._role_call(role, "messages", to, timeout), body_of(payload, json)
+        call = self._role_call(role, "messages", to, timeout)
+        body = with_headers(body_of(payload, json), headers)
         return await self._caller.run(operations.send(self._endpoint, call, body, order, ack))
 
     async def request(
@@ -87,11 +90,12 @@ class Mesh(BaseMesh):
         timeout: float | None = None,
         *,
         json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Ask one holder of a role, or the node `to`, and wait for its reply."""
         call = self._role_call(role, "requests", to, timeout)
-        answer = await self._caller.call(call, body_of(payload, json))
-        return Reply(answer.body, answer.headers.get("rolecast-node", ""))
+        answer = await self._caller.call(call, with_headers(body_of(payload, json), headers))
+        return operations.reply_of(answer)
 
     async def request_all(
         self,
@@ -100,22 +104,38 @@ class Mesh(BaseMesh):
         timeout: float | None = None,
         *,
         json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
     ) -> list[Reply | NoReply]:
         """Ask every holder of a role or pattern, and give what each has answered in time."""
-        call, body = self._role_call(role, "requests", "all", timeout), body_of(payload, json)
+        call = self._role_call(role, "requests", "all", timeout)
+        body = with_headers(body_of(payload, json), headers)
         return await self._caller.run(operations.request_all(self._endpoint, call, body))
 
-    def listen(self, role: str, unique: bool = False, lease: float | None = None) -> Messages:
-        """Give the messages to a role, for `async for`.
+    def listen(
+        self,
+        role: str,
+        unique: bool = False,
+        lease: float | None = None,
+        *,
+        where: Mapping[str, str] | None = None,
+    ) -> Messages:
+        """Give the messages to a role or pattern, for `async for`.
 
         The role is held from the first read on; after `async with` or `await`, it is held already.
         """
-        source = self._source(role, unique, lease)
+        source = self._source(role, unique, lease, conditions_of(where))
         return Messages(self._caller, source, self._parser(source), role)
 
-    def events(self, role: str, unique: bool = False, lease: float | None = None) -> Events:
+    def events(
+        self,
+        role: str,
+        unique: bool = False,
+        lease: float | None = None,
+        *,
+        where: Mapping[str, str] | None = None,
+    ) -> Events:
         """Give all that comes to a role: messages, gaps, changes of the owner and so on."""
-        source = self._source(role, unique, lease)
+        source = self._source(role, unique, lease, conditions_of(where))
         return Events(self._caller, source, self._parser(source))
 
     def own(self, role: str, *, lease: float | None = None, timeout: float | None = None) -> Owning:
@@ -249,10 +269,14 @@ class Mesh(BaseMesh):
         self._caller.close()
         self._blocking.connections.close()
 
-    def _source(self, role: str, unique: bool, lease: float | None) -> EventSource | ClaimSource:
+    def _source(
+        self, role: str, unique: bool, lease: float | None, where: list[str]
+    ) -> EventSource | ClaimSource:
         if unique:
-            return ClaimSource(partial(Claimant, self._blocking, role, lease))
-        return EventSource(self._caller, Cursor.of_role(self._endpoint, role, lease=lease))
+            return ClaimSource(partial(Claimant, self._blocking, role, lease, where=where))
+        return EventSource(
+            self._caller, Cursor.of_role(self._endpoint, role, lease=lease, where=where)
+        )
 
     def _parser(self, source: EventSource | ClaimSource) -> RoleParser:
         reply = self._caller.reply

@@ -1,0 +1,111 @@
+"""The headers of messages and jobs, and how they travel as HTTP fields."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from urllib.parse import parse_qsl, urlencode
+
+from .errors import NotSent
+
+_HEADERS_MAX = 32
+_BYTES_MAX = 8 * 1024
+
+_PREFIX = "rolecast-header-"
+# Form-encoded headers, for what a field of its own would not carry exactly.
+_ENCODED = "rolecast-headers"
+_TRACE_CONTEXT = ("traceparent", "tracestate")
+_TOKEN = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
+# nginx drops a field with any other name.
+_USUAL_NAME = re.compile(r"[-0-9a-z]+")
+_NOT_TEXT = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+class Headers(Mapping[str, str]):
+    """The headers that came with a payload. Names are case-insensitive, and listed in lower case."""
+
+    __slots__ = ("_values",)
+
+    def __init__(self, values: Mapping[str, str] | None = None) -> None:
+        self._values = {name.lower(): value for name, value in (values or {}).items()}
+
+    def __getitem__(self, name: str) -> str:
+        return self._values[name.lower() if isinstance(name, str) else name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __hash__(self) -> int:
+        return hash(frozenset(self._values.items()))
+
+    def __repr__(self) -> str:
+        return f"Headers({self._values!r})"
+
+
+NO_HEADERS = Headers()
+
+
+def to_fields(headers: Mapping[str, str]) -> dict[str, str]:
+    """Check headers, and give the fields of a request for them, with a character for each byte."""
+    if len(headers) > _HEADERS_MAX:
+        raise _refused(f"a message has at most {_HEADERS_MAX} headers, and not {len(headers)}")
+    fields: dict[str, str] = {}
+    encoded: dict[str, str] = {}
+    names: set[str] = set()
+    size = 0
+    for given, value in headers.items():
+        _check(given, value)
+        name, data = given.lower(), value.encode()
+        if name in names:
+            raise _refused(f"the header {name} is given twice, and can have only one value")
+        names.add(name)
+        size += len(name) + len(data)
+        if value and value == value.strip(" ") and _USUAL_NAME.fullmatch(name):
+            fields[name if name in _TRACE_CONTEXT else _PREFIX + name] = data.decode("latin-1")
+        else:
+            encoded[name] = value
+    if size > _BYTES_MAX:
+        raise _refused(f"headers have at most {_BYTES_MAX} bytes together, and these have {size}")
+    if encoded:
+        fields[_ENCODED] = urlencode(encoded)
+    return fields
+
+
+def from_fields(fields: Mapping[str, str]) -> Headers:
+    """Read the headers in the fields of a response, whose names are in lower case."""
+    # Most have none, which this tells without a loop.
+    names = "".join(fields)
+    if _PREFIX not in names and "trace" not in names:
+        return NO_HEADERS
+    values = {
+        name.removeprefix(_PREFIX): value.encode("latin-1").decode(errors="replace")
+        for name, value in fields.items()
+        if name.startswith(_PREFIX) or name in _TRACE_CONTEXT
+    }
+    values.update(parse_qsl(fields.get(_ENCODED, ""), keep_blank_values=True))
+    return Headers(values)
+
+
+def conditions_of(where: Mapping[str, str] | None) -> list[str]:
+    """Check a filter, and give the values of the parameter `where`."""
+    for name, value in (where or {}).items():
+        _check(name, value)
+    return [f"{name}={value}" for name, value in (where or {}).items()]
+
+
+def _check(name: object, value: object) -> None:
+    if not isinstance(name, str) or not _TOKEN.fullmatch(name):
+        raise _refused(
+            f"{name!r:.70} is not a header name: use ASCII letters, digits and marks like '-' or '_'"
+        )
+    if not isinstance(value, str):
+        raise _refused(f"the value of the header {name} is a str, and not {type(value).__name__}")
+    if found := _NOT_TEXT.search(value):
+        raise _refused(f"the value of the header {name} cannot contain the character {found[0]!r}")
+
+
+def _refused(why: str) -> NotSent:
+    return NotSent(f"not sent: {why}", type="malformed")
