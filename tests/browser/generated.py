@@ -102,6 +102,14 @@ def check_roles(client: Client, stack: ExitStack, url: str) -> None:
     answers = models.Answers.from_dict(json.loads(asked("all"))).answers
     same([answer.payload_hex for answer in answers], [BINARY.hex()])
     expect(models.Connections, clients.sync(client=client))
+    send.sync(
+        role,
+        client=client,
+        body=file(b"!"),
+        rolecast_headers="a=%C3%A9",
+        traceparent="1",
+    )
+    same(next_event(events, "message")["headers"], {"a": "é", "traceparent": "1"})
     passed("the client sends, asks and replies")
 
 
