@@ -156,13 +156,16 @@ def request(
     line: str,
     body: bytes | None = None,
     agent: str = "test",
+    fields: dict[str, str] | None = None,
 ) -> http.client.HTTPConnection:
     """Sends a request such as `GET v1/node` below a URL, on a connection that stays open."""
     method, path = line.split()
     url = urllib.parse.urlsplit(root)
     connection = http.client.HTTPConnection(url.netloc, timeout=PATIENCE_S)
     stack.enter_context(closing(connection))
-    connection.request(method, url.path + path, body, {"User-Agent": agent})
+    connection.request(
+        method, url.path + path, body, {"User-Agent": agent, **(fields or {})}
+    )
     return connection
 
 
@@ -351,6 +354,47 @@ def check_ask(browser: Browser) -> None:
         REPLY.__eq__,
     )
     passed("a request from the form shows the reply")
+
+
+def check_headers(browser: Browser, url: str) -> None:
+    """The form sends headers, and shows those of a reply, and a pattern, as text."""
+    role, note = f"{MARKUP}:new", "<script>document.title='broken'</script> Zürich 東京"
+    path = f"v1/roles/{urllib.parse.quote(MARKUP, safe='')}"
+    with ExitStack() as stack:
+        holder, subscriber = (
+            stack.enter_context(
+                request(stack, url, f"GET {path}:{end}/messages").getresponse()
+            )
+            for end in ("new", "*")
+        )
+        browser.click("input[value=all]")
+        browser.write("#role", role)
+        browser.shows("#holders", "1 holder, 1 subscriber")
+        browser.write("#headers", "no value")
+        browser.click("#submit")
+        browser.shows("#answer", "Not sent")
+        browser.write("#headers", f"Note={note}\ntrace_id: a=b")
+        browser.click("#submit")
+        headers = next_event(subscriber, "message")["headers"]
+        if headers != {"note": note, "trace_id": "a=b"}:
+            raise Failure(f"the headers of the form arrive as {headers}")
+        next_event(holder, "message")
+        browser.shows("#answer", "Sent to")
+
+        browser.click("input[value=ask]")
+        soon("a request", lambda: browser.text("#holders"), "1 holder".__eq__)
+        browser.click("#submit")
+        line = f"POST v1/requests/{next_event(holder, 'message')['request']}/reply"
+        fields = {"Rolecast-Headers": urllib.parse.urlencode(headers)}
+        body_of(request(stack, url, line, b"yes", fields=fields), 204)
+        browser.shows("#answer ul", f"note={note}trace_id=a=b")
+        browser.click("#lists [value=roles]")
+        browser.shows("#role-table", f"{MARKUP}:*1 subscriber")
+        if browser.run("return document.querySelector('main script, main img')"):
+            raise Failure("a header or a pattern has become markup")
+        browser.click("#lists [value=members]")
+        browser.write("#headers", " ")
+    passed("the form sends headers, and the page shows headers and patterns as text")
 
 
 def check_markup(browser: Browser, mesh: Mesh, node: str, title: str) -> None:
@@ -606,6 +650,7 @@ def check_page(
     check_markup(browser, mesh, odd_started["node"], title)
     check_owners(browser, served["node"], fence)
     check_clients(browser)
+    check_headers(browser, served["http"])
     apart = directory / "apart"
     apart.mkdir()
     with stopped_node(browser, Mesh(rolecast, apart, stack)):
