@@ -127,6 +127,18 @@ def check_streamed_body(stack: ExitStack, url: str) -> None:
     passed("contrib/nginx.conf streams a long body, and names the client")
 
 
+def check_long_headers(stack: ExitStack, url: str) -> None:
+    """A job's headers pass at their full length, in both directions."""
+    fields = {f"Rolecast-Header-h{number:02}": "x" * 253 for number in range(32)}
+    body_of(request(stack, url, "POST v1/queues/mail/jobs?wait=0", fields=fields), 202)
+    accept = {"Accept": "application/octet-stream"}
+    take = request(stack, url, "POST v1/queues/mail/take?wait=10", fields=accept)
+    job = take.getresponse()
+    if any(job.getheader(name) != value for name, value in fields.items()):
+        raise Failure(f"the job comes with status {job.status}, without its headers")
+    passed("contrib/nginx.conf passes 32 headers of 8 KiB")
+
+
 def check_tokens(browser: Browser, origin: str) -> None:
     """A token that was entered under one path is not sent to another."""
     for path in ("/one/", "/other/"):
@@ -193,6 +205,7 @@ def check_proxy(
         check_form(browser, listener, url, where)
     check_form(browser, listener, f"{below}/no-slash", "at a path without its slash")
     check_streamed_body(stack, f"{recommended}/mesh/")
+    check_long_headers(stack, f"{recommended}/mesh/")
     check_tokens(browser, below)
 
     send_from_page(browser, f"{below}/plain/", "refused")
