@@ -212,3 +212,35 @@ def test_an_owner_whose_machine_vanishes_loses_its_role_within_30_s(machine):
     eventually(lambda: second_has("owner"))
     # 30 s until it is noticed, and 3 s for a reconnect.
     assert time.monotonic() - vanished_at < 33
+
+
+def test_a_python_subscriber_is_ready_with_its_pattern_and_keeps_to_its_may(machine):
+    machine.write(
+        "one",
+        f"""#!{sys.executable}
+from rolecast import Mesh, NotSent
+try:
+    Mesh().listen("order*")
+except NotSent as error:
+    print("wider:", error.type, flush=True)
+for message in Mesh().listen("orders:*"):
+    print("got", message.role, flush=True)
+""",
+    )
+    address = f"127.0.0.1:{free_port()}"
+    machine.configure(
+        f'http = "{address}"\n'
+        '[program.audit]\ncommand = ["./one"]\nroles = ["orders:*"]\nmay = ["orders:*"]\n'
+    )
+    machine.start()
+    machine.ready("audit")
+    url = f"http://{address}/v1/roles/orders:new/messages"
+    subprocess.run(
+        ["curl", "-sf", "--noproxy", "*", "-dx", url],
+        check=True,
+        stdout=subprocess.DEVNULL,
+    )
+    eventually(lambda: "got orders:new" in machine.ok("logs", "audit"))
+    assert "wider: not-allowed" in machine.ok("logs", "audit")
+    machine.ok("stop", "audit")
+    assert not machine.processes("./one")
