@@ -3,7 +3,7 @@
 use std::future::IntoFuture as _;
 use std::time::{Duration, Instant};
 
-use rolecast::JobError;
+use rolecast::{HeaderError, Headers, JobError, NotSent};
 
 use crate::mesh::{mesh, within};
 
@@ -166,4 +166,107 @@ async fn one_task_queues_many_jobs_at_their_first_poll() {
         }
     });
     assert_eq!(waiting.await, JOBS);
+}
+
+#[tokio::test]
+async fn every_attempt_of_every_kind_of_job_has_its_headers() {
+    within(async {
+        let mesh = mesh(2).await;
+        let mut jobs = mesh[0].worker("resize").await.expect("it is free");
+        let mut headers = Headers::new();
+        headers.insert("tenant", "acme").expect("it is valid");
+        let (queue, pause) = (mesh[1].queue("resize"), Duration::from_millis(1));
+        let submit = queue
+            .submit("a photo")
+            .headers(&headers)
+            .back_off(pause..pause);
+        let keyed = queue.job("monday").headers(&headers).back_off(pause..pause);
+        for kind in ["awaited", "ticket", "detached", "keyed"] {
+            let (submit, keyed) = (submit.clone().header("Kind", kind), keyed.clone());
+            let client = tokio::spawn(async move {
+                match kind {
+                    "awaited" => submit.await,
+                    "ticket" => submit.later().await?.result().await,
+                    "detached" => submit.until_taken().await,
+                    _ => keyed.header("Kind", kind).submit_all(|| ["a part"]).await,
+                }
+            });
+            for attempt in 1..=2 {
+                let job = jobs.next().await.expect("the node is up");
+                assert_eq!((job.attempt(), job.header("KIND")), (attempt, Some(kind)));
+                assert!(
+                    job.headers()
+                        .iter()
+                        .eq([("tenant", "acme"), ("kind", kind)])
+                );
+                if let Some(part) = job.parts().next().await {
+                    part.into_bytes().await.expect("it is whole");
+                }
+                match attempt {
+                    1 => job.failed("not yet").await.expect("the node is up"),
+                    _ => job.done("small").await.expect("the node is up"),
+                }
+            }
+            client
+                .await
+                .expect("it does not panic")
+                .expect("it is done");
+        }
+
+        let typed = mesh[1].queue_of::<u8>("resize").submit::<u8>(&7);
+        tokio::spawn(
+            typed
+                .headers(&headers)
+                .header("kind", "typed")
+                .into_future(),
+        );
+        let job = jobs.of::<u8>().next().await.expect("the node is up");
+        assert_eq!(
+            (job.header("kind"), job.headers().len()),
+            (Some("typed"), 2)
+        );
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_retry_that_a_stopping_worker_passes_on_keeps_its_headers() {
+    within(async {
+        let mesh = mesh(3).await;
+        let mut first = mesh[0].worker("resize").await.expect("it is free");
+        let pause = Duration::from_millis(300);
+        let photo = mesh[2].queue("resize").submit("a photo").until_taken();
+        let photo = photo.back_off(pause..pause).header("tenant", "acme");
+        tokio::spawn(photo.into_future());
+        let job = first.next().await.expect("the node is up");
+        let mut second = mesh[1].worker("resize").await.expect("it is free");
+        let workers = mesh[0].channel("rolecast:worker:resize");
+        workers.wait_for_holders(2).await.expect("the node is up");
+        first.stop();
+        job.failed("not here").await.expect("the node is up");
+        let job = second.next().await.expect("the node is up");
+        assert_eq!((job.attempt(), job.header("tenant")), (2, Some("acme")));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_job_with_a_bad_header_fails_without_waiting_for_a_worker() {
+    within(async {
+        let mesh = mesh(1).await;
+        let queue = mesh[0].queue("resize");
+        let submit = queue.submit("a photo").header("two words", "");
+        let keyed = queue.job("monday").header("two words", "");
+        for error in [
+            submit.clone().await.err(),
+            submit.later().await.err(),
+            keyed.send("a part").await.err(),
+            keyed.submit_all(|| ["a part"]).await.err(),
+        ] {
+            let name = "two words".to_owned();
+            let expected = NotSent::Header(HeaderError::Name { name });
+            assert_eq!(error, Some(JobError::NotSent(expected)));
+        }
+    })
+    .await;
 }
