@@ -43,6 +43,7 @@ fn check_whole(program: &Program) -> Result<(), String> {
     let is_too_long = |role: &&RoleName| RoleName::new(&format!("{START_PREFIX}{role}")).is_err();
     let test = program.check.as_ref().map(|check| &check.test);
     let is_asked = matches!(test, Some(Test::Request(_)));
+    let has_only_patterns = !roles.is_empty() && program.held_roles().next().is_none();
     Err(if program.command.first().is_none_or(String::is_empty) {
         "needs a `command`, such as [\"/opt/resize\", \"--fast\"]".to_owned()
     } else if roles.is_empty() && is_asked {
@@ -52,12 +53,23 @@ fn check_whole(program: &Program) -> Result<(), String> {
     } else if roles.is_empty() && may_grow {
         "gets more instances while jobs wait in the queues that its `roles` name, and has none"
             .to_owned()
+    } else if has_only_patterns && is_asked {
+        "has a `check`, which is a request to its role, and only patterns in `roles`, whose subscribers get no requests; add a role, or check it with `http`, `tcp` or `command`".to_owned()
+    } else if has_only_patterns && program.is_on_demand {
+        "starts on demand, and has only patterns in `roles`; a message starts a holder of its role, never a subscriber, so name the roles or use `start = \"always\"`".to_owned()
+    } else if has_only_patterns && may_grow {
+        "gets more instances while jobs wait in the queues that its `roles` name, and has only patterns, which name no queue".to_owned()
     } else if program.idle_stop.is_some() && !program.is_elastic() {
         "has `idle-stop`, which needs `start = \"on-demand\"` or `instances = [1, 8]`".to_owned()
     } else if let Some(role) = roles.iter().find(|role| !program.may.hold(role)) {
-        format!("is ready when it holds the role {role}, which its `may` does not allow")
-    } else if let Some(role) = roles
-        .iter()
+        let does = if role.is_pattern() {
+            "subscribes to"
+        } else {
+            "holds the role"
+        };
+        format!("is ready when it {does} {role}, which its `may` does not allow")
+    } else if let Some(role) = program
+        .held_roles()
         .find(is_too_long)
         .filter(|_| program.is_on_demand)
     {
@@ -117,7 +129,7 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
         }
         "roles" => {
             let roles = typed::<Vec<String>>(key, value, TEXTS)?.into_iter();
-            let roles: Result<_, _> = roles.map(|role| RoleName::new(&role)).collect();
+            let roles: Result<_, _> = roles.map(|role| RoleName::address(&role)).collect();
             program.roles = roles.map_err(|error| format!("`roles`: {error}"))?;
         }
         "after" => program.after = typed(key, value, TEXTS)?,

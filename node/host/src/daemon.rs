@@ -447,7 +447,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
             Input::Demanded(role) => {
                 let mut programs = self.programs.values_mut();
                 if let Some(program) =
-                    programs.find(|program| program.offered_roles().contains(&role))
+                    programs.find(|program| program.offered_roles().any(|offered| *offered == role))
                 {
                     program.wake(Instant::now());
                 }

@@ -423,16 +423,7 @@ impl Instance {
                 "it failed its check {CHECK_FAILURES_MAX} times: {}",
                 self.checks.last_error
             )),
-            Some(role) if is_late => Some(match self.nodes(attached).next() {
-                Some(_) => format!(
-                    "it did not hold the role {role} within {:?}",
-                    program.ready_within
-                ),
-                None => format!(
-                    "it did not attach within {:?} or use ROLECAST_URL, and so does not hold the role {role}",
-                    program.ready_within
-                ),
-            }),
+            Some(role) if is_late => Some(self.why_missing(role, program.ready_within, attached)),
             None if is_late && program.has_server_check() && !self.checks.has_passed => {
                 Some(format!(
                     "it did not pass its check within {:?}: {}",
@@ -458,6 +449,21 @@ impl Instance {
             target,
             within: check.within,
         })
+    }
+
+    /// The failure of an instance that lacks a role or a subscription for too long.
+    fn why_missing(&self, role: &RoleName, within: Duration, attached: &AttachedNodes) -> String {
+        let hold = if role.is_pattern() {
+            "subscribe to"
+        } else {
+            "hold the role"
+        };
+        match self.nodes(attached).next() {
+            Some(_) => format!("it did not {hold} {role} within {within:?}"),
+            None => format!(
+                "it did not attach within {within:?} or use ROLECAST_URL, and so does not {hold} {role}"
+            ),
+        }
     }
 
     /// The target of a check; `None` if it is a request, and the instance holds no role that takes one.
@@ -496,7 +502,7 @@ impl Instance {
         program: &'a Program,
         attached: &AttachedNodes,
     ) -> Option<(NodeId, &'a RoleName)> {
-        program.roles.iter().find_map(|role| {
+        program.held_roles().find_map(|role| {
             let holder = self
                 .nodes(attached)
                 .find(|node| node.roles.contains(role))?;

@@ -106,7 +106,7 @@ impl Supervised {
     }
 
     /// The roles for which it would be started. A program that keeps failing or waiting leaves that to other machines.
-    pub(crate) fn offered_roles(&self) -> &[RoleName] {
+    pub(crate) fn offered_roles(&self) -> impl Iterator<Item = &RoleName> {
         let program = &self.desired.program;
         let is_long = |(since, _): &(Instant, String)| since.elapsed() > program.ready_within;
         let keeps_failing = self
@@ -115,10 +115,9 @@ impl Supervised {
             .any(|backoff| backoff.delay >= BACKOFF_CRASH_LOOP);
         let is_stuck = self.state() == State::Failing && keeps_failing
             || self.waiting.as_ref().is_some_and(is_long);
-        match program.is_on_demand && !self.stopped && !self.is_shutting_down && !is_stuck {
-            true => &program.roles,
-            false => &[],
-        }
+        let is_offered =
+            program.is_on_demand && !self.stopped && !self.is_shutting_down && !is_stuck;
+        program.held_roles().filter(move |_| is_offered)
     }
 
     /// Whether an instance waits for a program that it needs.

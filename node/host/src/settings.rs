@@ -9,7 +9,7 @@ use nix::unistd::geteuid;
 use rolecast::RoleName;
 use rolecast_membership::May;
 use rolecast_transport::attach::{SYSTEM_SOCKET, user_socket};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::operator::Operator;
 
@@ -44,7 +44,8 @@ pub struct Program {
     pub idle_stop: Option<Duration>,
     /// The roles that it may hold and send to.
     pub may: May,
-    /// An instance is ready when it holds these roles, works for these queues, or has claimed them as unique roles.
+    /// An instance is ready when it holds these roles, works for these queues, has claimed them as unique roles, or subscribes to these patterns.
+    #[serde(deserialize_with = "roles_and_patterns")]
     pub roles: Vec<RoleName>,
     /// The programs that must be ready before an instance starts.
     pub after: Vec<String>,
@@ -125,7 +126,21 @@ pub fn signal_named(name: &str) -> Option<Signal> {
         .ok()
 }
 
+/// The `Deserialize` of [`RoleName`] is for names from peers, and refuses patterns.
+fn roles_and_patterns<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<RoleName>, D::Error> {
+    let names = Vec::<String>::deserialize(from)?;
+    let roles = names.iter().map(|name| RoleName::address(name));
+    roles
+        .collect::<Result<_, _>>()
+        .map_err(serde::de::Error::custom)
+}
+
 impl Program {
+    /// Its `roles` without the patterns: only these take requests, and start it on demand.
+    pub fn held_roles(&self) -> impl Iterator<Item = &RoleName> {
+        self.roles.iter().filter(|role| !role.is_pattern())
+    }
+
     /// Resolves the symlinks in the paths of its directory and its file.
     pub fn resolve(&mut self) {
         let working_dir = self
