@@ -48,6 +48,11 @@ impl Acknowledgements {
         }
     }
 
+    /// Notes that pattern subscribers are among those who acknowledge.
+    pub(crate) fn expect_subscribers(&self) {
+        lock(&self.tally).add_subscribers();
+    }
+
     /// The role that it is sent to.
     pub(crate) fn role(&self) -> &RoleName {
         &self.role

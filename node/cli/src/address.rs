@@ -34,6 +34,8 @@ pub(crate) struct Address {
     /// The role, the pattern, or the service as it was named.
     name: String,
     place: PlaceOptions,
+    /// The role, if what is sent also goes to the subscribers of matching patterns.
+    multicast_to: Option<RoleName>,
 }
 
 impl Address {
@@ -58,7 +60,27 @@ impl Address {
             RoleName::address(name).map_err(|error| Failure::usage(error.to_string()))?;
         }
         let name = name.to_owned();
-        Ok(Address { name, place })
+        Ok(Address {
+            name,
+            place,
+            multicast_to: None,
+        })
+    }
+
+    /// The same address for multicasts, which reach pattern subscribers too.
+    pub(crate) fn with_subscribers(self) -> Self {
+        let multicast_to = self.role();
+        Address {
+            multicast_to,
+            ..self
+        }
+    }
+
+    /// The role, unless the address is a service or a pattern.
+    fn role(&self) -> Option<RoleName> {
+        RoleName::new(&self.name)
+            .ok()
+            .filter(|_| !self.place.of_service)
     }
 
     /// Every node.
@@ -66,6 +88,7 @@ impl Address {
         Address {
             name: RoleName::everyone().to_string(),
             place: PlaceOptions::default(),
+            multicast_to: None,
         }
     }
 
@@ -123,6 +146,7 @@ impl Address {
         let starter = Address {
             name: format!("{}{}", rolecast_host::START_PREFIX, self.name),
             place: self.place.clone(),
+            multicast_to: None,
         };
         !self.place.of_service && !self.is_pattern() && starter.means(member)
     }
@@ -132,14 +156,25 @@ impl Address {
         let place = &self.place;
         let is = |wanted: &Option<String>, is: &str| wanted.as_ref().is_none_or(|w| w == is);
         let instance = place.of_instance;
-        self.is_held_by(member)
+        self.is_received_by(member)
             && is(&place.in_site, &member.site)
             && is(&place.on_host, &member.host)
             && instance.is_none_or(|instance| instance == member.service.instance)
     }
 
+    /// Whether the address matches a member only through one of its patterns.
+    pub(crate) fn means_subscriber(&self, member: &MemberInfo) -> bool {
+        self.means(member) && !self.is_held_by(member)
+    }
+
+    /// Whether a member gets what is sent, wherever it is.
+    fn is_received_by(&self, member: &MemberInfo) -> bool {
+        let subscribes = |role| member.roles.iter().any(|own| own.subscribes_to(role));
+        self.is_held_by(member) || self.multicast_to.as_ref().is_some_and(subscribes)
+    }
+
     /// Whether a member holds the role, wherever it is.
-    fn is_held_by(&self, member: &MemberInfo) -> bool {
+    pub(crate) fn is_held_by(&self, member: &MemberInfo) -> bool {
         if self.place.of_service {
             return member.takes_service && member.service.name == self.name;
         }
@@ -149,7 +184,7 @@ impl Address {
         match self.name.strip_suffix('*') {
             Some(prefix) => {
                 let mut roles = member.roles.iter();
-                roles.any(|role| role.as_str().starts_with(prefix))
+                roles.any(|role| !role.is_pattern() && role.as_str().starts_with(prefix))
             }
             None => member.holds(&self.name),
         }
@@ -169,7 +204,7 @@ impl Address {
         };
         let elsewhere = members
             .iter()
-            .filter(|member| self.is_held_by(member))
+            .filter(|member| self.is_received_by(member))
             .count();
         let mesh = human::number_of(members.len(), "node");
         if elsewhere > 0 {
@@ -184,7 +219,28 @@ impl Address {
         ))
     }
 
+    /// Explains why a subscriber among these members does not get what is sent, if there is one.
+    pub(crate) fn why_not_subscribers(&self, members: &[MemberInfo]) -> Option<String> {
+        let mut patterns = members.iter().flat_map(|member| &member.roles);
+        if self.is_pattern() {
+            let wanted = self.name.trim_end_matches('*');
+            let overlaps = |prefix: &str| prefix.starts_with(wanted) || wanted.starts_with(prefix);
+            let pattern = patterns.find(|role| role.prefix().is_some_and(overlaps))?;
+            return Some(format!(
+                "there is a subscriber of {pattern}, but a sender's pattern stands only for roles that have holders: name one role"
+            ));
+        }
+        let role = self.role()?;
+        let pattern = patterns.find(|pattern| pattern.subscribes_to(&role))?;
+        Some(format!(
+            "a subscriber of {pattern} gets only multicasts, no requests and no messages to one holder; `rolecast listen {role}` would hold the role"
+        ))
+    }
+
     fn hint(&self, members: &[MemberInfo]) -> String {
+        if let Some(why) = self.why_not_subscribers(members) {
+            return why;
+        }
         let Some(listener) = self.listener() else {
             return "`rolecast members` shows the roles".to_owned();
         };
@@ -192,7 +248,13 @@ impl Address {
             return format!("`{listener}` would");
         }
         let known = members.iter().flat_map(|member| &member.roles);
-        match nearest(&self.name, known.map(|role| role.as_str())) {
+        let known = Vec::from_iter(known.filter_map(|role| match role.prefix() {
+            None => Some(role.to_string()),
+            Some(_) if self.multicast_to.is_none() => None,
+            Some(prefix) => with_prefix(&self.name, prefix),
+        }));
+        let others = known.iter().filter(|known| **known != self.name);
+        match nearest(&self.name, others.map(String::as_str)) {
             Some(intended) => format!("did you mean {intended}?"),
             None => format!("`{listener}` would hold it"),
         }
@@ -210,6 +272,19 @@ impl Address {
         }
         (!self.is_pattern()).then(|| format!("rolecast listen {name}"))
     }
+}
+
+/// `name` with `prefix` in place of as many leading segments: `order:new` and `orders:` give `orders:new`.
+fn with_prefix(name: &str, prefix: &str) -> Option<String> {
+    let separator = prefix
+        .chars()
+        .next_back()
+        .filter(char::is_ascii_punctuation)?;
+    let segments = prefix.matches(separator).count();
+    let rest = name.splitn(segments + 1, separator).nth(segments)?;
+    // Otherwise a long rest would make any prefix look like a typo.
+    nearest(&name[..name.len() - rest.len()], [prefix])?;
+    Some(format!("{prefix}{rest}"))
 }
 
 /// The longest site, host or service.

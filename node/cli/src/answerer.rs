@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rolecast::Bytes;
+use rolecast::{Bytes, Headers};
 use rolecast_host::guardian::Leftovers;
 use tokio::sync::Semaphore;
 
@@ -13,6 +13,8 @@ use crate::shell::{Filter, FilterError};
 /// Answers requests.
 pub(crate) struct Answerer {
     answer: Answer,
+    /// The headers of every reply.
+    headers: Headers,
     output: Output,
 }
 
@@ -58,8 +60,14 @@ impl Answerer {
     fn new(answer: Answer, output: &Output) -> Self {
         Answerer {
             answer,
+            headers: Headers::new(),
             output: output.clone(),
         }
+    }
+
+    /// Gives every reply these headers.
+    pub(crate) fn with_headers(self, headers: Headers) -> Self {
+        Answerer { headers, ..self }
     }
 
     /// Answers one request; waits while far too many wait for a command to end.
@@ -68,7 +76,11 @@ impl Answerer {
             Answer::Refusal => {}
             Answer::Text(text) => {
                 // The caller may be gone, and then needs no answer.
-                let _ = request.responder.reply(text.clone()).await;
+                let _ = request
+                    .responder
+                    .reply(text.clone())
+                    .headers(&self.headers)
+                    .await;
             }
             Answer::Command(command) => {
                 let kilobytes = u32::try_from(request.payload.len() >> 10).unwrap_or(u32::MAX);
@@ -78,11 +90,12 @@ impl Answerer {
                     return;
                 };
                 let (command, output) = (Arc::clone(command), self.output.clone());
+                let headers = self.headers.clone();
                 tokio::spawn(async move {
                     tokio::select! {
                         biased;
                         Ok(_turn) = command.at_once.acquire() => {
-                            command.answer(request, &output).await;
+                            command.answer(request, &headers, &output).await;
                         }
                         () = request.responder.cancelled() => {}
                     }
@@ -95,12 +108,13 @@ impl Answerer {
 
 impl CommandLine {
     /// Runs the command for one request; refuses the request if the command fails, and ends the command with all that it started if the caller stops waiting.
-    async fn answer(&self, request: Request, output: &Output) {
+    async fn answer(&self, request: Request, reply_headers: &Headers, output: &Output) {
         let Request {
             role,
             fence,
             origin,
             payload,
+            headers,
             responder,
         } = request;
         let filter = Filter {
@@ -110,13 +124,14 @@ impl CommandLine {
                 ("ROLECAST_ORIGIN", Some(origin.to_hex())),
                 ("ROLECAST_FENCE", fence.map(|fence| fence.to_string())),
             ],
+            headers: &headers,
             leftovers: Leftovers::Stay,
             errors: None,
         };
         match filter.run(&mut &payload[..], responder.cancelled()).await {
             Err(FilterError::Cancelled) => {}
             Ok(reply) => {
-                if let Err(error) = responder.reply(reply).await {
+                if let Err(error) = responder.reply(reply).headers(reply_headers).await {
                     output.warn(format!("the reply to {origin} was not sent: {error}"));
                 }
             }

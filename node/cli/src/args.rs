@@ -45,7 +45,7 @@ pub(crate) enum Command {
     DemoNode(ActorArgs),
     /// Run a node of the mesh
     Node(NodeArgs),
-    /// Hold a role, show what arrives, answer requests
+    /// Hold a role or subscribe to a pattern, show what arrives, answer requests
     Listen(ListenArgs),
     /// Send messages to a role: to every holder, to any one, or to one node
     Send(SendArgs),

@@ -8,10 +8,10 @@ use rolecast_gateway::describe::{self, MessageLine};
 use serde::Serialize;
 
 use crate::failure::Failure;
-use crate::human;
 use crate::larges::Read;
 use crate::output::to_json;
 use crate::style::{BAD, DIM, NAME};
+use crate::{headers, human};
 
 /// Lines about what arrives, until they are shown.
 pub(crate) struct ArrivalLines {
@@ -49,6 +49,7 @@ impl ArrivalLines {
                 "event": "large", "role": read.role.as_str(),
                 "origin": read.origin.to_hex(), "epoch": read.epoch, "seq": read.seq,
                 "bytes": read.bytes, "file": file, "problem": read.problem, "unix_ms": unix_ms,
+                "headers": describe::headers(&read.headers),
             });
             if let Some(payload) = &read.payload {
                 describe::add_payload(&mut line, payload);
@@ -61,8 +62,9 @@ impl ArrivalLines {
         // Writing to a string cannot fail.
         let _ = writeln!(
             self.text,
-            "{NAME}{}{NAME:#}  {DIM}{seq:<6}{DIM:#}  {}",
+            "{NAME}{}{NAME:#}  {DIM}{seq:<6}{DIM:#}  {}{}",
             read.origin,
+            headers::to_text(&read.headers),
             contents(read)
         );
         Ok(())
@@ -83,8 +85,9 @@ impl ArrivalLines {
         // Writing to a string cannot fail.
         let _ = writeln!(
             self.text,
-            "{NAME}{}{NAME:#}  {DIM}{place:<6}{DIM:#}  {}",
+            "{NAME}{}{NAME:#}  {DIM}{place:<6}{DIM:#}  {}{}",
             message.origin(),
+            headers::to_text(message.headers()),
             human::payload(message.payload())
         );
         Ok(())
@@ -234,6 +237,8 @@ impl ArrivalLines {
         // Writing to a string cannot fail.
         let _ = write!(self.text, "{DIM}{time}{DIM:#}  {style}{kind:<9}{style:#}  ");
         if self.role_width > 0 {
+            // The roles that a pattern matches are not known in advance.
+            self.role_width = self.role_width.max(role.as_str().chars().count());
             let (role, width) = (role.as_str(), self.role_width);
             let _ = write!(self.text, "{NAME}{role:<width$}{NAME:#}  ");
         }

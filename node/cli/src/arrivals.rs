@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use futures_util::future::{FutureExt as _, TryFutureExt as _};
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, select_all, unfold};
 use rolecast::{
-    Bytes, ClosedReason, Gap, Inbox, InboxItem, LargeMessage, Message, NodeId, PayloadError,
-    Responder, RoleName,
+    Bytes, ClosedReason, Filter, Gap, Headers, Inbox, InboxItem, LargeMessage, Message, NodeId,
+    PayloadError, Responder, RoleName,
 };
+use rolecast_gateway::describe;
 
 use crate::answerer::Answerer;
 use crate::arrival_lines::ArrivalLines;
@@ -19,7 +20,7 @@ use crate::in_order::InOrder;
 use crate::larges::{Gathered, Larges, Read};
 use crate::output::Output;
 
-/// What arrived together in one inbox.
+/// What arrived together in one inbox, and the role that the items other than messages concern.
 pub(crate) type ArrivedBatch = (RoleName, Vec<InboxItem>);
 
 /// What arrives in several inboxes, batch by batch.
@@ -33,11 +34,30 @@ pub(crate) fn batches(inboxes: Vec<Inbox>) -> ArrivedBatches {
 /// Reads one inbox.
 pub(crate) fn batches_of(inbox: Inbox) -> BoxStream<'static, ArrivedBatch> {
     unfold(inbox, async |mut inbox| {
-        let mut items = Vec::new();
-        let taken = inbox.next_many(&mut items, BATCH_MAX).await;
-        (taken > 0).then(|| ((inbox.role().clone(), items), inbox))
+        let items = next_batch(&mut inbox).await;
+        (!items.is_empty()).then(|| ((inbox.item_role().clone(), items), inbox))
     })
     .boxed()
+}
+
+/// Waits for items; returns none after the end of the inbox.
+async fn next_batch(inbox: &mut Inbox) -> Vec<InboxItem> {
+    let mut items = Vec::new();
+    if !inbox.role().is_pattern() {
+        inbox.next_many(&mut items, BATCH_MAX).await;
+        return items;
+    }
+    // The inbox knows the role of its last item only, so an item that does not name its own role ends the batch.
+    let mut next = inbox.next().await;
+    while let Some(item) = next {
+        let names_role = matches!(item, InboxItem::Message(_) | InboxItem::Large(_));
+        items.push(item);
+        if !names_role || items.len() == BATCH_MAX {
+            break;
+        }
+        next = inbox.next().now_or_never().flatten();
+    }
+    items
 }
 
 /// Shows what arrives, and has requests answered.
@@ -55,6 +75,8 @@ pub(crate) struct Arrivals<'a> {
     in_order: InOrder<Placed>,
     /// Of the roles that this node owns.
     fences: BTreeMap<RoleName, u64>,
+    /// For the inboxes of broadcasts and unique roles, which the library does not filter.
+    filter: Filter,
 }
 
 /// What was read while other messages came.
@@ -88,7 +110,19 @@ impl<'a> Arrivals<'a> {
             payloads: Vec::new(),
             in_order: InOrder::default(),
             fences: BTreeMap::new(),
+            filter: Filter::new(),
         }
+    }
+
+    /// Leaves out the multicasts and ordered messages that this filter does not accept.
+    pub(crate) fn filtered(mut self, filter: Filter) -> Self {
+        self.filter = filter;
+        self
+    }
+
+    /// Whether the filter leaves a message out. Requests and messages to one holder always pass.
+    fn leaves_out(&self, message: &Message) -> bool {
+        !self.filter.accepts(message.headers()) && describe::kind(message) == "multicast"
     }
 
     /// Writes nothing but what is sent, as it is and with a line end after each message.
@@ -231,6 +265,11 @@ impl<'a> Arrivals<'a> {
         for item in items {
             let start = self.lines.text.len();
             match item {
+                InboxItem::Message(message) if self.leaves_out(&message) => {}
+                InboxItem::Large(large) if !self.filter.accepts(large.headers()) => {
+                    // The library warns of a payload that is dropped without any read.
+                    let _ = large.into_reader().chunk().now_or_never();
+                }
                 InboxItem::Message(message) => {
                     self.take_message(unix_ms, &message)?;
                     if message.is_request() {
@@ -303,12 +342,14 @@ impl<'a> Arrivals<'a> {
 
     async fn answer(&mut self, request: Message) {
         let (role, origin) = (request.role().clone(), request.origin());
+        let headers = request.headers().clone();
         if let (payload, Some(responder)) = request.into_parts() {
             let request = Request {
                 fence: self.fences.get(&role).copied(),
                 role,
                 origin,
                 payload,
+                headers,
                 responder,
             };
             self.answerer.answer(request).await;
@@ -326,6 +367,8 @@ pub(crate) struct Request {
     pub(crate) origin: NodeId,
     /// The request's payload.
     pub(crate) payload: rolecast::Bytes,
+    /// The request's headers.
+    pub(crate) headers: Headers,
     /// The right to answer.
     pub(crate) responder: Responder,
 }

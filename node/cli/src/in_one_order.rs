@@ -24,7 +24,13 @@ pub(crate) async fn send_in_order(
     let mut messages = messages.with_problems(problem);
     let start = Instant::now();
     let (mut sent, mut last) = (0, None);
-    let send = |payload| channel.multicast(payload).timeout(patience);
+    let headers = messages.headers().clone();
+    let send = |payload| {
+        channel
+            .multicast(payload)
+            .headers(&headers)
+            .timeout(patience)
+    };
     let role = messages.role().clone();
     let has_lines = messages.are_lines();
     let result = pipeline::send_all(&mut messages, IN_FLIGHT_MAX, send, |line, receipt| {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast::{Bytes, LargeMessage, NodeId, PayloadReader, RoleName};
+use rolecast::{Bytes, Headers, LargeMessage, NodeId, PayloadReader, RoleName};
 use tokio::fs;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -28,6 +28,7 @@ pub(crate) struct Read {
     pub(crate) origin: NodeId,
     pub(crate) epoch: u64,
     pub(crate) seq: Option<u64>,
+    pub(crate) headers: Headers,
     /// How many bytes came.
     pub(crate) bytes: u64,
     /// All of them, if they are complete and few enough to be shown.
@@ -167,6 +168,7 @@ impl Read {
             origin: large.origin(),
             epoch: large.epoch().0,
             seq: large.seq().map(|seq| seq.0),
+            headers: large.headers().clone(),
             bytes: 0,
             payload: None,
             file: None,

@@ -21,6 +21,7 @@ mod duration;
 mod elector_number;
 mod electors;
 mod failure;
+mod headers;
 mod http;
 mod human;
 mod in_one_order;

@@ -1,11 +1,11 @@
-//! `rolecast listen`: hold a role, show what arrives, answer requests.
+//! `rolecast listen`: hold a role or subscribe to a pattern, show what arrives, answer requests.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt as _;
-use rolecast::{Inbox, MeshEvent, Node, RegisterError, RoleName};
+use rolecast::{Filter, Inbox, MeshEvent, Node, RegisterError, RoleName};
 use rolecast_gateway::describe::role_names;
 use serde_json::json;
 use tokio::time::MissedTickBehavior;
@@ -14,6 +14,7 @@ use crate::answerer::Answerer;
 use crate::arrivals::{Arrivals, batches, batches_of};
 use crate::claims::{Claims, LeaseOption};
 use crate::failure::Failure;
+use crate::headers::{parse_filter, parse_headers};
 use crate::mesh_log::names;
 use crate::node_options::{NodeOptions, Part};
 use crate::obstacles::Obstacles;
@@ -25,7 +26,7 @@ use crate::style::{DIM, NAME};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ListenArgs {
-    /// The roles to hold, such as db:master; '*' shows what is broadcast
+    /// The roles to hold, such as db:master; a pattern such as 'orders:*' subscribes to the multicasts of every role whose name begins so; '*' shows what is broadcast
     #[arg(
         value_name = "ROLE",
         required_unless_present = "own_service",
@@ -35,6 +36,9 @@ pub(crate) struct ListenArgs {
     /// Hold the node's own service, which --service names, instead of a role
     #[arg(long, requires = "service")]
     own_service: bool,
+    /// Show only the multicasts that have this header, or with NAME=PREFIX* one whose value begins so; may be repeated, and all must hold. Requests and messages to one holder always pass
+    #[arg(long = "where", value_name = "NAME=VALUE")]
+    conditions: Vec<String>,
     /// Own the roles, as the only node that does, each as soon as its turn comes; needs electors, which `rolecast electors` shows
     #[arg(long, conflicts_with_all = ["own_service", "replay"])]
     unique: bool,
@@ -46,6 +50,9 @@ pub(crate) struct ListenArgs {
     /// Answer every request with what `sh -c CMD` writes. The request is its input. A command that fails refuses the request, and it is ended when the sender no longer waits
     #[arg(long, value_name = "CMD")]
     reply_with: Option<String>,
+    /// Give every reply this header; may be repeated. A reply has none of the request's headers
+    #[arg(long = "reply-header", value_name = "NAME=VALUE")]
+    reply_headers: Vec<String>,
     /// Ask every sender for its last N earlier messages, if its program keeps some; `rolecast send` does not, but electors keep what it sends with --total-order
     #[arg(long, value_name = "N", default_value_t = 0)]
     replay: u32,
@@ -66,16 +73,20 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
         false => parse_roles(&args.roles)?,
     };
     check_args(&args, &roles, output)?;
+    let filter = parse_filter(&args.conditions)?;
+    let reply_headers = parse_headers("--reply-header", &args.reply_headers)?;
     let mut settings = args.node.settings(Part::Companion("listen"), output)?;
     if args.raw {
         settings.keep_payloads();
     }
+    let has_pattern = roles.iter().any(RoleName::is_pattern);
     let alone = settings.seeds.is_empty();
     let answerer = match (args.reply, args.reply_with) {
         (Some(text), _) => Answerer::text(text, output),
         (None, Some(command)) => Answerer::command(command, output),
         (None, None) => Answerer::refuse(output),
     };
+    let answerer = answerer.with_headers(reply_headers);
     with_node(settings, OnInterrupt::Done, output, async |node, _| {
         let (mut events, mut obstacles) = (node.watch(), Obstacles::default());
         let (mut inboxes, mut claims) = (Vec::new(), Claims::default());
@@ -83,17 +94,24 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
             claims = Claims::make(node, &roles, args.lease).await?;
         } else {
             for role in &roles {
-                inboxes.push(take_up(node, role, args.replay).await?);
+                inboxes.push(take_up(node, role, args.replay, &filter).await?);
             }
         }
         if !args.raw {
-            let held = if args.unique { "wanted" } else { "held" };
+            let held = match (args.unique, has_pattern) {
+                (true, _) => "wanted",
+                (false, true) => "received",
+                (false, false) => "held",
+            };
             announce(node, &roles, held, alone, output)?;
         }
         let mut arrivals = Arrivals::new(output, answerer)
             .into_files(args.dir)
             .raw(args.raw);
-        if roles.len() > 1 {
+        if args.unique || roles.contains(&RoleName::everyone()) {
+            arrivals = arrivals.filtered(filter);
+        }
+        if roles.len() > 1 || has_pattern {
             arrivals = arrivals.with_roles(&roles);
         }
         let mut batches = batches(inboxes);
@@ -143,6 +161,24 @@ fn check_args(args: &ListenArgs, roles: &[RoleName], output: &Output) -> Result<
             "every node gets what is broadcast: leave out '*', or --unique",
         ));
     }
+    let replies = args.reply.is_some() || args.reply_with.is_some();
+    if let Some(pattern) = roles.iter().find(|role| role.is_pattern()) {
+        if args.unique {
+            return Err(Failure::usage(format!(
+                "{pattern} is a pattern, and only a role can be owned: name the roles, or leave out --unique"
+            )));
+        }
+        if replies {
+            return Err(Failure::usage(format!(
+                "{pattern} is a pattern, whose subscribers get no requests: name the roles to answer for, or leave out --reply and --reply-with"
+            )));
+        }
+    }
+    if !args.reply_headers.is_empty() && !replies {
+        return Err(Failure::usage(
+            "--reply-header is for replies: add --reply or --reply-with",
+        ));
+    }
     if args.lease.is_given() && !args.unique {
         return Err(Failure::usage(
             "only a unique role has a lease: add --unique, or leave out --lease",
@@ -169,8 +205,13 @@ fn check_writable(dir: &Path) -> Result<(), Failure> {
 /// How often the command checks whether its output is still read.
 pub(crate) const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
-/// Takes up a role, with so many former messages of each sender; for the role of everyone, takes what is broadcast.
-pub(crate) async fn take_up(node: &Node, role: &RoleName, replay: u32) -> Result<Inbox, Failure> {
+/// Takes up a role, with so many former messages of each sender; for the role of everyone, takes what is broadcast, unfiltered.
+pub(crate) async fn take_up(
+    node: &Node,
+    role: &RoleName,
+    replay: u32,
+    filter: &Filter,
+) -> Result<Inbox, Failure> {
     if *role == RoleName::everyone() {
         let inbox = node.broadcasts().await;
         return inbox.ok_or_else(|| Failure::failed("the node is closed"));
@@ -179,10 +220,17 @@ pub(crate) async fn take_up(node: &Node, role: &RoleName, replay: u32) -> Result
         true => node.register_service(),
         false => node.register(role.as_str()),
     };
-    register.replay(replay).await.map_err(|error| match error {
-        RegisterError::NoService => Failure::usage("--own-service needs a --service that it is of"),
-        error => Failure::failed(error.to_string()),
-    })
+    register
+        .replay(replay)
+        .filter(filter)
+        .await
+        .map_err(|error| match error {
+            RegisterError::NoService => {
+                Failure::usage("--own-service needs a --service that it is of")
+            }
+            error @ RegisterError::InternalPattern => Failure::usage(error.to_string()),
+            error => Failure::failed(error.to_string()),
+        })
 }
 
 /// Says where the listener is, and what it holds or wants.
@@ -218,11 +266,17 @@ fn announce(
 const EXAMPLES: &str = "Examples:
   rolecast listen chat --seed 10.0.0.1:7400 --secret-file mesh.secret
       shows what is sent to the role chat
+  rolecast listen 'orders:*' ...
+      subscribes to orders:new, orders:paid and every other such role, and says which one each message went to
+      (it gets multicasts and ordered messages, and never takes a request or an anycast from a holder)
+  rolecast listen orders:new --where 'region=eu*' ...
+      shows only what was sent with a header such as --header region=eu-west
   rolecast listen db:master --reply 'not today' ...
       answers every request with the same text
   rolecast listen upper --reply-with 'tr a-z A-Z' ...
       answers each request with what the command makes of it
-      (the command sees ROLECAST_ROLE and ROLECAST_ORIGIN in its environment)
+      (the command sees ROLECAST_ROLE and ROLECAST_ORIGIN in its environment, and a header such as
+      trace-id in ROLECAST_HEADER_TRACE_ID)
   rolecast listen db:master --unique --reply-with ./serve ...
       is the only node that answers for db:master, or waits until the one that does is gone
       (electors decide that, see `rolecast electors --help`; the command sees ROLECAST_FENCE, a number

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anstyle::Style;
 use rolecast::{LinkState, MemberInfo, MeshEvent, NodeId, RoleName};
 use rolecast_gateway::describe::{identity, role_names};
 use serde_json::{Value, json};
@@ -95,7 +96,12 @@ impl<'a> MeshLog<'a> {
         let mut parts = vec![member.addr.to_string()];
         parts.extend(described(&member));
         if !member.roles.is_empty() {
-            parts.push(format!("holds {}", names(&member.roles)));
+            parts.push(registrations(
+                &member.roles,
+                "holds",
+                "subscribes to",
+                Style::new(),
+            ));
         }
         let details = identity(&member);
         let node = member.id;
@@ -116,7 +122,12 @@ impl<'a> MeshLog<'a> {
         );
         let mut parts = Vec::new();
         if !taken.is_empty() {
-            parts.push(format!("took up {}", names(&taken)));
+            parts.push(registrations(
+                &taken,
+                "took up",
+                "subscribed to",
+                Style::new(),
+            ));
         }
         if !dropped.is_empty() {
             parts.push(format!("dropped {}", names(&dropped)));
@@ -151,20 +162,12 @@ impl<'a> MeshLog<'a> {
         self.show("described", NAME, node, &text, details)
     }
 
-    fn gone(
-        &mut self,
-        what: &'static str,
-        style: anstyle::Style,
-        node: NodeId,
-    ) -> Result<(), Failure> {
+    fn gone(&mut self, what: &'static str, style: Style, node: NodeId) -> Result<(), Failure> {
         let roles = self
             .known
             .remove(&node)
             .map_or(Vec::new(), |member| member.roles);
-        let held = match &roles[..] {
-            [] => String::new(),
-            roles => format!("held {}", names(roles)),
-        };
+        let held = registrations(&roles, "held", "subscribed to", Style::new());
         self.show(
             what,
             style,
@@ -186,7 +189,7 @@ impl<'a> MeshLog<'a> {
     fn show(
         &self,
         what: &'static str,
-        style: anstyle::Style,
+        style: Style,
         node: NodeId,
         text: &str,
         mut details: Value,
@@ -207,7 +210,7 @@ impl<'a> MeshLog<'a> {
     fn line(
         &self,
         what: &'static str,
-        style: anstyle::Style,
+        style: Style,
         text: &str,
         mut details: Value,
     ) -> Result<(), Failure> {
@@ -246,6 +249,20 @@ pub(crate) fn service(member: &MemberInfo) -> String {
         (name, 0) => name,
         (name, instance) => format!("{name}/{instance}"),
     }
+}
+
+/// The roles behind one verb and the patterns behind another: `holds db, subscribes to log:*`.
+pub(crate) fn registrations(
+    roles: &[RoleName],
+    holds: &str,
+    subscribes: &str,
+    style: Style,
+) -> String {
+    let (patterns, roles): (Vec<_>, Vec<_>) = roles.iter().cloned().partition(RoleName::is_pattern);
+    let lists = [(holds, roles), (subscribes, patterns)].into_iter();
+    let lists = lists.filter(|(_, list)| !list.is_empty());
+    let parts = lists.map(|(verb, list)| format!("{verb} {style}{}{style:#}", names(&list)));
+    Vec::from_iter(parts).join(", ")
 }
 
 /// Role names with spaces between them.

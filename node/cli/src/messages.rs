@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use rolecast::{Bytes, Limits, NotSent, RoleName, SendError};
+use rolecast::{Bytes, Headers, Limits, NotSent, RoleName, SendError};
 
 use crate::failure::Failure;
 use crate::human;
@@ -13,6 +13,7 @@ use crate::lines::Lines;
 pub(crate) struct Messages {
     source: Source,
     role: RoleName,
+    headers: Headers,
     taken: u64,
     interrupt: Interrupt,
     /// An interrupt ended them before their end.
@@ -28,7 +29,12 @@ enum Source {
 
 impl Messages {
     /// The one message, or the lines of the standard input up to an interrupt.
-    pub(crate) fn new(one: Option<String>, role: RoleName, interrupt: Interrupt) -> Self {
+    pub(crate) fn new(
+        one: Option<String>,
+        role: RoleName,
+        headers: Headers,
+        interrupt: Interrupt,
+    ) -> Self {
         let source = match one {
             Some(message) => Source::One(Some(message.into())),
             None => Source::Lines(Lines::of_stdin(Limits::default().payload_bytes_max)),
@@ -36,6 +42,7 @@ impl Messages {
         Messages {
             source,
             role,
+            headers,
             taken: 0,
             interrupt,
             cut_short: false,
@@ -66,6 +73,11 @@ impl Messages {
     /// The role that they go to.
     pub(crate) fn role(&self) -> &RoleName {
         &self.role
+    }
+
+    /// The headers that each of them has.
+    pub(crate) fn headers(&self) -> &Headers {
+        &self.headers
     }
 
     /// The next message; `None` after the last.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use futures_util::StreamExt as _;
-use rolecast::{Inbox, MeshEvents, Node, RoleName};
+use rolecast::{Filter, Inbox, MeshEvents, Node, RoleName};
 use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
 use rolecast_host::{Daemon, Event, create_public, raise_file_limit};
@@ -22,7 +22,7 @@ use crate::http::{HttpOptions, open};
 use crate::human::{number_of, shell_word};
 use crate::interrupt::{Interrupt, Postponement};
 use crate::listen::{LOOK_PERIOD, take_up};
-use crate::mesh_log::{MeshLog, names};
+use crate::mesh_log::{MeshLog, registrations};
 use crate::node_options::{NodeOptions, Part};
 use crate::output::Output;
 use crate::session::{OnInterrupt, parse_roles, with_node};
@@ -34,7 +34,7 @@ use crate::{daemon, orphans};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct NodeArgs {
-    /// A role to hold; may be repeated
+    /// A role to hold, or a pattern such as 'orders:*' to subscribe to; may be repeated
     #[arg(long = "role", value_name = "ROLE")]
     roles: Vec<String>,
     /// Be this elector of so many, such as 2/3: they decide who owns a role and in which order messages come
@@ -102,9 +102,10 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         };
         let events = node.watch();
         let mut log = MeshLog::new(output);
-        let mut inboxes = vec![take_up(node, &RoleName::everyone(), 0).await?];
+        let all = Filter::new();
+        let mut inboxes = vec![take_up(node, &RoleName::everyone(), 0, &all).await?];
         for role in roles.iter().filter(|role| **role != RoleName::everyone()) {
-            inboxes.push(take_up(node, role, 0).await?);
+            inboxes.push(take_up(node, role, 0, &all).await?);
         }
         let (socket, programs, task) = match daemon {
             Some((config, mesh)) => {
@@ -217,7 +218,7 @@ impl Banner {
         }
         let holds = match &self.roles[..] {
             [] => String::new(),
-            roles => format!(", holds {NAME}{}{NAME:#}", names(roles)),
+            roles => format!(", {}", registrations(roles, "holds", "subscribes to", NAME)),
         };
         let votes = match self.elector {
             None => String::new(),

@@ -6,13 +6,17 @@ use std::io::Read as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use rolecast::{Bytes, Channel, Limits, NoAnswer, NodeId, Refusal, RoleName, SendError, Unknown};
-use rolecast_gateway::describe::add_payload;
+use rolecast::{
+    Answer, Bytes, Channel, Headers, Limits, NoAnswer, NodeId, Refusal, RoleName, SendError,
+    Unknown,
+};
+use rolecast_gateway::describe::{self, add_payload};
 use serde_json::json;
 
 use crate::address::{Address, PlaceOptions};
 use crate::duration::{parse_duration, show_duration};
 use crate::failure::Failure;
+use crate::headers::{self, HeaderOptions};
 use crate::human;
 use crate::interrupt::Interrupt;
 use crate::lines::unreadable_input;
@@ -42,6 +46,8 @@ pub(crate) struct RequestArgs {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
+    headers: HeaderOptions,
+    #[command(flatten)]
     place: PlaceOptions,
     #[command(flatten)]
     node: NodeOptions,
@@ -58,6 +64,7 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
     if !args.all {
         address.check_one_of_several()?;
     }
+    let headers = args.headers.parse()?;
     let settings = args.node.settings(Part::Visitor("request"), output)?;
     let seeds = settings.seeds.clone();
     let payload = match args.message {
@@ -75,6 +82,7 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
                 role: channel.role().expect("the address was checked").clone(),
                 channel,
                 payload,
+                headers,
                 timeout: args.timeout,
                 start: Instant::now(),
                 own: node.id(),
@@ -125,6 +133,7 @@ struct PendingRequest<'a> {
     channel: Channel,
     role: RoleName,
     payload: Bytes,
+    headers: Headers,
     timeout: Duration,
     start: Instant,
     /// This command's node, which holds the role of everyone too.
@@ -135,14 +144,17 @@ struct PendingRequest<'a> {
 
 impl PendingRequest<'_> {
     async fn ask_one(mut self) -> Result<(), Failure> {
-        let request = self.channel.request(self.payload.clone());
+        let request = self
+            .channel
+            .request(self.payload.clone())
+            .headers(&self.headers);
         let answer = tokio::select! {
             biased;
             answer = request.timeout(self.timeout).into_future() => answer,
             () = self.interrupt.wait() => return Err(self.left()?),
         };
         match answer {
-            Ok(reply) => self.show_reply(reply.node, &reply.payload),
+            Ok(reply) => self.show_reply(reply.node, &reply.payload, reply.headers()),
             Err(error) => Err(self.failure(&error)?),
         }
     }
@@ -204,9 +216,9 @@ impl PendingRequest<'_> {
     }
 
     /// Shows the answer alone on the standard output, so that a script can take it as it is.
-    fn show_reply(&self, node: NodeId, reply: &Bytes) -> Result<(), Failure> {
+    fn show_reply(&self, node: NodeId, reply: &Bytes, headers: &Headers) -> Result<(), Failure> {
         if self.output.is_json() {
-            return self.show_reply_object(node, reply);
+            return self.show_reply_object(node, reply, headers);
         }
         let took = self.start.elapsed();
         match self.output.is_terminal() {
@@ -214,22 +226,32 @@ impl PendingRequest<'_> {
             false => self.output.bytes(reply)?,
         }
         self.output.note(format_args!(
-            "{DIM}from{DIM:#} {NAME}{node}{NAME:#} {DIM}in {}{DIM:#}",
+            "{DIM}from{DIM:#} {NAME}{node}{NAME:#} {}{DIM}in {}{DIM:#}",
+            headers::to_text(headers),
             show_duration(took)
         ));
         Ok(())
     }
 
-    fn show_reply_object(&self, node: NodeId, reply: &Bytes) -> Result<(), Failure> {
+    fn show_reply_object(
+        &self,
+        node: NodeId,
+        reply: &Bytes,
+        headers: &Headers,
+    ) -> Result<(), Failure> {
         let mut object = json!({
             "event": "reply", "role": self.role.as_str(), "node": node.to_hex(), "ms": self.ms(),
+            "headers": describe::headers(headers),
         });
         add_payload(&mut object, reply);
         self.output.object(&object)
     }
 
     async fn ask_all(mut self) -> Result<(), Failure> {
-        let request = self.channel.request_all(self.payload.clone());
+        let request = self
+            .channel
+            .request_all(self.payload.clone())
+            .headers(&self.headers);
         let mut answers = match request.timeout(self.timeout).await {
             Ok(answers) => answers,
             Err(error) => return Err(self.failure(&error)?),
@@ -252,7 +274,7 @@ impl PendingRequest<'_> {
             }
             asked += 1;
             answered += usize::from(answer.result.is_ok());
-            self.show_answer(answer.node, &answer.result)?;
+            self.show_answer(&answer)?;
         }
         if answered < asked {
             // Who refused or went down did not need all the time.
@@ -275,10 +297,11 @@ impl PendingRequest<'_> {
         Ok(())
     }
 
-    fn show_answer(&self, node: NodeId, result: &Result<Bytes, NoAnswer>) -> Result<(), Failure> {
+    fn show_answer(&self, answer: &Answer) -> Result<(), Failure> {
+        let (node, result) = (answer.node, &answer.result);
         if self.output.is_json() {
             return match result {
-                Ok(reply) => self.show_reply_object(node, reply),
+                Ok(reply) => self.show_reply_object(node, reply, answer.headers()),
                 Err(why) => {
                     let may_have_arrived = matches!(
                         why,
@@ -291,7 +314,8 @@ impl PendingRequest<'_> {
         let took = show_duration(self.start.elapsed());
         match result {
             Ok(reply) => self.output.line(format_args!(
-                "{NAME}{node}{NAME:#}  {DIM}{took:>8}{DIM:#}  {}",
+                "{NAME}{node}{NAME:#}  {DIM}{took:>8}{DIM:#}  {}{}",
+                headers::to_text(answer.headers()),
                 human::payload(reply)
             )),
             Err(why) => self.output.line(format_args!(
@@ -306,6 +330,8 @@ const EXAMPLES: &str = "Examples:
       asks any one holder; the standard output is its answer and nothing else
   rolecast request thumbnails ... < photo.jpg > small.jpg
       asks with what it reads, as it is
+  rolecast request db:master 'read 17' --header trace-id=4bf9 ...
+      adds a header; those of the reply are shown on the standard error, or with --json
   rolecast request workers 'status' --all --timeout 500ms ...
       asks every holder, and says who did not answer
   rolecast request cache 'get 17' --prefer-site ams ...

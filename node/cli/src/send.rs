@@ -7,13 +7,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use rolecast::{Bytes, Channel, NotSent, Order, Receipt, SendError, SlowReceivers};
+use rolecast::{
+    Bytes, Channel, Headers, MemberInfo, NodeId, NotSent, Order, Receipt, SendError, SlowReceivers,
+};
 use tokio::io::AsyncReadExt as _;
 
 use crate::acknowledgements::Acknowledgements;
 use crate::address::{Address, PlaceOptions};
 use crate::duration::parse_duration;
 use crate::failure::Failure;
+use crate::headers::HeaderOptions;
 use crate::in_one_order::send_in_order;
 use crate::interrupt::Interrupt;
 use crate::messages::{Messages, send_problem};
@@ -35,7 +38,7 @@ pub(crate) struct SendArgs {
     /// Send this file as one message, of whatever length, to every holder
     #[arg(long, value_name = "PATH", conflicts_with_all = ["message", "anycast", "to"])]
     file: Option<PathBuf>,
-    /// Send to every holder of the role (the default)
+    /// Send to every holder of the role, and every subscriber of a matching pattern (the default)
     #[arg(long, group = "mode")]
     multicast: bool,
     /// Send each message to any one holder
@@ -60,6 +63,8 @@ pub(crate) struct SendArgs {
     #[arg(long, conflicts_with_all = ["anycast", "to", "file", "unordered", "causal", "k_safe", "keep_last"])]
     total_order: bool,
     #[command(flatten)]
+    headers: HeaderOptions,
+    #[command(flatten)]
     place: PlaceOptions,
     #[command(flatten)]
     patience: SendPatience,
@@ -73,6 +78,8 @@ pub(crate) struct SendArgs {
 pub(crate) struct BroadcastArgs {
     /// The message; without it, every line of the standard input is one
     message: Option<String>,
+    #[command(flatten)]
+    headers: HeaderOptions,
     #[command(flatten)]
     patience: SendPatience,
     #[command(flatten)]
@@ -95,6 +102,7 @@ struct Sending {
     address: Address,
     message: Option<String>,
     file: Option<PathBuf>,
+    headers: Headers,
     mode: Mode,
     order: Order,
     k_safe: u8,
@@ -144,7 +152,11 @@ pub(crate) fn run(args: SendArgs, output: &Output) -> Result<(), Failure> {
         return Err(Failure::usage(NotSent::NotOrdered.to_string()));
     }
     let sending = Sending {
-        address,
+        address: match mode {
+            Mode::Multicast => address.with_subscribers(),
+            _ => address,
+        },
+        headers: args.headers.parse()?,
         message: args.message,
         file: args.file,
         mode,
@@ -166,6 +178,7 @@ pub(crate) fn run_broadcast(args: BroadcastArgs, output: &Output) -> Result<(), 
         address: Address::everyone(),
         message: args.message,
         file: None,
+        headers: args.headers.parse()?,
         mode: Mode::Multicast,
         order: Order::default(),
         k_safe: 1,
@@ -206,16 +219,31 @@ impl Sending {
                 let channel = self.address.channel(node);
                 let role = channel.role().expect("the address was checked").clone();
                 if let Mode::InOneOrder = self.mode {
-                    let messages = Messages::new(self.message, role, interrupt);
+                    let messages = Messages::new(self.message, role, self.headers, interrupt);
                     return send_in_order(&channel.total_order(), messages, timeout, output).await;
                 }
                 let acknowledgements = Acknowledgements::collect(node.id(), &role);
+                if members
+                    .iter()
+                    .any(|member| self.address.means_subscriber(member))
+                {
+                    acknowledgements.expect_subscribers();
+                }
+                let headers = &self.headers;
                 let channel = channel.order(self.order).k_safe(self.k_safe);
                 if let Some(path) = &self.file {
-                    return send_file(&channel, path, acknowledgements, interrupt, timeout, output)
-                        .await;
+                    return send_file(
+                        &channel,
+                        path,
+                        headers,
+                        acknowledgements,
+                        interrupt,
+                        timeout,
+                        output,
+                    )
+                    .await;
                 }
-                let messages = Messages::new(self.message, role, interrupt);
+                let messages = Messages::new(self.message, role, headers.clone(), interrupt);
                 match self.mode {
                     Mode::Multicast if self.keep_last => {
                         let channel = channel.slow_receivers(SlowReceivers::KeepLast);
@@ -241,17 +269,40 @@ impl Sending {
                         .await
                     }
                     Mode::Anycast => {
-                        let send = |payload| channel.anycast(payload).timeout(timeout);
+                        let send =
+                            |payload| channel.anycast(payload).headers(headers).timeout(timeout);
                         send_singles(messages, send, output).await
                     }
                     Mode::To(prefix) => {
-                        let to = find_member(&prefix, &members)?.id;
-                        let send = |payload| channel.unicast(to, payload).timeout(timeout);
+                        let to = find_receiver(&prefix, &self.address, &members)?;
+                        let send = |payload| {
+                            channel
+                                .unicast(to, payload)
+                                .headers(headers)
+                                .timeout(timeout)
+                        };
                         send_singles(messages, send, output).await
                     }
                 }
             },
         )
+    }
+}
+
+/// Finds the node that `--to` names, and refuses one that only subscribes to the role.
+fn find_receiver(
+    prefix: &str,
+    address: &Address,
+    members: &[MemberInfo],
+) -> Result<NodeId, Failure> {
+    let member = find_member(prefix, members)?;
+    let why = address.why_not_subscribers(std::slice::from_ref(member));
+    match why.filter(|_| !address.is_held_by(member)) {
+        Some(why) => Err(Failure::failed(format!(
+            "not sent: {} is no holder; {why}",
+            member.id
+        ))),
+        None => Ok(member.id),
     }
 }
 
@@ -278,6 +329,7 @@ fn unreadable(path: &Path, problem: impl Display) -> Failure {
 async fn send_file(
     channel: &Channel,
     path: &Path,
+    headers: &Headers,
     acknowledgements: Acknowledgements,
     mut interrupt: Interrupt,
     patience: Duration,
@@ -293,9 +345,9 @@ async fn send_file(
         match metadata.is_file() && length > 0 {
             true => {
                 let stream = channel.multicast_reader(file.take(length));
-                stream.length(length).await
+                stream.length(length).headers(headers).await
             }
-            false => channel.multicast_reader(file).await,
+            false => channel.multicast_reader(file).headers(headers).await,
         }
     };
     let sent = tokio::select! {
@@ -349,7 +401,12 @@ async fn multicast_all(
 ) -> Result<(), Failure> {
     let mut interrupt = messages.interrupt();
     while let Some(payload) = messages.next().await? {
-        let send = || channel.multicast(payload.clone()).timeout(patience);
+        let send = || {
+            channel
+                .multicast(payload.clone())
+                .headers(messages.headers())
+                .timeout(patience)
+        };
         let receipt = tokio::select! {
             biased;
             receipt = once_held(channel, wait, send) => receipt,
@@ -409,7 +466,9 @@ async fn keep_last(
         };
         let key = first_word(&payload);
         let send = || {
-            let multicast = channel.multicast(payload.clone());
+            let multicast = channel
+                .multicast(payload.clone())
+                .headers(messages.headers());
             multicast.key(key.clone()).timeout(patience)
         };
         let receipt = tokio::select! {
@@ -489,6 +548,8 @@ const NODE_ID_DIGITS: usize = 64;
 const SEND_EXAMPLES: &str = "Examples:
   rolecast send chat 'hello' --seed 10.0.0.1:7400 --secret-file mesh.secret
       sends one message to every holder, and says who acknowledged it
+  rolecast send orders:new '17 shoes' --header region=eu-west ...
+      adds a header; `rolecast listen 'orders:*' --where region=eu-west` gets the message too
   tail -f app.log | rolecast send logs ...
       sends every line, as fast as the slowest holder takes them
   sensors | rolecast send readings --keep-last ...
@@ -510,7 +571,7 @@ const SEND_EXAMPLES: &str = "Examples:
   rolecast send chat 'psst' --to 3fa2 ...
       sends to the one node whose id starts with 3fa2
 
-Exit code 0 means that the program of every holder has taken every message, or with --keep-last a later one instead; what it did with it is not known.
+Exit code 0 means that the program of every holder and subscriber has taken every message, or with --keep-last a later one instead; what it did with it is not known.
 With --total-order it means that a majority of the electors has every message, and every holder gets it.";
 
 const BROADCAST_EXAMPLES: &str = "Examples:

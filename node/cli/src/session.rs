@@ -108,10 +108,10 @@ pub(crate) fn interrupted() -> Failure {
     Failure::failed("interrupted before it was done")
 }
 
-/// Checks the names of roles, and takes each once.
+/// Checks the names of roles and patterns, and takes each once.
 pub(crate) fn parse_roles(names: &[String]) -> Result<Vec<RoleName>, Failure> {
     let roles: Result<BTreeSet<RoleName>, _> =
-        names.iter().map(|name| RoleName::new(name)).collect();
+        names.iter().map(|name| RoleName::address(name)).collect();
     match roles {
         Ok(roles) => Ok(roles.into_iter().collect()),
         Err(error) => Err(Failure::usage(error.to_string())),

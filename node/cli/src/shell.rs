@@ -6,13 +6,13 @@ use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use rolecast::{Bytes, Limits};
+use rolecast::{Bytes, Headers, Limits};
 use rolecast_host::guardian::{Ending, Guarded, Input, Leftovers};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use crate::job_log::JobErrors;
-use crate::{human, orphans};
+use crate::{headers, human, orphans};
 
 /// How long output is awaited after the command has ended, if a process that stays has the pipe.
 const OUTPUT_WITHIN: Duration = Duration::from_millis(500);
@@ -23,6 +23,8 @@ pub(crate) struct Filter<'a> {
     pub(crate) line: &'a str,
     /// Variables to set, or to remove.
     pub(crate) variables: &'a [(&'static str, Option<String>)],
+    /// The command finds these in `ROLECAST_HEADER_*`, and no others.
+    pub(crate) headers: &'a Headers,
     pub(crate) leftovers: Leftovers,
     /// Gets the standard error; without it, that is this process's own.
     pub(crate) errors: Option<&'a mut JobErrors>,
@@ -79,6 +81,10 @@ impl Filter<'_> {
                         None => command.env_remove(name),
                     };
                 }
+                for name in headers::inherited_variables() {
+                    command.env_remove(name);
+                }
+                command.envs(headers::variables(self.headers));
                 command.stdout(Stdio::piped());
                 if self.errors.is_some() {
                     command.stderr(Stdio::piped());

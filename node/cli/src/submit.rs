@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::duration::parse_duration;
 use crate::failure::Failure;
+use crate::headers::HeaderOptions;
 use crate::human;
 use crate::interrupt::Interrupt;
 use crate::lines::unreadable_input;
@@ -78,11 +79,14 @@ pub(crate) struct SubmitArgs {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
+    headers: HeaderOptions,
+    #[command(flatten)]
     node: NodeOptions,
 }
 
 /// Submits a job, and shows its result.
 pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
+    let headers = args.headers.parse()?;
     let settings = args.node.settings(Part::Visitor("submit"), output)?;
     let seeds = settings.seeds.clone();
     with_node(
@@ -105,11 +109,11 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
             }
             let queue = node.queue(&args.queue);
             if let (Some(key), Some(parts)) = (&args.job, args.parts) {
-                let job = args.apply_to_keyed(queue.job(key).parts(parts));
+                let job = args.apply_to_keyed(queue.job(key).parts(parts).headers(&headers));
                 let result = await_keyed(node, &args, job, &source, interrupt, output).await;
                 return show(&args, result, output);
             }
-            let submit = args.apply_to(queue.submit(job));
+            let submit = args.apply_to(queue.submit(job).headers(&headers));
             let result = await_result(submit, node, &args.queue, interrupt, output).await;
             show(&args, result, output)
         },
@@ -351,6 +355,8 @@ const EXAMPLES: &str = "Examples:
       goes before other jobs, and is not begun later than in half a minute
   rolecast submit resize --text 'job 17' --attempts 5 --back-off 1s..10m ...
       retries after about 1, 2, 4 and 8 seconds, at another worker if there is one
+  rolecast submit resize photo.jpg --header tenant=acme ...
+      adds a header, which the worker's command finds in ROLECAST_HEADER_TENANT
   rolecast submit mail letter.txt --no-wait --attempts 5 ...
       ends as soon as a worker has taken the job, and leaves the retries to the workers
   rolecast submit merge --job 2026-12-22 --parts 4 --part shop-17 sales.csv ...

@@ -19,6 +19,8 @@ pub(crate) struct Tally {
     role: RoleName,
     /// The sending node, if it is among the receivers; it has no reader, and does not count.
     itself: Option<NodeId>,
+    /// What people are told that a message went to.
+    noun: &'static str,
     /// Messages that were sent.
     sent: u64,
     /// Messages of which it is known who has taken them.
@@ -45,6 +47,7 @@ impl Tally {
             role: role.clone(),
             // A visitor holds no other role.
             itself: (*role == RoleName::everyone()).then_some(sender),
+            noun: "holder",
             sent: 0,
             settled: 0,
             acknowledged_min: 0,
@@ -55,6 +58,11 @@ impl Tally {
             too_large: BTreeMap::new(),
             unsent: 0,
         }
+    }
+
+    /// Notes that not all who get the messages are holders.
+    pub(crate) fn add_subscribers(&mut self) {
+        self.noun = "receiver";
     }
 
     /// Adds a message that is in flight.
@@ -159,7 +167,7 @@ impl Tally {
             "*" => human::number_of(self.holders_max, "other node"),
             role => format!(
                 "{} of {NAME}{role}{NAME:#}",
-                human::number_of(self.holders_max, "holder")
+                human::number_of(self.holders_max, self.noun)
             ),
         };
         output.line(format_args!(

@@ -5,7 +5,8 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use rolecast::{Job, Node, NodeId, ReplyError};
+use rolecast::{Headers, Job, Node, NodeId, ReplyError};
+use rolecast_gateway::describe;
 use rolecast_gateway::units::parse_rate;
 use rolecast_host::guardian::{Input, Leftovers};
 use serde_json::json;
@@ -16,7 +17,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::duration::{parse_duration, show_duration};
 use crate::failure::Failure;
-use crate::human;
 use crate::interrupt::Interrupt;
 use crate::job_log::JobLog;
 use crate::node_options::{NodeOptions, Part};
@@ -24,6 +24,7 @@ use crate::output::Output;
 use crate::session::{OnInterrupt, with_node};
 use crate::shell::{Feed, Filter, FilterError};
 use crate::style::{BAD, DIM, GOOD, NAME};
+use crate::{headers, human};
 
 /// How long a worker that stops waits for the next part of a keyed job, before it leaves the job to another worker.
 const PART_WITHIN: Duration = Duration::from_secs(5);
@@ -62,6 +63,7 @@ struct Worked {
     number: u64,
     key: Option<String>,
     from: NodeId,
+    headers: Headers,
     attempt: u32,
     took: Duration,
     /// How many bytes the command got.
@@ -184,6 +186,7 @@ async fn run_job(
 ) -> Worked {
     let (began, _unfinished) = (Instant::now(), interrupt.postpone());
     let (key, from, attempt) = (job.key().map(str::to_owned), job.origin(), job.attempt());
+    let headers = job.headers().clone();
     let mut errors = log.of(number);
     let mut input = JobInput {
         job: &job,
@@ -197,6 +200,7 @@ async fn run_job(
             ("ROLECAST_ATTEMPT", Some(attempt.to_string())),
             ("ROLECAST_JOB", Some(key.clone().unwrap_or_default())),
         ],
+        headers: &headers,
         leftovers: Leftovers::Killed,
         errors: Some(&mut errors),
     };
@@ -235,6 +239,7 @@ async fn run_job(
         number,
         key,
         from,
+        headers,
         attempt,
         took,
         bytes,
@@ -295,6 +300,7 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
         number,
         key,
         from,
+        headers,
         attempt,
         took,
         bytes,
@@ -306,6 +312,7 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
             "event": "job", "queue": args.queue, "key": key, "origin": from.to_hex(), "attempt": attempt,
             "bytes": bytes, "result_bytes": result.as_ref().ok(), "failure": result.as_ref().err(),
             "ms": took.as_secs_f64() * 1_000.0, "job": number, "rejected": is_rejected,
+            "role": args.queue, "headers": describe::headers(&headers),
         }));
     }
     let time = human::time_of_day(human::unix_ms());
@@ -330,7 +337,8 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
         _ => format!(", attempt {attempt},"),
     };
     output.line(format_args!(
-        "{DIM}{time}{DIM:#}  job {number} {what}{again} {end}"
+        "{DIM}{time}{DIM:#}  job {number} {what}{again} {}{end}",
+        headers::to_text(&headers)
     ))
 }
 
@@ -344,6 +352,7 @@ const EXAMPLES: &str = "Examples:
 
 A command that exits with a code other than 0 has failed, and the last line of its standard error is the reason.
 The job is retried as often as its client allows; the command finds the number of the attempt in ROLECAST_ATTEMPT.
+It finds each header of the job in a variable: that of trace-id is ROLECAST_HEADER_TRACE_ID.
 Its standard error appears in the worker's own, line by line, with the job's number.
 Everything that a command has started is killed when its job ends or is cancelled, and when the worker dies.
 Of a keyed job, the command reads one part after the other, and finds the key in ROLECAST_JOB.";

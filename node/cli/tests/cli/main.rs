@@ -14,6 +14,7 @@ mod machine;
 mod mesh;
 mod names;
 mod process;
+mod pub_sub;
 mod queues;
 mod raw;
 mod usage;

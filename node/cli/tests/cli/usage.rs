@@ -88,7 +88,7 @@ fn wrong_flags_are_usage_errors() {
         &["send", "", "hi", "--of-service"],
         &["send", "list:*", "hi", "--keep-last"],
         &["request", "chat", "hi", "--all", "--prefer-site", "ams"],
-        &["listen", "list:*"],
+        &["listen", "*:list"],
         &["listen", "chat", "--raw", "--dir", "films"],
         &["listen", "--own-service"],
         &["listen", "chat", "--own-service", "--service", "db"],
