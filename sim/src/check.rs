@@ -8,20 +8,24 @@
 //! Begin with `observation`, the input, and `violation`, the output.
 //! `incarnations` tracks processes and their registrations, `flows` checks multicasts, and `calls` checks calls.
 //! `steady`, `views` and `bounds` check routing in quiet periods, convergence and queue limits.
+//! `inboxes` is a checker of its own, for the inboxes of one node that share flows.
 
 mod bounds;
 mod calls;
 mod flows;
+pub(crate) mod inboxes;
 mod incarnations;
 mod observation;
 mod steady;
 mod views;
 mod violation;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
-use rolecast_membership::{Event as MembershipEvent, NodeId, Time};
+use rolecast_membership::{Event as MembershipEvent, NodeId, RoleName, Time};
 use rolecast_protocol::{
-    Answer, CallId, Event, FlowId, Gap, Limits, Origin, Refusal, ReplyTo, Seq,
+    Answer, CallId, Event, FlowId, Gap, InboxId, Limits, Origin, Refusal, ReplyTo, Seq,
 };
 
 pub use bounds::{Bounds, check_link, check_usage, left_over};
@@ -122,6 +126,19 @@ impl ReferenceModel {
         let ((origin, flow), (first, last)) = (flow, messages);
         self.flows
             .arrived(&self.incarnations, process, origin, flow, first.0, last.0);
+    }
+
+    /// From here on, a process receives these roles only through patterns, and so takes no calls and no requests to them.
+    pub(crate) fn subscribes(&mut self, now: Time, process: ProcessId, roles: BTreeSet<RoleName>) {
+        self.incarnations.subscribe(process, roles);
+        if let Some(steady) = &mut self.steady {
+            steady.unsettle(now);
+        }
+    }
+
+    /// The registration that asked for a replay to this inbox has ended, so a sender that has not seen it replays nothing.
+    pub(crate) fn waive_replay(&mut self, process: ProcessId, inbox: InboxId) {
+        self.flows.waived.insert((process, inbox));
     }
 
     /// Restricts the final checks to the scenario's core, because the other places stay broken forever.
@@ -378,11 +395,13 @@ impl ReferenceModel {
 
     fn deliver(&mut self, process: ProcessId, receiving: Receiving) -> Result<Delivered, Broken> {
         let origin = receiving.origin;
+        let role = self.incarnations.role_of(process, receiving.inbox);
+        let is_asked = role.is_none_or(|role| self.incarnations.takes_calls(process, role));
         let requests: Vec<CallId> = receiving
             .batch
             .clone()
             .into_messages()
-            .filter_map(|message| message.call)
+            .filter_map(|message| message.call.filter(|_| is_asked))
             .collect();
         let delivered = self
             .flows

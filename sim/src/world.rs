@@ -5,7 +5,7 @@
 //!
 //! Begin with [`World::run`], which takes one [`Happening`] after another from the `schedule`.
 //! The state is in `process` (an engine and its driver's state), `application` (the program on it) and `network` (links and paths).
-//! The other modules are methods of [`World`]: `places` starts processes, `operations`, `larges` and `sites` play the workload, and `faults` plays the plan.
+//! The other modules are methods of [`World`]: `places` starts processes, `operations`, `larges`, `sites` and `patterns` play the workload, and `faults` plays the plan.
 //! `outputs` and `links` carry out what engines say, `probes` notes rare situations, and `rest` decides when the run is over.
 
 pub(crate) mod application;
@@ -15,6 +15,7 @@ mod links;
 mod network;
 mod operations;
 mod outputs;
+mod patterns;
 mod places;
 mod probes;
 pub(crate) mod process;
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Engine, FlowId, InboxId, Input, StreamKind};
 
+use crate::check::inboxes::SentSoFar;
 use crate::check::{
     Bounds, Broken, Name, Observation, ProcessId, Recorded, ReferenceModel, Violation, check_usage,
 };
@@ -124,6 +126,8 @@ pub(crate) struct World<'a> {
     #[cfg(feature = "canaries")]
     canary: Option<rolecast_protocol::Canary>,
     model: ReferenceModel,
+    /// What was sent before an inbox opens; kept only in a run with patterns.
+    sent_so_far: SentSoFar,
     trace: Trace,
     /// The observations of the run, if they are recorded.
     record: Option<Vec<Recorded>>,
@@ -195,6 +199,7 @@ impl<'a> World<'a> {
                 .with_arrivals()
                 .in_one_piece(scenario.stays_whole())
                 .in_calm(scenario.plan.faults.is_empty()),
+            sent_so_far: SentSoFar::new(),
             trace: Trace::new(sink),
             record: record.then(Vec::new),
             film,
@@ -455,6 +460,9 @@ impl<'a> World<'a> {
             self.output(now, process, output)?;
         }
         if outputs > 0 {
+            self.finish_arrival(now, process)?;
+            let told = self.processes[process.0 as usize].shared.inboxes.at_rest();
+            told.map_err(|broken| self.violation(now, process, broken))?;
             self.observe(now, process, Observation::AtRest)?;
         }
         if self.steps.is_multiple_of(usage_every(self.scenario.nodes)) {
@@ -479,6 +487,14 @@ impl<'a> World<'a> {
                 process,
                 observation: observation.clone(),
             });
+        }
+        if self.scenario.workload.has_patterns() {
+            let sent = match &observation {
+                Observation::Sent(sending) => Some(((process, sending.flow), sending.last.0)),
+                Observation::Announced { flow, .. } => Some(((process, *flow), 0)),
+                _ => None,
+            };
+            self.sent_so_far.extend(sent);
         }
         let delivered = self.model.observe(now, process, observation)?;
         if delivered.messages > 0 {

@@ -14,6 +14,7 @@ use crate::api::{
 };
 use crate::canary::planted;
 use crate::context::{Context, Notice};
+use crate::engine::Engine;
 use crate::group::patterns::Outlet;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
@@ -24,6 +25,8 @@ pub(crate) struct FanOut {
     /// For each flow, in the order of delivery. The flow's window bounds it.
     untaken: BTreeMap<FlowKey, VecDeque<Untaken>>,
     last_number: u64,
+    /// Whether each delivery is also shown undivided; see `Engine::show_whole_node`.
+    pub(crate) is_shown: bool,
     /// An origin's flow keeps its id and its numbers across the origin's incarnations.
     starts: BTreeMap<(InboxId, NodeId, FlowId), LateStart>,
 }
@@ -147,6 +150,10 @@ impl Context {
 
     fn fan_out(&mut self, role: &RoleName, mut delivery: Delivery) {
         let key = flow_of(&delivery).expect("only flows have outlets");
+        if self.fan_out.is_shown {
+            let (inbox, delivery) = (Engine::WHOLE_NODE, delivery.clone());
+            self.out.push_back(Output::Deliver { inbox, delivery });
+        }
         self.fan_out.last_number += 1;
         let number = self.fan_out.last_number;
         let (mut waiting, mut is_held) = (Vec::new(), false);

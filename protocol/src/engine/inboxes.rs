@@ -11,6 +11,18 @@ use crate::group::patterns::gets;
 use crate::wire::FlowKey;
 
 impl Engine {
+    /// The id under which [`Engine::show_whole_node`] delivers; no inbox has it.
+    #[doc(hidden)]
+    pub const WHOLE_NODE: InboxId = InboxId(0);
+
+    /// For simulators: once this node has had a pattern or a filter, each delivery of a flow goes to [`Engine::WHOLE_NODE`] before its parts go to the inboxes.
+    ///
+    /// A message that every filter leaves out is visible nowhere else. The ticket of such a copy must not be handed back.
+    #[doc(hidden)]
+    pub fn show_whole_node(&mut self) {
+        self.cx.fan_out.is_shown = true;
+    }
+
     /// Registers a role: messages sent to it from here on are delivered to the returned inbox.
     /// The inbox of a pattern gets the multicasts to every role that it matches.
     ///

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, Time};
-use rolecast_protocol::{Batch, CallId, FlowId, Gap, InboxId, Mode, Order, Origin, Seq};
+use rolecast_protocol::{Batch, CallId, FlowId, Gap, Headers, InboxId, Mode, Order, Origin, Seq};
 
 use super::incarnations::{Holder, IncarnationId, Incarnations, ProcessId, SeatId};
 use super::violation::Broken;
@@ -102,6 +102,8 @@ struct Sent {
     messages: Vec<(Bytes, Option<CallId>)>,
     /// The keys that they bear; the last ones may have none.
     keys: Vec<Bytes>,
+    /// Their headers; the last ones may have none.
+    headers: Vec<Headers>,
     /// How much of a window they use up.
     cost_bytes: usize,
     /// In ascending order.
@@ -174,6 +176,8 @@ pub(crate) struct Flows {
     keeping: BTreeSet<(ProcessId, FlowId)>,
     /// How many earlier messages each inbox asks to have replayed.
     asked: BTreeMap<(ProcessId, InboxId), u64>,
+    /// Those of them that need not get a replay.
+    pub(crate) waived: BTreeSet<(ProcessId, InboxId)>,
     /// How much of each flow is kept for them, if that is known.
     pub(crate) replay_bytes: Option<usize>,
     /// The flows from which a member was just evicted.
@@ -293,6 +297,7 @@ impl Flows {
         }
         let members = flow.seats(incarnations, &sending.holders)?;
         let (keys, cost_bytes) = (sending.batch.keys().to_vec(), sending.batch.cost_bytes());
+        let headers = sending.batch.headers().map(|all| all.to_vec());
         let messages = sending
             .batch
             .into_messages()
@@ -305,6 +310,7 @@ impl Flows {
             addressed_at,
             messages,
             keys,
+            headers: headers.unwrap_or_default(),
             cost_bytes,
             members: Arc::clone(&members),
             after,
@@ -346,7 +352,8 @@ impl Flows {
         self.check_held(incarnations, name, first.0, last)?;
         let flow = self.flows.get_mut(&name).expect("it was just found");
         let mut summary = Delivered::default();
-        for (seq, message) in (first.0..).zip(batch.into_messages()) {
+        for (index, message) in batch.clone().into_messages().enumerate() {
+            let seq = first.0 + index as u64;
             let sent = flow.check_message(
                 incarnations,
                 seat,
@@ -355,6 +362,7 @@ impl Flows {
                 &message.payload,
                 message.call,
             )?;
+            flow.check_headers(incarnations, sent, seq, batch.headers_of(index))?;
             summary.messages += 1;
             summary.bytes += message.payload.len() as u64;
             if summary.messages == 1 {

@@ -81,6 +81,8 @@ struct Process {
     name: Name,
     incarnation: IncarnationId,
     inboxes: BTreeMap<InboxId, Inbox>,
+    /// The roles that it receives only through patterns.
+    subscribed: BTreeSet<RoleName>,
     untold: bool,
     /// Whether it ever declared a peer down.
     declared: bool,
@@ -130,6 +132,7 @@ impl Incarnations {
             name,
             incarnation,
             inboxes: BTreeMap::new(),
+            subscribed: BTreeSet::new(),
             untold: false,
             declared: false,
             dead: BTreeSet::new(),
@@ -453,9 +456,21 @@ impl Incarnations {
         up.map(|incarnation| incarnation.process)
     }
 
+    pub(crate) fn subscribe(&mut self, process: ProcessId, roles: BTreeSet<RoleName>) {
+        self.processes[process.0 as usize].subscribed = roles;
+    }
+
+    /// Whether a process that receives a role holds it, as opposed to subscribing to it.
+    pub(crate) fn takes_calls(&self, process: ProcessId, role: &RoleName) -> bool {
+        let subscribed = &self.processes[process.0 as usize].subscribed;
+        subscribed.is_empty() || !subscribed.contains(&role.base())
+    }
+
     /// The processes that hold a role at present.
     pub(crate) fn holders_of(&self, role: &RoleName) -> Vec<ProcessId> {
-        let holds = |process: &ProcessId| self.seat_of(*process, role).is_some();
+        let holds = |process: &ProcessId| {
+            self.seat_of(*process, role).is_some() && self.takes_calls(*process, role)
+        };
         self.up().filter(holds).collect()
     }
 

@@ -150,12 +150,7 @@ impl Steady {
             | Observation::ClockSet { .. }
             | Observation::Renewed { .. }
             | Observation::TookUp { .. }
-            | Observation::Dropped { .. } => {
-                self.settled_at = self.settled_at.max(now + SETTLES);
-                self.made.clear();
-                self.turns.clear();
-                self.refused.clear();
-            }
+            | Observation::Dropped { .. } => self.unsettle(now),
             Observation::Calls(calling) => self.call(now, process, calling),
             Observation::Cancels { call } => {
                 self.made.remove(&(process, *call));
@@ -164,6 +159,14 @@ impl Steady {
             }
             _ => {}
         }
+    }
+
+    /// A node or one of its roles has changed.
+    pub(crate) fn unsettle(&mut self, now: Time) {
+        self.settled_at = self.settled_at.max(now + SETTLES);
+        self.made.clear();
+        self.turns.clear();
+        self.refused.clear();
     }
 
     fn call(&mut self, now: Time, process: ProcessId, calling: &Calling) {

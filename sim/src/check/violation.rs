@@ -5,7 +5,7 @@ mod told;
 use std::time::Duration;
 
 use rolecast_membership::{Epoch, RoleName, Time};
-use rolecast_protocol::{Answer, CallId, FlowId, Gap, Lagged, Seq, Started};
+use rolecast_protocol::{Answer, CallId, FlowId, Gap, Headers, Lagged, Seq, Started};
 
 use crate::scenario::plan::Slot;
 
@@ -42,6 +42,24 @@ pub enum Broken {
     Altered {
         /// Which.
         message: MessageName,
+    },
+    /// A message with other headers than were sent.
+    #[error("headers: {what} was sent with {sent:?} and delivered with {got:?}")]
+    HeadersAltered {
+        /// Which message, call or reply.
+        what: String,
+        /// The headers that were sent.
+        sent: Headers,
+        /// Those that were delivered.
+        got: Headers,
+    },
+    /// One of a node's inboxes that got more or less than its part of what the node received.
+    #[error("every matching inbox: the inbox of {inbox:?} {what}")]
+    Inbox {
+        /// Its role or pattern.
+        inbox: RoleName,
+        /// What it got or missed.
+        what: String,
     },
     /// A message delivered again.
     #[error("no duplication: {message} was delivered to the same inbox again")]

@@ -359,7 +359,7 @@ impl ProcessWitness {
                 role,
                 deadline,
             } => {
-                let to = Callee::All(engine.holders(role));
+                let to = Callee::All(engine.callable(role));
                 self.calls(Calling { call, to, deadline });
             }
             Sight::Calls {

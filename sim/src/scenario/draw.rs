@@ -130,6 +130,10 @@ fn draw_workload(
         window,
         bytes_max: bytes_max.min(BYTES_MAX),
     });
+    let workload = match family.patterns {
+        true => workload.with_patterns(seed),
+        false => workload,
+    };
     match family.tight {
         true => workload.without_haste(),
         false => workload,

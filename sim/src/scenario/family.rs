@@ -35,6 +35,8 @@ pub struct Family {
     pub(super) dead_links: bool,
     /// Whether most nodes are attached to daemons.
     pub(super) attached: bool,
+    /// Whether nodes subscribe to patterns and filter, and messages have headers.
+    pub(super) patterns: bool,
     /// The percentage of seeds that end with a core that works while the rest stays broken for good.
     pub(super) core_percent: u32,
     /// The family's relative weight among the seeds that name no family.
@@ -105,12 +107,13 @@ const BASE: Family = Family {
     tight: false,
     dead_links: false,
     attached: false,
+    patterns: false,
     core_percent: 0,
     weight: 2,
 };
 
 /// All families, those that a seed draws most often first.
-pub const FAMILIES: [Family; 22] = [
+pub const FAMILIES: [Family; 23] = [
     Family {
         name: "swarm",
         about: "Any traffic, any faults: each seed draws which kinds are on.",
@@ -399,6 +402,14 @@ pub const FAMILIES: [Family; 22] = [
         about: "Two daemons with attached processes, and everything that can break.",
         nodes: &[4, 4, 5, 5, 6, 7],
         attached: true,
+        weight: 0,
+        ..BASE
+    },
+    Family {
+        name: "patterns",
+        about: "As swarm, with headers, while nodes register and drop patterns, roles and filters that overlap.",
+        patterns: true,
+        core_percent: 10,
         weight: 0,
         ..BASE
     },

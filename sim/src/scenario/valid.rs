@@ -86,6 +86,17 @@ impl Scenario {
                 "a node holds a role of which there are only {roles}"
             ));
         }
+        let asks = workload.operations.iter().map(|operation| &operation.ask);
+        let later = asks.filter_map(|ask| match ask {
+            Ask::Register(subscription) => Some(subscription),
+            _ => None,
+        });
+        let mut subscriptions = workload.subscriptions.iter().flatten().chain(later);
+        if let Some(wrong) =
+            subscriptions.find(|s| !workload.has_patterns() || s.parse(workload).is_none())
+        {
+            return Some(format!("a node cannot register {wrong:?}"));
+        }
         let mut ids = BTreeSet::new();
         workload.operations.iter().find_map(|operation| {
             let id = operation.id;
@@ -174,7 +185,7 @@ fn is_possible(operation: &Operation, nodes: Slot, roles: u8) -> bool {
                 within_us,
                 ..
             } => to < nodes && fits(role, bytes, within_us),
-            Ask::Cancel => true,
+            Ask::Cancel | Ask::Register(_) | Ask::Unregister { .. } => true,
             Ask::TakeUp { role } | Ask::Drop { role } => role < roles,
             Ask::Move { site } => site < SITES,
         }

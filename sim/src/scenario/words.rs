@@ -8,7 +8,7 @@ use crate::scenario::Scenario;
 use crate::scenario::plan::{
     Breakage, CutShape, Edge, FOREVER_US, Fault, Harm, Manner, Paths, Restart, Slot, Span,
 };
-use crate::scenario::workload::{Ask, Choice, Operation, RoleIndex, SITES};
+use crate::scenario::workload::{Ask, Choice, Operation, RoleIndex, SITES, Subscription};
 
 /// A length of time in the unit that suits it.
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +59,10 @@ pub fn describe(scenario: &Scenario) -> Vec<String> {
             "in the end only {} have to be well",
             places(core.iter().copied())
         ));
+    }
+    for (node, subscriptions) in (0..).zip(&scenario.workload.subscriptions) {
+        let registers = |one| format!("when it starts, {}", registered(node, one));
+        lines.extend(subscriptions.iter().map(registers));
     }
     if let Some(canary) = &scenario.canary {
         lines.push(format!("the bug {canary} is planted in every engine"));
@@ -133,7 +137,19 @@ fn asked(scenario: &Scenario, operation: &Operation) -> String {
         Ask::Cancel => format!("n{node} gives up its oldest call"),
         Ask::TakeUp { role: which } => format!("n{node} takes up {}", role(which)),
         Ask::Drop { role: which } => format!("n{node} drops {}", role(which)),
+        Ask::Register(ref subscription) => registered(node, subscription),
+        Ask::Unregister { ref name } => format!("n{node} drops {name:?}"),
         Ask::Move { site } => format!("n{node} moves to site s{site}"),
+    }
+}
+
+fn registered(node: Slot, Subscription { name, conditions }: &Subscription) -> String {
+    match conditions.is_empty() {
+        true => format!("n{node} registers {name:?}"),
+        false => format!(
+            "n{node} registers {name:?} where {}",
+            conditions.join(" and ")
+        ),
     }
 }
 

@@ -11,8 +11,10 @@ use crate::scenario::plan::Slot;
 
 mod draw;
 mod mode;
+mod patterns;
 
 pub use draw::{Draft, Style};
+pub use patterns::Subscription;
 
 /// Everything that the applications of a run ask for, in the order of time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,9 @@ pub struct Workload {
     /// For each node, in which site it is when it starts; no node is in a site, if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<u8>,
+    /// For each node, what it registers when it starts, after `held`. If there are such lists, messages have headers. Whole nodes ignore them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subscriptions: Vec<Vec<Subscription>>,
 }
 
 /// One of the run's roles: those with names, then the one of everyone, and then each of them scoped to each site.
@@ -68,7 +73,12 @@ impl Ask {
             | Ask::Gather { bytes, .. }
             | Ask::Anycast { bytes, .. }
             | Ask::Unicast { bytes, .. } => *bytes as usize,
-            Ask::Cancel | Ask::TakeUp { .. } | Ask::Drop { .. } | Ask::Move { .. } => 0,
+            Ask::Cancel
+            | Ask::TakeUp { .. }
+            | Ask::Drop { .. }
+            | Ask::Register(_)
+            | Ask::Unregister { .. }
+            | Ask::Move { .. } => 0,
         }
     }
 }
@@ -169,6 +179,13 @@ pub enum Ask {
     Drop {
         /// Which.
         role: RoleIndex,
+    },
+    /// Register a role or a pattern, in a workload with subscriptions.
+    Register(Subscription),
+    /// Drop a role or a pattern.
+    Unregister {
+        /// Which.
+        name: String,
     },
     /// Say that the node is in this site.
     Move {

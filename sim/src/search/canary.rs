@@ -96,7 +96,7 @@ pub fn search(canary: Canary, seeds_max: u64, jobs: usize, mut on_seed: impl FnM
 /// What this bug breaks at a seed, if it is the bug that does.
 ///
 /// Each seed stands for three scenarios: the one that it draws, one of a family that no seed draws, and, of the first ones, one that once failed.
-/// The first [`LINK_SEEDS`] stand for three more: one with attached processes, and two in which links are cut so that every node stays reachable over routes.
+/// The first [`LINK_SEEDS`] stand for four more: one with attached processes, one with patterns, and two in which links are cut so that every node stays reachable over routes.
 #[must_use]
 pub fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
     let eager = Family::named("eager").expect("there is one");
@@ -116,15 +116,12 @@ pub fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
     if found.is_some() || seed >= LINK_SEEDS {
         return found;
     }
-    let dead_links = Family::named("dead-links").expect("there is one");
-    let scenario = Scenario::draw_from(dead_links, seed, None);
-    let found = broken_in(canary, scenario, Some(" --scenario dead-links"));
-    if found.is_some() {
-        return found;
-    }
-    let attached = Family::named("attached").expect("there is one");
-    let scenario = Scenario::draw_from(attached, seed, None);
-    let found = broken_in(canary, scenario, Some(" --scenario attached"));
+    let found = ["dead-links", "attached", "patterns"]
+        .iter()
+        .find_map(|name| {
+            let scenario = Scenario::draw_from(Family::named(name)?, seed, None);
+            broken_in(canary, scenario, Some(&format!(" --scenario {name}")))
+        });
     if found.is_some() {
         return found;
     }

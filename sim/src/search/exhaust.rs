@@ -167,6 +167,7 @@ impl Exhaust {
             keep_last_keys: Vec::new(),
             replays: Vec::new(),
             sites: Vec::new(),
+            subscriptions: Vec::new(),
         }
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{
-    Batch, BatchBuilder, CallId, FlowId, InboxId, Mode, Origin, Refusal, ReplyTo, SlowMembers,
-    Ticket,
+    Batch, BatchBuilder, CallId, FlowId, Headers, InboxId, Mode, Origin, Refusal, ReplyTo,
+    SlowMembers, Ticket,
 };
 
 use crate::check::Holder;
-use crate::random::Stream;
+use crate::random::{Purpose, Stream};
 
 /// One application.
 #[derive(Debug)]
@@ -52,6 +52,8 @@ struct Pace {
 #[derive(Debug)]
 pub(crate) struct AppInbox {
     pub(crate) role: RoleName,
+    /// How fast it is read.
+    pace: Pace,
     items: VecDeque<Item>,
     taking: bool,
     /// The large payloads of which something came.
@@ -134,17 +136,30 @@ pub(crate) struct Answering {
 /// The most batches that an application queues for a full flow; it drops further ones.
 const WAITING_MAX: usize = 32;
 
-impl Application {
-    pub(crate) fn new(mut stream: Stream) -> Self {
+impl Pace {
+    fn draw(stream: &mut Stream) -> Self {
         let (low_us, high_us) = *stream.pick(&[(1, 50), (1, 5_000), (200, 50_000)]);
         let pauses = *stream.pick(&[0, 0, 5, 30]);
+        Pace {
+            low_us,
+            high_us,
+            pauses,
+        }
+    }
+
+    fn delay(self, stream: &mut Stream) -> Duration {
+        if self.pauses > 0 && stream.between(0, 999) < u64::from(self.pauses) {
+            return stream.micros(500_000, 4_000_000);
+        }
+        stream.micros(self.low_us, self.high_us)
+    }
+}
+
+impl Application {
+    pub(crate) fn new(mut stream: Stream) -> Self {
         Application {
+            pace: Pace::draw(&mut stream),
             stream,
-            pace: Pace {
-                low_us,
-                high_us,
-                pauses,
-            },
             inboxes: BTreeMap::new(),
             flows: BTreeMap::new(),
             senders: BTreeMap::new(),
@@ -162,11 +177,19 @@ impl Application {
     pub(crate) fn open_inbox(&mut self, inbox: InboxId, role: RoleName) {
         let entry = AppInbox {
             role,
+            pace: self.pace,
             items: VecDeque::new(),
             taking: false,
             downloads: BTreeMap::new(),
         };
         self.inboxes.insert(inbox, entry);
+    }
+
+    /// Has an inbox read at a pace of its own.
+    pub(crate) fn draw_pace(&mut self, inbox: InboxId) {
+        if let Some(entry) = self.inboxes.get_mut(&inbox) {
+            entry.pace = Pace::draw(&mut self.stream);
+        }
     }
 
     /// Closes an inbox; what waited in it is never taken.
@@ -197,7 +220,7 @@ impl Application {
         if std::mem::replace(&mut entry.taking, true) {
             return None;
         }
-        Some(now + self.delay())
+        Some(now + entry.pace.delay(&mut self.stream))
     }
 
     /// A chunk of a large payload came; if the application has to be woken for it, says when.
@@ -248,7 +271,10 @@ impl Application {
         let taken = entry.items.drain(..count).collect();
         entry.taking = !entry.items.is_empty();
         let again = entry.taking;
-        (taken, again.then(|| now + self.delay()))
+        (
+            taken,
+            again.then(|| now + entry.pace.delay(&mut self.stream)),
+        )
     }
 
     /// Thinks about a request: an answer and when it is given, or nothing at all.
@@ -262,7 +288,7 @@ impl Application {
         self.last_answer += 1;
         self.answers
             .insert(self.last_answer, Answering { to, answer });
-        Some((now + self.delay(), self.last_answer))
+        Some((now + self.pace.delay(&mut self.stream), self.last_answer))
     }
 
     /// Takes the prepared answer; `None` if the application dropped it after a cancellation.
@@ -313,13 +339,6 @@ impl Application {
             && self.larges.is_empty()
     }
 
-    fn delay(&mut self) -> Duration {
-        if self.pace.pauses > 0 && self.stream.between(0, 999) < u64::from(self.pace.pauses) {
-            return self.stream.micros(500_000, 4_000_000);
-        }
-        self.stream.micros(self.pace.low_us, self.pace.high_us)
-    }
-
     fn reply_payload(&mut self) -> Bytes {
         let (mark, bytes) = (
             self.stream.between(0, u64::MAX),
@@ -342,6 +361,23 @@ pub(crate) fn payload(mark: u64, bytes: u32) -> Bytes {
     out.freeze()
 }
 
+/// The headers that are sent with a payload in a run with patterns. They follow from its mark, and one payload in four has none.
+pub(crate) fn headers_of(payload: &[u8]) -> Headers {
+    let mark = payload
+        .first_chunk()
+        .map_or(0, |mark| u64::from_be_bytes(*mark));
+    let mut stream = Stream::new(mark, Purpose::Application, 0);
+    let region = *stream.pick(&[None, Some("eu-west"), Some("eu-süd"), Some("us")]);
+    let trace = (region.is_some() && stream.percent(60)).then(|| format!("{mark:x}"));
+    let mut headers = Headers::new();
+    for (name, value) in [("Region", region), ("trace", trace.as_deref())] {
+        if let Some(value) = value {
+            headers.insert(name, value).expect("a valid header");
+        }
+    }
+    headers
+}
+
 /// What stands for a large payload in the place where it is announced.
 pub(crate) fn announcement(large: FlowId) -> Batch {
     Batch::single(Bytes::copy_from_slice(&large.0.to_be_bytes()), None)
@@ -353,14 +389,25 @@ pub(crate) fn end(complete: bool) -> Batch {
 }
 
 /// So many messages of this length, each unlike any other of the run, with one of so many keys; the first key is to have none.
-pub(crate) fn batch(mark: u64, count: u8, bytes: u32, keys: u8) -> Batch {
+pub(crate) fn batch(
+    mark: u64,
+    count: u8,
+    bytes: u32,
+    keys: u8,
+    headers_of: impl Fn(&[u8]) -> Headers,
+) -> Batch {
     if count <= 1 {
-        return Batch::single(payload(mark << 8, bytes), None).keyed(key(mark, 0, keys));
+        let payload = payload(mark << 8, bytes);
+        let headers = headers_of(&payload);
+        return Batch::single(payload, None)
+            .keyed(key(mark, 0, keys))
+            .with_headers(headers);
     }
     let mut builder = BatchBuilder::new();
     for number in 0..count {
         let payload = payload(mark << 8 | u64::from(number), bytes);
         builder.push_keyed(&payload, key(mark, number, keys));
+        builder.set_headers(&headers_of(&payload));
     }
     builder.take().expect("at least two messages were pushed")
 }
@@ -382,7 +429,7 @@ mod tests {
         assert_eq!(payload(7, 20).len(), 20);
         assert_ne!(payload(7, 20), payload(8, 20));
         assert_eq!(payload(7, 0).len(), 8);
-        let messages: Vec<_> = batch(1, 5, 100, 0).into_messages().collect();
+        let messages: Vec<_> = batch(1, 5, 100, 0, headers_of).into_messages().collect();
         assert_eq!(messages.len(), 5);
         assert!(
             messages

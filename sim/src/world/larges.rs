@@ -53,12 +53,13 @@ impl World<'_> {
         let chunks: std::collections::VecDeque<Bytes> = chunks.collect();
         let length = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         let length = announced.then_some(length);
+        let headers = self.headers_of(&payload(mark << 8, 0));
         let entry = &mut self.processes[process.0 as usize];
         let holders = entry.destinations_of(flow);
         let shown = entry.clock.at(now);
         match entry
             .engine
-            .open_large(shown, flow, length, rolecast_protocol::Headers::new())
+            .open_large(shown, flow, length, headers.clone())
         {
             Ok((large, accepted)) => {
                 let sender = LargeSender {
@@ -72,7 +73,7 @@ impl World<'_> {
                 };
                 entry.app.larges.insert(large, sender);
                 entry.app.announced.insert(large, role);
-                let batch = announcement(large);
+                let batch = announcement(large).with_headers(headers);
                 let sending = self.sending(process, flow, &accepted, holders, batch);
                 self.observe(now, process, Observation::Sent(sending))?;
                 let announced = Observation::Announced {

@@ -5,12 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{
-    Accepted, Batch, CallError, CallKind, FlowId, InboxId, Input, Mode, MulticastError, Pick,
-    SlowMembers, TakeUpError, Target,
+    Accepted, Batch, CallError, CallKind, Filter, FlowId, InboxId, Input, Mode, MulticastError,
+    Pick, SlowMembers, TakeUpError, Target,
 };
 
 use super::larges::IncomingLarge;
 use super::{Happening, World};
+use crate::check::inboxes::Position;
 use crate::check::{Broken, Callee, Calling, Observation, ProcessId, Sending, Violation};
 use crate::report::probe::sometimes;
 use crate::scenario::plan::Slot;
@@ -44,7 +45,7 @@ impl World<'_> {
             } => {
                 let (slow, keys) = scenario.workload.slow_holders(operation.node, mode);
                 let flow = self.flow(now, process, role, mode, slow)?;
-                let batch = batch(mark, count, bytes, keys);
+                let batch = batch(mark, count, bytes, keys, |p| self.headers_of(p));
                 self.queue_or_send(now, process, flow, batch)
             }
             Ask::Pattern { mode, count, bytes } => {
@@ -52,11 +53,11 @@ impl World<'_> {
                 for role in 0..scenario.workload.roles {
                     // The library expands a pattern into the roles that have a holder.
                     let engine = &self.processes[process.0 as usize].engine;
-                    if engine.holders(&self.role(role)).is_empty() {
+                    if engine.callable(&self.role(role)).is_empty() {
                         continue;
                     }
                     let flow = self.flow(now, process, role, mode, slow)?;
-                    let batch = batch(mark, count, bytes, keys);
+                    let batch = batch(mark, count, bytes, keys, |p| self.headers_of(p));
                     self.queue_or_send(now, process, flow, batch)?;
                 }
                 Ok(())
@@ -80,9 +81,15 @@ impl World<'_> {
                 self.take_up(now, process, usize::from(role))
             }
             Ask::Drop { role } if role < scenario.workload.roles => {
-                self.drop_role(now, process, role)
+                self.drop_role(now, process, self.role(role).as_str())
             }
             Ask::TakeUp { .. } | Ask::Drop { .. } => Ok(()),
+            Ask::Register(ref subscription) => match subscription.parse(&scenario.workload) {
+                Some((name, filter)) => self.register(now, process, &name, filter),
+                None => Ok(()),
+            },
+            Ask::Unregister { ref name } if name == RoleName::everyone().as_str() => Ok(()),
+            Ask::Unregister { ref name } => self.drop_role(now, process, name),
             Ask::Move { site } => self.move_to(now, process, site),
         }
     }
@@ -166,6 +173,9 @@ impl World<'_> {
         role: usize,
     ) -> Result<(), Violation> {
         let role = self.roles[role].clone();
+        if self.scenario.workload.has_patterns() {
+            return self.register(now, process, &role, Filter::new());
+        }
         let slot = self.name(process).slot;
         let replay = self.scenario.workload.replay(slot);
         let entry = &mut self.processes[process.0 as usize];
@@ -175,28 +185,7 @@ impl World<'_> {
             Ok(inbox) if !held => {
                 entry.app.open_inbox(inbox, role.clone());
                 entry.forget_destinations();
-                let Some(registration) = entry.registration(&role) else {
-                    return self.complain(
-                        now,
-                        process,
-                        format!("{role:?} was taken up without a registration"),
-                    );
-                };
-                self.observe(
-                    now,
-                    process,
-                    Observation::TookUp {
-                        inbox,
-                        role: role.clone(),
-                        registration,
-                    },
-                )?;
-                if replay > 0 {
-                    let messages = replay;
-                    let asks = Observation::AsksForPast { inbox, messages };
-                    self.observe(now, process, asks)?;
-                }
-                self.open_scoped(now, process, inbox, &role, replay)?;
+                self.took_up(now, process, inbox, &role, replay)?;
             }
             Err(TakeUpError::Held) if held => {}
             other => {
@@ -206,23 +195,48 @@ impl World<'_> {
         self.carry_out(now, process)
     }
 
-    fn drop_role(
+    /// Opens the reference model's inboxes for a role that a process has begun to receive.
+    pub(super) fn took_up(
         &mut self,
         now: Time,
         process: ProcessId,
-        role: RoleIndex,
+        inbox: InboxId,
+        role: &RoleName,
+        replay: u32,
     ) -> Result<(), Violation> {
-        let role = self.role(role);
+        let Some(registration) = self.processes[process.0 as usize].registration(role) else {
+            let what = format!("{role:?} was taken up without a registration");
+            return self.complain(now, process, what);
+        };
+        let took_up = Observation::TookUp {
+            inbox,
+            role: role.clone(),
+            registration,
+        };
+        self.observe(now, process, took_up)?;
+        if replay > 0 {
+            let messages = replay;
+            self.observe(now, process, Observation::AsksForPast { inbox, messages })?;
+        }
+        self.open_scoped(now, process, inbox, role, replay)
+    }
+
+    fn drop_role(&mut self, now: Time, process: ProcessId, name: &str) -> Result<(), Violation> {
         let entry = &mut self.processes[process.0 as usize];
-        let Some(inbox) = entry.app.inbox_of(&role) else {
+        let name = RoleName::address(name).ok();
+        let Some(inbox) = name.and_then(|name| entry.app.inbox_of(&name)) else {
             return Ok(());
         };
         let left = entry.app.close_inbox(inbox);
         sometimes!(self.reached, DroppedUntaken, if !left.is_empty());
         entry.forget_destinations();
         entry.engine.drop_role(entry.clock.at(now), inbox);
-        self.observe(now, process, Observation::Dropped { inbox })?;
-        self.close_scoped(now, process, inbox)?;
+        if self.scenario.workload.has_patterns() {
+            self.unregistered(now, process, inbox)?;
+        } else {
+            self.observe(now, process, Observation::Dropped { inbox })?;
+            self.close_scoped(now, process, inbox)?;
+        }
         self.carry_out(now, process)?;
         // Dropping an inbox drops the requests in it.
         for to in left.into_iter().flat_map(|item| item.requests) {
@@ -256,13 +270,19 @@ impl World<'_> {
                 );
             }
             if let Some((origin, flow, upto)) = item.upto {
-                let observation = Observation::Consumed {
-                    inbox: item.seen_in,
+                let position = Position {
+                    seat: item.seen_in,
                     origin,
                     flow,
                     upto,
                 };
-                self.observe(now, process, observation)?;
+                if self.scenario.workload.has_patterns() {
+                    let shared = &mut self.processes[process.0 as usize].shared;
+                    shared.inboxes.take(inbox, position);
+                    self.report_taken(now, process)?;
+                } else {
+                    self.observe(now, process, position.consumed())?;
+                }
             }
             for to in item.requests {
                 let app = &mut self.processes[process.0 as usize].app;
@@ -300,10 +320,9 @@ impl World<'_> {
             answer: answer.clone(),
         };
         self.observe(now, process, observation)?;
+        let answer = answer.map(|bytes| self.with_headers(bytes));
         // The caller may be gone, and that is all that an error tells an application.
-        let _ = self.tell(now, process, |engine, now| {
-            engine.reply(now, to, answer.map(Into::into))
-        });
+        let _ = self.tell(now, process, |engine, now| engine.reply(now, to, answer));
         self.carry_out(now, process)
     }
 
@@ -431,17 +450,20 @@ impl World<'_> {
         payload: Bytes,
         deadline: Time,
     ) -> Result<(), Violation> {
+        let payload = self.with_headers(payload);
         let entry = &mut self.processes[process.0 as usize];
         let role = entry.app.senders[&flow].role.clone();
         let holders = entry.destinations(&role);
+        let nodes = holders.iter().map(|holder| holder.node);
+        let asked = Vec::from_iter(nodes.filter(|&node| entry.sees_as_holder(node, &role)));
         match entry
             .engine
             .request_all(entry.clock.at(now), flow, payload.clone(), deadline)
         {
             Ok((call, accepted)) => {
                 entry.app.calls.push_back(call);
-                let to = Callee::All(holders.iter().map(|holder| holder.node).collect());
-                let batch = Batch::single(payload, Some(call));
+                let to = Callee::All(asked);
+                let batch = Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);
                 let sending = self.sending(process, flow, &accepted, holders, batch);
                 self.statistics.calls += 1;
                 let calling = Calling { call, to, deadline };
@@ -449,7 +471,7 @@ impl World<'_> {
                 self.observe(now, process, Observation::Sent(sending))?;
             }
             Err(MulticastError::Full | MulticastError::TooManyCalls { .. }) => {}
-            Err(MulticastError::NoHolder) if holders.is_empty() => {}
+            Err(MulticastError::NoHolder) if asked.is_empty() => {}
             Err(MulticastError::TooFewHolders { wanted, .. }) if holders.len() < wanted => {}
             Err(MulticastError::Leaving) if entry.leaving => {}
             Err(why) => return self.complain(now, process, format!("a gather: {why}")),
@@ -493,12 +515,13 @@ impl World<'_> {
         } else {
             CallKind::OneWay
         };
-        let entry = &mut self.processes[process.0 as usize];
         let to = Callee::One {
             target: target.clone(),
             kind,
             payload: payload.clone(),
         };
+        let payload = self.with_headers(payload);
+        let entry = &mut self.processes[process.0 as usize];
         match entry
             .engine
             .call(entry.clock.at(now), target.clone(), kind, payload, deadline)
@@ -512,7 +535,7 @@ impl World<'_> {
             Err(CallError::NoHolder) => {
                 sometimes!(self.reached, NoHolder);
                 if let Target::Any(role, _) = &target
-                    && !entry.engine.holders(role).is_empty()
+                    && !entry.engine.callable(role).is_empty()
                 {
                     let what = format!("a call to {role:?} found no holder, but holders are seen");
                     return self.complain(now, process, what);

@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 use rolecast_membership::{Event as MembershipEvent, Time};
 use rolecast_protocol::{
-    CloseReason, Delivery, Event, Gap, InboxId, Input, Lagged, Output, ReplyTo, SlowMembers,
-    Started, StreamKind, carries_messages, explain, payload_bytes,
+    Answer, CloseReason, Delivery, Event, Gap, InboxId, Input, Lagged, Output, ReplyTo,
+    SlowMembers, Started, StreamKind, carries_messages, explain, payload_bytes,
 };
 
 use super::larges::IncomingLarge;
@@ -21,8 +21,15 @@ impl World<'_> {
         output: Output,
     ) -> Result<(), Violation> {
         self.note_output(now, process, &output);
+        let output = match self.scenario.workload.has_patterns() {
+            true => self.shared_output(now, process, output)?,
+            false => Some(output),
+        };
+        let Some(output) = output else {
+            return Ok(());
+        };
         match output {
-            Output::DeliverMatch { .. } => unreachable!("no workload subscribes to a pattern"),
+            Output::DeliverMatch { .. } => unreachable!("only a run with patterns has any"),
             Output::Dial { addr, peer } => self.dial(now, process, addr, peer),
             Output::Close { link, reason } => {
                 sometimes!(self.reached, LinkRested, if reason == CloseReason::Idle);
@@ -83,7 +90,7 @@ impl World<'_> {
         }
     }
 
-    fn deliver(
+    pub(super) fn deliver(
         &mut self,
         now: Time,
         process: ProcessId,
@@ -99,6 +106,7 @@ impl World<'_> {
                 flow,
                 seq,
                 large,
+                headers,
                 ticket,
                 ..
             } => {
@@ -115,7 +123,7 @@ impl World<'_> {
                     origin,
                     flow,
                     first: seq,
-                    batch: announcement(large),
+                    batch: announcement(large).with_headers(headers),
                 };
                 (item, Observation::Delivered(receiving))
             }
@@ -168,7 +176,7 @@ impl World<'_> {
     }
 
     /// The inbox item and the observation for a batch or a call.
-    fn message_item(
+    pub(super) fn message_item(
         &mut self,
         process: ProcessId,
         inbox: InboxId,
@@ -274,6 +282,14 @@ impl World<'_> {
 
     fn event(&mut self, now: Time, process: ProcessId, event: Event) -> Result<(), Violation> {
         self.note_event(process, &event);
+        if let Event::Answered {
+            answer: Answer::Reply(payload),
+            headers,
+            ..
+        } = &event
+        {
+            self.check_headers(now, process, payload, headers)?;
+        }
         let entry = &mut self.processes[process.0 as usize];
         match &event {
             Event::Membership(event) => {
@@ -281,6 +297,8 @@ impl World<'_> {
                 if let MembershipEvent::Renewed(identity) = **event {
                     self.statistics.renewals += 1;
                     let registrations = entry.registrations();
+                    let former = std::mem::replace(&mut entry.epoch, identity.epoch);
+                    entry.shared.inboxes.renew(former);
                     for sender in entry.app.senders.values_mut() {
                         sender.evicted.clear();
                     }

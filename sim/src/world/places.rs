@@ -107,7 +107,8 @@ impl World<'_> {
         let stream_place = u64::from(slot) << 16 | u64::from(name.incarnation);
         let seed = derive(self.scenario.seed, Purpose::Engine, stream_place);
         let clock = self.places[usize::from(slot)].clock;
-        let engine = Engine::new(self.config(slot, identity), seed, clock.at(now));
+        let mut engine = Engine::new(self.config(slot, identity), seed, clock.at(now));
+        engine.show_whole_node();
         self.network.move_in(slot, id);
         let stream = Stream::new(self.scenario.seed, Purpose::Application, stream_place);
         let app = Application::new(stream);
@@ -127,7 +128,13 @@ impl World<'_> {
         let everyone = usize::from(self.scenario.workload.roles);
         self.take_up(now, id, everyone)?;
         held.into_iter()
-            .try_for_each(|role| self.take_up(now, id, usize::from(role)))
+            .try_for_each(|role| self.take_up(now, id, usize::from(role)))?;
+        let workload = &self.scenario.workload;
+        let subscriptions = workload.subscriptions.get(usize::from(slot));
+        let subscriptions = subscriptions.into_iter().flatten();
+        subscriptions
+            .filter_map(|subscription| subscription.parse(workload))
+            .try_for_each(|(name, filter)| self.register(now, id, &name, filter))
     }
 
     fn config(&self, slot: Slot, identity: Identity) -> Config {

@@ -13,6 +13,7 @@ use crate::scenario::plan::Slot;
 use crate::world::Happening;
 use crate::world::application::Application;
 use crate::world::network::{EndId, Party};
+use crate::world::patterns::Shared;
 
 /// One process.
 #[derive(Debug)]
@@ -25,6 +26,8 @@ pub(crate) struct Process {
     /// What its engine takes for the time.
     pub(crate) clock: Clock,
     pub(crate) app: Application,
+    /// Empty, except in a run with patterns.
+    pub(crate) shared: Shared,
     pub(crate) state: State,
     /// What came while it was paused.
     pub(crate) backlog: VecDeque<Happening>,
@@ -38,6 +41,8 @@ pub(crate) struct Process {
     pub(crate) drained: bool,
     /// The epoch in which it started.
     pub(crate) first_epoch: Epoch,
+    /// The epoch that its engine reported last.
+    pub(crate) epoch: Epoch,
     /// The nodes that its engine ever declared down.
     pub(crate) declared_down: BTreeSet<NodeId>,
     /// Destination sets as the engine would stamp them, until its view changes.
@@ -96,6 +101,7 @@ impl Process {
     ) -> Self {
         Process {
             first_epoch: engine.identity().epoch,
+            epoch: engine.identity().epoch,
             declared_down: BTreeSet::new(),
             id,
             name,
@@ -104,6 +110,7 @@ impl Process {
             engine,
             clock,
             app,
+            shared: Shared::default(),
             state: State::Running,
             backlog: VecDeque::new(),
             wake_at: None,
@@ -194,10 +201,27 @@ impl Process {
         self.engine.record().registration(role)
     }
 
+    /// The reference model's inboxes for roles without a scope.
+    pub(crate) fn seats(&self) -> Vec<(InboxId, RoleName)> {
+        let (seats, inboxes) = (&self.shared.seats, self.app.inboxes.iter());
+        match seats.is_empty() {
+            true => Vec::from_iter(inboxes.map(|(&id, inbox)| (id, inbox.role.clone()))),
+            false => Vec::from_iter(seats.iter().map(|(role, seat)| (seat.id, role.clone()))),
+        }
+    }
+
+    /// Whether a node holds a role in the engine's view, as opposed to subscribing to it.
+    pub(crate) fn sees_as_holder(&self, node: NodeId, role: &RoleName) -> bool {
+        let other = self.engine.other(node).map(|member| &member.record);
+        let record = other.filter(|_| node != self.node);
+        let record = record.unwrap_or(self.engine.record());
+        record.roles.contains_key(&role.base())
+    }
+
     /// All open inboxes with the registrations that the engine says they have.
     pub(crate) fn registrations(&self) -> Vec<(InboxId, Registration)> {
-        let inboxes = self.app.inboxes.iter();
-        let whole = inboxes.map(|(&id, inbox)| (id, &inbox.role));
+        let seats = self.seats();
+        let whole = seats.iter().map(|(id, role)| (*id, role));
         let scoped = self.app.scoped.iter();
         let scoped = scoped.map(|((_, role), &own)| (own, role));
         whole

@@ -10,6 +10,7 @@ use rolecast_protocol::{FlowId, Gap, InboxId, Origin};
 use super::World;
 use crate::check::{Observation, ProcessId, Violation};
 use crate::scenario::workload::{SCOPED_FIRST, SITES, scoped};
+use crate::world::process::Process;
 
 impl World<'_> {
     /// A node says that it is in this site.
@@ -31,12 +32,7 @@ impl World<'_> {
             return self.complain(now, process, format!("a move to {site} gave {why}"));
         }
         entry.forget_destinations();
-        let inboxes: Vec<(InboxId, RoleName)> = entry
-            .app
-            .inboxes
-            .iter()
-            .map(|(&id, inbox)| (id, inbox.role.clone()))
-            .collect();
+        let inboxes = entry.seats();
         for &(inbox, _) in &inboxes {
             self.close_scoped(now, process, inbox)?;
         }
@@ -96,7 +92,7 @@ impl World<'_> {
         Ok(())
     }
 
-    fn scoped_of(&self, process: ProcessId, inbox: InboxId) -> Vec<InboxId> {
+    pub(super) fn scoped_of(&self, process: ProcessId, inbox: InboxId) -> Vec<InboxId> {
         let scoped = self.processes[process.0 as usize].app.scoped.iter();
         let of_inbox = scoped.filter(|((of, _), _)| *of == inbox);
         of_inbox.map(|(_, &own)| own).collect()
@@ -126,12 +122,16 @@ impl World<'_> {
 
     /// To which role a flow goes.
     fn role_of(&self, origin: Origin, flow: FlowId) -> Option<&RoleName> {
+        self.sender_of(origin)?.app.role_of(flow)
+    }
+
+    /// The process that had this incarnation.
+    pub(super) fn sender_of(&self, origin: Origin) -> Option<&Process> {
         let incarnations = self.by_node.get(&origin.node).into_iter().flatten();
         let incarnations = incarnations.map(|incarnation| &self.processes[incarnation.0 as usize]);
-        let sender = incarnations
+        incarnations
             .filter(|p| p.first_epoch <= origin.epoch)
-            .last();
-        sender.and_then(|sender| sender.app.role_of(flow))
+            .last()
     }
 
     /// Reports a gap about the node's own incarnation to the scoped inboxes of an inbox too.

@@ -39,6 +39,23 @@ fn assert_engine_bugs_found<'a>(bugs: impl Iterator<Item = &'a Canary>, seeds_ma
 }
 
 #[test]
+fn the_bug_that_is_planted_in_records_is_found() {
+    use rolecast_membership::canary::{Canary, plant};
+
+    let patterns = Family::named("patterns").expect("there is one");
+    let bug = Canary::RegistrationNotInherited;
+    let bugs = [(bug, format!("{bug:?}"), SOON)];
+    assert_found("membership", bugs, |bug, seed| {
+        let scenario = Scenario::draw_from(patterns, seed, None);
+        let [with, without] = [Some(bug), None].map(|bug| {
+            plant(bug);
+            run(&scenario).violation
+        });
+        with.is_some() && without.is_none()
+    });
+}
+
+#[test]
 fn a_bug_has_a_name_a_sentence_and_a_line_in_the_list() {
     let list = include_str!("../../../docs/canaries.md");
     for canary in Canary::ALL {

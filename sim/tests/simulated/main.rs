@@ -7,6 +7,7 @@ mod electors;
 mod goldens;
 mod incarnations;
 mod partitions;
+mod patterns;
 mod planted;
 mod queues;
 mod quic;

@@ -129,6 +129,16 @@ fn seeds_375_to_499_hold() {
 }
 
 #[test]
+fn seeds_with_patterns_filters_and_headers_hold() {
+    let patterns = Family::named("patterns").expect("there is one");
+    for seed in 0..effort(25, 60) {
+        let scenario = Scenario::draw_from(patterns, seed, None);
+        assert_eq!(scenario.check(), Ok(()));
+        assert_holds(&scenario, &run(&scenario));
+    }
+}
+
+#[test]
 fn a_seed_gives_the_same_run_every_time() {
     for seed in 500..520 {
         let (one, other) = (

@@ -135,6 +135,7 @@ impl Flows {
         let kept = self.replay_bytes.zip(self.window_bytes);
         let kept = kept.map(|(kept, window)| kept.min(window / 2));
         let calm = self.calm
+            && !self.waived.contains(&place)
             && !self
                 .begun
                 .iter()

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
-use rolecast_protocol::{CallId, Order, Seq};
+use rolecast_protocol::{CallId, Headers, Order, Seq};
 
 use super::super::incarnations::{Holder, IncarnationId, Incarnations, ProcessId, SeatId};
 use super::super::violation::{Broken, MessageName};
@@ -94,6 +94,24 @@ impl Flow {
         }
         self.cursors.entry(seat).or_default().passed = seq;
         Ok(index)
+    }
+
+    /// Checks the headers with which a message of the batch at `index` was delivered.
+    pub(super) fn check_headers(
+        &self,
+        incarnations: &Incarnations,
+        index: usize,
+        seq: u64,
+        got: Headers,
+    ) -> Result<(), Broken> {
+        let batch = &self.sent[index];
+        let sent = batch.headers.get((seq - batch.first) as usize);
+        let sent = sent.cloned().unwrap_or_default();
+        if sent == got {
+            return Ok(());
+        }
+        let what = self.name(incarnations, seq).to_string();
+        Err(Broken::HeadersAltered { what, sent, got })
     }
 
     /// Whether something of `first..=last` was put into an inbox already, delivered or given up.

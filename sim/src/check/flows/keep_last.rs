@@ -212,7 +212,8 @@ impl Flow {
             for (index, (payload, _)) in sent.messages.iter().enumerate() {
                 let key = sent.keys.get(index).unwrap_or(&NO_KEY);
                 let bytes = largest.entry(key).or_default();
-                *bytes = payload.len().max(*bytes);
+                let headers = sent.headers.get(index).map_or(0, |h| h.encoded().len());
+                *bytes = (payload.len() + headers).max(*bytes);
             }
         }
         let each = |(key, bytes): (&Bytes, usize)| key.len() + bytes + KEPT_BYTES;

@@ -33,6 +33,8 @@ impl Program {
                     oldest.notify_one();
                 }
             }
+            // Only engines play subscriptions.
+            Ask::Register(_) | Ask::Unregister { .. } => {}
             Ask::Move { site } => {
                 if let Some(site) = self.0.workload.site(site) {
                     self.spawn(|this| this.move_to(site));

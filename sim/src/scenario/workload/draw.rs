@@ -91,6 +91,7 @@ impl Workload {
             keep_last_keys: (0..nodes).map(|node| keep_last_keys(seed, node)).collect(),
             replays: (0..nodes).map(|node| replay(seed, node)).collect(),
             sites,
+            subscriptions: Vec::new(),
         }
     }
 }

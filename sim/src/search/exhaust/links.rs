@@ -255,6 +255,7 @@ fn workload(nodes: Slot) -> Workload {
         keep_last_keys: Vec::new(),
         replays: Vec::new(),
         sites: Vec::new(),
+        subscriptions: Vec::new(),
     }
 }
 

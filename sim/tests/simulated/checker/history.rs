@@ -102,6 +102,7 @@ pub(crate) fn settled(upto: u64) -> Observation {
 
 pub(crate) fn answered(call: CallId, number: u32, answer: Answer) -> Observation {
     Observation::Told(Event::Answered {
+        headers: Default::default(),
         call,
         node: Some(node(number)),
         answer,

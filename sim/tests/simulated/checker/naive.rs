@@ -109,6 +109,7 @@ impl<'a> History<'a> {
                 node,
                 answer,
                 last,
+                ..
             } => self.is_answered(
                 at,
                 process,

@@ -63,6 +63,7 @@ fn a_call_that_does_not_arrive_is_noticed() {
     let call = CallId(1);
     let ends = |answer| {
         let ended = Observation::Told(Event::Answered {
+            headers: Default::default(),
             call,
             node: None,
             answer,

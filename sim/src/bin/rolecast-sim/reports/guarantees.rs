@@ -248,6 +248,7 @@ fn scenario(holders: Slot, traffic: Option<Traffic>, plan: FaultPlan) -> Scenari
             keep_last_keys: Vec::new(),
             replays: Vec::new(),
             sites: Vec::new(),
+            subscriptions: Vec::new(),
         },
         core: None,
         ..Scenario::draw_from(calm, 1, Some(nodes))

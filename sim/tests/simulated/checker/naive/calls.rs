@@ -40,6 +40,7 @@ impl<'a> History<'a> {
                 node,
                 answer,
                 last,
+                ..
             }) = &recorded.observation
             else {
                 return None;

@@ -439,6 +439,7 @@ fn change_event(event: &mut Event, stream: &mut Stream) {
             node,
             answer,
             last,
+            ..
         } => match stream.index(5) {
             0 => call.0 = near(call.0, stream),
             1 => *node = None,

@@ -197,7 +197,12 @@ fn smallest(ask: &mut Ask) -> bool {
         }
         Ask::Anycast { near, bytes, .. } => replace(near, None) | replace(bytes, SMALL),
         Ask::Gather { bytes, .. } | Ask::Unicast { bytes, .. } => replace(bytes, SMALL),
-        Ask::Cancel | Ask::TakeUp { .. } | Ask::Drop { .. } | Ask::Move { .. } => false,
+        Ask::Cancel
+        | Ask::TakeUp { .. }
+        | Ask::Drop { .. }
+        | Ask::Register(_)
+        | Ask::Unregister { .. }
+        | Ask::Move { .. } => false,
     }
 }
 
