@@ -241,31 +241,42 @@ impl Engine {
     }
 
     fn add_holder_of_all(&mut self, record: &Record) {
-        let Identity { id, epoch, .. } = record.identity;
-        for (role, &registration) in &record.roles {
-            self.add_holder(id, epoch, registration, role);
-        }
+        self.replace_registrations(record.identity.id, Vec::new(), Some(record));
     }
 
     fn remove_holder_of_all(&mut self, node: NodeId) {
-        for role in self.cx.group.registered_by(node) {
-            self.remove_holder(node, &role);
-        }
+        self.replace_registrations(node, self.cx.group.registered_by(node), None);
     }
 
     fn change_registrations(&mut self, before: &Record, after: &Record) {
-        // A node that exchanged one matching registration for another stays in its flows throughout.
-        if !after.inherited.is_empty() {
-            self.add_holder_of_all(after);
+        let roles = before.roles.keys();
+        let dropped =
+            roles.filter(|role| !after.roles.contains_key(*role) && !planted!(DroppedRoleKept));
+        self.replace_registrations(before.identity.id, dropped.cloned().collect(), Some(after));
+    }
+
+    /// Removes a node's `dropped` roles and patterns, and adds those of its record.
+    ///
+    /// Flows see only the result: with a part of a node's overlapping registrations, they would name it under a wrong one.
+    fn replace_registrations(
+        &mut self,
+        node: NodeId,
+        dropped: Vec<RoleName>,
+        record: Option<&Record>,
+    ) {
+        let group = &mut self.cx.group;
+        let mut changed = dropped;
+        changed.retain(|role| group.delete_holder(role, node));
+        if let Some(record) = record {
+            for (role, &registration) in &record.roles {
+                if group.insert_holder(role, node, record.identity.epoch, registration) {
+                    changed.push(role.clone());
+                }
+            }
         }
-        for role in before
-            .roles
-            .keys()
-            .filter(|role| !after.roles.contains_key(*role) && !planted!(DroppedRoleKept))
-        {
-            self.remove_holder(before.identity.id, role);
+        for role in &changed {
+            self.on_holders_changed(role);
         }
-        self.add_holder_of_all(after);
     }
 
     /// Records that a node holds a role.
