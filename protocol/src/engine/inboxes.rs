@@ -85,8 +85,11 @@ impl Engine {
         if self.cx.group.fans_out {
             self.cx.forget_inbox(inbox);
             self.route_notices(now);
-            for (key, delivered) in self.shared_flows(&role) {
-                self.release_unshared(now, key, delivered);
+            // The inbox of a pattern never has a ticket from before the node's first pattern.
+            if !role.is_pattern() {
+                for (key, delivered) in self.shared_flows(&role) {
+                    self.release_unshared(now, key, delivered);
+                }
             }
         }
         self.finish_step(now);
