@@ -23,6 +23,9 @@ pub(crate) struct Calls {
     /// Calls are boxed, because each B-tree node reserves room for eleven values.
     by_id: BTreeMap<CallId, Box<Call>>,
     by_deadline: BTreeSet<(Time, CallId)>,
+    /// The subscribers that were sent a request to all and have not passed it over, each with the request's deadline.
+    /// One that has registered the role meanwhile delivers the request, and has to learn when it ends.
+    unawaited: BTreeMap<(CallId, NodeId), (Epoch, Time)>,
     /// How many answers are outstanding from each node. Some entries are 0.
     outstanding: BTreeMap<NodeId, u32>,
     /// For each node: its incarnation, how many calls to it timed out in a row, and when the last one did.
@@ -106,6 +109,11 @@ impl Calls {
         self.by_deadline.insert((deadline, id));
         let kind = Kind::All { waiting };
         self.by_id.insert(id, Box::new(Call { deadline, kind }));
+    }
+
+    /// Records a member that is sent a request to all, and whose answer is not awaited.
+    pub(crate) fn insert_unawaited(&mut self, id: CallId, to: Recipient, deadline: Time) {
+        self.unawaited.insert((id, to.node), (to.epoch, deadline));
     }
 
     /// Removes a call.

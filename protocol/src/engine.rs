@@ -244,6 +244,7 @@ impl Engine {
         self.cx.link_layer().release_stuck_forwarded();
         self.route_notices(now);
         self.release_known(now);
+        self.calls.expire_unawaited(&mut self.cx, now);
         self.receiver.tick_quarantine(&mut self.cx, now);
         self.route_notices(now);
         let Engine {

@@ -216,6 +216,17 @@ impl Calls {
         }
     }
 
+    /// Cancels expired requests at the members that were not awaited and have not answered.
+    pub(crate) fn expire_unawaited(&mut self, cx: &mut Context, now: Time) {
+        for ((call, node), (epoch, deadline)) in std::mem::take(&mut self.unawaited) {
+            if deadline <= now {
+                self.send_cancel(cx, call, Recipient { node, epoch });
+            } else if node == cx.me.id || !cx.links.is_over(node, epoch) {
+                self.unawaited.insert((call, node), (epoch, deadline));
+            }
+        }
+    }
+
     /// Ends the calls whose deadline has passed.
     pub(crate) fn expire_calls(&mut self, cx: &mut Context, now: Time) {
         while let Some((call, expired)) = self.pop_expired(now) {
@@ -280,6 +291,7 @@ impl Calls {
         payload: Payload,
     ) {
         if !self.awaits(call, from.node, from.epoch) {
+            self.unawaited.remove(&(call, from.node));
             return;
         }
         self.clear_timeouts(from.node);

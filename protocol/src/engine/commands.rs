@@ -11,6 +11,7 @@ use crate::api::headers::Headers;
 use crate::api::mode::{Mode, SlowMembers};
 use crate::api::{Accepted, CallId, CallKind, FlowId, Payload, Refusal, ReplyTo, Target};
 use crate::engine::Engine;
+use crate::link::session::Recipient;
 use crate::ordering::causal;
 use crate::sender::FlowOut;
 use crate::wire::batch::{Batch, Note};
@@ -320,7 +321,12 @@ impl Engine {
         let holders = self.cx.group.holders_of(&flow.role);
         let holds =
             |(node, _): &(NodeId, Epoch)| holders.binary_search_by_key(node, |h| h.node).is_ok();
-        let waiting: BTreeMap<NodeId, Epoch> = flow.members().filter(holds).collect();
+        let (waiting, mut unawaited): (BTreeMap<NodeId, Epoch>, _) =
+            flow.members().partition(holds);
+        if flow.mode.k_safe <= 1 {
+            // This node passes its own request over at once.
+            unawaited.remove(&self.cx.me.id);
+        }
         if waiting.is_empty() {
             return Err(MulticastError::NoHolder);
         }
@@ -328,6 +334,10 @@ impl Engine {
         let batch = Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);
         let accepted = self.send_batch(now, id, batch)?;
         self.calls.insert_all(call, waiting, deadline);
+        for (node, epoch) in unawaited {
+            self.calls
+                .insert_unawaited(call, Recipient { node, epoch }, deadline);
+        }
         Ok((call, accepted))
     }
 }
