@@ -99,8 +99,8 @@ pub(crate) struct FlowOut {
     eviction: Eviction,
     /// Recent messages, kept for replay to members that join later.
     history: History,
-    /// The last message that was delivered to this node itself.
-    delivered_own: u64,
+    /// The last message that was delivered to this node itself, or reported to it as missed.
+    pub(crate) delivered_own: u64,
     /// The state of the large payload, if this flow carries the chunks of one.
     pub(crate) large: Option<Outgoing>,
 }
@@ -396,10 +396,11 @@ impl FlowOut {
         begins.then_some((member.start, member.replayed))
     }
 
-    /// The last message that was delivered to this node itself, if it is a member.
+    /// The last message that was delivered or reported to this node itself, if it is a member.
     pub(crate) fn handed_to_own_inbox(&self, me: NodeId) -> Option<u64> {
         let (_, member) = self.members.of(me)?;
-        Some(if member.begun { self.delivered_own } else { 0 })
+        let has_begun = member.begun || self.delivered_own >= member.start;
+        Some(if has_begun { self.delivered_own } else { 0 })
     }
 
     /// The current members, as node and epoch.

@@ -370,10 +370,11 @@ fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
         first,
         upto,
     });
-    let inbox = cx.group.outlet(&sender.flows[&id].role);
+    let inbox = cx.group.outlet(&flow.role);
     let Some((inbox, (first, last))) = inbox.zip(own) else {
         return;
     };
+    flow.delivered_own = last;
     let origin = Origin {
         node: cx.me.id,
         epoch: cx.me.epoch,

@@ -229,6 +229,7 @@ impl Sender {
         let start = flow
             .mark_first_delivery(node)
             .map_or(flow.next(), |(start, _)| start);
+        flow.delivered_own = start - 1;
         cx.event(Event::Readmitted {
             flow: id,
             node,
@@ -311,7 +312,7 @@ impl Sender {
 
     /// Tells a lagging member and the local program which messages were superseded.
     pub(crate) fn leave_out(
-        &self,
+        &mut self,
         cx: &mut Context,
         id: FlowId,
         to: Recipient,
@@ -336,7 +337,9 @@ impl Sender {
             cx.push(to, &head, Bytes::new(), Cargo::Plain);
             return;
         }
-        if let Some(inbox) = cx.group.outlet(&self.flows[&id].role) {
+        let flow = self.flows.get_mut(&id).expect("it is open");
+        flow.delivered_own = last;
+        if let Some(inbox) = cx.group.outlet(&flow.role) {
             cx.report_superseded(&inbox, cx.own_key(id), first, last);
         }
     }
