@@ -259,11 +259,6 @@ impl Engine {
         sender.end_leaving(cx, now);
         repair::missing::notify_lagging(cx, receiver);
         receiver.tick(cx, now);
-        let me = cx.me.id;
-        cx.fan_out.retain_flows(|key| match key.origin == me {
-            true => sender.flows.contains_key(&key.flow),
-            false => receiver.flows.contains_key(&key),
-        });
         self.route_notices(now);
         self.expire_unconfirmed_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.

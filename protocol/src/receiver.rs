@@ -59,6 +59,8 @@ pub(crate) struct Receiver {
 pub(crate) struct FlowIn {
     pub(crate) key: FlowKey,
     pub(crate) mode: Mode,
+    /// The origin's incarnation in which the flow began.
+    pub(crate) born: Epoch,
     /// The peer that announced the flow: the origin, or the first peer to announce it until the origin does.
     announcer: NodeId,
     /// This node's registration of the role, according to the newest destination set that names this node.
@@ -224,6 +226,7 @@ impl FlowIn {
         FlowIn {
             key,
             mode,
+            born: key.epoch,
             announcer: key.origin,
             registration,
             own_epoch: epoch,

@@ -60,7 +60,7 @@ pub(crate) struct FlowOut {
     /// The current incarnation of this node.
     epoch: Epoch,
     /// The incarnation in which message 1 was, or will be, sent.
-    first_epoch: Epoch,
+    pub(crate) first_epoch: Epoch,
     /// The first message of the current incarnation.
     first: u64,
     version: u32,

@@ -5,6 +5,7 @@
 //! A node that never had a pattern or a filter skips all of this.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 
 use rolecast_membership::{Epoch, NodeId, RoleName};
 
@@ -27,8 +28,8 @@ pub(crate) struct FanOut {
     last_number: u64,
     /// Whether each delivery is also shown undivided; see `Engine::show_whole_node`.
     pub(crate) is_shown: bool,
-    /// An origin's flow keeps its id and its numbers across the origin's incarnations.
-    starts: BTreeMap<(InboxId, NodeId, FlowId), LateStart>,
+    /// An inbox has one entry for each flow that the node was receiving when the inbox opened.
+    starts: BTreeMap<(Lineage, InboxId), LateStart>,
 }
 
 /// One delivery of a flow.
@@ -43,34 +44,60 @@ pub(crate) struct Untaken {
     waiting: Vec<(InboxId, usize)>,
 }
 
+/// A flow over all incarnations of its origin's process, through which it keeps its id and its numbers.
+///
+/// A process that restarts uses the same ids for other flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Lineage {
+    origin: NodeId,
+    flow: FlowId,
+    /// The incarnation in which the flow began.
+    born: Epoch,
+}
+
+impl Lineage {
+    fn of(key: FlowKey, born: Epoch) -> Self {
+        let FlowKey { origin, flow, .. } = key;
+        Lineage { origin, flow, born }
+    }
+
+    /// The entries of all inboxes for the lineages with this id that began from `born` to the flow's own incarnation.
+    fn since(key: FlowKey, born: Epoch) -> RangeInclusive<(Lineage, InboxId)> {
+        let last = Lineage::of(key, key.epoch.max(born));
+        (Lineage::of(key, born), InboxId(0))..=(last, InboxId(u64::MAX))
+    }
+}
+
 /// Where an inbox begins in a flow that the node was already receiving for another inbox.
 #[derive(Debug)]
 struct LateStart {
-    epoch: Epoch,
+    /// The last incarnation of the origin that is known to continue the flow.
+    latest: Epoch,
     first: u64,
     is_reported: bool,
 }
 
 impl FanOut {
     /// Records that an inbox gets a flow's messages from `first` on. It gets nothing of a large payload that has begun.
-    pub(crate) fn begin_late(&mut self, inbox: InboxId, key: FlowKey, first: u64) {
-        let start = LateStart {
-            epoch: key.epoch,
+    pub(crate) fn begin_late(&mut self, inbox: InboxId, key: FlowKey, born: Epoch, first: u64) {
+        let start = self.starts.entry((Lineage::of(key, born), inbox));
+        let start = start.or_insert(LateStart {
+            latest: key.epoch,
             first,
             is_reported: first == 1,
-        };
-        self.starts.insert((inbox, key.origin, key.flow), start);
+        });
+        start.latest = start.latest.max(key.epoch);
+        start.first = start.first.max(first);
+        start.is_reported &= first == 1;
     }
 
-    /// Forgets where inboxes began in flows that have ended.
-    pub(crate) fn retain_flows(&mut self, exists: impl Fn(FlowKey) -> bool) {
-        self.starts.retain(|&(_, origin, flow), start| {
-            exists(FlowKey {
-                origin,
-                epoch: start.epoch,
-                flow,
-            })
-        });
+    /// Records that a flow which began in the origin's incarnation `born` continues under this key.
+    pub(crate) fn continue_flow(&mut self, key: FlowKey, born: Epoch) {
+        for ((lineage, _), start) in self.starts.range_mut(Lineage::since(key, born)) {
+            if lineage.born == born {
+                start.latest = start.latest.max(key.epoch);
+            }
+        }
     }
 
     /// Forgets the deliveries to an incarnation of this node that has ended.
@@ -84,8 +111,8 @@ impl FanOut {
     }
 
     fn misses_payload(&self, inbox: InboxId, key: FlowKey) -> bool {
-        let start = self.starts.get(&(inbox, key.origin, key.flow));
-        start.is_some_and(|start| start.epoch == key.epoch)
+        let lineage = Lineage::of(key, key.epoch);
+        self.starts.contains_key(&(lineage, inbox))
     }
 
     /// Cuts off what precedes a late inbox's start. Returns the `Started` item that is due, and what is left of the delivery.
@@ -98,8 +125,9 @@ impl FanOut {
         if key.flow.is_large() {
             return (None, (!self.misses_payload(inbox, key)).then_some(delivery));
         }
-        let id = (inbox, key.origin, key.flow);
-        let Some(start) = self.starts.get_mut(&id) else {
+        let mut starts = self.starts.range_mut(Lineage::since(key, Epoch(0)));
+        let own = starts.rfind(|((_, own), start)| *own == inbox && key.epoch <= start.latest);
+        let Some((_, start)) = own else {
             return (None, Some(delivery));
         };
         let (first, last) = match &mut delivery {
@@ -110,20 +138,15 @@ impl FanOut {
             }
             Delivery::Gap(Gap::Range { first, last, .. })
             | Delivery::Lagged(Lagged { first, last, .. }) => (first, *last),
-            Delivery::Started(started) if key.epoch >= start.epoch => {
+            Delivery::Started(started) => {
                 start.is_reported = true;
                 // A flow that starts over for another registration may replay earlier messages.
                 start.first = start.first.min(started.first.0);
                 return (None, Some(delivery));
             }
-            _ => return (None, (key.epoch >= start.epoch).then_some(delivery)),
+            _ => return (None, Some(delivery)),
         };
-        if key.epoch > start.epoch && first.0 < start.first {
-            // The origin has restarted, and this is another flow with the same id.
-            self.starts.remove(&id);
-            return (None, Some(delivery));
-        }
-        if key.epoch < start.epoch || last.0 < start.first {
+        if last.0 < start.first {
             return (None, None);
         }
         first.0 = first.0.max(start.first);
@@ -271,7 +294,7 @@ impl Context {
 
     /// Stops waiting for an inbox that was dropped.
     pub(crate) fn forget_inbox(&mut self, inbox: InboxId) {
-        self.fan_out.starts.retain(|(own, ..), _| *own != inbox);
+        self.fan_out.starts.retain(|(_, own), _| *own != inbox);
         for untaken in self.fan_out.untaken.values_mut().flatten() {
             untaken.waiting.retain(|(waiting, _)| *waiting != inbox);
         }

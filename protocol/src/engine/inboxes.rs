@@ -1,6 +1,6 @@
 //! Registering and dropping roles and patterns, also while other inboxes of this node share their flows.
 
-use rolecast_membership::{RoleName, Time};
+use rolecast_membership::{Epoch, RoleName, Time};
 
 use crate::api::error::TakeUpError;
 use crate::api::headers::Filter;
@@ -64,8 +64,9 @@ impl Engine {
             inbox,
             registration,
         } = self.cx.group.register(now, &role, replay, filter)?;
-        for (key, delivered) in self.shared_flows(&role) {
-            self.cx.fan_out.begin_late(inbox, key, delivered + 1);
+        for (key, born, delivered) in self.shared_flows(&role) {
+            let born = if key.flow.is_large() { key.epoch } else { born };
+            self.cx.fan_out.begin_late(inbox, key, born, delivered + 1);
         }
         self.add_holder(self.cx.me.id, self.cx.me.epoch, registration, &role);
         self.finish_step(now);
@@ -87,7 +88,7 @@ impl Engine {
             self.route_notices(now);
             // The inbox of a pattern never has a ticket from before the node's first pattern.
             if !role.is_pattern() {
-                for (key, delivered) in self.shared_flows(&role) {
+                for (key, _, delivered) in self.shared_flows(&role) {
                     self.release_unshared(now, key, delivered);
                 }
             }
@@ -95,15 +96,15 @@ impl Engine {
         self.finish_step(now);
     }
 
-    /// The flows that this node receives for other inboxes and that match a role or pattern, each with the last message that it has delivered.
-    fn shared_flows(&self, registered: &RoleName) -> Vec<(FlowKey, u64)> {
+    /// The flows that this node receives for other inboxes and that match a role or pattern, each with the origin's incarnation in which it began and the last message that it has delivered.
+    fn shared_flows(&self, registered: &RoleName) -> Vec<(FlowKey, Epoch, u64)> {
         if !self.cx.group.fans_out {
             return Vec::new();
         }
         let matches = |role: &RoleName| gets(registered, role);
         let received = self.receiver.flows.values();
         let received = received.filter(|flow| flow.has_inbox() && flow.role().is_some_and(matches));
-        let received = received.map(|flow| (flow.key, flow.highest_delivered()));
+        let received = received.map(|flow| (flow.key, flow.born, flow.highest_delivered()));
         let own = self
             .sender
             .flows
@@ -111,7 +112,7 @@ impl Engine {
             .filter(|flow| matches(&flow.role));
         let own = own.filter_map(|flow| {
             let delivered = flow.handed_to_own_inbox(self.cx.me.id)?;
-            Some((self.cx.own_key(flow.id), delivered))
+            Some((self.cx.own_key(flow.id), flow.first_epoch, delivered))
         });
         received.chain(own).collect()
     }

@@ -165,6 +165,10 @@ impl Engine {
         self.sender.renew_flows(&mut self.cx);
         self.cx.group.renew(identity.id, identity.epoch);
         self.cx.fan_out.forget_untaken();
+        for flow in self.sender.flows.values() {
+            let key = self.cx.own_key(flow.id);
+            self.cx.fan_out.continue_flow(key, flow.first_epoch);
+        }
         for inbox in self.cx.group.inboxes.keys().copied().collect::<Vec<_>>() {
             if !planted!(RenewalUnreported) {
                 self.cx

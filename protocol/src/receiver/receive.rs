@@ -236,6 +236,8 @@ impl Receiver {
         if from.node == key.origin {
             flow.announcer = from.node;
         }
+        flow.born = born;
+        cx.fan_out.continue_flow(key, born);
         let announcer = flow.announcer;
         let news = set.version > flow.newest_version();
         let restarted = flow.learn(set, frame.clone(), own.as_ref(), given_up(key));
@@ -395,6 +397,7 @@ impl Receiver {
         // Messages before the range are not undelivered: if this node had been evicted, it was readmitted at the start of the range.
         self.on_readmitted(cx, earlier, undelivered.first);
         if let Some(flow) = self.flows.get_mut(&earlier) {
+            flow.born = born;
             flow.restart_for(member, first);
             if (flow.own_epoch(), flow.registration()) == (member.epoch, member.registration) {
                 flow.bind(inbox);
