@@ -30,6 +30,9 @@ pub(crate) struct FanOut {
     pub(crate) is_shown: bool,
     /// An inbox has one entry for each flow that the node was receiving when the inbox opened.
     starts: BTreeMap<(Lineage, InboxId), LateStart>,
+    /// The large payloads that ended last, each with the newest inbox at that time.
+    /// A payload may end and be forgotten while its announcement is held back.
+    ended: VecDeque<(FlowKey, InboxId)>,
 }
 
 /// One delivery of a flow.
@@ -115,6 +118,20 @@ impl FanOut {
         self.starts.contains_key(&(lineage, inbox))
     }
 
+    /// Whether a large payload had ended when an inbox opened.
+    fn has_ended_before(&self, inbox: InboxId, key: FlowKey) -> bool {
+        let mut ended = self.ended.iter();
+        ended.any(|&(payload, newest)| newest < inbox && payload == key)
+    }
+
+    #[cold]
+    fn note_end(&mut self, end: &Delivery, newest: InboxId) {
+        if self.ended.len() == ENDED_MAX {
+            self.ended.pop_front();
+        }
+        self.ended.extend(flow_of(end).map(|key| (key, newest)));
+    }
+
     /// Cuts off what precedes a late inbox's start. Returns the `Started` item that is due, and what is left of the delivery.
     fn clip(
         &mut self,
@@ -147,7 +164,16 @@ impl FanOut {
             _ => return (None, Some(delivery)),
         };
         if last.0 < start.first {
-            return (None, None);
+            // The chunks of a payload may still come, and would wait for their announcement.
+            let unannounced = match delivery {
+                Delivery::Large { origin, large, .. } => {
+                    Some(Delivery::Unannounced { origin, large })
+                }
+                _ => None,
+            };
+            let is_read =
+                |part: &Delivery| flow_of(part).is_some_and(|key| !self.misses_payload(inbox, key));
+            return (None, unannounced.filter(is_read));
         }
         first.0 = first.0.max(start.first);
         let is_due = !std::mem::replace(&mut start.is_reported, true);
@@ -165,6 +191,10 @@ impl Context {
     /// Hands a delivery of a flow to the inboxes behind its outlet.
     #[inline]
     pub(crate) fn deliver_to(&mut self, outlet: &Outlet, delivery: Delivery) {
+        if matches!(delivery, Delivery::LargeEnd { .. }) {
+            let newest = InboxId(self.group.last_inbox);
+            self.fan_out.note_end(&delivery, newest);
+        }
         match self.group.fans_out {
             false => self.deliver(outlet.inbox, delivery),
             true => self.fan_out(&outlet.role, delivery),
@@ -259,13 +289,15 @@ impl Context {
             }
             Delivery::Large { large, headers, .. } => {
                 let (origin, flow) = (key.origin(), *large);
-                let is_late = self.fan_out.misses_payload(id, FlowKey { flow, ..key });
+                let payload = FlowKey { flow, ..key };
+                let is_late = self.fan_out.misses_payload(id, payload)
+                    || self.fan_out.has_ended_before(id, payload);
                 let end = LargeEnd::CutShort;
                 match (inbox.filter.accepts(headers), is_late) {
                     (true, false) => parts.push(delivery),
                     // Its first chunks went to other inboxes before this one existed.
                     (true, true) => {
-                        parts.extend([delivery, Delivery::LargeEnd { origin, flow, end }])
+                        parts.extend([delivery, Delivery::LargeEnd { origin, flow, end }]);
                     }
                     (false, false) => parts.push(Delivery::Unannounced {
                         origin,
@@ -364,3 +396,6 @@ fn ticket_of(delivery: &mut Delivery) -> Option<&mut Ticket> {
         _ => None,
     }
 }
+
+/// So many ends of large payloads are remembered; a guess at how many can overtake one announcement.
+const ENDED_MAX: usize = 256;
