@@ -193,8 +193,11 @@ pub struct Replying {
     responder: Option<Responder>,
     payload: Bytes,
     headers: Draft,
-    sent: Option<(oneshot::Receiver<Result<(), ReplyError>>, Arc<Shared>)>,
+    sent: Option<(Confirmation, Arc<Shared>)>,
 }
+
+/// Resolves when the engine has taken a reply.
+type Confirmation = oneshot::Receiver<Result<(), ReplyError>>;
 
 impl Replying {
     pub(crate) fn new(responder: Option<Responder>, payload: Bytes) -> Self {
