@@ -3,6 +3,7 @@
 //! Instructions do not depend on how busy a machine is, so they show what a change costs where times cannot.
 //! The counts that are kept lie in `tests/instructions.txt`; a count that is more than [`TOLERANCE`] away from them fails, also if it is lower, so that what is kept stays true.
 //! The file also has the counts of the release, which `--update` leaves alone: a count that is more than [`GROWTH_MAX`] above them fails, so that small steps cannot add up unnoticed.
+//! Choosing the holders is counted with and without patterns in the mesh, and has to cost the same.
 //!
 //! ```sh
 //! cargo run --release -p rolecast-instructions              # compares
@@ -25,6 +26,10 @@ fn main() -> ExitCode {
         [] => report(compare()),
         ["--update"] => report(update()),
         [WORK, load] => work(load),
+        [CHOOSE, patterns] => {
+            Pair::meet(patterns.parse().unwrap_or(0)).choose_holders(CHOICES);
+            ExitCode::SUCCESS
+        }
         _ => {
             eprintln!("usage: instructions [--update]");
             ExitCode::from(2)
@@ -64,7 +69,16 @@ impl Kept {
 }
 
 fn compare() -> Result<(), String> {
-    judge(&measure()?)
+    judge(&measure()?)?;
+    let choose = |patterns| count("choose_holders", [CHOOSE, patterns]);
+    let ratio = choose("1000")? as f64 / choose("0")? as f64;
+    println!(
+        "choosing the holders among 1,000 patterns costs {ratio:.3} times as much as among none"
+    );
+    match ratio > 1.0 + TOLERANCE {
+        true => Err("patterns slow the senders down".to_owned()),
+        false => Ok(()),
+    }
 }
 
 fn update() -> Result<(), String> {
@@ -123,7 +137,7 @@ fn work(load: &str) -> ExitCode {
     let Some(load) = LOADS.iter().find(|known| known.name == load) else {
         return fail("there is no such load");
     };
-    let mut pair = Pair::meet();
+    let mut pair = Pair::meet(0);
     for _ in 0..load.rounds {
         pair.exchange(load.together);
     }
@@ -136,7 +150,7 @@ fn count_all() -> Result<Vec<(String, f64)>, String> {
     for load in &LOADS {
         for end in &ENDS {
             // That the two meet is counted too: it is little beside so many messages.
-            let count = count(load, end)?;
+            let count = count(end.function, [WORK, load.name])?;
             let messages = u64::from(load.together) * u64::from(load.rounds);
             counted.push((
                 format!("{}, {}", end.name, load.name),
@@ -147,13 +161,14 @@ fn count_all() -> Result<Vec<(String, f64)>, String> {
     Ok(counted)
 }
 
-fn count(load: &Load, end: &End) -> Result<u64, String> {
+/// Counts the instructions below `function`, when this program runs with these arguments.
+fn count(function: &str, arguments: [&str; 2]) -> Result<u64, String> {
     let exe = std::env::current_exe().map_err(|error| error.to_string())?;
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
-        .arg(format!("--toggle-collect=*{}*", end.function))
+        .arg(format!("--toggle-collect=*{function}*"))
         .arg(exe)
-        .args([WORK, load.name])
+        .args(arguments)
         .output()
         .map_err(|error| format!("valgrind cannot be started: {error}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
@@ -219,6 +234,8 @@ const TOLERANCE: f64 = 0.03;
 /// How far a count may rise above that of the release.
 const GROWTH_MAX: f64 = 0.10;
 const WORK: &str = "work";
+const CHOOSE: &str = "choose";
+const CHOICES: u32 = 2_000;
 const HEADING: &str = "\
 # Instructions of the engine for a message of 64 bytes that is spread by digest to one holder: at present, and at 49012fe.
 # `cargo run --release -p rolecast-instructions -- --update` writes the first column. The second one stays.

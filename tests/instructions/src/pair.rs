@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, RoleName, Time};
 use rolecast_protocol::{
-    BatchBuilder, Config, Delivery, Dissemination, Engine, FlowId, Input, Limits, LinkId, Output,
-    StreamKind,
+    Batch, BatchBuilder, CallKind, Config, Delivery, Dissemination, Engine, FlowId, Input, Limits,
+    LinkId, Output, Pick, StreamKind, Target,
 };
 
 pub(crate) struct Pair {
@@ -24,12 +24,18 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// Two engines that have found each other.
-    pub(crate) fn meet() -> Self {
+    /// Two engines that have found each other. The holder also subscribes to so many patterns, which match other roles.
+    pub(crate) fn meet(patterns: u32) -> Self {
         let now = Time::ZERO;
         let sender = engine(SENDER, now);
         let mut holder = engine(HOLDER, now);
         let role = RoleName::new(ROLE).expect("it is a name");
+        for number in 0..patterns {
+            let pattern = RoleName::address(&format!("{ROLE}:{number}:*"));
+            holder
+                .take_up(now, pattern.expect("it is a pattern"))
+                .expect("it is free");
+        }
         holder.take_up(now, role.clone()).expect("it is free");
         let mut pair = Pair {
             now,
@@ -66,6 +72,25 @@ impl Pair {
         self.settle();
         self.now = self.now + STEP;
         assert_eq!(self.taken, before + u64::from(messages));
+    }
+
+    /// Chooses the receivers of so many multicasts and as many calls, and queues them; its name tells Callgrind when to count.
+    #[inline(never)]
+    pub(crate) fn choose_holders(&mut self, messages: u32) {
+        let (now, payload) = (self.now, Bytes::from_static(&PAYLOAD));
+        let role = RoleName::new(ROLE).expect("it is a name");
+        for _ in 0..messages {
+            let batch = Batch::single(payload.clone(), None);
+            self.sender
+                .multicast(now, self.flow, batch)
+                .expect("the window has room");
+            let target = Target::Any(role.clone(), Pick::RoundRobin);
+            let called =
+                self.sender
+                    .call(now, target, CallKind::OneWay, payload.clone(), now + STEP);
+            called.expect("there is a holder");
+            drain(&mut self.sender, now);
+        }
     }
 
     /// Delivers inputs to both engines until nothing is in flight.
