@@ -1,5 +1,6 @@
 //! What is known of one channel: which message is at which position.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rolecast_quorum::{AppendOutcome, Delivery};
@@ -141,8 +142,8 @@ impl Ledger {
             }
             other => return Err(format!("{process:?} gets {other:?} for its pattern")),
         };
-        if !self.next.contains_key(&process) {
-            self.next.insert(process, first);
+        if let Entry::Vacant(next) = self.next.entry(process) {
+            next.insert(first);
             self.holders.entry(process).or_default().1 = Some(first);
         }
         match &delivery {
