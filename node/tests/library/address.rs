@@ -259,7 +259,7 @@ async fn what_a_pattern_cannot_do_is_said() {
     within(async {
         let mesh = in_sites(&["ams"]).await;
         let _inbox = mesh[0].register("list:readers").await.expect("free");
-        for name in ["list:*", "*:readers", "**", "*service"] {
+        for name in ["list:*:*", "*:readers", "**", "*service"] {
             let refused = mesh[0].register(name).await;
             assert!(
                 matches!(refused, Err(RegisterError::Name(RoleNameError::Star))),
