@@ -15,10 +15,12 @@ use crate::api::{
 };
 use crate::canary::planted;
 use crate::context::{Context, Notice};
-use crate::engine::Engine;
 use crate::group::patterns::Outlet;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
+
+/// Stands for all inboxes in the undivided deliveries that the simulator asks for.
+pub(crate) const WHOLE_NODE: InboxId = InboxId(0);
 
 /// What the inboxes that share flows have yet to take, and where they begin.
 #[derive(Debug, Default)]
@@ -204,7 +206,7 @@ impl Context {
     fn fan_out(&mut self, role: &RoleName, mut delivery: Delivery) {
         let key = flow_of(&delivery).expect("only flows have outlets");
         if self.fan_out.is_shown {
-            let (inbox, delivery) = (Engine::WHOLE_NODE, delivery.clone());
+            let (inbox, delivery) = (WHOLE_NODE, delivery.clone());
             self.out.push_back(Output::Deliver { inbox, delivery });
         }
         self.fan_out.last_number += 1;

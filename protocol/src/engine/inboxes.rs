@@ -13,7 +13,7 @@ use crate::wire::FlowKey;
 impl Engine {
     /// The id under which [`Engine::show_whole_node`] delivers; no inbox has it.
     #[doc(hidden)]
-    pub const WHOLE_NODE: InboxId = InboxId(0);
+    pub const WHOLE_NODE: InboxId = crate::context::fan_out::WHOLE_NODE;
 
     /// For simulators: once this node has had a pattern or a filter, each delivery of a flow goes to [`Engine::WHOLE_NODE`] before its parts go to the inboxes.
     ///
