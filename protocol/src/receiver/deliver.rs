@@ -127,12 +127,17 @@ impl Receiver {
         if let Some(flow) = self.flows.get_mut(&key) {
             flow.on_taken(upto, bytes);
             let much = flow.unacked_bytes >= cx.limits.flow_window_bytes / WINDOW_PARTS;
+            let (is_large, is_evicted) = (flow.large.is_some(), flow.evicted.is_some());
             self.ack_later(now, key);
             if much {
                 self.send_acks_to(cx, key.origin);
             }
-            self.report_finished(cx, key);
-            self.rejoin_if_done(cx, key);
+            if is_large {
+                self.report_finished(cx, key);
+            }
+            if is_evicted {
+                self.rejoin_if_done(cx, key);
+            }
         }
     }
 

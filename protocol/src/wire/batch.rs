@@ -174,7 +174,10 @@ impl Batch {
     /// The headers as they travel.
     #[inline]
     pub(crate) fn encoded_headers(&self) -> String {
-        let list = self.header_list().iter();
+        let Some(list) = self.headers() else {
+            return String::new();
+        };
+        let list = list.iter();
         list.flat_map(|headers| [headers.encoded(), "\n"]).collect()
     }
 
