@@ -68,7 +68,7 @@ pub use machine::{Entry, StateMachine};
 pub use picker::OutgoingQuery;
 pub use query::{Health, OwnerEntry, Query, QueryReply, Request, Status};
 pub use receiver::{Delivery, Receiver};
-pub use replica::{LogIndex, LogSuffix, Message, Replica, VoterLog};
+pub use replica::{LogIndex, LogSuffix, Message, Replica, Terms, VoterLog};
 pub use seat::{Directory, Envelope, Precedence, Rival, Seat};
 pub use state::{Action, ActionResult, Client, Command, Counts, Effect, Grant, Ordered, State};
 pub use timing::Timing;

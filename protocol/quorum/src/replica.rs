@@ -2,13 +2,13 @@
 //!
 //! As in Raft (Ongaro and Ousterhout), a voter is a follower, a candidate or the leader of a term, and the leader commits what a majority has.
 //! The algorithm departs from Raft in these points:
-//! - **Nothing is on disk.** A process that restarts is another voter, and rejoins through a reconfiguration (`seat.rs`).
+//! - **An elector has nothing on disk.** A process that restarts is another voter, and rejoins through a reconfiguration (`seat.rs`). A keeper stores its replica: see [`Replica::restore`].
 //! - **A term includes its candidate**, like a ballot of Paxos (Lamport, "The Part-Time Parliament"). A voter votes for every higher term, so there is no `votedFor`.
 //! - **A candidate with a stale log can win.** Each vote carries the voter's log, and the winner adopts the most up-to-date one.
 //! - **Entries have no terms.** As in Viewstamped Replication (Oki and Liskov), a follower replaces its whole uncommitted tail with that of a new leader, so one `log_term` covers the log. The leader commits adopted entries without a no-op.
 //! - **A snapshot is part of an `Append`**, since the state is small.
 //! - **Only as many followers as a quorum needs get entries at once.** The others get them with the next tick.
-//! - **In a group of three, a follower commits what it appends**, since it forms a majority with the leader.
+//! - **In a group of three, a follower commits what it appends**, since it forms a majority with the leader. A stored replica does not.
 //! - **All voters send heartbeats** (`election.rs`), and a `RequestVote` or an `Append` does not reset the election timeout.
 //!
 //! Any message may be lost, delayed, duplicated or reordered.
@@ -104,13 +104,19 @@ pub enum Message<M: StateMachine> {
 }
 
 impl<M: StateMachine> Message<M> {
+    /// The entries that the message carries.
+    pub fn entries(&self) -> Option<&LogSuffix<M>> {
+        match self {
+            Message::Vote { voter_log, .. } => Some(&voter_log.entries),
+            Message::Append { entries, .. } => Some(entries),
+            _ => None,
+        }
+    }
+
     /// Whether the log indexes in the message are plausible.
     fn is_valid(&self) -> bool {
-        match self {
-            Message::Vote { voter_log, .. } => voter_log.entries.prev_index < INDEX_MAX,
-            Message::Append { entries, .. } => entries.prev_index < INDEX_MAX,
-            _ => true,
-        }
+        self.entries()
+            .is_none_or(|entries| entries.prev_index < INDEX_MAX)
     }
 }
 
@@ -151,6 +157,15 @@ impl<M: StateMachine> LogSuffix<M> {
     pub(crate) fn last_index(&self) -> LogIndex {
         self.prev_index.saturating_add(self.entries.len() as u64)
     }
+}
+
+/// What a voter has promised, and from whom it has its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The highest term that the voter has voted in or followed.
+    pub term: Term,
+    /// The term of the leader from which it has its log.
+    pub log_term: Term,
 }
 
 /// A voter's role in its current term.
@@ -206,6 +221,8 @@ pub struct Replica<M: StateMachine> {
     log: Log<M>,
     /// As a follower, whether the leader sends it entries at once.
     is_eager: bool,
+    /// Whether an entry counts only once it is on the voter's disk.
+    is_stored: bool,
     role: RaftRole<M>,
     election: Election,
     messages: Vec<(usize, Message<M>)>,
@@ -221,10 +238,57 @@ impl<M: StateMachine> Replica<M> {
             log_term: Term::default(),
             log: Log::new(prev_index, state),
             is_eager: false,
+            is_stored: false,
             role: RaftRole::Follower,
             election: Election::new(me, voters, quorum(voters)),
             messages: Vec::new(),
         }
+    }
+
+    /// A follower whose driver keeps its terms and its log on disk. It starts from `state` at `commit_index`, followed by `uncommitted`.
+    ///
+    /// The driver syncs both before it sends any message except an `Append`, and then calls [`handle_synced`](Self::handle_synced).
+    pub fn restore(
+        me: usize,
+        voters: usize,
+        terms: Terms,
+        commit_index: LogIndex,
+        state: M,
+        uncommitted: impl IntoIterator<Item = Entry<M::Command>>,
+    ) -> Self {
+        let mut replica = Replica {
+            term: terms.term,
+            log_term: terms.log_term,
+            is_stored: true,
+            ..Replica::new(me, voters, commit_index, state)
+        };
+        replica.log.entries.extend(uncommitted);
+        replica
+    }
+
+    /// The terms and all entries are on disk, so a leader counts itself among those that have them.
+    pub fn handle_synced(&mut self) {
+        if let RaftRole::Leader(leader) = &mut self.role {
+            leader.followers[self.me].match_index = self.log.last_index();
+            self.maybe_commit();
+        }
+    }
+
+    /// What this voter has promised, and from whom it has its log.
+    pub fn terms(&self) -> Terms {
+        let (term, log_term) = (self.term, self.log_term);
+        Terms { term, log_term }
+    }
+
+    /// The entries after the commit index.
+    pub fn uncommitted(&self) -> impl Iterator<Item = &Entry<M::Command>> {
+        let first = self.log.offset(self.log.commit_index);
+        self.log.entries.range(first..)
+    }
+
+    /// The index of the last entry.
+    pub fn last_index(&self) -> LogIndex {
+        self.log.last_index()
     }
 
     /// Whether this voter leads.
@@ -250,7 +314,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Whether this voter leads a majority, or hears a leader that does.
-    pub(crate) fn has_leader(&self) -> bool {
+    pub fn has_leader(&self) -> bool {
         let is_synced = self.log_term == self.term;
         is_synced && self.election.has_live_leader()
     }
@@ -289,12 +353,13 @@ impl<M: StateMachine> Replica<M> {
         &self.log
     }
 
-    pub(crate) fn take_messages(&mut self) -> Vec<(usize, Message<M>)> {
+    /// The messages to send, each with the index of its receiver.
+    pub fn take_messages(&mut self) -> Vec<(usize, Message<M>)> {
         mem::take(&mut self.messages)
     }
 
     /// Appends entries if this voter leads and has room; returns how many it took.
-    pub(crate) fn append(&mut self, entries: impl IntoIterator<Item = Entry<M::Command>>) -> usize {
+    pub fn append(&mut self, entries: impl IntoIterator<Item = Entry<M::Command>>) -> usize {
         if !self.is_leader() || self.log.uncommitted_bytes() > UNCOMMITTED_BYTES_MAX {
             return 0;
         }
@@ -340,7 +405,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Advances the election timer, sends heartbeats, and retransmits.
-    pub(crate) fn tick(&mut self, random: u64) {
+    pub fn tick(&mut self, random: u64) {
         let role_kind = match self.role {
             RaftRole::Follower => RoleKind::Follower,
             RaftRole::Candidate(_) => RoleKind::Candidate,
@@ -400,7 +465,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Becomes a candidate in a higher term, and requests votes.
-    pub(crate) fn campaign(&mut self) {
+    pub fn campaign(&mut self) {
         let highest = self.election.highest_term().max(self.term.number);
         self.election.on_campaign();
         self.term = Term {
@@ -516,7 +581,9 @@ impl<M: StateMachine> Replica<M> {
         follower.sent_index = self.log.last_index();
         follower.sent_commit = self.log.commit_index();
         if voter == self.me {
-            follower.match_index = self.log.last_index();
+            if !self.is_stored {
+                follower.match_index = self.log.last_index();
+            }
             return;
         }
         leader.round += 1;
@@ -543,7 +610,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Handles a message from another voter of the group.
-    pub(crate) fn handle(&mut self, from: usize, message: Message<M>) {
+    pub fn handle(&mut self, from: usize, message: Message<M>) {
         if from >= self.voters || from == self.me || !message.is_valid() {
             return;
         }
@@ -607,7 +674,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Whether a leader and one follower are a majority: then the follower knows first that an entry is committed.
     fn commits_with_leader(&self) -> bool {
-        quorum(self.voters) <= 2 || planted!(DecidedByTwo)
+        quorum(self.voters) <= 2 && !self.is_stored || planted!(DecidedByTwo)
     }
 
     /// Whether this voter is a follower that learns of commits no later than the leader.
