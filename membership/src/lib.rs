@@ -49,7 +49,10 @@ mod wants;
 
 pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
-pub use may::{BACKLOG_PREFIX, DISPATCHER_PREFIX, May, START_PREFIX, STOP_PREFIX, WORKER_PREFIX};
+pub use may::{
+    BACKLOG_PREFIX, CONSUMER_PREFIX, DISPATCHER_PREFIX, KEEPER_PREFIX, May, START_PREFIX,
+    STOP_PREFIX, WORKER_PREFIX,
+};
 pub use membership::Membership;
 pub use own::Description;
 pub use patterns::INTERNAL_PREFIX;

@@ -65,10 +65,11 @@ impl May {
         self.0.is_none()
     }
 
-    /// Whether the process may send to a role. Every process may query the electors, which check what it asks for.
+    /// Whether the process may send to a role. Every process may query the electors and the keepers, which check what it asks for.
     #[must_use]
     pub fn send_to(&self, role: &RoleName) -> bool {
-        self.covers(role) || role.as_str().starts_with(ELECTOR_PREFIX)
+        let is_seat = |prefix: &&str| role.as_str().starts_with(prefix);
+        self.covers(role) || [ELECTOR_PREFIX, KEEPER_PREFIX].iter().any(is_seat)
     }
 
     /// Whether the process may hold a role. Every process receives broadcasts.
@@ -93,6 +94,8 @@ impl May {
         let mut inner = SERVING_PREFIXES.iter();
         let inner = inner.find_map(|prefix| base.as_str().strip_prefix(prefix));
         let name = inner.unwrap_or(base.as_str());
+        let consumer = inner.and_then(|name| name.strip_prefix(CONSUMER_PREFIX)?.split_once(':'));
+        let name = consumer.map_or(name, |(_, role)| role);
         entries.iter().any(|entry| match entry.prefix() {
             Some(prefix) => name.starts_with(prefix),
             None => name == entry.as_str(),
@@ -158,6 +161,10 @@ pub(crate) static UNRESTRICTED: May = May::ALL;
 /// The list is in a certificate and in a record.
 const ENTRIES_MAX: usize = 64;
 const ELECTOR_PREFIX: &str = "rolecast:elector:";
+/// The prefix of a keeper's role; the seat follows.
+pub const KEEPER_PREFIX: &str = "rolecast:keeper:";
+/// The prefix of the queue of a named consumer of kept messages; its name, a colon and the role follow.
+pub const CONSUMER_PREFIX: &str = "rolecast:kept:";
 /// The prefix of a worker's role; the name of the queue follows.
 pub const WORKER_PREFIX: &str = "rolecast:worker:";
 /// The prefix of a dispatcher's role; the name of the queue follows.

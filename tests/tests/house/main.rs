@@ -12,19 +12,22 @@ use crate::workspace::{Package, built_for_tests, features_of, linked_into, packa
 /// Everything that may be linked into a pure crate.
 ///
 /// Each of these was looked at for clocks, entropy, threads, I/O and hash order; look before you add one.
-const PURE: [&str; 18] = [
+const PURE: [&str; 20] = [
     "bytes",
     "cfg-if",
     "chacha20",
     "cobs",
     // Asks the processor what it can do; the generator's output does not depend on it.
     "cpufeatures",
+    // Likewise; the checksum does not depend on it.
+    "crc32fast",
     "foca",
     // Of `cpufeatures` on ARM.
     "libc",
     "postcard",
     "rand",
     "rand_core",
+    "rolecast-kept",
     "rolecast-membership",
     "rolecast-protocol",
     "rolecast-queue",
@@ -49,6 +52,7 @@ const DERIVES: [&str; 6] = [
 fn pure_crates_link_nothing_impure() {
     let allowed: BTreeSet<&str> = PURE.into_iter().chain(DERIVES).collect();
     for pure in [
+        "rolecast-kept",
         "rolecast-membership",
         "rolecast-protocol",
         "rolecast-queue",
@@ -84,6 +88,7 @@ fn pure_crates_ban_what_is_not_pure() {
     for pure in [
         "membership",
         "protocol",
+        "protocol/kept",
         "protocol/queue",
         "protocol/quorum",
     ] {
@@ -116,10 +121,20 @@ fn crates_depend_on_each_other_one_way() {
         ("rolecast-protocol", &["rolecast-membership"]),
         ("rolecast-queue", &["rolecast-membership"]),
         ("rolecast-quorum", &["rolecast-membership"]),
+        (
+            "rolecast-kept",
+            &[
+                "rolecast-membership",
+                "rolecast-protocol",
+                "rolecast-queue",
+                "rolecast-quorum",
+            ],
+        ),
         ("rolecast-transport", &["rolecast-membership"]),
         (
             "rolecast",
             &[
+                "rolecast-kept",
                 "rolecast-membership",
                 "rolecast-protocol",
                 "rolecast-queue",

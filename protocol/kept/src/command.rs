@@ -1,0 +1,155 @@
+//! The entries of the log: the leader's time, a command, and the messages that the command stores.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use rolecast_membership::{CONSUMER_PREFIX, DISPATCHER_PREFIX, RoleName};
+use rolecast_protocol::Filter;
+use rolecast_queue::BackOff;
+use serde::{Deserialize, Serialize};
+
+/// The consumer of kept jobs, and of workers that name none.
+pub const DEFAULT_CONSUMER: &str = "default";
+
+/// Names a durable subscription to a role.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ConsumerId {
+    /// The role.
+    pub role: RoleName,
+    /// The consumer's name within that role.
+    pub name: String,
+}
+
+impl ConsumerId {
+    /// The queue whose workers get this consumer's messages. That of the default consumer has the role's name.
+    ///
+    /// # Errors
+    /// A sentence that says what is wrong with the names.
+    pub fn queue(&self) -> Result<RoleName, String> {
+        let ConsumerId { role, name } = self;
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if name.is_empty() || !name.bytes().all(is_allowed) {
+            return Err(format!(
+                "{name:?} is not a consumer's name: use ASCII letters, digits, '-', '_' and '.'"
+            ));
+        }
+        let queue = match name == DEFAULT_CONSUMER {
+            true => role.to_string(),
+            false => format!("{CONSUMER_PREFIX}{name}:{role}"),
+        };
+        let longest = RoleName::new(&format!("{DISPATCHER_PREFIX}{queue}"));
+        longest.and_then(|_| RoleName::new(&queue)).map_err(|_| {
+            "the names are too long: a role with kept messages has at most 108 bytes, or 93 together with the name of a consumer".to_owned()
+        })
+    }
+}
+
+/// How a consumer gets its messages. What is `None` stays as it was, or has its default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerSettings {
+    /// The conditions on headers, as names and values.
+    pub conditions: Option<Vec<(String, String)>>,
+    /// How often a message may fail.
+    pub attempts: Option<u32>,
+    /// The pauses between its attempts.
+    pub back_off: Option<BackOff>,
+    /// Whether a message is delivered only when all earlier ones are finished.
+    pub is_in_order: Option<bool>,
+}
+
+impl ConsumerSettings {
+    /// The filter that the conditions describe; `None` if they are invalid.
+    pub(crate) fn filter(&self) -> Option<Filter> {
+        filter_of(self.conditions.as_deref().unwrap_or_default())
+    }
+
+    /// These settings with those that `newer` has.
+    pub(crate) fn updated(&self, newer: ConsumerSettings) -> Self {
+        ConsumerSettings {
+            conditions: newer.conditions.or_else(|| self.conditions.clone()),
+            attempts: newer.attempts.or(self.attempts),
+            back_off: newer.back_off.or(self.back_off),
+            is_in_order: newer.is_in_order.or(self.is_in_order),
+        }
+    }
+}
+
+pub(crate) fn filter_of(conditions: &[(String, String)]) -> Option<Filter> {
+    let mut conditions = conditions.iter();
+    conditions.try_fold(Filter::new(), |all, (name, value)| {
+        all.matching(name, value).ok()
+    })
+}
+
+/// The store's own time, and the wall clock at that moment.
+///
+/// The store's time never goes back. A new leader adds what the wall clock says has passed, and then goes by its monotonic clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Clock {
+    pub(crate) now_ms: u64,
+    pub(crate) wall_ms: u64,
+}
+
+/// A change to the state. Variants and fields are a format on disk: only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Command {
+    /// Stores the batch in the entry's body, unless the sender's batch of this number was stored before.
+    Store {
+        sender: u64,
+        number: u64,
+    },
+    Subscribe(ConsumerId, ConsumerSettings),
+    /// Counts an attempt of each message, before any worker sees it.
+    Begin(ConsumerId, Vec<u64>),
+    /// Ends attempts. The entry's body has their results, one after the other.
+    Settle(ConsumerId, Vec<Settled>),
+    /// Removes what has outlived its time to live.
+    Expire,
+    Purge(RoleName, Vec<Range<u64>>),
+    /// Removes messages of which no keeper has an intact copy.
+    GiveUp(RoleName, Vec<u64>),
+    /// Makes dead letters wait again.
+    Revive {
+        role: RoleName,
+        consumer: Option<String>,
+        positions: Range<u64>,
+    },
+    Forget(ConsumerId),
+}
+
+/// The end of one attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Settled {
+    pub(crate) position: u64,
+    pub(crate) next: Next,
+}
+
+/// What becomes of a message at one consumer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Next {
+    /// It is finished, with a result of this length, or with none.
+    Done {
+        result_bytes: u32,
+    },
+    /// It has failed, and is due again after a pause.
+    Retry {
+        pause_ms: u64,
+    },
+    Dead {
+        reason: String,
+    },
+    /// No worker has seen it, so the attempt is taken back.
+    Returned,
+}
+
+pub(crate) fn encode(clock: Clock, command: &Command, body: &[u8]) -> Bytes {
+    let buffer = Vec::with_capacity(64 + body.len());
+    let mut bytes = postcard::to_extend(&(clock, command), buffer).expect("memory takes it");
+    bytes.extend_from_slice(body);
+    bytes.into()
+}
+
+pub(crate) fn decode(entry: &[u8]) -> Option<(Clock, Command, &[u8])> {
+    let ((clock, command), body) = postcard::take_from_bytes(entry).ok()?;
+    Some((clock, command, body))
+}

@@ -1,0 +1,535 @@
+//! One keeper: its store, its replica of the log, and the order of its writes and its outputs.
+//!
+//! A driver repeats these steps:
+//!
+//! 1. It hands in all messages and queries that have arrived, so that they share one sync.
+//! 2. It calls [`Keeper::advance`] and carries out the outputs. A leader's entries leave now, and its followers write them while it does.
+//! 3. It calls [`Keeper::flush`], which blocks on the disk, and carries out the outputs. Every other message to a peer leaves only now.
+//!
+//! So a keeper whose disk hangs sends no heartbeats, and is replaced.
+//! After any error the keeper has to be dropped: what its disk holds is unknown.
+
+pub(crate) mod feed;
+mod joining;
+mod leading;
+mod reading;
+mod transfer;
+
+use std::collections::VecDeque;
+use std::hash::Hasher as _;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt as _, SeedableRng as _};
+use rolecast_membership::{May, NodeId, Time};
+use rolecast_quorum::{Entry, LogIndex, Message, Replica};
+use siphasher::sip::SipHasher13;
+
+use self::feed::{Attempted, Delivery};
+use self::joining::Comparing;
+use self::leading::{Lead, Leading};
+use self::transfer::Transfers;
+use crate::canary::planted;
+use crate::command::ConsumerId;
+use crate::disk::Disk;
+use crate::peer::{Body, Envelope, Peer, Peers, Relay, Report};
+use crate::query::{KeeperStatus, Query, Reply, Trouble};
+use crate::state::Effect;
+use crate::store::{OpenError, Store};
+
+/// The time between two heartbeats. A leader that misses four is replaced.
+pub const TICK: Duration = Duration::from_millis(250);
+/// A leader that has had no majority for this many ticks gives up its queries and its deliveries.
+const ISOLATED_TICKS: u8 = 8;
+
+/// What a keeper is started with.
+#[derive(Clone, Copy, Debug)]
+pub struct Config {
+    /// Its seat, from 1.
+    pub seat: u8,
+    /// The number of seats, at most seven.
+    pub seats: u8,
+    /// The limit for the size of its files.
+    pub bytes_max: u64,
+    /// It has to differ from that of every other process.
+    pub seed: u64,
+}
+
+/// The time, by both clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// The monotonic clock.
+    pub time: Time,
+    /// Milliseconds since 1970 by the wall clock, which may be wrong.
+    pub wall_ms: u64,
+}
+
+/// The driver's name for a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QueryId(pub u64);
+
+/// What the driver has to do.
+#[derive(Debug)]
+pub enum Output {
+    /// Send a message to the keeper in a seat.
+    Send(u8, Envelope),
+    /// Answer a query. Each gets one reply.
+    Reply(QueryId, Reply),
+    /// Watch for this consumer's workers, and call [`Keeper::want`].
+    Feed(ConsumerId),
+    /// Offer these messages to the consumer's workers, and call [`Keeper::settle`] for each.
+    Deliver(ConsumerId, Vec<Delivery>),
+    /// The message at this position has gone: return it, unless a worker has it.
+    Recall(ConsumerId, u64),
+    /// Cancel this consumer's attempts, and stop watching: it was removed, or this keeper no longer leads.
+    Retire(ConsumerId),
+}
+
+enum Phase {
+    /// It does not vote before it knows that its store has all that it has promised.
+    Comparing(Comparing),
+    /// It does not vote while it fetches committed entries.
+    Behind,
+    Voting(Box<Replica<Relay>>),
+}
+
+/// One replica of the kept messages.
+pub struct Keeper {
+    config: Config,
+    rng: ChaCha8Rng,
+    now: Now,
+    tick_at: Time,
+    store: Store,
+    incarnation: u64,
+    peers: Peers,
+    phase: Phase,
+    transfers: Transfers,
+    leading: Option<Leading>,
+    isolated_ticks: u8,
+    /// The messages that wait for the next sync.
+    held: Vec<Output>,
+    outputs: VecDeque<Output>,
+}
+
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "all are the disk's: see the module"
+)]
+impl Keeper {
+    /// Reads and verifies the store on a disk, or creates one.
+    pub fn open(now: Now, config: Config, disk: Box<dyn Disk>) -> Result<Self, OpenError> {
+        let mut rng = ChaCha8Rng::seed_from_u64(config.seed);
+        let store = Store::open(disk, config.bytes_max, rng.random(), now.wall_ms)?;
+        let mut keeper = Keeper {
+            config,
+            rng,
+            now,
+            tick_at: now.time,
+            store,
+            incarnation: 0,
+            peers: Peers::default(),
+            phase: Phase::Behind,
+            transfers: Transfers::default(),
+            leading: None,
+            isolated_ticks: 0,
+            held: Vec::new(),
+            outputs: VecDeque::new(),
+        };
+        keeper.store.tick();
+        keeper.compare_again();
+        Ok(keeper)
+    }
+
+    /// What is wrong with the store, until the other keepers or a recovery have replaced it.
+    #[must_use]
+    pub fn damage(&self) -> Option<&str> {
+        self.store.damage().map(|damage| damage.what.as_str())
+    }
+
+    /// The keeper's own state.
+    #[must_use]
+    pub fn status(&self) -> KeeperStatus {
+        KeeperStatus {
+            seat: self.config.seat,
+            seats: self.config.seats,
+            is_leader: self.is_serving(),
+            trouble: self.trouble(),
+            bytes: self.store.file_bytes(),
+            bytes_max: self.config.bytes_max,
+            room_bytes: self.store.room_bytes(),
+            missing: self.store.size().missing,
+            commit_index: self.store.marks().commit_index,
+        }
+    }
+
+    /// The commit index, and a hash of the state that all keepers of a group have there.
+    #[must_use]
+    pub fn fingerprint(&self) -> (LogIndex, u64) {
+        let mut hasher = SipHasher13::new();
+        for piece in self.store.state.clone().into_pieces(false) {
+            hasher.write(&postcard::to_stdvec(&piece).expect("memory takes everything"));
+        }
+        (self.store.marks().commit_index, hasher.finish())
+    }
+
+    /// Handles a message from another keeper.
+    pub fn handle_message(&mut self, now: Now, envelope: Envelope) -> io::Result<()> {
+        self.now = now;
+        let seat = envelope.seat;
+        if !self.other_seats().any(|other| other == seat) || !self.accepts(&envelope) {
+            return Ok(());
+        }
+        self.peers.get_mut(seat).log_bytes_max = envelope.log_bytes_max;
+        match envelope.body {
+            Body::Report(report) => self.on_report(seat, *report),
+            Body::Fenced => Ok(()),
+            Body::Replica(nonce, message) => self.on_replica_message(seat, nonce, message),
+            Body::Fetch {
+                nonce,
+                number,
+                want,
+            } => {
+                let part = self.serve_fetch(seat, nonce, want);
+                self.send(seat, Body::Fetched { number, part });
+                Ok(())
+            }
+            Body::Fetched { number, part } => self.on_fetched(seat, number, part),
+        }
+    }
+
+    /// Handles a query from a node with these rights.
+    pub fn handle_query(
+        &mut self,
+        now: Now,
+        id: QueryId,
+        from: NodeId,
+        may: &May,
+        query: Query,
+    ) -> io::Result<()> {
+        self.now = now;
+        let is_serving = self.is_serving();
+        let reply = match query {
+            _ if !leading::is_allowed(&query, from, may) => Reply::Refused,
+            Query::Status => Reply::Status(self.status()),
+            query if is_serving => {
+                let lead = self.lead().expect("it serves");
+                return lead.handle_query(id, may, query);
+            }
+            Query::Recover { is_dry_run } if !self.has_majority() => self.recover(is_dry_run)?,
+            _ => match (self.trouble(), &self.phase) {
+                (None, Phase::Voting(replica)) => {
+                    Reply::Elsewhere(replica.leader().map_or(0, |leader| leader as u8 + 1))
+                }
+                (trouble, _) => Reply::Unavailable(trouble.unwrap_or(Trouble::Electing)),
+            },
+        };
+        self.outputs.push_back(Output::Reply(id, reply));
+        Ok(())
+    }
+
+    /// Sets how many messages of a consumer may be delivered and not settled; 0 while it has no worker.
+    pub fn want(&mut self, consumer: &ConsumerId, count: usize) {
+        if let Some(mut lead) = self.lead() {
+            lead.want(consumer, count);
+        }
+    }
+
+    /// Reports the end of an attempt.
+    pub fn settle(&mut self, consumer: &ConsumerId, attempted: Attempted) {
+        if let Some(mut lead) = self.lead() {
+            lead.settle(consumer, attempted);
+        }
+    }
+
+    /// Does what is due, without waiting for the disk.
+    pub fn advance(&mut self, now: Now) -> io::Result<()> {
+        self.now = now;
+        if now.time >= self.tick_at {
+            self.tick_at = now.time + TICK;
+            self.tick()?;
+        }
+        self.lead_on()
+    }
+
+    /// Syncs all changes, and releases the messages that depend on them.
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.store.flush()?;
+        self.outputs.extend(self.held.drain(..));
+        if let Phase::Voting(replica) = &mut self.phase {
+            replica.handle_synced();
+        }
+        self.lead_on()
+    }
+
+    /// The next thing to do.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// When to call [`advance`](Self::advance) and [`flush`](Self::flush) again, even without any input.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Time {
+        if self.store.is_dirty() || self.store.is_cleaning() || !self.held.is_empty() {
+            return self.now.time;
+        }
+        let leading = self.leading.as_ref().and_then(Leading::poll_timeout);
+        leading.map_or(self.tick_at, |due| due.min(self.tick_at))
+    }
+}
+
+impl Keeper {
+    fn tick(&mut self) -> io::Result<()> {
+        self.peers.tick();
+        self.store.tick();
+        if let Phase::Voting(replica) = &mut self.phase {
+            replica.tick(self.rng.random());
+            self.isolated_ticks = match replica.reaches_quorum() {
+                true => 0,
+                false => self.isolated_ticks.saturating_add(1),
+            };
+        }
+        self.follow_replica();
+        if let Some(mut lead) = self.lead() {
+            lead.tick()?;
+        }
+        self.tick_transfers();
+        self.compare()?;
+        self.report_to_all();
+        Ok(())
+    }
+
+    /// Lets a leader work on what has been committed.
+    fn lead_on(&mut self) -> io::Result<()> {
+        self.follow_replica();
+        if let Some(mut lead) = self.lead() {
+            lead.advance()?;
+            self.follow_replica();
+        }
+        Ok(())
+    }
+
+    /// Whether a message is from the process in its seat, and for this one.
+    ///
+    /// A process takes a seat over by comparing. An earlier one that is still running is made to compare again.
+    fn accepts(&mut self, envelope: &Envelope) -> bool {
+        let (seat, incarnation) = (envelope.seat, Some(envelope.incarnation));
+        let is_for_this = envelope.to == Some(self.incarnation);
+        if matches!(envelope.body, Body::Fenced) {
+            if is_for_this && !matches!(self.phase, Phase::Comparing(_)) {
+                self.compare_again();
+            }
+            return false;
+        }
+        let known = self.peers.get(seat).incarnation;
+        if known != incarnation && known.is_some() && !envelope.is_comparing {
+            let fenced = Envelope {
+                to: incarnation,
+                ..self.envelope(seat, Body::Fenced)
+            };
+            self.held.push(Output::Send(seat, fenced));
+            return false;
+        }
+        if known != incarnation {
+            *self.peers.get_mut(seat) = Peer {
+                incarnation,
+                ..Peer::default()
+            };
+            self.send(seat, Body::Report(Box::new(self.report())));
+        }
+        is_for_this
+    }
+
+    fn on_report(&mut self, seat: u8, report: Report) -> io::Result<()> {
+        let peer = self.peers.get_mut(seat);
+        let before = peer.report.replace(report);
+        peer.silent_ticks = 0;
+        peer.wall_lead_ms = report.wall_ms.wrapping_sub(self.now.wall_ms) as i64;
+        if before.is_none() {
+            self.send(seat, Body::Report(Box::new(self.report())));
+        }
+        if self.is_superseded_by(&report) && !matches!(self.phase, Phase::Comparing(_)) {
+            self.compare_again();
+        }
+        self.compare()
+    }
+
+    fn on_replica_message(
+        &mut self,
+        seat: u8,
+        nonce: u64,
+        message: Message<Relay>,
+    ) -> io::Result<()> {
+        let group = self.store.membership().map(|own| own.group);
+        let (Phase::Voting(replica), Some(group)) = (&mut self.phase, group) else {
+            return Ok(());
+        };
+        if nonce != group.nonce {
+            return Ok(());
+        }
+        if let Some(suffix) = message.entries() {
+            if suffix.snapshot.is_some() && suffix.prev_index > replica.commit_index() {
+                self.phase = Phase::Behind;
+                self.follow_replica();
+                self.fetch_from(seat, group);
+                return Ok(());
+            }
+            let entries = suffix.entries.iter().map(command_of);
+            let bytes = entries.map(|entry| Some(entry?.len() as u64)).sum();
+            // Without room, the message is lost like any other.
+            match bytes {
+                Some(bytes) if bytes == 0 || self.store.make_room(bytes)? => {}
+                _ => return Ok(()),
+            }
+        }
+        replica.handle(usize::from(seat - 1), message);
+        self.follow_replica();
+        Ok(())
+    }
+
+    /// Brings the store up to date with the replica, and takes the replica's messages.
+    fn follow_replica(&mut self) {
+        let (mut applied, mut messages, mut term) = (Vec::new(), Vec::new(), None);
+        if let Phase::Voting(replica) = &mut self.phase {
+            applied = store_log(replica, &mut self.store);
+            messages = replica.take_messages();
+            term = replica.leader_term();
+        }
+        let term = term.filter(|_| self.isolated_ticks < ISOLATED_TICKS);
+        if let Some(former) = self.leading.take_if(|leading| Some(leading.term) != term) {
+            former.resign(&mut self.outputs);
+        }
+        if let Some(term) = term {
+            let last_index = self.store.marks().last_index;
+            let leading = self
+                .leading
+                .get_or_insert_with(|| Leading::new(term, last_index));
+            leading.applied.extend(applied);
+        }
+        let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
+        for (voter, message) in messages {
+            let (seat, is_append) = (voter as u8 + 1, matches!(message, Message::Append { .. }));
+            let send = Output::Send(seat, self.envelope(seat, Body::Replica(nonce, message)));
+            // The leader's term is synced, and its own copy of an entry counts only after the sync.
+            match is_append || planted!(AnswersBeforeSync) {
+                true => self.outputs.push_back(send),
+                false => self.held.push(send),
+            }
+        }
+    }
+
+    /// Makes a replica of what the store holds.
+    fn vote(&mut self) {
+        let (marks, Config { seat, seats, .. }) = (self.store.marks(), self.config);
+        let mut replica = Replica::restore(
+            usize::from(seat - 1),
+            usize::from(seats),
+            marks.terms,
+            marks.commit_index,
+            Relay,
+            self.store.tail().cloned().map(Entry::Command),
+        );
+        if seats == 1 {
+            replica.campaign();
+        }
+        self.phase = Phase::Voting(Box::new(replica));
+        self.follow_replica();
+    }
+
+    fn lead(&mut self) -> Option<Lead<'_>> {
+        let is_exhausted = self.is_repair_exhausted();
+        let Phase::Voting(replica) = &mut self.phase else {
+            return None;
+        };
+        Some(Lead {
+            leading: self.leading.as_mut()?,
+            replica,
+            store: &mut self.store,
+            peers: &self.peers,
+            rng: &mut self.rng,
+            outputs: &mut self.outputs,
+            now: self.now,
+            seat: self.config.seat,
+            is_repair_exhausted: is_exhausted,
+        })
+    }
+
+    fn has_majority(&self) -> bool {
+        matches!(&self.phase, Phase::Voting(replica) if replica.reaches_quorum())
+    }
+
+    fn is_serving(&self) -> bool {
+        self.has_majority() && self.leading.as_ref().is_some_and(Leading::is_ready)
+    }
+
+    fn trouble(&self) -> Option<Trouble> {
+        match &self.phase {
+            Phase::Comparing(comparing) => Some(comparing.trouble.clone()),
+            Phase::Behind => Some(Trouble::CatchingUp),
+            Phase::Voting(_) if self.is_serving() => None,
+            Phase::Voting(replica) if !replica.reaches_quorum() => Some(Trouble::NoMajority),
+            Phase::Voting(replica) if replica.is_leader() || !replica.has_leader() => {
+                Some(Trouble::Electing)
+            }
+            Phase::Voting(_) => None,
+        }
+    }
+
+    fn other_seats(&self) -> impl Iterator<Item = u8> + use<> {
+        let Config { seat, seats, .. } = self.config;
+        (1..=seats).filter(move |other| *other != seat)
+    }
+
+    fn report_to_all(&mut self) {
+        for seat in self.other_seats() {
+            self.send(seat, Body::Report(Box::new(self.report())));
+        }
+    }
+
+    fn send(&mut self, seat: u8, body: Body) {
+        self.held
+            .push(Output::Send(seat, self.envelope(seat, body)));
+    }
+
+    fn envelope(&self, seat: u8, body: Body) -> Envelope {
+        let log_bytes_max = match self.phase {
+            Phase::Voting(_) => self
+                .store
+                .log_bytes()
+                .saturating_add(self.store.room_bytes()),
+            // A keeper that is behind holds no sender up.
+            Phase::Comparing(_) | Phase::Behind => u64::MAX,
+        };
+        Envelope {
+            seat: self.config.seat,
+            incarnation: self.incarnation,
+            to: self.peers.get(seat).incarnation,
+            is_comparing: matches!(self.phase, Phase::Comparing(_)),
+            log_bytes_max,
+            body,
+        }
+    }
+}
+
+/// Writes what the replica has appended, and applies what it has committed.
+fn store_log(replica: &mut Replica<Relay>, store: &mut Store) -> Vec<(LogIndex, Effect)> {
+    let committed = replica.take_effects();
+    store.terms = replica.terms();
+    store.set_tail(
+        committed
+            .iter()
+            .chain(replica.uncommitted().filter_map(command_of)),
+    );
+    let first = store.marks().commit_index + 1;
+    let effects = committed.iter().filter_map(|_| store.commit_next());
+    (first..).zip(effects).collect()
+}
+
+/// Keepers have fixed seats, so no entry is a reconfiguration.
+fn command_of(entry: &Entry<Bytes>) -> Option<&Bytes> {
+    match entry {
+        Entry::Command(entry) => Some(entry),
+        Entry::Reconfigure(_) => None,
+    }
+}

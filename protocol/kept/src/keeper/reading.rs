@@ -1,0 +1,252 @@
+//! The leader's answers to queries that change nothing.
+//!
+//! Each waits until a majority has confirmed the leader, so that it sees everything that was confirmed before it was made.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+
+use rolecast_membership::{May, RoleName};
+
+use super::leading::{Lead, message_id};
+use super::{Output, QueryId};
+use crate::query::{DeadLetter, Found, Outcome, Page, Query, Reply, RoleStatus, Trouble};
+use crate::state::SlotId;
+use crate::state::role::{Role, Table};
+
+/// The most queries that wait.
+const WAITING_MAX: usize = 16_384;
+const WAIT_MS_MAX: u64 = 60_000;
+/// The most items of a page, and the size at which it takes no more.
+const PAGE_ITEMS: usize = 1_000;
+const PAGE_BYTES: usize = 1 << 20;
+const PAGE_ROLES: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Reads {
+    /// The queries for which no round has begun.
+    fresh: Vec<Read>,
+    /// The others, by the round that confirms them.
+    unconfirmed: VecDeque<(u64, Read)>,
+    /// The queries that wait for an outcome.
+    waiting: BTreeMap<RoleName, Vec<Waiter>>,
+    waiting_count: usize,
+}
+
+struct Read {
+    id: QueryId,
+    may: May,
+    query: Query,
+}
+
+struct Waiter {
+    id: QueryId,
+    position: u64,
+    is_job: bool,
+    until_ms: u64,
+}
+
+impl Reads {
+    /// Returns the reply if there is no room for the query.
+    pub(super) fn add(&mut self, id: QueryId, may: &May, query: Query) -> Option<Reply> {
+        if self.fresh.len() + self.unconfirmed.len() >= WAITING_MAX {
+            return Some(Reply::Unavailable(Trouble::Busy));
+        }
+        let may = may.clone();
+        self.fresh.push(Read { id, may, query });
+        None
+    }
+
+    pub(super) fn into_ids(self) -> impl Iterator<Item = QueryId> {
+        let unconfirmed = self.unconfirmed.into_iter().map(|(_, read)| read);
+        let reads = self.fresh.into_iter().chain(unconfirmed).map(|it| it.id);
+        reads.chain(self.waiting.into_values().flatten().map(|it| it.id))
+    }
+}
+
+impl Lead<'_> {
+    pub(super) fn answer_reads(&mut self) {
+        let reads = &mut self.leading.reads;
+        if !reads.fresh.is_empty()
+            && let Some(round) = self.replica.confirm()
+        {
+            let fresh = reads.fresh.drain(..);
+            reads.unconfirmed.extend(fresh.map(|read| (round, read)));
+        }
+        while let Some((round, _)) = self.leading.reads.unconfirmed.front()
+            && *round <= self.replica.confirmed()
+            && let Some((_, read)) = self.leading.reads.unconfirmed.pop_front()
+        {
+            let id = read.id;
+            let reply = self.answer(read);
+            self.outputs.extend(reply.map(|it| Output::Reply(id, it)));
+        }
+    }
+
+    /// Answers the queries for a role's outcomes that are known, or have waited long enough.
+    pub(super) fn answer_waiting(&mut self, role: &RoleName) {
+        let waiting = self.leading.reads.waiting.remove(role).unwrap_or_default();
+        self.leading.reads.waiting_count -= waiting.len();
+        for waiter in waiting {
+            let id = waiter.id;
+            let reply = self.outcome(role, waiter);
+            self.outputs.extend(reply.map(|it| Output::Reply(id, it)));
+        }
+    }
+
+    /// `None` if the query goes on waiting.
+    fn answer(&mut self, Read { id, may, query }: Read) -> Option<Reply> {
+        let unreadable = Reply::Unavailable(Trouble::Unreadable);
+        Some(match query {
+            Query::Read(role, from) => {
+                let slots = self.role(&role).map(|it| it.messages.from(from));
+                let positions = slots.into_iter().flatten().map(|(at, _)| (at, ()));
+                let wanted = positions.take(PAGE_ITEMS + 1).collect();
+                let page = self.page(&role, wanted, |found, ()| found);
+                page.map_or(unreadable, Reply::Messages)
+            }
+            Query::Last(role, key) => {
+                let position = self.role(&role).and_then(|it| it.last(&key));
+                let wanted = position.map(|at| (at, ())).into_iter().collect();
+                let page = self.page(&role, wanted, |found, ()| found);
+                page.map_or(unreadable, Reply::Messages)
+            }
+            Query::Dead(role, from) => self.dead(&role, from).map_or(unreadable, Reply::Dead),
+            Query::Outcome {
+                role,
+                position,
+                is_job,
+                wait_ms,
+            } => {
+                let until_ms = self
+                    .now_ms()
+                    .saturating_add(WAIT_MS_MAX.min(wait_ms.into()));
+                let waiter = Waiter {
+                    id,
+                    position,
+                    is_job,
+                    until_ms,
+                };
+                return self.outcome(&role, waiter);
+            }
+            Query::Roles { only, after } => self.roles(&may, only, after),
+            _ => Reply::Refused,
+        })
+    }
+
+    fn role(&self, name: &RoleName) -> Option<&Role> {
+        self.store.state.roles.get(name)
+    }
+
+    /// Reads the first of these messages; `None` if the first one is unreadable. A page ends between two positions.
+    fn page<X, T>(
+        &mut self,
+        role: &RoleName,
+        wanted: Vec<(u64, X)>,
+        item: impl Fn(Found, X) -> T,
+    ) -> Option<Page<T>> {
+        let (now_ms, mut items, mut bytes, mut last) = (self.now_ms(), Vec::new(), 0, None);
+        for (index, (position, extra)) in wanted.into_iter().enumerate() {
+            let next = Some(position);
+            if (index >= PAGE_ITEMS || bytes >= PAGE_BYTES) && last != next {
+                return Some(Page { items, next });
+            }
+            let id = message_id(role, position);
+            let Some(slot) = self
+                .store
+                .state
+                .slot(&id)
+                .filter(|it| it.expires_ms > now_ms)
+            else {
+                continue;
+            };
+            let Some(message) = self.store.read(&id) else {
+                return (!items.is_empty()).then_some(Page { items, next });
+            };
+            (bytes, last) = (bytes + message.as_bytes().len(), next);
+            // Up to 64 consumers may have given one message up, and a reply has to fit into a request's.
+            if bytes <= 8 * PAGE_BYTES {
+                let found = Found {
+                    position,
+                    age_ms: now_ms.saturating_sub(slot.stored_ms),
+                    left_ms: slot.expires_ms - now_ms,
+                    message,
+                };
+                items.push(item(found, extra));
+            }
+        }
+        Some(Page { items, next: None })
+    }
+
+    fn dead(&mut self, role: &RoleName, from: u64) -> Option<Page<DeadLetter>> {
+        let consumers = self.role(role).into_iter().flat_map(|it| &it.consumers);
+        let all = consumers.flat_map(|(name, consumer)| {
+            let dead = consumer.dead.range(from..).take(PAGE_ITEMS + 2);
+            dead.map(move |(at, dead)| (*at, (name.clone(), dead.clone())))
+        });
+        let mut wanted: Vec<_> = all.collect();
+        wanted.sort_by_key(|(position, _)| *position);
+        self.page(role, wanted, |found, (consumer, dead)| DeadLetter {
+            found,
+            consumer,
+            attempts: dead.attempts,
+            reason: dead.reason.into(),
+        })
+    }
+
+    /// `None` if the query goes on waiting.
+    fn outcome(&mut self, name: &RoleName, waiter: Waiter) -> Option<Reply> {
+        let role = self.role(name);
+        let outcome = role.map_or(Outcome::Unknown, |it| {
+            it.outcome(waiter.position, waiter.is_job)
+        });
+        let has_result = role.is_some_and(|it| it.results.get(waiter.position).is_some());
+        Some(Reply::Outcome(match outcome {
+            Outcome::Waiting if self.now_ms() < waiter.until_ms => {
+                let reads = &mut self.leading.reads;
+                if reads.waiting_count >= WAITING_MAX {
+                    return Some(Reply::Unavailable(Trouble::Busy));
+                }
+                reads.waiting_count += 1;
+                reads.waiting.entry(name.clone()).or_default().push(waiter);
+                return None;
+            }
+            Outcome::Taken(_) if waiter.is_job && has_result => {
+                let id = SlotId {
+                    table: Table::Results,
+                    ..message_id(name, waiter.position)
+                };
+                match self.store.read(&id) {
+                    Some(result) => Outcome::Taken(Some(result)),
+                    None => return Some(Reply::Unavailable(Trouble::Unreadable)),
+                }
+            }
+            outcome => outcome,
+        }))
+    }
+
+    fn roles(&self, may: &May, only: Option<RoleName>, after: Option<RoleName>) -> Reply {
+        let bounds = match (only, after) {
+            (Some(only), _) => (Bound::Included(only.clone()), Bound::Included(only)),
+            (None, Some(after)) => (Bound::Excluded(after), Bound::Unbounded),
+            (None, None) => (Bound::Unbounded, Bound::Unbounded),
+        };
+        let roles = self.store.state.roles.range::<RoleName, _>(bounds);
+        let mut roles = roles.filter(|(name, role)| may.hold(name) && !role.is_empty());
+        let now_ms = self.now_ms();
+        let page = roles.by_ref().take(PAGE_ROLES).map(|(name, role)| {
+            let (waiting, first) = role.waiting();
+            RoleStatus {
+                role: name.clone(),
+                messages: role.messages.count(),
+                waiting,
+                bytes: role.messages.bytes() + role.results.bytes(),
+                oldest_ms: role.age_ms(first, now_ms),
+                next_position: role.next_position,
+                keys: role.key_count(),
+                consumers: role.consumer_statuses(now_ms),
+            }
+        });
+        let page = page.collect();
+        Reply::Roles(page, roles.next().is_some())
+    }
+}

@@ -1,0 +1,473 @@
+//! How a keeper fetches what is committed from another one, a piece at a time.
+//!
+//! It asks for the entries after its commit index. If those are no longer in the other's log, it fetches the state without payloads, and keeps the copies that it has.
+//! The messages that are then missing come last, and so does any message that is found damaged.
+//! What is committed never changes, so any keeper of the group can serve it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use bytes::Bytes;
+use rand::RngExt as _;
+use rolecast_quorum::{LogIndex, Terms};
+
+use super::{Keeper, Phase};
+use crate::message::Message;
+use crate::peer::{Body, Part, Standing, Want};
+use crate::state::pieces::{Piece, Pieces};
+use crate::state::slots::MISSING;
+use crate::state::{SlotId, State};
+use crate::store::{Group, Membership};
+
+/// The approximate size of one reply, and the most pieces or copies in it.
+const PART_BYTES: usize = 2 << 20;
+const PIECES_MAX: usize = 12;
+const COPIES_MAX: usize = 8_192;
+/// A request is repeated after this many ticks, and given up after so many.
+const REPEAT_TICKS: u8 = 4;
+const GIVE_UP_TICKS: u8 = 40;
+
+#[derive(Default)]
+pub(super) struct Transfers {
+    fetch: Option<Fetch>,
+    repair: Repair,
+    /// The states that other seats are fetching.
+    served: BTreeMap<u8, Served>,
+    requests: u64,
+}
+
+/// A request that awaits its reply.
+struct Request {
+    source: u8,
+    number: u64,
+    want: Want,
+    silent_ticks: u8,
+}
+
+struct Fetch {
+    group: Group,
+    request: Request,
+    /// The pieces so far.
+    state: State,
+}
+
+/// A pass asks one seat for all missing messages, in order.
+#[derive(Default)]
+struct Repair {
+    request: Option<Request>,
+    /// The seat of the current pass, and the last message that it was asked for.
+    pass: Option<(u8, Option<SlotId>)>,
+    /// The seats that have had a pass since the number of missing messages last grew.
+    tried: BTreeSet<u8>,
+    last_source: u8,
+    missing: u64,
+    pause_ticks: u8,
+}
+
+struct Served {
+    transfer: u64,
+    commit_index: LogIndex,
+    pieces: Pieces,
+    /// The last reply and its index, in case it was lost.
+    last: Option<(u64, Part)>,
+    idle_ticks: u8,
+}
+
+impl Transfers {
+    pub(super) fn is_fetching(&self) -> bool {
+        self.fetch.is_some()
+    }
+
+    pub(super) fn cancel(&mut self) {
+        (self.fetch, self.repair) = Default::default();
+        self.served.clear();
+    }
+}
+
+/// Fetching.
+impl Keeper {
+    pub(super) fn fetch_from(&mut self, source: u8, group: Group) {
+        let want = match self.store.membership().map(|own| own.group) == Some(group) {
+            true => Want::EntriesAfter(self.store.marks().commit_index),
+            false => self.new_transfer(),
+        };
+        self.continue_fetch(source, group, want, State::default());
+    }
+
+    fn new_transfer(&mut self) -> Want {
+        let transfer = self.rng.random();
+        Want::State { transfer, index: 0 }
+    }
+
+    fn continue_fetch(&mut self, source: u8, group: Group, want: Want, state: State) {
+        let request = self.request(source, group, want);
+        self.transfers.fetch = Some(Fetch {
+            group,
+            request,
+            state,
+        });
+    }
+
+    fn request(&mut self, source: u8, group: Group, want: Want) -> Request {
+        self.transfers.requests += 1;
+        let request = Request {
+            source,
+            number: self.transfers.requests,
+            want,
+            silent_ticks: 0,
+        };
+        self.send(source, request.body(group));
+        request
+    }
+
+    pub(super) fn tick_transfers(&mut self) {
+        self.transfers.served.retain(|_, served| {
+            served.idle_ticks += 1;
+            served.idle_ticks < GIVE_UP_TICKS
+        });
+        if let Some(mut fetch) = self.transfers.fetch.take()
+            && self.tick_request(&mut fetch.request, fetch.group)
+        {
+            self.transfers.fetch = Some(fetch);
+        }
+        if matches!(self.phase, Phase::Behind) && !self.transfers.is_fetching() {
+            self.vote();
+        }
+        if let Some(group) = self.store.membership().map(|own| own.group)
+            && let Some(mut request) = self.transfers.repair.request.take()
+        {
+            match self.tick_request(&mut request, group) {
+                true => self.transfers.repair.request = Some(request),
+                false => self.transfers.repair.pass = None,
+            }
+        }
+        let repair = &mut self.transfers.repair;
+        repair.pause_ticks = repair.pause_ticks.saturating_sub(1);
+        if matches!(self.phase, Phase::Voting(_)) {
+            self.repair();
+        }
+    }
+
+    /// Repeats a request when that is due; returns false if its source has gone.
+    fn tick_request(&mut self, request: &mut Request, group: Group) -> bool {
+        request.silent_ticks += 1;
+        if request.silent_ticks < REPEAT_TICKS {
+            return true;
+        }
+        let is_reachable = self.peers.get(request.source).report.is_some();
+        if is_reachable && request.silent_ticks.is_power_of_two() {
+            self.send(request.source, request.body(group));
+        }
+        is_reachable && request.silent_ticks < GIVE_UP_TICKS
+    }
+
+    pub(super) fn on_fetched(&mut self, seat: u8, number: u64, part: Part) -> io::Result<()> {
+        let is_awaited = |request: &Request| (request.source, request.number) == (seat, number);
+        if (self.transfers.repair.request)
+            .take_if(|it| is_awaited(it))
+            .is_some()
+        {
+            return self.on_copies(part);
+        }
+        let Some(fetch) = self.transfers.fetch.take_if(|it| is_awaited(&it.request)) else {
+            return Ok(());
+        };
+        let group = fetch.group;
+        match (part, &fetch.request.want) {
+            (Part::Entries(entries), Want::EntriesAfter(_)) if self.learn(&entries)? => {
+                self.fetch_from(seat, group);
+            }
+            (
+                Part::Rest {
+                    entries,
+                    commit_index,
+                    terms,
+                    tail,
+                },
+                Want::EntriesAfter(_),
+            ) if self.learn(&entries)? && self.adopt_log(commit_index, terms, &tail)? => {
+                match self.phase {
+                    Phase::Behind => self.vote(),
+                    _ => self.compare()?,
+                }
+            }
+            (Part::TooOld, Want::EntriesAfter(_)) => {
+                let want = self.new_transfer();
+                self.continue_fetch(seat, group, want, State::default());
+            }
+            (
+                Part::Pieces {
+                    commit_index,
+                    pieces,
+                    is_last,
+                },
+                Want::State { .. },
+            ) => self.on_pieces(fetch, pieces, is_last.then_some(commit_index))?,
+            // The next tick tries again.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Commits the entries that follow the commit index; returns false if the disk is full.
+    ///
+    /// The tail beyond them stays, since this keeper may have acknowledged it. If it is from a leader that was replaced, it never has the best rank.
+    fn learn(&mut self, entries: &[Bytes]) -> io::Result<bool> {
+        let rest: Vec<Bytes> = self.store.tail().skip(entries.len()).cloned().collect();
+        if !self.store.make_room(bytes_of(entries) + bytes_of(&rest))? {
+            return Ok(false);
+        }
+        self.store.set_tail(entries.iter().chain(&rest));
+        for _ in entries {
+            self.store.commit_next();
+        }
+        Ok(true)
+    }
+
+    /// Takes over another keeper's uncommitted entries if its log is better; returns false if the disk is full.
+    fn adopt_log(&mut self, after: LogIndex, terms: Terms, tail: &[Bytes]) -> io::Result<bool> {
+        let own = self.store.marks();
+        let rank = (terms.log_term, after.saturating_add(tail.len() as u64));
+        if let Some(known) = own
+            .commit_index
+            .checked_sub(after)
+            .filter(|_| rank > own.rank())
+        {
+            if !self.store.make_room(bytes_of(tail))? {
+                return Ok(false);
+            }
+            self.store.set_tail(tail.iter().skip(known as usize));
+            self.store.terms = Terms {
+                term: own.terms.term.max(terms.log_term),
+                log_term: terms.log_term,
+            };
+        }
+        Ok(true)
+    }
+
+    /// `last` is the state's index, if these are its last pieces.
+    fn on_pieces(
+        &mut self,
+        fetch: Fetch,
+        pieces: Vec<Piece>,
+        last: Option<LogIndex>,
+    ) -> io::Result<()> {
+        let Fetch {
+            group,
+            request,
+            mut state,
+        } = fetch;
+        pieces.into_iter().for_each(|piece| state.add(piece));
+        let Some(commit_index) = last else {
+            if let Want::State { transfer, index } = request.want {
+                let index = index + 1;
+                self.continue_fetch(
+                    request.source,
+                    group,
+                    Want::State { transfer, index },
+                    state,
+                );
+            }
+            return Ok(());
+        };
+        let own = self.store.membership().filter(|own| own.group == group);
+        let is_news = own.is_none() || commit_index > self.store.marks().commit_index;
+        if is_news
+            && commit_index < 1 << 63
+            && self.store.make_room(state.size().checkpoint_bytes)?
+        {
+            state.use_copies_of(&self.store.state);
+            let membership = own.unwrap_or(Membership { group, seat: None });
+            self.store.install(state, commit_index, membership)?;
+            self.transfers.repair = Repair::default();
+            self.transfers.served.clear();
+            self.fetch_from(request.source, group);
+        }
+        Ok(())
+    }
+}
+
+/// Repair.
+impl Keeper {
+    /// Asks for the next missing messages, unless a request is in flight.
+    pub(super) fn repair(&mut self) {
+        let (missing, repair) = (self.store.size().missing, &mut self.transfers.repair);
+        if missing > std::mem::replace(&mut repair.missing, missing) || missing == 0 {
+            repair.tried.clear();
+        }
+        let Some(group) = self.store.membership().map(|own| own.group) else {
+            return;
+        };
+        if missing == 0 || repair.request.is_some() || repair.pause_ticks > 0 {
+            return;
+        }
+        let sources = self.peers.reports().filter(|(_, it)| {
+            it.group == Some(group) && !matches!(it.standing, Standing::Damaged { .. })
+        });
+        let sources = sources.map(|(seat, _)| seat);
+        let next = sources.min_by_key(|seat| (*seat <= repair.last_source, *seat));
+        let Some((source, after)) = repair.pass.take().or(next.map(|seat| (seat, None))) else {
+            return;
+        };
+        repair.last_source = source;
+        let ids = missing_after(&self.store.state, after.as_ref());
+        match ids.last() {
+            Some(last) => {
+                repair.pass = Some((source, Some(last.clone())));
+                self.transfers.repair.request =
+                    Some(self.request(source, group, Want::Copies(ids)));
+            }
+            None if repair.tried.insert(source) => {}
+            None => repair.pause_ticks = REPEAT_TICKS,
+        }
+    }
+
+    fn on_copies(&mut self, part: Part) -> io::Result<()> {
+        let Part::Copies(copies) = part else {
+            self.transfers.repair.pass = None;
+            return Ok(());
+        };
+        let bytes = copies.iter().map(|(_, it)| it.as_bytes().len() as u64);
+        if !self.store.make_room(bytes.sum())? {
+            self.transfers.repair.pass = None;
+            return Ok(());
+        }
+        for (id, message) in &copies {
+            self.store.repair(id, message);
+        }
+        self.repair();
+        Ok(())
+    }
+
+    /// Whether every other seat was asked in vain for what is missing, or has no store to ask.
+    pub(super) fn is_repair_exhausted(&self) -> bool {
+        let group = self.store.membership().map(|own| own.group);
+        self.other_seats().all(|seat| {
+            let has_nothing = (self.peers.get(seat).report).is_some_and(|it| {
+                it.group != group || matches!(it.standing, Standing::Damaged { .. })
+            });
+            has_nothing || self.transfers.repair.tried.contains(&seat)
+        })
+    }
+}
+
+/// Serving.
+impl Keeper {
+    pub(super) fn serve_fetch(&mut self, seat: u8, nonce: u64, want: Want) -> Part {
+        let is_own = (self.store.membership()).is_some_and(|own| own.group.nonce == nonce);
+        if !is_own || self.store.damage().is_some() {
+            return Part::Nothing;
+        }
+        match want {
+            Want::EntriesAfter(index) => self.serve_entries(index),
+            Want::State { transfer, index } => self.serve_state(seat, transfer, index),
+            Want::Copies(ids) => {
+                let mut bytes = 0;
+                let copies = ids.into_iter().take(COPIES_MAX);
+                let copies = copies.filter_map(|id| Some((id.clone(), self.store.read(&id)?)));
+                let has_room = |(_, message): &(SlotId, Message)| {
+                    bytes += message.as_bytes().len();
+                    bytes <= 2 * PART_BYTES
+                };
+                Part::Copies(copies.take_while(has_room).collect())
+            }
+        }
+    }
+
+    fn serve_entries(&mut self, index: LogIndex) -> Part {
+        self.store.hold_entries();
+        let marks = self.store.marks();
+        match self.store.entries_after(index, PART_BYTES) {
+            None => Part::TooOld,
+            Some(entries) if index.saturating_add(entries.len() as u64) < marks.commit_index => {
+                Part::Entries(entries)
+            }
+            Some(entries) => Part::Rest {
+                entries,
+                commit_index: marks.commit_index,
+                terms: marks.terms,
+                tail: self.store.tail().cloned().collect(),
+            },
+        }
+    }
+
+    fn serve_state(&mut self, seat: u8, transfer: u64, index: u64) -> Part {
+        self.store.hold_entries();
+        let all = &mut self.transfers.served;
+        if index == 0
+            && all
+                .get(&seat)
+                .is_none_or(|served| served.transfer != transfer)
+        {
+            let served = Served {
+                transfer,
+                commit_index: self.store.marks().commit_index,
+                pieces: self.store.state.clone().into_pieces(false),
+                last: None,
+                idle_ticks: 0,
+            };
+            all.insert(seat, served);
+        }
+        let Some(served) = all
+            .get_mut(&seat)
+            .filter(|served| served.transfer == transfer)
+        else {
+            return Part::Nothing;
+        };
+        served.idle_ticks = 0;
+        if served.last.as_ref().map_or(0, |(last, _)| last + 1) == index {
+            let pieces: Vec<Piece> = served.pieces.by_ref().take(PIECES_MAX).collect();
+            let part = Part::Pieces {
+                commit_index: served.commit_index,
+                is_last: pieces.len() < PIECES_MAX,
+                pieces,
+            };
+            served.last = Some((index, part));
+        }
+        match &served.last {
+            Some((last, part)) if *last == index => part.clone(),
+            _ => Part::Nothing,
+        }
+    }
+}
+
+impl Request {
+    fn body(&self, group: Group) -> Body {
+        Body::Fetch {
+            nonce: group.nonce,
+            number: self.number,
+            want: self.want.clone(),
+        }
+    }
+}
+
+/// The next missing messages, as many as one reply holds.
+pub(super) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId> {
+    let (mut ids, mut bytes) = (Vec::new(), 0);
+    for (role, table, slots) in state.tables().filter(|(_, _, it)| it.missing() > 0) {
+        let first = match after {
+            Some(after) if (role, table) < (&after.role, after.table) => continue,
+            Some(after) if (role, table) == (&after.role, after.table) => {
+                after.position.saturating_add(1)
+            }
+            _ => 0,
+        };
+        for (position, slot) in slots.from(first).filter(|(_, it)| it.address == MISSING) {
+            let role = role.clone();
+            ids.push(SlotId {
+                role,
+                table,
+                position,
+            });
+            bytes += slot.bytes as usize;
+            if bytes >= PART_BYTES || ids.len() == COPIES_MAX {
+                return ids;
+            }
+        }
+    }
+    ids
+}
+
+fn bytes_of(entries: &[Bytes]) -> u64 {
+    entries.iter().map(|entry| entry.len() as u64).sum()
+}

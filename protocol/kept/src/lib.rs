@@ -1,0 +1,45 @@
+//! Kept messages: a replicated log on disk, and the queues that it describes.
+//!
+//! A [`Keeper`] is one replica. It has no clock, entropy or I/O of its own: its driver feeds it the time, peer messages and queries, hands it a [`Disk`], and carries out its outputs.
+//! The keepers agree on new entries with the [`Replica`](rolecast_quorum::Replica) that the electors use too. Everything that is committed travels outside of it, in pieces.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `message.rs` | a message as it travels and as it lies on disk, and batches of them |
+//! | `query.rs` | the queries of clients, and their replies |
+//! | `keeper.rs` | one keeper, and the order of its writes and its outputs |
+//! | `keeper/leading.rs`, `keeper/reading.rs` | the leader's answers to queries that change something, and to those that do not |
+//! | `keeper/feed.rs` | which message a consumer gets next |
+//! | `keeper/joining.rs` | when a keeper may vote: founding, restarts, lost disks and recovery |
+//! | `keeper/transfer.rs` | how it fetches entries, the state and single messages from another one |
+//! | `peer.rs` | the messages between keepers |
+//! | `command.rs` | the entries of the log |
+//! | `state.rs`, `state/` | the replicated state machine: an index of the messages, and each consumer's progress |
+//! | `store.rs`, `store/` | the log and its checkpoints in files, and how space is reused |
+//! | `disk.rs` | what the store needs of a directory |
+
+pub mod canary;
+mod command;
+mod disk;
+mod keeper;
+mod message;
+mod peer;
+mod query;
+mod state;
+mod store;
+
+pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER};
+pub use disk::Disk;
+pub use keeper::feed::{Attempted, Delivery, Verdict};
+pub use keeper::{Config, Keeper, Now, Output, QueryId, TICK};
+pub use message::{
+    BatchBuilder, JobOptions, Kind, Message, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX, Properties,
+    sender_id,
+};
+pub use peer::Envelope;
+pub use query::{
+    ConsumerStatus, DeadLetter, Found, KeeperStatus, Limit, Outcome, Page, Query, Recovery, Reply,
+    RoleStatus, Stored, Trouble,
+};
+pub use state::{ID_WINDOW, IDS_MAX};
+pub use store::{BYTES_MIN, OpenError};

@@ -1,0 +1,334 @@
+//! What clients ask the keepers, and what these reply.
+
+use std::fmt;
+use std::ops::Range;
+
+use bytes::Bytes;
+use rolecast_membership::RoleName;
+use serde::{Deserialize, Serialize};
+
+use crate::command::{ConsumerId, ConsumerSettings};
+use crate::message::Message;
+
+/// A client's query. Only the leader answers, except where a variant says otherwise.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Query {
+    /// Any keeper replies with [`Reply::Status`].
+    Status,
+    /// Stores a batch; the reply is [`Reply::Stored`].
+    ///
+    /// A sender has one batch in flight. It may repeat that one, and gives the next a higher number.
+    Store {
+        /// See [`sender_id`](crate::sender_id).
+        sender: u64,
+        /// The number of the batch, from 1.
+        number: u64,
+        /// See [`BatchBuilder`](crate::BatchBuilder).
+        batch: Bytes,
+    },
+    /// Creates a consumer, or changes its settings; the reply is [`Reply::Count`].
+    Subscribe(ConsumerId, ConsumerSettings),
+    /// Removes a consumer; [`Reply::Count`] is 1 if it existed.
+    Forget(ConsumerId),
+    /// Removes messages from the beginning of a range of positions; the reply is [`Reply::Purged`].
+    Purge {
+        /// The role.
+        role: RoleName,
+        /// The positions that are left to look at.
+        positions: Range<u64>,
+        /// Only messages that were stored at least this long ago.
+        older_ms: u64,
+        /// Only messages whose headers meet these conditions.
+        conditions: Vec<(String, String)>,
+    },
+    /// Makes dead letters wait again; [`Reply::Count`] says how many.
+    Revive {
+        /// The role.
+        role: RoleName,
+        /// Only those of this consumer.
+        consumer: Option<String>,
+        /// Only those at these positions.
+        positions: Range<u64>,
+    },
+    /// The next messages from a position on; the reply is [`Reply::Messages`].
+    Read(RoleName, u64),
+    /// The newest message with a key; the reply is [`Reply::Messages`].
+    Last(RoleName, String),
+    /// The next dead letters from a position on; the reply is [`Reply::Dead`].
+    Dead(RoleName, u64),
+    /// What became of a message; the reply is [`Reply::Outcome`].
+    Outcome {
+        /// The role.
+        role: RoleName,
+        /// The message's position.
+        position: u64,
+        /// Whether only the default consumer counts, as for a job.
+        is_job: bool,
+        /// How long the reply may wait for a message that is not finished.
+        wait_ms: u32,
+    },
+    /// One role, or the roles after a name; the reply is [`Reply::Roles`].
+    Roles {
+        /// Only this role.
+        only: Option<RoleName>,
+        /// Only roles that sort after this one.
+        after: Option<RoleName>,
+    },
+    /// Makes a stopped store go on with what is left. The keeper with the best copy replies with [`Reply::Recovery`], and the others name it.
+    Recover {
+        /// Whether to change nothing.
+        is_dry_run: bool,
+    },
+}
+
+/// A keeper's reply.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// Nothing was done: the keeper in this seat may be able to answer.
+    Elsewhere(u8),
+    /// Nothing was done.
+    Unavailable(Trouble),
+    /// The keeper lost its leadership, and the query may still take effect.
+    Unknown,
+    /// Nothing was stored: a keeper is at its limit, or its disk is full.
+    Full,
+    /// Nothing was done: the query is malformed, or the client may not make it.
+    Refused,
+    /// Nothing was done.
+    Limit(Limit),
+    /// A keeper's own state.
+    Status(KeeperStatus),
+    /// What became of the messages of a batch, in order.
+    Stored(Vec<Stored>),
+    /// How many things have changed.
+    Count(u64),
+    /// How many messages were removed, and the positions that are left to look at.
+    Purged(u64, Range<u64>),
+    /// Messages, by position.
+    Messages(Page<Found>),
+    /// Dead letters, by position.
+    Dead(Page<DeadLetter>),
+    /// What became of a message.
+    Outcome(Outcome),
+    /// Roles by name, and whether more follow.
+    Roles(Vec<RoleStatus>, bool),
+    /// What a recovery has done, or would do.
+    Recovery(Recovery),
+}
+
+/// What became of one message of a batch, or of several in a row.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stored {
+    /// They have these positions.
+    At(Range<u64>),
+    /// A message with its id has this position.
+    Duplicate(u64),
+    /// It was not stored.
+    Refused(Limit),
+}
+
+/// A table that is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Limit {
+    /// See the text.
+    #[error("the store has 10,000 roles with messages or consumers: purge or forget some")]
+    Roles,
+    /// See the text.
+    #[error("a role has at most 64 consumers: forget one")]
+    Consumers,
+    /// See the text.
+    #[error("a role has at most 100,000 keys: purge some, or let them expire")]
+    Keys,
+}
+
+/// Part of a list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page<T> {
+    /// The items.
+    pub items: Vec<T>,
+    /// The position at which the next page begins, if there may be one.
+    pub next: Option<u64>,
+}
+
+/// A message that was read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Found {
+    /// Its position.
+    pub position: u64,
+    /// How long ago it was stored.
+    pub age_ms: u64,
+    /// How long it has left to live.
+    pub left_ms: u64,
+    /// The message.
+    pub message: Message,
+}
+
+/// A message that a consumer has given up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeadLetter {
+    /// The message.
+    pub found: Found,
+    /// The consumer.
+    pub consumer: String,
+    /// The number of its last attempt.
+    pub attempts: u32,
+    /// Why that one failed.
+    pub reason: String,
+}
+
+/// What became of a message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// A consumer has not finished with it, or there is none.
+    Waiting,
+    /// Every consumer has finished with it; with the result of a job, while that is kept.
+    Taken(Option<Message>),
+    /// A consumer has given it up.
+    Dead {
+        /// The number of the last attempt.
+        attempts: u32,
+        /// Why that one failed.
+        reason: String,
+    },
+    /// Its time to live ended first.
+    Expired,
+    /// It was purged first.
+    Purged,
+    /// The store does not know the position, or no longer knows its outcome.
+    Unknown,
+}
+
+/// What a role has on disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoleStatus {
+    /// The role.
+    pub role: RoleName,
+    /// The messages that are stored.
+    pub messages: u64,
+    /// Those that some consumer has not finished; all of them, if there is no consumer.
+    pub waiting: u64,
+    /// The size of the messages and results.
+    pub bytes: u64,
+    /// The age of the oldest waiting message.
+    pub oldest_ms: Option<u64>,
+    /// The position of the next message.
+    pub next_position: u64,
+    /// The number of keys.
+    pub keys: u64,
+    /// The consumers, by name.
+    pub consumers: Vec<ConsumerStatus>,
+}
+
+/// One consumer's progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerStatus {
+    /// Its name.
+    pub name: String,
+    /// The messages that it has not finished, without dead letters.
+    pub waiting: u64,
+    /// Its dead letters.
+    pub dead: u64,
+    /// The age of the oldest waiting message.
+    pub oldest_ms: Option<u64>,
+    /// Its settings.
+    pub settings: ConsumerSettings,
+}
+
+/// One keeper's own state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeeperStatus {
+    /// Its seat.
+    pub seat: u8,
+    /// The number of seats that it was started with.
+    pub seats: u8,
+    /// Whether it leads, and can answer queries.
+    pub is_leader: bool,
+    /// What keeps it from being a member of a working group.
+    pub trouble: Option<Trouble>,
+    /// The size of its files.
+    pub bytes: u64,
+    /// Its limit for that.
+    pub bytes_max: u64,
+    /// How many more bytes it would accept.
+    pub room_bytes: u64,
+    /// The messages of which it has no intact copy yet.
+    pub missing: u64,
+    /// The index of the last entry that it has applied.
+    pub commit_index: u64,
+}
+
+/// Why a keeper cannot answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Trouble {
+    /// It waits for the keepers in these seats.
+    Absent(Vec<u8>),
+    /// It reaches no majority.
+    NoMajority,
+    /// The keepers have no leader at the moment.
+    Electing,
+    /// It fetches what it lacks from another keeper.
+    CatchingUp,
+    /// No majority of the keepers has an intact store.
+    NeedsRecovery,
+    /// Its store belongs to a group of this many keepers.
+    Resized(u8),
+    /// Its store is not that of the other keepers.
+    Foreign,
+    /// Too much work waits for it.
+    Busy,
+    /// It is fetching an intact copy of the message.
+    Unreadable,
+    /// Its driver has stopped it, for this reason.
+    Stopped(String),
+}
+
+impl fmt::Display for Trouble {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Trouble::Absent(seats) => {
+                let list: Vec<String> = seats.iter().map(u8::to_string).collect();
+                let noun = if seats.len() == 1 { "seat" } else { "seats" };
+                write!(
+                    f,
+                    "waiting for a keeper in {noun} {}: every elector needs a store, and the same number of seats",
+                    list.join(", ")
+                )
+            }
+            Trouble::NoMajority => f.write_str("no majority of the keepers is reachable"),
+            Trouble::Electing => f.write_str("the keepers are electing a leader"),
+            Trouble::CatchingUp => f.write_str("catching up with the other keepers"),
+            Trouble::NeedsRecovery => f.write_str(
+                "no majority of the keepers has an intact store: put their directories back, or run `rolecast kept recover`",
+            ),
+            Trouble::Resized(seats) => write!(
+                f,
+                "the store was written with a different number of seats ({seats}): correct the number, or start all keepers and run `rolecast kept recover` to change it"
+            ),
+            Trouble::Foreign => f.write_str(
+                "a store belongs to another group of keepers: correct its path, or move that directory away",
+            ),
+            Trouble::Busy => f.write_str("too much work waits for the keeper's disk"),
+            Trouble::Unreadable => f.write_str(
+                "a message is damaged, and no intact copy has arrived: start all keepers, and if that does not help, run `rolecast kept recover`",
+            ),
+            Trouble::Stopped(reason) => f.write_str(reason),
+        }
+    }
+}
+
+/// What a recovery has done, or would do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    /// The seat whose copy is kept.
+    pub seat: u8,
+    /// Whether the store was stopped.
+    pub was_stopped: bool,
+    /// The messages in that copy.
+    pub messages: u64,
+    /// Those of them that are damaged there. While the store works, they are the ones that are given up.
+    pub unreadable: u64,
+    /// Whether parts of that copy's log are damaged, and left out.
+    pub has_gaps: bool,
+    /// The age of the copy's last entry, if later entries may have been confirmed.
+    pub lost_since_ms: Option<u64>,
+}

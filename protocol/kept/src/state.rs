@@ -1,0 +1,325 @@
+//! The replicated state machine: which messages each role has, and what each consumer has done with them.
+//!
+//! Payloads stay in the log, and the state has their addresses. Apart from those, all keepers have the same state after the same entry.
+//! The time comes from the entries.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `role.rs` | one role's messages and consumers |
+//! | `slots.rs`, `ranges.rs` | its index, and sets of positions |
+//! | `repeats.rs` | deduplication |
+//! | `pieces.rs` | the state in pieces, for checkpoints and for other keepers |
+
+pub(crate) mod pieces;
+mod ranges;
+mod repeats;
+pub(crate) mod role;
+pub(crate) mod slots;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use rolecast_membership::RoleName;
+use serde::{Deserialize, Serialize};
+
+pub use self::repeats::{ID_WINDOW, IDS_MAX};
+use self::repeats::{KnownId, LastBatch, Repeats};
+use self::role::{Consumer, End, Role, Table};
+use self::slots::Slot;
+use crate::command::{self, Clock, Command, ConsumerId, Next, Settled};
+use crate::message::{self, Item, Kind};
+use crate::query::{Limit, Stored};
+
+const ROLES_MAX: usize = 10_000;
+/// The most messages that one entry removes, so that a keeper stays responsive.
+pub(crate) const REMOVED_MAX: usize = 50_000;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct State {
+    pub(crate) head: Head,
+    pub(crate) roles: BTreeMap<RoleName, Role>,
+    repeats: Repeats,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Head {
+    /// The time of the last entry.
+    pub(crate) clock: Clock,
+    /// The size of all entries so far.
+    pub(crate) log_bytes: u64,
+    /// No role that the state has forgotten had a position above this.
+    last_forgotten: u64,
+}
+
+/// Names a message or a result.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct SlotId {
+    pub(crate) role: RoleName,
+    pub(crate) table: Table,
+    pub(crate) position: u64,
+}
+
+/// What an entry has done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Stored(Vec<Stored>),
+    /// The sender has moved on to a later batch.
+    Outdated,
+    Count(u64),
+    Limit(Limit),
+}
+
+/// How much a state holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    pub(crate) messages: u64,
+    /// The size of the messages and results.
+    pub(crate) bytes: u64,
+    pub(crate) checkpoint_bytes: u64,
+    pub(crate) missing: u64,
+}
+
+impl State {
+    /// Applies the entry that lies at this address of the log.
+    pub(crate) fn apply(&mut self, entry: &[u8], address: u64) -> Effect {
+        self.head.log_bytes = self.head.log_bytes.saturating_add(entry.len() as u64);
+        let Some((clock, command, body)) = command::decode(entry) else {
+            return Effect::Count(0);
+        };
+        self.head.clock = Clock {
+            now_ms: clock.now_ms.max(self.head.clock.now_ms),
+            ..clock
+        };
+        self.repeats.forget_old(self.head.clock.now_ms);
+        let address = address + (entry.len() - body.len()) as u64;
+        Effect::Count(match command {
+            Command::Store { sender, number } => return self.store(sender, number, body, address),
+            Command::Subscribe(id, settings) => {
+                let role = self.role_or_new(&id.role);
+                let done = role.and_then(|role| role.subscribe(&id.name, settings));
+                return done.map_or_else(Effect::Limit, |()| Effect::Count(1));
+            }
+            Command::Begin(id, positions) => self.change(&id.role, |role| {
+                positions.iter().for_each(|at| role.begin(&id.name, *at));
+                0
+            }),
+            Command::Settle(id, settled) => self.settle(&id, settled, body.len(), address),
+            Command::Expire => self.expire(),
+            Command::Purge(role, ranges) => self.change(&role, |role| purge(role, &ranges)),
+            Command::GiveUp(role, positions) => {
+                self.change(&role, |role| give_up(role, &positions))
+            }
+            Command::Revive {
+                role,
+                consumer,
+                positions,
+            } => self.change(&role, |role| role.revive(consumer.as_deref(), &positions)),
+            Command::Forget(id) => self.change(&id.role, |role| role.forget(&id.name).into()),
+        })
+    }
+
+    fn change(&mut self, role: &RoleName, change: impl FnOnce(&mut Role) -> u64) -> u64 {
+        self.roles.get_mut(role).map_or(0, change)
+    }
+
+    fn store(&mut self, sender: u64, number: u64, batch: &[u8], address: u64) -> Effect {
+        if let Some(repeated) = self.repeated(sender, number) {
+            return repeated;
+        }
+        let mut outcomes = Vec::new();
+        for item in message::items(batch) {
+            match (self.store_one(&item, address), outcomes.last_mut()) {
+                (Stored::At(next), Some(Stored::At(run))) if run.end == next.start => {
+                    run.end = next.end;
+                }
+                (outcome, _) => outcomes.push(outcome),
+            }
+        }
+        self.repeats.add_batch(LastBatch {
+            sender,
+            number,
+            stored_ms: self.head.clock.now_ms,
+            outcomes: outcomes.clone(),
+        });
+        Effect::Stored(outcomes)
+    }
+
+    /// The effect of a batch that must not be stored again.
+    pub(crate) fn repeated(&self, sender: u64, number: u64) -> Option<Effect> {
+        let last = self.repeats.batches.get(&sender)?;
+        (number <= last.number).then(|| match number == last.number {
+            true => Effect::Stored(last.outcomes.clone()),
+            false => Effect::Outdated,
+        })
+    }
+
+    fn store_one(&mut self, item: &Item<'_>, batch_address: u64) -> Stored {
+        let (properties, stored_ms) = (&item.properties, self.head.clock.now_ms);
+        let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
+        if let Some(position) = hash.and_then(|hash| self.repeats.position_of(&hash)) {
+            return Stored::Duplicate(position);
+        }
+        let slot = Slot {
+            address: batch_address + item.offset as u64,
+            bytes: item.bytes.len() as u32,
+            stored_ms,
+            due_ms: stored_ms.saturating_add(properties.delay_ms),
+            expires_ms: stored_ms.saturating_add(properties.ttl_ms),
+            is_history: properties.kind == Kind::History,
+        };
+        let role = self.role_or_new(&item.role);
+        let position = match role.and_then(|role| role.store(properties, slot)) {
+            Ok(position) => position,
+            Err(limit) => return Stored::Refused(limit),
+        };
+        if let Some(hash) = hash {
+            self.repeats.add_id(KnownId {
+                hash,
+                position,
+                stored_ms,
+            });
+        }
+        Stored::At(position..position.saturating_add(1))
+    }
+
+    /// At the limit, a role without messages and consumers makes room. Its positions are not used again.
+    fn role_or_new(&mut self, name: &RoleName) -> Result<&mut Role, Limit> {
+        if self.roles.len() >= ROLES_MAX && !self.roles.contains_key(name) {
+            let last = &mut self.head.last_forgotten;
+            self.roles.retain(|_, role| {
+                if role.is_empty() {
+                    *last = role.next_position.max(*last);
+                }
+                !role.is_empty()
+            });
+            if self.roles.len() >= ROLES_MAX {
+                return Err(Limit::Roles);
+            }
+        }
+        let first = self.head.last_forgotten.saturating_add(1);
+        let entry = self.roles.entry(name.clone());
+        Ok(entry.or_insert_with(|| Role::starting_at(first)))
+    }
+
+    fn settle(&mut self, id: &ConsumerId, all: Vec<Settled>, body: usize, address: u64) -> u64 {
+        let now_ms = self.head.clock.now_ms;
+        self.change(&id.role, |role| {
+            let mut offset = 0;
+            for Settled { position, next } in all {
+                let result = address + offset;
+                if let Next::Done { result_bytes } = next {
+                    offset += u64::from(result_bytes);
+                }
+                if offset <= body as u64 {
+                    role.settle(&id.name, position, next, result, now_ms);
+                }
+            }
+            0
+        })
+    }
+
+    fn expire(&mut self) -> u64 {
+        let (now_ms, mut left) = (self.head.clock.now_ms, REMOVED_MAX);
+        for role in self.roles.values_mut() {
+            for table in [Table::Messages, Table::Results] {
+                let expired: Vec<u64> = role.table(table).expired(now_ms).take(left).collect();
+                left -= expired.len();
+                for position in expired {
+                    match table {
+                        Table::Messages => drop(role.evict(position, End::Expired)),
+                        Table::Results => drop(role.results.remove(position)),
+                    }
+                }
+            }
+        }
+        (REMOVED_MAX - left) as u64
+    }
+
+    /// Whether anything has outlived its time to live.
+    pub(crate) fn has_expired(&mut self, now_ms: u64) -> bool {
+        let roles = self.roles.values_mut();
+        let mut tables = roles.flat_map(|role| [&mut role.messages, &mut role.results]);
+        tables.any(|slots| {
+            let has_expired = slots.expired(now_ms).next().is_some();
+            if !has_expired {
+                slots.refresh(now_ms);
+            }
+            has_expired
+        })
+    }
+
+    pub(crate) fn consumer(&self, id: &ConsumerId) -> Option<(&Role, &Consumer)> {
+        let role = self.roles.get(&id.role)?;
+        Some((role, role.consumers.get(&id.name)?))
+    }
+
+    pub(crate) fn slot(&self, id: &SlotId) -> Option<Slot> {
+        self.roles.get(&id.role)?.table(id.table).get(id.position)
+    }
+
+    pub(crate) fn relocate(&mut self, id: &SlotId, address: u64) {
+        if let Some(role) = self.roles.get_mut(&id.role) {
+            role.table_mut(id.table).relocate(id.position, address);
+        }
+    }
+
+    /// Every index, with its role.
+    pub(crate) fn tables(&self) -> impl Iterator<Item = (&RoleName, Table, &slots::Slots)> {
+        self.roles.iter().flat_map(|(name, role)| {
+            [Table::Messages, Table::Results].map(|table| (name, table, role.table(table)))
+        })
+    }
+
+    pub(crate) fn size(&self) -> Size {
+        let mut size = Size {
+            checkpoint_bytes: self.repeats.checkpoint_bytes(),
+            ..Size::default()
+        };
+        for role in self.roles.values() {
+            size.messages += role.messages.count();
+            size.bytes += role.messages.bytes() + role.results.bytes();
+            size.checkpoint_bytes += role.checkpoint_bytes();
+            size.missing += role.messages.missing() + role.results.missing();
+        }
+        size
+    }
+
+    /// Makes all roles continue above the positions that lost entries may have given out: at the wall clock's microseconds.
+    pub(crate) fn skip_positions(&mut self, wall_ms: u64) {
+        let used = self.roles.values().map(|role| role.next_position).max();
+        let used = used.unwrap_or(0).max(self.head.last_forgotten);
+        // Even with a clock that is set back.
+        let first = wall_ms
+            .saturating_mul(1_000)
+            .max(used.saturating_add(1 << 32));
+        self.head.last_forgotten = first - 1;
+        self.roles.values_mut().for_each(|role| role.skip_to(first));
+    }
+}
+
+/// Removes the messages and results in these ranges; returns the number of messages.
+fn purge(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
+    let mut count = 0;
+    for range in ranges {
+        let within = |table| -> Vec<u64> {
+            let positions = role.table(table).from(range.start).map(|(at, _)| at);
+            positions.take_while(|at| *at < range.end).collect()
+        };
+        let (messages, results) = (within(Table::Messages), within(Table::Results));
+        for position in messages {
+            count += u64::from(role.evict(position, End::Purged));
+        }
+        for position in results {
+            role.results.remove(position);
+        }
+    }
+    count
+}
+
+fn give_up(role: &mut Role, positions: &[u64]) -> u64 {
+    let remove = |&position: &u64| {
+        role.results.remove(position);
+        u64::from(role.evict(position, End::Lost))
+    };
+    positions.iter().map(remove).sum()
+}

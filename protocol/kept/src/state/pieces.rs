@@ -1,0 +1,218 @@
+//! The state as a sequence of small pieces: what a checkpoint writes, and what a keeper that is far behind fetches.
+//!
+//! Each piece names its role and its consumer, so that a recovery can use those that are intact.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use rolecast_membership::RoleName;
+use serde::{Deserialize, Serialize};
+
+use super::repeats::{KnownId, LastBatch};
+use super::role::{Consumer, Dead, Ends, Progress, Role, Table};
+use super::slots::{MISSING, Slot};
+use super::{Head, State};
+use crate::command::{ConsumerId, ConsumerSettings};
+
+/// The most items of a list in one piece.
+const ITEMS_MAX: usize = 512;
+
+/// The pieces of a state that were not taken yet.
+pub(crate) type Pieces = Box<dyn Iterator<Item = Piece> + Send>;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Piece(Part);
+
+/// Variants and fields are a format on disk: only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Part {
+    Head(Head),
+    Ids(Vec<KnownId>),
+    Batches(Vec<LastBatch>),
+    Role(RoleName, u64, Ends),
+    Slots(RoleName, Table, Vec<SlotDelta>),
+    Keys(RoleName, Vec<(Arc<str>, u64)>),
+    Consumer(ConsumerId, ConsumerSettings),
+    Pending(ConsumerId, Vec<Range<u64>>),
+    Progress(ConsumerId, Vec<(u64, Progress)>),
+    Dead(ConsumerId, Vec<(u64, Dead)>),
+}
+
+/// A slot, as the difference to the one before it, which makes its numbers short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SlotDelta {
+    position: u64,
+    address: i64,
+    bytes: u32,
+    stored_ms: i64,
+    due_ms: i64,
+    expires_ms: i64,
+    is_history: bool,
+}
+
+const ORIGIN: Slot = Slot {
+    address: 0,
+    bytes: 0,
+    stored_ms: 0,
+    due_ms: 0,
+    expires_ms: 0,
+    is_history: false,
+};
+
+impl State {
+    /// Takes the state apart. Addresses mean nothing to other keepers, so they can be left out.
+    pub(crate) fn into_pieces(self, with_addresses: bool) -> Pieces {
+        let ids = lists(self.repeats.ids).map(Part::Ids);
+        let batches = lists(self.repeats.batches.into_values()).map(Part::Batches);
+        let roles = self.roles.into_iter();
+        let roles = roles.flat_map(move |(name, role)| parts_of_role(name, role, with_addresses));
+        let head = [Part::Head(self.head)].into_iter();
+        Box::new(head.chain(ids).chain(batches).chain(roles).map(Piece))
+    }
+
+    pub(crate) fn add(&mut self, Piece(part): Piece) {
+        match part {
+            Part::Head(head) => self.head = head,
+            Part::Ids(ids) => ids.into_iter().for_each(|id| self.repeats.add_id(id)),
+            Part::Batches(all) => all.into_iter().for_each(|one| self.repeats.add_batch(one)),
+            Part::Role(name, next_position, ends) => {
+                let role = self.roles.entry(name).or_default();
+                (role.next_position, role.ends) = (next_position, ends);
+            }
+            Part::Slots(name, table, deltas) => {
+                let role = self.roles.entry(name).or_default();
+                for (position, slot) in sums(deltas) {
+                    role.table_mut(table).insert(position, slot);
+                    role.next_position = role.next_position.max(position.saturating_add(1));
+                }
+            }
+            Part::Keys(name, keys) => {
+                let role = self.roles.entry(name).or_default();
+                for (key, position) in keys {
+                    role.set_key(key, position);
+                }
+            }
+            Part::Consumer(id, settings) => self.consumer_or_new(id).configure(settings),
+            Part::Pending(id, ranges) => {
+                let pending = &mut self.consumer_or_new(id).pending;
+                ranges.into_iter().for_each(|one| pending.insert_all(one));
+            }
+            Part::Progress(id, progress) => self.consumer_or_new(id).progress.extend(progress),
+            Part::Dead(id, all) => {
+                let consumer = self.consumer_or_new(id);
+                all.into_iter()
+                    .for_each(|(at, dead)| consumer.bury(at, dead));
+            }
+        }
+    }
+
+    /// Points another keeper's state at the copies that this keeper has. All other messages are missing.
+    pub(crate) fn use_copies_of(&mut self, own: &State) {
+        for (name, role) in &mut self.roles {
+            for table in [Table::Messages, Table::Results] {
+                let copies = own.roles.get(name).map(|role| role.table(table));
+                role.table_mut(table).relocate_all(|position, slot| {
+                    let copy = copies.and_then(|copies| copies.get(position));
+                    let copy = copy.filter(|copy| {
+                        Slot {
+                            address: copy.address,
+                            ..slot
+                        } == *copy
+                    });
+                    copy.map_or(MISSING, |copy| copy.address)
+                });
+            }
+        }
+    }
+
+    /// After pieces were lost: every consumer starts over with the messages that are left.
+    pub(crate) fn forget_progress(&mut self) {
+        for role in self.roles.values_mut() {
+            let pending = role.positions();
+            role.keys_by_position.retain(|at, _| pending.contains(*at));
+            role.keys.retain(|_, at| pending.contains(*at));
+            for consumer in role.consumers.values_mut() {
+                let settings = std::mem::take(consumer).settings;
+                consumer.configure(settings);
+                consumer.pending = pending.clone();
+            }
+        }
+    }
+
+    fn consumer_or_new(&mut self, id: ConsumerId) -> &mut Consumer {
+        let role = self.roles.entry(id.role).or_default();
+        role.consumers.entry(id.name).or_default()
+    }
+}
+
+fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Iterator<Item = Part> {
+    let head = Part::Role(name.clone(), role.next_position, role.ends);
+    let tables = [
+        (name.clone(), Table::Messages, role.messages),
+        (name.clone(), Table::Results, role.results),
+    ];
+    let slots = tables.into_iter().flat_map(move |(name, table, slots)| {
+        let chunks = slots.into_chunks();
+        chunks.map(move |chunk| Part::Slots(name.clone(), table, deltas(chunk, with_addresses)))
+    });
+    let role_name = name.clone();
+    let keys = lists(role.keys).map(move |keys| Part::Keys(role_name.clone(), keys));
+    let consumers = role.consumers.into_iter();
+    let consumers = consumers.flat_map(move |(own, consumer)| {
+        let (role, name) = (name.clone(), own);
+        parts_of_consumer(ConsumerId { role, name }, consumer)
+    });
+    [head].into_iter().chain(slots).chain(keys).chain(consumers)
+}
+
+fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item = Part> {
+    let pending: Vec<Range<u64>> = consumer.pending.ranges().collect();
+    let ids = || std::iter::repeat(id.clone());
+    let pending = (ids().zip(lists(pending))).map(|(id, list)| Part::Pending(id, list));
+    let progress = (ids().zip(lists(consumer.progress))).map(|(id, list)| Part::Progress(id, list));
+    let dead = (ids().zip(lists(consumer.dead))).map(|(id, list)| Part::Dead(id, list));
+    let head = [Part::Consumer(id, consumer.settings)].into_iter();
+    head.chain(pending).chain(progress).chain(dead)
+}
+
+fn lists<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = Vec<T>> {
+    let mut items = items.into_iter();
+    std::iter::from_fn(move || {
+        let list: Vec<T> = items.by_ref().take(ITEMS_MAX).collect();
+        (!list.is_empty()).then_some(list)
+    })
+}
+
+fn deltas(slots: Vec<(u64, Slot)>, with_addresses: bool) -> Vec<SlotDelta> {
+    let mut before = (0, ORIGIN);
+    let delta = |(position, slot): (u64, Slot)| {
+        let (last_position, last) = std::mem::replace(&mut before, (position, slot));
+        let minus = |of: fn(&Slot) -> u64| of(&slot).wrapping_sub(of(&last)) as i64;
+        SlotDelta {
+            position: position - last_position,
+            address: minus(|slot| slot.address) * i64::from(with_addresses),
+            bytes: slot.bytes,
+            stored_ms: minus(|slot| slot.stored_ms),
+            due_ms: minus(|slot| slot.due_ms),
+            expires_ms: minus(|slot| slot.expires_ms),
+            is_history: slot.is_history,
+        }
+    };
+    slots.into_iter().map(delta).collect()
+}
+
+fn sums(deltas: Vec<SlotDelta>) -> impl Iterator<Item = (u64, Slot)> {
+    let sum = |(position, slot): &mut (u64, Slot), delta: SlotDelta| {
+        *position = position.wrapping_add(delta.position);
+        *slot = Slot {
+            address: slot.address.wrapping_add_signed(delta.address),
+            bytes: delta.bytes,
+            stored_ms: slot.stored_ms.wrapping_add_signed(delta.stored_ms),
+            due_ms: slot.due_ms.wrapping_add_signed(delta.due_ms),
+            expires_ms: slot.expires_ms.wrapping_add_signed(delta.expires_ms),
+            is_history: delta.is_history,
+        };
+        Some((*position, *slot))
+    };
+    deltas.into_iter().scan((0, ORIGIN), sum)
+}

@@ -1,0 +1,113 @@
+//! What keeps a message from being stored twice: the ids of recent messages, and the last batch of each sender.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::Hasher as _;
+use std::time::Duration;
+
+use rolecast_membership::RoleName;
+use serde::{Deserialize, Serialize};
+use siphasher::sip128::{Hasher128 as _, SipHasher24};
+
+use crate::query::Stored;
+
+/// How long an id is remembered.
+pub const ID_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
+/// The most ids that are remembered, for all roles together.
+pub const IDS_MAX: usize = 100_000;
+/// The most outcomes that are remembered of the senders' last batches. A sender repeats a batch only for seconds.
+const OUTCOMES_MAX: usize = 16_384;
+/// A sender that has stored nothing for this long is forgotten.
+const SENDER_WINDOW_MS: u64 = 60 * 60 * 1_000;
+
+/// The hash of a role and an id.
+pub(super) type IdHash = [u8; 16];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KnownId {
+    pub(super) hash: IdHash,
+    pub(super) position: u64,
+    pub(super) stored_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LastBatch {
+    pub(super) sender: u64,
+    pub(super) number: u64,
+    pub(super) stored_ms: u64,
+    pub(super) outcomes: Vec<Stored>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Repeats {
+    /// Oldest first.
+    pub(super) ids: VecDeque<KnownId>,
+    positions: BTreeMap<IdHash, u64>,
+    pub(super) batches: BTreeMap<u64, LastBatch>,
+    /// The senders, by the time of their last batch.
+    senders: BTreeMap<(u64, u64), usize>,
+    outcomes: usize,
+}
+
+impl Repeats {
+    pub(super) fn hash(role: &RoleName, id: &str) -> IdHash {
+        let mut hasher = SipHasher24::new();
+        for part in [role.as_str(), " ", id] {
+            hasher.write(part.as_bytes());
+        }
+        hasher.finish128().as_bytes()
+    }
+
+    pub(super) fn position_of(&self, hash: &IdHash) -> Option<u64> {
+        self.positions.get(hash).copied()
+    }
+
+    pub(super) fn add_id(&mut self, id: KnownId) {
+        self.positions.insert(id.hash, id.position);
+        self.ids.push_back(id);
+        if self.ids.len() > IDS_MAX {
+            self.forget_oldest_id();
+        }
+    }
+
+    pub(super) fn add_batch(&mut self, batch: LastBatch) {
+        self.forget_sender(batch.sender);
+        let weight = batch.outcomes.len().max(1);
+        self.outcomes += weight;
+        self.senders.insert((batch.stored_ms, batch.sender), weight);
+        self.batches.insert(batch.sender, batch);
+        while self.outcomes > OUTCOMES_MAX
+            && let Some((&(_, oldest), _)) = self.senders.first_key_value()
+        {
+            self.forget_sender(oldest);
+        }
+    }
+
+    pub(super) fn forget_old(&mut self, now_ms: u64) {
+        let is_over = |since: u64, window: u64| now_ms.saturating_sub(since) >= window;
+        let window_ms = ID_WINDOW.as_millis() as u64;
+        while (self.ids.front()).is_some_and(|id| is_over(id.stored_ms, window_ms)) {
+            self.forget_oldest_id();
+        }
+        while let Some((&(stored_ms, sender), _)) = self.senders.first_key_value()
+            && is_over(stored_ms, SENDER_WINDOW_MS)
+        {
+            self.forget_sender(sender);
+        }
+    }
+
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
+        (32 * self.ids.len() + 24 * self.batches.len() + 20 * self.outcomes) as u64
+    }
+
+    fn forget_oldest_id(&mut self) {
+        if let Some(oldest) = self.ids.pop_front() {
+            self.positions.remove(&oldest.hash);
+        }
+    }
+
+    fn forget_sender(&mut self, sender: u64) {
+        if let Some(batch) = self.batches.remove(&sender) {
+            self.outcomes -= self.senders.remove(&(batch.stored_ms, sender)).unwrap_or(0);
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! One keeper's directory: its log, and the state that the committed entries add up to.
+//!
+//! Everything is appended to one stream of frames: entries, the keeper's terms, checkpoints of the state, and copies of messages.
+//! Nothing is durable before [`Store::flush`].
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `segments.rs` | the stream's files |
+//! | `journal.rs` | frames and records, and how damage differs from a torn write |
+//! | `anchor.rs` | the file that names the current checkpoint |
+//! | `opening.rs` | creating a store, reading it back, and salvaging a damaged one |
+//! | `cleaning.rs` | checkpoints, and how space is bounded and reused |
+
+mod anchor;
+mod cleaning;
+mod journal;
+mod opening;
+mod segments;
+
+use std::collections::VecDeque;
+use std::io;
+
+use bytes::Bytes;
+use rolecast_quorum::{LogIndex, Term, Terms};
+use serde::{Deserialize, Serialize};
+
+use self::anchor::Anchor;
+use self::cleaning::Cleaner;
+use self::journal::{Journal, kind};
+use crate::message::Message;
+use crate::state::slots::MISSING;
+use crate::state::{Effect, SlotId, State};
+
+/// The smallest limit for the size of a store.
+pub const BYTES_MIN: u64 = 4 << 20;
+/// How many committed entries can be served to a keeper that is behind. One that lacks more fetches the state.
+const RECENT_MAX: usize = 1 << 18;
+
+/// Why a store cannot be opened. Damage is no such reason: the other keepers repair it.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The directory cannot be read or written.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// It has a format that this release does not know.
+    #[error("it was written by a later release")]
+    LaterFormat,
+}
+
+/// The keepers that share one log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Group {
+    /// Drawn when the store is founded.
+    pub(crate) id: u64,
+    /// How often it was recovered.
+    pub(crate) era: u64,
+    /// Drawn for each era.
+    pub(crate) nonce: u64,
+    pub(crate) seats: u8,
+}
+
+/// A directory's place in a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Membership {
+    pub(crate) group: Group,
+    /// The seat for which it votes; `None` until it has caught up for the first time.
+    pub(crate) seat: Option<u8>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Marks {
+    pub(crate) terms: Terms,
+    pub(crate) commit_index: LogIndex,
+    pub(crate) last_index: LogIndex,
+}
+
+impl Marks {
+    /// Of two logs, the one with the higher rank has every entry that may be committed.
+    pub(crate) fn rank(&self) -> (Term, LogIndex) {
+        (self.terms.log_term, self.last_index)
+    }
+}
+
+/// What was wrong with a store when it was opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Damage {
+    pub(crate) what: String,
+    /// About how many entries it has cost.
+    pub(crate) lost_entries: u64,
+}
+
+/// An entry that is not known to be committed.
+struct Uncommitted {
+    entry: Bytes,
+    address: u64,
+    frame: u64,
+}
+
+/// Where a committed entry lies.
+#[derive(Clone, Copy)]
+struct Recent {
+    address: u64,
+    bytes: u32,
+    checksum: u32,
+}
+
+pub(crate) struct Store {
+    journal: Journal,
+    anchor: Anchor,
+    bytes_max: u64,
+    pub(crate) state: State,
+    commit_index: LogIndex,
+    tail: VecDeque<Uncommitted>,
+    /// The last entries up to the commit index.
+    recent: VecDeque<Recent>,
+    pub(crate) terms: Terms,
+    membership: Option<Membership>,
+    /// The marks in the last frame.
+    written: Marks,
+    /// While this is set, nothing is written, and the state is what could be salvaged.
+    damage: Option<Damage>,
+    cleaner: Cleaner,
+}
+
+impl Store {
+    pub(crate) fn marks(&self) -> Marks {
+        Marks {
+            terms: self.terms,
+            commit_index: self.commit_index,
+            last_index: self.commit_index + self.tail.len() as u64,
+        }
+    }
+
+    pub(crate) fn membership(&self) -> Option<Membership> {
+        self.membership
+    }
+
+    pub(crate) fn set_membership(&mut self, membership: Membership) {
+        if self.membership.replace(membership) != Some(membership) {
+            self.journal
+                .push(kind::MEMBERSHIP, &[], &encode(&membership));
+        }
+    }
+
+    pub(crate) fn damage(&self) -> Option<&Damage> {
+        self.damage.as_ref()
+    }
+
+    /// The entries after the commit index.
+    pub(crate) fn tail(&self) -> impl Iterator<Item = &Bytes> {
+        self.tail.iter().map(|uncommitted| &uncommitted.entry)
+    }
+
+    /// The size of all entries so far, committed or not.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        let tail: usize = self.tail().map(Bytes::len).sum();
+        self.state.head.log_bytes.saturating_add(tail as u64)
+    }
+
+    /// Makes these the entries after the commit index, and writes those that differ.
+    pub(crate) fn set_tail<'a>(&mut self, entries: impl IntoIterator<Item = &'a Bytes>) {
+        let mut count = 0;
+        for entry in entries {
+            let is_same =
+                |own: &Uncommitted| std::ptr::eq(&own.entry[..], &entry[..]) || own.entry == *entry;
+            if !self.tail.get(count).is_some_and(is_same) {
+                self.tail.truncate(count);
+                let index = self.commit_index + count as u64 + 1;
+                self.tail.push_back(Uncommitted {
+                    entry: entry.clone(),
+                    address: self.journal.push(kind::ENTRY, &index.to_le_bytes(), entry),
+                    frame: self.journal.end,
+                });
+            }
+            count += 1;
+        }
+        self.tail.truncate(count);
+    }
+
+    /// Applies the first entry of the tail, if there is one.
+    pub(crate) fn commit_next(&mut self) -> Option<Effect> {
+        let Uncommitted { entry, address, .. } = self.tail.pop_front()?;
+        self.commit_index += 1;
+        if self.recent.len() == RECENT_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(Recent {
+            address,
+            bytes: entry.len() as u32,
+            checksum: crc32fast::hash(&entry),
+        });
+        Some(self.state.apply(&entry, address))
+    }
+
+    /// Whether a promise or an entry is not synced. The commit index need not be: it is learned again.
+    pub(crate) fn is_dirty(&self) -> bool {
+        let marks = self.marks();
+        let has_changed = marks.terms != self.written.terms || marks.rank() != self.written.rank();
+        self.damage.is_none() && (has_changed || !self.journal.is_flushed())
+    }
+
+    /// Syncs all changes, together with some of the work that frees space.
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        if self.damage.is_some() {
+            return Ok(());
+        }
+        self.clean_before_sync()?;
+        self.sync()?;
+        self.clean_after_sync()
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        if self.is_dirty() {
+            self.written = self.marks();
+            self.journal.push(kind::MARKS, &[], &encode(&self.written));
+            self.journal.flush()?;
+        }
+        Ok(())
+    }
+
+    /// The committed entries after an index, up to about `bytes_max`; `None` if they are not in the log any more.
+    pub(crate) fn entries_after(
+        &mut self,
+        index: LogIndex,
+        bytes_max: usize,
+    ) -> Option<Vec<Bytes>> {
+        let behind = self.commit_index.saturating_sub(index);
+        let first = (self.recent.len() as u64).checked_sub(behind)?;
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for recent in self.recent.range(first as usize..) {
+            let entry = self.journal.read(recent.address, recent.bytes as usize);
+            let Some(entry) = entry.filter(|entry| crc32fast::hash(entry) == recent.checksum)
+            else {
+                self.cleaner.on_bad_read();
+                return None;
+            };
+            bytes += entry.len() + 32;
+            entries.push(entry.into());
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        Some(entries)
+    }
+
+    /// Reads and verifies a message. One that is damaged counts as missing from then on.
+    pub(crate) fn read(&mut self, id: &SlotId) -> Option<Message> {
+        let slot = self.state.slot(id).filter(|slot| slot.address != MISSING)?;
+        let bytes = self.journal.read(slot.address, slot.bytes as usize);
+        let message = bytes.and_then(|bytes| Bytes::from(bytes).try_into().ok());
+        if message.is_none() {
+            self.state.relocate(id, MISSING);
+            self.cleaner.on_bad_read();
+        }
+        message
+    }
+
+    /// Writes another keeper's copy of a message that is missing here; returns whether it was.
+    pub(crate) fn repair(&mut self, id: &SlotId, message: &Message) -> bool {
+        let bytes = message.as_bytes();
+        let slot = self.state.slot(id);
+        let fits =
+            slot.is_some_and(|slot| (slot.address, slot.bytes as usize) == (MISSING, bytes.len()));
+        if fits {
+            let address = self.journal.push(kind::COPY, &[], bytes);
+            self.state.relocate(id, address);
+            self.cleaner.on_repaired(bytes.len() as u64);
+        }
+        fits
+    }
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("memory takes everything")
+}

@@ -1,0 +1,409 @@
+//! How a store bounds and reuses its space.
+//!
+//! A cycle copies the live messages out of segments that are less than half live, writes a checkpoint, and recycles every segment that the checkpoint does not need.
+//! It runs in small steps beside the keeper's other work, once it would free enough to pay for the checkpoint.
+//! New messages are accepted only while a reserve stays allocated: for a checkpoint, and for the acknowledgements that make one worthwhile.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+
+use rolecast_quorum::{LogIndex, Terms};
+
+use super::anchor::{self, Anchor};
+use super::journal::kind;
+use super::{Marks, Membership, Store, encode};
+use crate::state::pieces::Pieces;
+use crate::state::slots::MISSING;
+use crate::state::{Size, SlotId, State};
+
+/// How much one step of a cycle writes.
+const STEP_BYTES: u64 = 512 << 10;
+/// The most bytes that one cycle copies.
+const COPIED_BYTES_MAX: u64 = 64 << 20;
+/// The reserve beyond two checkpoints, and the most spare segments beyond the reserve.
+const RESERVE_SEGMENTS: u64 = 6;
+const SPARE_SEGMENTS_MAX: u64 = 4;
+/// A keeper counts on this part of its file system's free space: others may be using it too.
+const FREE_SPACE_SHARE: u64 = 4;
+/// A cycle waits this many ticks for a keeper that is fetching entries, unless space is short.
+const HOLD_TICKS: u8 = 8;
+
+#[derive(Default)]
+pub(super) struct Cleaner {
+    cycle: Cycle,
+    /// The size of the state, and the free space, at the last tick or segment.
+    size: Size,
+    free_bytes: u64,
+    measured_at: u64,
+    /// The end of the log and the live bytes when a cycle was last considered.
+    planned_at: (u64, u64),
+    /// The bytes that were repaired since the last checkpoint, and are lost in a restart.
+    repaired_bytes: u64,
+    /// Whether a frame that a restart would read may be damaged.
+    has_bad_frame: bool,
+    hold_ticks: u8,
+}
+
+#[derive(Default)]
+enum Cycle {
+    #[default]
+    Idle,
+    Copying(VecDeque<SlotId>),
+    Writing(Checkpoint),
+    /// The checkpoint's last record is in the next frame.
+    Written(Anchor, BTreeSet<u64>),
+}
+
+struct Checkpoint {
+    pieces: Pieces,
+    anchor: Anchor,
+    /// The segments to which it refers.
+    live: BTreeSet<u64>,
+}
+
+impl Cleaner {
+    pub(super) fn measure(&mut self, state: &State) {
+        self.size = state.size();
+    }
+
+    pub(super) fn on_bad_read(&mut self) {
+        self.has_bad_frame = true;
+    }
+
+    pub(super) fn on_repaired(&mut self, bytes: u64) {
+        self.repaired_bytes += bytes;
+    }
+}
+
+/// Space.
+impl Store {
+    pub(crate) fn tick(&mut self) {
+        self.cleaner.hold_ticks = self.cleaner.hold_ticks.saturating_sub(1);
+        self.measure();
+    }
+
+    fn measure(&mut self) {
+        self.cleaner.measure(&self.state);
+        self.cleaner.free_bytes = self.journal.segments.disk.free_bytes();
+        self.cleaner.measured_at = self.journal.end;
+    }
+
+    /// The size of the state, a tick ago at most.
+    pub(crate) fn size(&self) -> Size {
+        self.cleaner.size
+    }
+
+    /// The size of all files.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.journal.segments.bytes() + anchor::FILE_BYTES
+    }
+
+    fn reserve_bytes(&self) -> u64 {
+        2 * self.cleaner.size.checkpoint_bytes + RESERVE_SEGMENTS * self.anchor.segment_bytes
+    }
+
+    /// How many bytes can be written within the limit, the reserve included.
+    fn available_bytes(&self) -> u64 {
+        let length = self.anchor.segment_bytes;
+        let spare = (self.journal.segments.end()).saturating_sub(self.journal.position());
+        let below_limit = self.bytes_max.saturating_sub(self.file_bytes());
+        let above_limit = self.file_bytes().saturating_sub(self.bytes_max);
+        let growth = below_limit.min(self.cleaner.free_bytes / FREE_SPACE_SHARE);
+        (spare + growth / length * length).saturating_sub(above_limit)
+    }
+
+    /// How many bytes of new messages the store would accept.
+    pub(crate) fn room_bytes(&self) -> u64 {
+        self.available_bytes().saturating_sub(self.reserve_bytes())
+    }
+
+    /// Allocates space for new messages, if the reserve stays untouched.
+    pub(crate) fn admit(&mut self, bytes: u64) -> io::Result<bool> {
+        Ok(bytes <= self.room_bytes() && self.journal.reserve(bytes + self.reserve_bytes())?)
+    }
+
+    /// Allocates space for what must be written even at the limit; returns false if the disk would have no room left for a checkpoint.
+    pub(crate) fn make_room(&mut self, bytes: u64) -> io::Result<bool> {
+        let checkpoint_bytes = self.cleaner.size.checkpoint_bytes;
+        // Records have headers, and a frame ends with the marks.
+        self.journal
+            .reserve(bytes + bytes / 2 + 4_096 + checkpoint_bytes)
+    }
+
+    /// Keeps the entries of the log for a while, because another keeper is fetching them.
+    pub(crate) fn hold_entries(&mut self) {
+        self.cleaner.hold_ticks = HOLD_TICKS;
+    }
+}
+
+/// The cycle.
+impl Store {
+    pub(crate) fn is_cleaning(&self) -> bool {
+        !matches!(self.cleaner.cycle, Cycle::Idle)
+    }
+
+    /// Adds the next step of the cycle to the frame.
+    pub(super) fn clean_before_sync(&mut self) -> io::Result<()> {
+        let until = self.journal.position() + STEP_BYTES;
+        while self.journal.position() < until {
+            let has_room = match &mut self.cleaner.cycle {
+                Cycle::Copying(ids) => match ids.pop_front() {
+                    Some(id) => self.copy(&id)?,
+                    None => break,
+                },
+                Cycle::Writing(_) => self.write_piece()?,
+                Cycle::Idle | Cycle::Written(..) => break,
+            };
+            if !has_room {
+                self.cleaner.cycle = match self.cleaner.cycle {
+                    Cycle::Copying(_) => Cycle::Copying(VecDeque::new()),
+                    _ => Cycle::Idle,
+                };
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves on to the next phase of the cycle, and tops the reserve up.
+    pub(super) fn clean_after_sync(&mut self) -> io::Result<()> {
+        if self.journal.end - self.cleaner.measured_at >= self.anchor.segment_bytes / 2 {
+            self.measure();
+        }
+        match std::mem::take(&mut self.cleaner.cycle) {
+            Cycle::Idle => self.cleaner.cycle = self.plan(),
+            Cycle::Copying(ids) if ids.is_empty() => {
+                let (state, marks) = (self.state.clone(), self.marks());
+                self.begin_checkpoint(state, marks, self.membership)?;
+            }
+            Cycle::Written(anchor, live) => self.finish_checkpoint(anchor, &live)?,
+            unfinished => self.cleaner.cycle = unfinished,
+        }
+        let spare = (self.journal.segments.end()).saturating_sub(self.journal.position());
+        let wanted = self.reserve_bytes().min(self.available_bytes());
+        if wanted > spare + self.anchor.segment_bytes {
+            self.journal.reserve(spare)?;
+        }
+        Ok(())
+    }
+
+    /// Starts a cycle if it is worthwhile.
+    fn plan(&mut self) -> Cycle {
+        let (size, length) = (self.cleaner.size, self.anchor.segment_bytes);
+        let is_short = self.room_bytes() < size.bytes / 2 + RESERVE_SEGMENTS * length;
+        let gain_min = match is_short {
+            true => size.checkpoint_bytes + length,
+            false => (2 * size.checkpoint_bytes + 4 * length).max(size.bytes / 4),
+        };
+        let repaired = self.cleaner.repaired_bytes;
+        let is_needed = self.cleaner.has_bad_frame
+            || repaired > 0 && (size.missing == 0 || repaired > 4 * gain_min);
+        if is_needed {
+            return Cycle::Copying(VecDeque::new());
+        }
+        let spare = (self.journal.segments.end()).saturating_sub(self.journal.end);
+        let garbage = (self.journal.segments.bytes()).saturating_sub(spare + size.bytes);
+        let (end, bytes) = self.cleaner.planned_at;
+        let changed = self.journal.end.saturating_sub(end) + bytes.saturating_sub(size.bytes);
+        // Planning looks at every message, which must not happen for each few that come or go.
+        let changed_min = if is_short { length / 2 } else { gain_min / 4 };
+        if garbage < gain_min || changed < changed_min || self.cleaner.hold_ticks > 0 && !is_short {
+            return Cycle::Idle;
+        }
+        self.cleaner.planned_at = (self.journal.end, size.bytes);
+        let (sparse, gain) = self.choose_segments();
+        match gain >= gain_min {
+            true => Cycle::Copying(self.messages_in(&sparse)),
+            false => Cycle::Idle,
+        }
+    }
+
+    /// The segments to copy messages out of, and the space that a cycle would free.
+    fn choose_segments(&self) -> (BTreeSet<u64>, u64) {
+        let length = self.anchor.segment_bytes;
+        let costs = self.costs(&self.state);
+        let old = self
+            .journal
+            .segments
+            .numbers
+            .range(..self.replay_from(0) / length);
+        let old = old.map(|&number| (costs.get(&number).copied().unwrap_or(0), number));
+        let mut old: Vec<(u64, u64)> = old.filter(|(cost, _)| *cost < length / 2).collect();
+        old.sort_unstable();
+        let needed = self.cleaner.size.checkpoint_bytes + 2 * length;
+        let mut budget = (self.available_bytes().saturating_sub(needed)).min(COPIED_BYTES_MAX);
+        let (mut sparse, mut gain) = (BTreeSet::new(), 0);
+        for (cost, number) in old {
+            let Some(left) = budget.checked_sub(cost) else {
+                break;
+            };
+            (budget, gain) = (left, gain + length - cost);
+            if cost > 0 {
+                sparse.insert(number);
+            }
+        }
+        (sparse, gain)
+    }
+
+    /// For each segment with messages, the size of all messages that touch it.
+    fn costs(&self, state: &State) -> BTreeMap<u64, u64> {
+        let mut costs = BTreeMap::new();
+        // Neighbours mostly share a segment.
+        let (mut current, mut sum) = (0, 0);
+        let slots = state.tables().flat_map(|(_, _, slots)| slots.from(0));
+        for (_, slot) in slots.filter(|(_, slot)| slot.address != MISSING) {
+            for number in self.journal.segments.span(slot.address, slot.bytes.into()) {
+                if number != current && sum > 0 {
+                    *costs.entry(current).or_default() += std::mem::take(&mut sum);
+                }
+                (current, sum) = (number, sum + u64::from(slot.bytes) + 8);
+            }
+        }
+        if sum > 0 {
+            *costs.entry(current).or_default() += sum;
+        }
+        costs
+    }
+
+    fn messages_in(&self, segments: &BTreeSet<u64>) -> VecDeque<SlotId> {
+        let mut ids = VecDeque::new();
+        for (role, table, slots) in self.state.tables().filter(|_| !segments.is_empty()) {
+            for (position, slot) in slots.from(0) {
+                let span = self.journal.segments.span(slot.address, slot.bytes.into());
+                if segments.range(span).next().is_some() {
+                    let role = role.clone();
+                    ids.push_back(SlotId {
+                        role,
+                        table,
+                        position,
+                    });
+                }
+            }
+        }
+        ids
+    }
+
+    /// Copies a message to the end of the log; returns false if the disk is full.
+    fn copy(&mut self, id: &SlotId) -> io::Result<bool> {
+        let Some(message) = self.read(id) else {
+            return Ok(true);
+        };
+        let has_room = self.make_room(message.as_bytes().len() as u64)?;
+        if has_room {
+            let address = self.journal.push(kind::COPY, &[], message.as_bytes());
+            self.state.relocate(id, address);
+        }
+        Ok(has_room)
+    }
+
+    /// The frame with the first entry of the tail, without its first `skipped` entries.
+    fn replay_from(&self, skipped: usize) -> u64 {
+        let first = self.tail.get(skipped);
+        first.map_or(self.journal.end, |uncommitted| uncommitted.frame)
+    }
+
+    /// Begins a checkpoint in an empty frame, if there is room for its first record.
+    fn begin_checkpoint(
+        &mut self,
+        state: State,
+        marks: Marks,
+        membership: Option<Membership>,
+    ) -> io::Result<()> {
+        (self.cleaner.has_bad_frame, self.cleaner.repaired_bytes) = (false, 0);
+        if !self.journal.reserve(4_096)? {
+            return Ok(());
+        }
+        let covered = self.tail.len() - (marks.last_index - marks.commit_index) as usize;
+        let anchor = Anchor {
+            checkpoint: self.journal.end..self.journal.end,
+            replay_from: self.replay_from(covered),
+            ..self.anchor.clone()
+        };
+        self.journal
+            .push(kind::CHECKPOINT, &[], &encode(&(marks, membership)));
+        self.cleaner.cycle = Cycle::Writing(Checkpoint {
+            live: self.costs(&state).into_keys().collect(),
+            pieces: state.into_pieces(true),
+            anchor,
+        });
+        Ok(())
+    }
+
+    /// Writes the checkpoint's next record; returns false if the disk is full.
+    fn write_piece(&mut self) -> io::Result<bool> {
+        let Cycle::Writing(checkpoint) = &mut self.cleaner.cycle else {
+            return Ok(true);
+        };
+        let (kind, contents) = match checkpoint.pieces.next() {
+            Some(piece) => (kind::PIECE, encode(&piece)),
+            None => (kind::ANCHOR, encode(&checkpoint.anchor)),
+        };
+        if !self.journal.reserve(contents.len() as u64 + 256)? {
+            return Ok(false);
+        }
+        self.journal.push(kind, &[], &contents);
+        if kind == kind::ANCHOR {
+            let live = std::mem::take(&mut checkpoint.live);
+            self.cleaner.cycle = Cycle::Written(checkpoint.anchor.clone(), live);
+        }
+        Ok(true)
+    }
+
+    /// Makes a synced checkpoint the current one, and recycles the segments that it does not need.
+    fn finish_checkpoint(&mut self, mut anchor: Anchor, live: &BTreeSet<u64>) -> io::Result<()> {
+        anchor.checkpoint.end = self.journal.end;
+        anchor.write(&mut *self.journal.segments.disk, anchor::FILE)?;
+        self.anchor = anchor;
+        let (replay_from, length) = (self.anchor.replay_from, self.anchor.segment_bytes);
+        let outdated = (self.recent).partition_point(|recent| recent.address < replay_from);
+        self.recent.drain(..outdated);
+        self.measure();
+        let until = self.journal.end + self.reserve_bytes() + SPARE_SEGMENTS_MAX * length;
+        let segments = &mut self.journal.segments;
+        let old = segments.numbers.range(..replay_from / length);
+        let dead: Vec<u64> = old.filter(|it| !live.contains(it)).copied().collect();
+        segments.recycle(&dead, until)?;
+        segments.truncate(until)?;
+        self.measure();
+        self.cleaner.planned_at = Default::default();
+        Ok(())
+    }
+
+    /// Replaces the state with one at a later index, or of another group, and makes that durable at once.
+    ///
+    /// Within a group, the terms and the entries after that index stay.
+    pub(crate) fn install(
+        &mut self,
+        state: State,
+        commit_index: LogIndex,
+        membership: Membership,
+    ) -> io::Result<()> {
+        self.cleaner.cycle = Cycle::Idle;
+        self.sync()?;
+        let own = self.marks();
+        let is_same_group = self.membership.map(|own| own.group) == Some(membership.group);
+        let (terms, last_index) = match is_same_group {
+            true => (own.terms, own.last_index.max(commit_index)),
+            false => (Terms::default(), commit_index),
+        };
+        let marks = Marks {
+            terms,
+            commit_index,
+            last_index,
+        };
+        // These frames have no marks: until the anchor names them, a restart finds the store as it was.
+        self.begin_checkpoint(state.clone(), marks, Some(membership))?;
+        while matches!(self.cleaner.cycle, Cycle::Writing(_)) {
+            self.clean_before_sync()?;
+            self.journal.flush()?;
+        }
+        let Cycle::Written(anchor, live) = std::mem::take(&mut self.cleaner.cycle) else {
+            return Err(io::ErrorKind::StorageFull.into());
+        };
+        let covered = self.tail.len() - (last_index - commit_index) as usize;
+        self.tail.drain(..covered);
+        self.recent.clear();
+        (self.state, self.commit_index) = (state, commit_index);
+        (self.terms, self.written, self.membership) = (terms, marks, Some(membership));
+        self.finish_checkpoint(anchor, &live)
+    }
+}

@@ -1,0 +1,231 @@
+//! The frames of the log: one for each sync, which is valid as a whole or not at all.
+//!
+//! ```text
+//! frame:  tag (8 bytes)  length (4)  CRC-32 of length and records (4)  records  padding to a multiple of 8
+//! record: kind (1)  length (4)  contents
+//! ```
+//!
+//! Numbers are little-endian. The tag is the frame's address XOR the store's salt, so neither an old frame in a recycled segment nor a payload looks like a frame.
+//! After each sync a *seal*, the header of an empty frame, is written where the next frame will begin.
+//! A bad frame with a tag anywhere after it was once synced, and is damage. Otherwise it is a torn write, which was never confirmed.
+
+use std::io;
+
+use bytes::Bytes;
+
+use super::segments::Segments;
+use crate::canary::planted;
+
+pub(super) const HEADER_BYTES: u64 = 16;
+const RECORD_HEADER_BYTES: usize = 5;
+/// No keeper writes a longer frame.
+const FRAME_BYTES_MAX: u64 = 256 << 20;
+
+/// The kinds of records.
+pub(super) mod kind {
+    /// An index (8 bytes) and an entry, which replaces the entries from that index on.
+    pub(crate) const ENTRY: u8 = 1;
+    /// The keeper's terms and indexes.
+    pub(crate) const MARKS: u8 = 2;
+    /// The group to which the store belongs.
+    pub(crate) const MEMBERSHIP: u8 = 3;
+    /// A copy of a message, to which a later checkpoint refers.
+    pub(crate) const COPY: u8 = 4;
+    /// Begins a checkpoint, with the marks and the membership.
+    pub(crate) const CHECKPOINT: u8 = 5;
+    /// A piece of a checkpoint.
+    pub(crate) const PIECE: u8 = 6;
+    /// Ends a checkpoint, with a copy of the anchor that names it.
+    pub(crate) const ANCHOR: u8 = 7;
+}
+
+/// Appends frames.
+pub(super) struct Journal {
+    pub(super) segments: Segments,
+    /// The address of the next frame.
+    pub(super) end: u64,
+    /// That frame, with room for its header; empty until it has a record.
+    frame: Vec<u8>,
+}
+
+/// What lies at an address.
+pub(super) enum Found {
+    Frame(Frame),
+    /// A seal, zeros, a torn write or damage.
+    Nothing,
+    /// A file that is missing or cannot be read.
+    Unreadable,
+}
+
+pub(super) struct Frame {
+    pub(super) address: u64,
+    /// The address of the next frame.
+    pub(super) end: u64,
+    records: Bytes,
+}
+
+pub(super) struct Record {
+    pub(super) kind: u8,
+    /// The address of its contents.
+    pub(super) address: u64,
+    pub(super) contents: Bytes,
+}
+
+impl Journal {
+    pub(super) fn new(segments: Segments, end: u64) -> Self {
+        Journal {
+            segments,
+            end,
+            frame: Vec::new(),
+        }
+    }
+
+    /// Adds a record to the next frame; returns the address of its last part.
+    pub(super) fn push(&mut self, kind: u8, prefix: &[u8], last: &[u8]) -> u64 {
+        if self.frame.is_empty() {
+            self.frame.resize(HEADER_BYTES as usize, 0);
+        }
+        self.frame.push(kind);
+        let length = (prefix.len() + last.len()) as u32;
+        self.frame.extend_from_slice(&length.to_le_bytes());
+        self.frame.extend_from_slice(prefix);
+        let address = self.position();
+        self.frame.extend_from_slice(last);
+        address
+    }
+
+    pub(super) fn is_flushed(&self) -> bool {
+        self.frame.is_empty()
+    }
+
+    /// The address after the last record.
+    pub(super) fn position(&self) -> u64 {
+        self.end + self.frame.len() as u64
+    }
+
+    /// Makes sure that so many more bytes can be written; returns false if the disk is full.
+    pub(super) fn reserve(&mut self, bytes: u64) -> io::Result<bool> {
+        // Padding, and the seal.
+        let until = self.position() + bytes + 2 * HEADER_BYTES;
+        self.segments.allocate(until)
+    }
+
+    /// Writes and syncs the frame, and seals it.
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        if self.frame.is_empty() {
+            return Ok(());
+        }
+        if !self.reserve(0)? {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let header = self.header(self.end, &self.frame[HEADER_BYTES as usize..]);
+        self.frame[..header.len()].copy_from_slice(&header);
+        self.frame.resize(self.frame.len().next_multiple_of(8), 0);
+        self.segments.write(self.end, &self.frame)?;
+        self.segments.sync(self.end, self.frame.len() as u64)?;
+        self.end = self.position();
+        self.frame.clear();
+        self.frame.shrink_to(1 << 20);
+        self.seal()
+    }
+
+    fn seal(&mut self) -> io::Result<()> {
+        let seal = self.header(self.end, &[]);
+        self.segments.write(self.end, &seal)
+    }
+
+    /// Writes the last frame again and syncs it. After a crash or a failed sync, it may have been read from the cache alone.
+    pub(super) fn resync(&mut self, last_frame: u64) -> io::Result<()> {
+        let mut frame = vec![0; (self.end - last_frame) as usize];
+        self.segments.read(last_frame, &mut frame)?;
+        self.segments.write(last_frame, &frame)?;
+        self.segments.sync(last_frame, frame.len() as u64)?;
+        self.seal()
+    }
+
+    fn header(&self, address: u64, records: &[u8]) -> [u8; HEADER_BYTES as usize] {
+        let length = (records.len() as u32).to_le_bytes();
+        let mut checksum = crc32fast::Hasher::new();
+        checksum.update(&length);
+        checksum.update(records);
+        let mut header = [0; HEADER_BYTES as usize];
+        header[..8].copy_from_slice(&(address ^ self.segments.salt).to_le_bytes());
+        header[8..12].copy_from_slice(&length);
+        header[12..].copy_from_slice(&checksum.finalize().to_le_bytes());
+        header
+    }
+
+    /// Reads part of a record, which may not be written yet; `None` if that fails.
+    pub(super) fn read(&mut self, address: u64, bytes: usize) -> Option<Vec<u8>> {
+        if let Some(offset) = address.checked_sub(self.end) {
+            return Some(self.frame.get(offset as usize..)?.get(..bytes)?.to_vec());
+        }
+        let mut buffer = vec![0; bytes];
+        self.segments.read(address, &mut buffer).ok()?;
+        Some(buffer)
+    }
+
+    pub(super) fn frame_at(&mut self, address: u64) -> Found {
+        let mut header = [0; HEADER_BYTES as usize];
+        if self.segments.read(address, &mut header).is_err() {
+            return Found::Unreadable;
+        }
+        let [.., a, b, c, d, _, _, _, _] = header;
+        let length = u64::from(u32::from_le_bytes([a, b, c, d]));
+        let end = address + HEADER_BYTES + length.next_multiple_of(8);
+        let has_tag = header[..8] == (address ^ self.segments.salt).to_le_bytes();
+        if !has_tag || !(1..=FRAME_BYTES_MAX).contains(&length) {
+            return Found::Nothing;
+        }
+        let mut records = vec![0; length as usize];
+        match self.segments.read(address + HEADER_BYTES, &mut records) {
+            Ok(()) if self.header(address, &records) == header => Found::Frame(Frame {
+                address,
+                end,
+                records: records.into(),
+            }),
+            Ok(()) => Found::Nothing,
+            // A header lies within one sector unless it crosses its end, and then a torn write may mix two lengths.
+            Err(_) if address % 512 > 512 - HEADER_BYTES => Found::Nothing,
+            Err(_) => Found::Unreadable,
+        }
+    }
+
+    /// The address of the first tag after this one.
+    pub(super) fn next_tag(&mut self, after: u64) -> Option<u64> {
+        if planted!(DamageIsTornTail) {
+            return None;
+        }
+        let (length, salt) = (self.segments.length, self.segments.salt);
+        let numbers: Vec<u64> = self
+            .segments
+            .numbers
+            .range(after / length..)
+            .copied()
+            .collect();
+        numbers.into_iter().find_map(|number| {
+            let first = (number * length).max(after + 8);
+            let mut bytes = vec![0; ((number + 1) * length - first) as usize];
+            self.segments.read(first, &mut bytes).ok()?;
+            let mut words = (first..).step_by(8).zip(bytes.chunks_exact(8));
+            let tag = words.find(|(address, word)| **word == (address ^ salt).to_le_bytes());
+            tag.map(|(address, _)| address)
+        })
+    }
+}
+
+impl Frame {
+    pub(super) fn records(&self) -> impl Iterator<Item = Record> {
+        let mut offset = 0;
+        std::iter::from_fn(move || {
+            let &[kind, a, b, c, d] = self.records.get(offset..)?.first_chunk()?;
+            let start = offset + RECORD_HEADER_BYTES;
+            offset = start + u32::from_le_bytes([a, b, c, d]) as usize;
+            Some(Record {
+                kind,
+                address: self.address + HEADER_BYTES + start as u64,
+                contents: self.records.slice_ref(self.records.get(start..offset)?),
+            })
+        })
+    }
+}

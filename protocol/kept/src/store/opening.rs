@@ -1,0 +1,378 @@
+//! Creating a store, and reading it back: the checkpoint, the frames after it, and every message.
+//!
+//! A damaged store is not changed. What can be read of it becomes its state, in case an operator recovers from it.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+
+use rolecast_quorum::Terms;
+
+use super::anchor::{self, Anchor};
+use super::cleaning::Cleaner;
+use super::journal::{Found, Frame, Journal, Record, kind};
+use super::segments::Segments;
+use super::{Damage, Marks, Membership, OpenError, Store, Uncommitted};
+use crate::command::{self, Command};
+use crate::disk::Disk;
+use crate::message::is_intact;
+use crate::state::slots::{MISSING, Slot};
+use crate::state::{SlotId, State};
+
+/// What a gap of unknown size counts as.
+const UNKNOWN_ENTRIES: u64 = 1_000;
+/// Messages that lie closer together than this are verified with one read, of up to [`RUN_BYTES_MAX`].
+const GAP_BYTES_MAX: u64 = 4 << 10;
+const RUN_BYTES_MAX: u64 = 1 << 20;
+
+impl Store {
+    /// Opens the store in a directory, or creates one there with this salt.
+    pub(crate) fn open(
+        mut disk: Box<dyn Disk>,
+        bytes_max: u64,
+        salt: u64,
+        wall_ms: u64,
+    ) -> Result<Self, OpenError> {
+        // After a crash, some names may exist in the cache alone.
+        disk.sync_directory()?;
+        let files = disk.list()?;
+        let has = |name: &str| files.iter().any(|(file, _)| file == name);
+        let logs = files.iter();
+        let logs = logs.filter_map(|(name, bytes)| Some((Segments::parse_name(name)?, *bytes)));
+        let logs: Vec<((u64, u64), u64)> = logs.collect();
+        if !has(anchor::FILE) && (logs.is_empty() || has(anchor::DRAFT)) {
+            let mut store = Store::blank(disk, new_anchor(salt, bytes_max), bytes_max);
+            store.create()?;
+            return Ok(store);
+        }
+        let found = Anchor::read(&mut *disk)?;
+        let guess = logs.iter().max_by_key(|(_, bytes)| *bytes);
+        let guess = match guess.filter(|(_, bytes)| *bytes > 0 && bytes % 8 == 0) {
+            Some(&((salt, _), segment_bytes)) => Anchor {
+                segment_bytes,
+                ..new_anchor(salt, bytes_max)
+            },
+            None => new_anchor(salt, bytes_max),
+        };
+        let anchor = found.as_ref().map_or(guess, |(anchor, _)| anchor.clone());
+        let mut store = Store::blank(disk, anchor, bytes_max);
+        let segments = &mut store.journal.segments;
+        for &((_, number), bytes) in logs.iter().filter(|((own, _), _)| *own == segments.salt) {
+            segments.numbers.insert(number);
+            if bytes != segments.length {
+                segments.misshapen.insert(number);
+            }
+        }
+        if found.is_none() {
+            store.note_damage(0, || format!("the file {:?} is unreadable", anchor::FILE));
+            store.find_anchor();
+        }
+        let last_frame = store.load(wall_ms);
+        if store.damage.is_none() {
+            store.resume(last_frame, found.is_some_and(|(_, are_same)| are_same))?;
+        }
+        store.cleaner.measure(&store.state);
+        Ok(store)
+    }
+
+    /// Moves the files of a damaged store aside, and starts an empty one.
+    pub(crate) fn start_over(&mut self, salt: u64) -> io::Result<()> {
+        let disk = &mut self.journal.segments.disk;
+        let files = disk.list()?.into_iter().map(|(name, _)| name);
+        let own = files.filter(|name| name == anchor::FILE || Segments::parse_name(name).is_some());
+        disk.set_aside(&own.collect::<Vec<_>>())?;
+        disk.sync_directory()?;
+        self.anchor = new_anchor(salt, self.bytes_max);
+        let segments = &mut self.journal.segments;
+        (segments.salt, segments.length) = (salt, self.anchor.segment_bytes);
+        (segments.numbers, segments.misshapen) = Default::default();
+        (self.state, self.tail, self.recent) = Default::default();
+        (self.terms, self.written, self.cleaner) = Default::default();
+        (self.commit_index, self.journal.end) = (0, 0);
+        (self.membership, self.damage) = (None, None);
+        self.create()
+    }
+
+    /// Makes all that this store has the committed beginning of another era.
+    pub(crate) fn refound(
+        &mut self,
+        membership: Membership,
+        skips_at: Option<u64>,
+    ) -> io::Result<()> {
+        while self.commit_next().is_some() {}
+        let mut state = self.state.clone();
+        if let Some(wall_ms) = skips_at {
+            state.skip_positions(wall_ms);
+        }
+        if self.damage.is_some() {
+            self.journal.end = self.journal.segments.end().max(self.anchor.checkpoint.end);
+            let disk = &mut self.journal.segments.disk;
+            disk.create(anchor::FILE, anchor::FILE_BYTES)?;
+            disk.sync_directory()?;
+        }
+        self.install(state, self.commit_index, membership)?;
+        self.damage = None;
+        Ok(())
+    }
+
+    fn blank(disk: Box<dyn Disk>, anchor: Anchor, bytes_max: u64) -> Self {
+        let segments = Segments {
+            disk,
+            salt: anchor.salt,
+            length: anchor.segment_bytes,
+            numbers: BTreeSet::new(),
+            misshapen: BTreeSet::new(),
+        };
+        Store {
+            journal: Journal::new(segments, 0),
+            anchor,
+            bytes_max,
+            state: State::default(),
+            commit_index: 0,
+            tail: VecDeque::new(),
+            recent: VecDeque::new(),
+            terms: Terms::default(),
+            membership: None,
+            written: Marks::default(),
+            damage: None,
+            cleaner: Cleaner::default(),
+        }
+    }
+
+    /// The draft of the anchor shows that the segments beside it belong to a store that was never complete.
+    fn create(&mut self) -> io::Result<()> {
+        let disk = &mut self.journal.segments.disk;
+        disk.create(anchor::DRAFT, anchor::FILE_BYTES)?;
+        disk.sync_directory()?;
+        for (name, _) in disk.list()? {
+            if Segments::parse_name(&name).is_some() {
+                disk.remove(&name)?;
+            }
+        }
+        if !self.journal.reserve(0)? {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let disk = &mut *self.journal.segments.disk;
+        self.anchor.write(disk, anchor::DRAFT)?;
+        disk.rename(anchor::DRAFT, anchor::FILE)?;
+        disk.sync_directory()
+    }
+
+    /// Makes an intact store ready for appending.
+    fn resume(&mut self, last_frame: u64, is_anchor_whole: bool) -> io::Result<()> {
+        let segments = &mut self.journal.segments;
+        // A power cut may have left only some of the newest segments.
+        let is_usable = |number: &u64| {
+            segments.numbers.contains(number) && !segments.misshapen.contains(number)
+        };
+        let usable = (self.journal.end / segments.length..).take_while(is_usable);
+        let until = (self.journal.end / segments.length + usable.count() as u64) * segments.length;
+        segments.truncate(until.max(self.journal.end))?;
+        if !is_anchor_whole {
+            self.anchor.write(&mut *segments.disk, anchor::FILE)?;
+        }
+        segments.disk.sync(anchor::FILE)?;
+        self.journal.reserve(0)?;
+        self.written = self.marks();
+        self.journal.resync(last_frame)
+    }
+
+    fn note_damage(&mut self, lost_entries: u64, what: impl FnOnce() -> String) {
+        let damage = self.damage.get_or_insert_with(|| Damage {
+            what: what(),
+            lost_entries: 0,
+        });
+        damage.lost_entries = damage.lost_entries.saturating_add(lost_entries);
+    }
+
+    fn note_bad_frame(&mut self, address: u64, lost_entries: u64) {
+        let segments = &self.journal.segments;
+        let (name, offset) = (
+            segments.name(address / segments.length),
+            address % segments.length,
+        );
+        self.note_damage(lost_entries, || {
+            format!("the frame at byte {offset} of {name} is damaged or missing")
+        });
+    }
+
+    /// Looks through all segments for the last checkpoint.
+    fn find_anchor(&mut self) {
+        let first = self.journal.segments.numbers.first();
+        let mut next = first.map(|first| first * self.anchor.segment_bytes);
+        while let Some(address) = next {
+            let Found::Frame(frame) = self.journal.frame_at(address) else {
+                next = self.journal.next_tag(address);
+                continue;
+            };
+            let anchors = frame.records().filter(|record| record.kind == kind::ANCHOR);
+            if let Some(Ok(anchor)) = anchors.last().map(|it| postcard::from_bytes(&it.contents)) {
+                self.anchor = anchor;
+                self.anchor.checkpoint.end = frame.end;
+            }
+            next = Some(frame.end);
+        }
+    }
+
+    /// Reads everything; returns the address of the last frame.
+    fn load(&mut self, wall_ms: u64) -> u64 {
+        let mut has_gap = !self.load_checkpoint();
+        if has_gap {
+            self.state.forget_progress();
+            self.state.skip_positions(wall_ms);
+        }
+        let (mut address, mut last_frame) = (self.anchor.replay_from, self.anchor.replay_from);
+        loop {
+            let found = self.journal.frame_at(address);
+            if let Found::Frame(frame) = &found {
+                self.replay(frame, has_gap);
+                (last_frame, address) = (address, frame.end);
+                continue;
+            }
+            let next = self.journal.next_tag(address);
+            let is_early = address < self.anchor.checkpoint.end;
+            if next.is_some() || is_early || matches!(found, Found::Unreadable) {
+                self.note_bad_frame(address, 0);
+            }
+            let Some(next) = next else { break };
+            if !std::mem::replace(&mut has_gap, true) {
+                while self.commit_next().is_some() {}
+                self.state.skip_positions(wall_ms);
+            }
+            address = next;
+        }
+        self.journal.end = address;
+        self.verify_messages();
+        last_frame
+    }
+
+    /// Returns whether all of the checkpoint was there.
+    fn load_checkpoint(&mut self) -> bool {
+        let (mut next, end) = (
+            Some(self.anchor.checkpoint.start),
+            self.anchor.checkpoint.end,
+        );
+        let mut is_whole = true;
+        while let Some(address) = next.filter(|address| *address < end) {
+            let Found::Frame(frame) = self.journal.frame_at(address) else {
+                self.note_bad_frame(address, UNKNOWN_ENTRIES);
+                (next, is_whole) = (self.journal.next_tag(address), false);
+                continue;
+            };
+            for Record { kind, contents, .. } in frame.records() {
+                if kind == kind::PIECE
+                    && let Ok(piece) = postcard::from_bytes(&contents)
+                {
+                    self.state.add(piece);
+                } else if kind == kind::CHECKPOINT
+                    && let Ok((marks, membership)) = postcard::from_bytes::<(Marks, _)>(&contents)
+                {
+                    (self.terms, self.commit_index) = (marks.terms, marks.commit_index);
+                    self.membership = membership;
+                }
+            }
+            next = Some(frame.end);
+        }
+        is_whole
+    }
+
+    fn replay(&mut self, frame: &Frame, has_gap: bool) {
+        for record in frame.records() {
+            match record.kind {
+                kind::ENTRY => self.replay_entry(frame.address, &record, has_gap),
+                kind::MEMBERSHIP => self.membership = postcard::from_bytes(&record.contents).ok(),
+                kind::MARKS => {
+                    let marks: Marks = postcard::from_bytes(&record.contents).unwrap_or_default();
+                    self.terms = marks.terms;
+                    let length = marks.last_index.saturating_sub(self.commit_index);
+                    self.tail.truncate(length as usize);
+                    while self.commit_index < marks.commit_index && self.commit_next().is_some() {}
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn replay_entry(&mut self, frame: u64, record: &Record, has_gap: bool) {
+        let Some(index) = record
+            .contents
+            .first_chunk()
+            .copied()
+            .map(u64::from_le_bytes)
+        else {
+            return;
+        };
+        let (entry, address) = (record.contents.slice(8..), record.address + 8);
+        let Some(before) = index.checked_sub(self.commit_index + 1) else {
+            return self.tail.clear();
+        };
+        if !has_gap {
+            self.tail.truncate(before as usize);
+            return self.tail.push_back(Uncommitted {
+                entry,
+                address,
+                frame,
+            });
+        }
+        // After a gap, messages get other positions than they had, so an acknowledgement could finish the wrong one.
+        self.note_damage(before, String::new);
+        self.commit_index = index;
+        if let Some((_, Command::Store { .. } | Command::Subscribe(..), _)) =
+            command::decode(&entry)
+        {
+            self.state.apply(&entry, address);
+        }
+    }
+
+    /// Checks the messages that lie before the replayed frames, and marks the damaged ones as missing.
+    fn verify_messages(&mut self) {
+        let mut damaged = Vec::new();
+        for (role, table, slots) in self.state.tables() {
+            let is_old =
+                |slot: &Slot| slot.address < self.anchor.replay_from || self.damage.is_some();
+            let slots = slots.from(0);
+            let mut slots = slots
+                .filter(|(_, slot)| slot.address != MISSING && is_old(slot))
+                .peekable();
+            while let Some(first) = slots.next() {
+                let (start, mut end) =
+                    (first.1.address, first.1.address + u64::from(first.1.bytes));
+                let mut run = vec![first];
+                while let Some(next) = slots.next_if(|(_, slot)| {
+                    (end..end + GAP_BYTES_MAX).contains(&slot.address)
+                        && end - start < RUN_BYTES_MAX
+                }) {
+                    end = next.1.address + u64::from(next.1.bytes);
+                    run.push(next);
+                }
+                let mut bytes = vec![0; (end - start) as usize];
+                let is_read = self.journal.segments.read(start, &mut bytes).is_ok();
+                for (position, slot) in run {
+                    let own = &mut bytes[(slot.address - start) as usize..][..slot.bytes as usize];
+                    let is_read = is_read || self.journal.segments.read(slot.address, own).is_ok();
+                    if !is_read || !is_intact(own) {
+                        let role = role.clone();
+                        damaged.push(SlotId {
+                            role,
+                            table,
+                            position,
+                        });
+                    }
+                }
+            }
+        }
+        for id in damaged {
+            self.state.relocate(&id, MISSING);
+        }
+    }
+}
+
+/// Segments are small beside the limit, so that little space is held in reserve.
+fn new_anchor(salt: u64, bytes_max: u64) -> Anchor {
+    let large = (bytes_max / 4_096).clamp(1 << 20, 16 << 20);
+    Anchor {
+        salt,
+        segment_bytes: 1 << large.min(bytes_max / 64).max(4_096).ilog2(),
+        checkpoint: 0..0,
+        replay_from: 0,
+    }
+}
