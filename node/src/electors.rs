@@ -51,7 +51,7 @@ pub(crate) use unique::claim;
 const ROLE_PREFIX: &str = "rolecast:elector:";
 
 /// The role of the elector in this seat.
-fn elector_role(seat: u8) -> RoleName {
+pub(crate) fn elector_role(seat: u8) -> RoleName {
     RoleName::new(&format!("{ROLE_PREFIX}{seat}")).expect("it is made of letters and digits")
 }
 

@@ -133,6 +133,14 @@ pub enum StartError {
         /// The underlying I/O error, if any.
         source: Option<io::Error>,
     },
+    /// The directory for kept messages cannot be used.
+    #[error("cannot keep messages in {}: {problem}", path.display())]
+    Store {
+        /// The directory.
+        path: PathBuf,
+        /// What is wrong, and what to do.
+        problem: String,
+    },
 }
 
 /// Why a role was not registered; the node's other roles are unchanged.

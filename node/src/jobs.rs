@@ -16,6 +16,7 @@
 //! | `retry.rs` | back-off, and the workers that a retry avoids |
 //! | `ticket.rs` | a job that is submitted in the background |
 //! | `detached.rs` | retries of jobs whose clients do not wait |
+//! | `handing.rs` | one attempt of a kept message, whose retries are the keepers' |
 //! | `announcing.rs` | showing a backlog while the queue has no dispatcher |
 //! | `keyed.rs`, `keyed/` | jobs to which many clients send parts |
 //! | `packet.rs` | the messages between client and worker |
@@ -26,6 +27,7 @@ mod announcing;
 mod backlog;
 mod detached;
 mod dispatching;
+mod handing;
 mod info;
 mod job;
 mod keyed;
@@ -42,6 +44,8 @@ use crate::Channel;
 use crate::node::layer::Core;
 
 pub(crate) use backlog::Backlogs;
+pub use handing::KeptJob;
+pub(crate) use handing::{Handed, Handout, workers_of};
 pub use info::{QueueInfo, WorkerInfo};
 pub use job::Job;
 pub use keyed::{KeyedJob, Part, Parts};

@@ -30,6 +30,7 @@
 //! - [`Node::register`] takes up a role and gives an [`Inbox`], a stream of what is sent to it.
 //! - [`Node::channel`] gives a [`Channel`] to send to a role: to every holder ([`Channel::multicast`]), to any one ([`Channel::anycast`]), with a reply ([`Channel::request`]) or with the replies of all ([`Channel::request_all`]).
 //! - A pattern such as `orders:*` subscribes to the multicasts of many roles, [`Multicast::header`] adds metadata to a message, and [`Register::matching`] filters by it.
+//! - [`Channel::keep`] stores messages on disk until a [consumer](StartWorker::kept_as) has dealt with them.
 //! - [`Node::channel_of`] and [`Node::register_of`] do the same with values instead of bytes.
 //!
 //! # What is promised
@@ -38,7 +39,7 @@
 //! Each of them that stays up gets it exactly once and in the order in which this node sent over the channel, or its inbox says [`InboxItem::Gap`].
 //! With [`Dissemination::Digest`], the default, [`Dissemination::Eager`] and [`Dissemination::Gossip`], a message that one of them has delivered is delivered by all of them that stay up and connected, even if the sender dies in the middle.
 //!
-//! Messages live in memory only: a message that no other node had when its sender died is lost without a report.
+//! Unless they are [kept](Channel::keep), messages live in memory only: a message that no other node had when its sender died is lost without a report.
 //! With [`Dissemination::BestEffort`], so is a message that this holder did not have.
 //!
 //! A slow holder holds the senders back: [`Channel::multicast`] waits, and the queued data is bounded.
@@ -66,6 +67,7 @@
 mod electors;
 mod error;
 mod jobs;
+mod kept;
 mod messaging;
 mod node;
 mod runtime;
@@ -85,8 +87,13 @@ pub use error::{
     ReplyError, SendError, StartError, Unknown, WaitError,
 };
 pub use jobs::{
-    Job, JobError, JobResult, KeyedJob, Part, Parts, Queue, QueueInfo, StartWorker, Submit, Ticket,
-    TicketState, Worker, WorkerInfo,
+    Job, JobError, JobResult, KeptJob, KeyedJob, Part, Parts, Queue, QueueInfo, StartWorker,
+    Submit, Ticket, TicketState, Worker, WorkerInfo,
+};
+pub use kept::{
+    ConsumerInfo, DeadLetter, DeadLetters, KEPT_BYTES_MAX, KeeperInfo, Kept, KeptChannel,
+    KeptError, KeptInfo, KeptMessage, KeptMessages, KeptMulticast, KeptReceipt, KeptSubmit,
+    KeptTicket, Purge, SendAgain, StartKeptWorker, StoreRecovery, Subscribe,
 };
 pub use messaging::calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
 pub use messaging::calls::request_all::{Answer, Answers, RequestAll};
@@ -102,12 +109,15 @@ pub use messaging::multicast::permit::Permit;
 pub use messaging::multicast::receipt::{HolderOutcome, Outcome, Outcomes, Receipt};
 pub use messaging::multicast::slow::{SlowReceivers, TrySendError};
 pub use messaging::multicast::{Multicast, Multicasting};
-pub use node::builder::{DEFAULT_LISTEN, IntoSeeds, ManySeeds, NodeBuilder, OneSeed, SecretText};
+pub use node::builder::{
+    DEFAULT_LISTEN, DEFAULT_STORE_MAX, IntoSeeds, ManySeeds, NodeBuilder, OneSeed, SecretText,
+};
 pub use node::describe::{Describe, DescribeError};
 pub use node::members::{LinkState, MemberInfo, MeshEvent, MeshEvents};
 #[cfg(feature = "simulation")]
 pub use node::simulation;
 pub use node::{Node, SHUTDOWN_PATIENCE};
+pub use rolecast_kept::DEFAULT_CONSUMER;
 pub use rolecast_membership::{
     Epoch, Liveness, NodeId, ParseNodeIdError, Profile, RecordError, RoleName, RoleNameError,
     Service,

@@ -21,6 +21,7 @@ use tracing::{Instrument as _, dispatcher};
 use crate::electors::{Agent, Electors, SeatNumber, Store, serve};
 use crate::error::StartError;
 use crate::jobs::Backlogs;
+use crate::kept::{self, Keepers, OpenStore};
 #[cfg(unix)]
 use crate::node::attach::{Attachment, Credentials};
 use crate::node::builder::{NodeBuilder, TrustSource};
@@ -87,6 +88,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         }
         None => None,
     };
+    let kept_store = open_store(&mut builder, elector, &mut surroundings).await?;
     let epoch = next_epoch(state.clone(), &mut surroundings).await?;
 
     let seed = surroundings.engine_seed();
@@ -108,6 +110,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     let layers = Layers {
         consensus: Box::new(electors),
         jobs: Box::new(Backlogs::default()),
+        kept: Box::new(Keepers::default()),
     };
     let limits = builder.limits.clone();
     let join_state = JoinState::new(is_seedless, seeds.unknown());
@@ -139,6 +142,9 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
                 .keep(Arc::clone(&shared))
                 .instrument(span.clone()),
         );
+    }
+    if let Some(store) = kept_store {
+        tasks.spawn(kept::serve(Core::new(&shared), store).instrument(span.clone()));
     }
     if let Some(number) = elector {
         tasks.spawn(serve(Core::new(&shared), number, store, seed).instrument(span));
@@ -225,6 +231,30 @@ async fn elector_store(
             .map(Some),
         None => Ok(None),
     }
+}
+
+/// Opens the directory for kept messages, if the builder names one.
+async fn open_store(
+    builder: &mut NodeBuilder,
+    elector: Option<SeatNumber>,
+    surroundings: &mut Surroundings,
+) -> Result<Option<OpenStore>, StartError> {
+    let Some(path) = builder.store.take() else {
+        return Ok(None);
+    };
+    let problem = match elector {
+        _ if surroundings.are_simulated() => "a simulated node has no store",
+        None => {
+            "only an elector keeps messages: make this node one, such as 1/1 on a single machine"
+        }
+        Some(number) => {
+            let (bytes_max, seed) = (builder.store_bytes_max, surroundings.engine_seed());
+            let open = move || OpenStore::open(path, number, bytes_max, seed);
+            return beside_the_runtime(open).await.map(Some);
+        }
+    };
+    let problem = problem.to_owned();
+    Err(StartError::Store { path, problem })
 }
 
 /// Adjusts the transport's limits to the engine's.

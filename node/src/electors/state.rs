@@ -28,7 +28,7 @@ const FIRST_POSITION_WITHIN: Duration = Duration::from_secs(1);
 /// This layer's state in one node.
 pub(crate) struct Electors {
     /// The timing of electors and their clients.
-    pub(super) timing: Timing,
+    pub(crate) timing: Timing,
     /// What this node's elector shares with it, if it is one.
     pub(super) local: LocalElector,
     /// The channel to the task that queries the electors. It is closed when the node is.

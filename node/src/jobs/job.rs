@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::detached::Detached;
+use super::handing::KeptJob;
 use super::keyed::{Assembly, Parts};
 use super::packet::{
     HEADER_BYTES_MAX, JobHeader, JobReply, REASON_BYTES_MAX, REJECTED, pack, send_reply, truncate,
@@ -31,6 +32,7 @@ const SLOT_RESERVED_FOR: Duration = Duration::from_millis(1);
 pub(super) struct Content {
     pub(super) payload: Bytes,
     pub(super) headers: Headers,
+    pub(super) kept: Option<Box<KeptJob>>,
 }
 
 /// A job to be done; see [`Node::worker`](crate::Node::worker).
@@ -122,6 +124,12 @@ impl Job {
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.header.attempt
+    }
+
+    /// Where the job lies on disk, if it is a [kept message](crate::Channel::keep) or a [kept job](super::Submit::keep).
+    #[must_use]
+    pub fn kept(&self) -> Option<&KeptJob> {
+        self.content.kept.as_deref()
     }
 
     /// The job's priority.

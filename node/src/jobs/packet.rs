@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::handing::KeptJob;
 use crate::Responder;
 
 /// The longest header, without a failure reason.
@@ -43,6 +44,8 @@ pub(super) enum WorkerRequest {
     NamedChunk(ChunkHeader, PartName),
     /// A client withdraws its parts of a keyed job. The answer is empty.
     Withdraw { submission: u64 },
+    /// As `Job`, for a kept message of this sender.
+    Kept(JobHeader, NodeId, Box<KeptJob>),
 }
 
 /// The retry policy and state of a detached job.

@@ -72,8 +72,8 @@ impl Node {
 /// A handle on a queue; see [`Node::queue`].
 #[derive(Clone)]
 pub struct Queue {
-    pub(super) core: Core,
-    pub(super) name: Result<RoleName, RoleNameError>,
+    pub(crate) core: Core,
+    pub(crate) name: Result<RoleName, RoleNameError>,
 }
 
 impl Queue {
@@ -126,14 +126,14 @@ impl fmt::Debug for Queue {
 #[must_use = "nothing is submitted before this is awaited"]
 #[derive(Clone, Debug)]
 pub struct Submit {
-    pub(super) queue: Queue,
-    payload: Bytes,
-    headers: Draft,
-    priority: u8,
-    deadline: Option<Duration>,
-    timeout: Option<Duration>,
-    attempts: Option<u32>,
-    back_off: Option<Box<BackOff>>,
+    pub(crate) queue: Queue,
+    pub(crate) payload: Bytes,
+    pub(crate) headers: Draft,
+    pub(crate) priority: u8,
+    pub(crate) deadline: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) attempts: Option<u32>,
+    pub(crate) back_off: Option<Box<BackOff>>,
     until_taken: bool,
 }
 
@@ -385,7 +385,7 @@ impl Attempt<'_> {
     }
 
     /// Sends the header and the payload as one request, which the worker handles in `WorkerState::receive`.
-    async fn request(&self, header: &WorkerRequest) -> Result<Bytes, SendError> {
+    pub(super) async fn request(&self, header: &WorkerRequest) -> Result<Bytes, SendError> {
         let (workers, job) = (&self.workers, pack(header, self.payload));
         let within = || self.end_by.saturating_duration_since(Instant::now());
         let request = || {
@@ -404,7 +404,7 @@ impl Attempt<'_> {
     }
 
     /// Decodes the reply: a [`JobReply`], followed by the result if the job is done.
-    fn interpret(&self, reply: Result<Bytes, SendError>) -> AttemptOutcome {
+    pub(super) fn interpret(&self, reply: Result<Bytes, SendError>) -> AttemptOutcome {
         let (worker, attempts) = (self.worker, self.header.attempt);
         let failed = |reason: String| JobError::Failed {
             worker,

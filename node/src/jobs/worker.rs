@@ -73,8 +73,8 @@ impl Node {
 /// ```
 #[must_use = "the node works on nothing before this is awaited"]
 pub struct StartWorker<'a> {
-    node: &'a Node,
-    queue: Result<RoleName, RoleNameError>,
+    pub(crate) node: &'a Node,
+    pub(crate) queue: Result<RoleName, RoleNameError>,
     config: WorkerConfig,
 }
 
@@ -412,9 +412,19 @@ impl WorkerState {
         let Some((header, payload)) = unpack::<WorkerRequest>(&packet) else {
             return;
         };
-        let content = Content { payload, headers };
+        let (header, from, kept) = match header {
+            WorkerRequest::Kept(header, origin, kept) => {
+                (WorkerRequest::Job(header), origin, Some(kept))
+            }
+            other => (other, from, None),
+        };
+        let content = Content {
+            payload,
+            headers,
+            kept,
+        };
         match header {
-            WorkerRequest::Job(header) => {
+            WorkerRequest::Job(header) | WorkerRequest::Kept(header, ..) => {
                 let job = ReadyJob::Single {
                     header,
                     content,

@@ -52,6 +52,8 @@ pub struct NodeBuilder {
     pub(crate) limits: Limits,
     pub(crate) own_thread: bool,
     pub(crate) elector: Option<(u8, u8)>,
+    pub(crate) store: Option<PathBuf>,
+    pub(crate) store_bytes_max: u64,
     /// The socket of the daemon to attach to.
     pub(crate) daemon_socket: Option<PathBuf>,
     /// The node to which this one keeps its one link.
@@ -60,6 +62,9 @@ pub struct NodeBuilder {
     pub(crate) may: May,
     pub(crate) surroundings: Surroundings,
 }
+
+/// The default limit for the size of a [store](NodeBuilder::store): 4 GiB.
+pub const DEFAULT_STORE_MAX: u64 = 4 << 30;
 
 /// Where a node is to listen.
 #[derive(Debug)]
@@ -89,6 +94,8 @@ impl NodeBuilder {
             limits: Limits::default(),
             own_thread: false,
             elector: None,
+            store: None,
+            store_bytes_max: DEFAULT_STORE_MAX,
             daemon_socket: None,
             daemon: None,
             has_direct_links: true,
@@ -263,6 +270,27 @@ impl NodeBuilder {
     pub fn elector(self, seat: u8, seats: u8) -> Self {
         NodeBuilder {
             elector: Some((seat, seats)),
+            ..self
+        }
+    }
+
+    /// Makes an [elector](Self::elector) a keeper too: it stores [kept messages](crate::Channel::keep) in this directory, which is made if need be.
+    ///
+    /// Every elector of a mesh needs a store of its own, on a disk of its own if the messages are to survive the loss of one.
+    /// The start reads and verifies the whole store.
+    pub fn store(self, directory: impl Into<PathBuf>) -> Self {
+        NodeBuilder {
+            store: Some(directory.into()),
+            ..self
+        }
+    }
+
+    /// Limits the size of the [store](Self::store)'s files; at least 4 MiB, and by default [`DEFAULT_STORE_MAX`].
+    ///
+    /// At the limit, senders get [`KeptError::Full`](crate::KeptError::Full), and consumers go on.
+    pub fn store_max(self, bytes: u64) -> Self {
+        NodeBuilder {
+            store_bytes_max: bytes,
             ..self
         }
     }

@@ -1,4 +1,4 @@
-//! The wall between the core (node, driver and messaging) and the layers above it (electors and jobs).
+//! The wall between the core (node, driver and messaging) and the layers above it (electors, jobs and kept messages).
 //!
 //! A layer sends and receives with the public API. For everything else it has [`Core`].
 //! The core knows no layer: it keeps their state without looking inside, and calls the electors through the traits in this file.
@@ -44,6 +44,7 @@ pub(crate) struct WeakCore(Weak<Shared>);
 pub(crate) struct Layers {
     pub(crate) consensus: Box<dyn Consensus>,
     pub(crate) jobs: Box<dyn Any + Send + Sync>,
+    pub(crate) kept: Box<dyn Any + Send + Sync>,
 }
 
 // A layer's state is well-formed whenever its lock is free, also after a panic.
@@ -152,8 +153,12 @@ impl Core {
 
     /// The state of a layer.
     pub(crate) fn state<T: Any>(&self) -> &T {
-        let Layers { consensus, jobs } = &self.0.layers;
-        let states: [&dyn Any; 2] = [&**consensus, &**jobs];
+        let Layers {
+            consensus,
+            jobs,
+            kept,
+        } = &self.0.layers;
+        let states: [&dyn Any; 3] = [&**consensus, &**jobs, &**kept];
         let state = states.into_iter().find_map(<dyn Any>::downcast_ref);
         state.expect("every layer gets its state when the node starts")
     }

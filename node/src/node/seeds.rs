@@ -345,6 +345,7 @@ mod tests {
         };
         let (electors, _) = crate::electors::Electors::new(crate::Profile::Local);
         let layers = crate::node::layer::Layers {
+            kept: Box::new(()),
             consensus: Box::new(electors),
             jobs: Box::new(()),
         };

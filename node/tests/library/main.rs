@@ -11,6 +11,7 @@ mod evicted_large;
 mod flow;
 mod headers;
 mod jobs;
+mod kept;
 mod keyed;
 mod large;
 mod lifecycle;

@@ -25,6 +25,7 @@ const LIBRARY: Layers = &[
     &[&["node", "messaging"]],
     &[&["electors"]],
     &[&["jobs"]],
+    &[&["kept"]],
     &[&["typed"], &["start"]],
 ];
 
@@ -41,9 +42,9 @@ fn layers_of_the_library_use_only_those_below() {
 
 /// A path such as `crate::Inbox` is one of the public API.
 #[test]
-fn electors_and_jobs_use_the_core_only_through_its_public_api_and_its_wall() {
+fn layers_use_the_core_only_through_its_public_api_and_its_wall() {
     let sources = sources("node/src", &["lib"]);
-    let above = |source: &&Source| ["electors", "jobs"].contains(&source.module.as_str());
+    let above = |source: &&Source| ["electors", "jobs", "kept"].contains(&source.module.as_str());
     let mut through_the_wall = 0;
     for source in sources.iter().filter(above) {
         let file = source.file.display();

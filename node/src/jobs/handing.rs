@@ -1,0 +1,131 @@
+//! One attempt of a kept message. The leading keeper is a client of the consumer's queue, and its log decides on retries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::{NodeId, RoleName};
+use rolecast_queue::FailedWorkers;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::outcome::JobError;
+use super::packet::{JobHeader, WorkerRequest};
+use super::retry::AvoidList;
+use super::submit::{Attempt, AttemptOutcome, is_dropped};
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::{Channel, Headers};
+
+/// Where a job lies on disk; see [`Job::kept`](super::Job::kept).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeptJob {
+    /// The role that it was sent to.
+    pub role: RoleName,
+    /// Its position among that role's messages.
+    pub position: u64,
+    /// The sender's id for it, or else `ROLE@POSITION`. It is the same on every attempt.
+    pub id: String,
+    /// Its key, if it has one.
+    pub key: Option<String>,
+}
+
+/// A kept message on its way to a worker.
+pub(crate) struct Handout {
+    pub(crate) queue: RoleName,
+    pub(crate) origin: NodeId,
+    pub(crate) kept: KeptJob,
+    pub(crate) payload: Bytes,
+    pub(crate) headers: Headers,
+    pub(crate) attempt: u32,
+    pub(crate) is_last: bool,
+    pub(crate) priority: u8,
+    /// The workers that have failed it, which it avoids.
+    pub(crate) failed_workers: FailedWorkers,
+}
+
+/// How the attempt has ended.
+pub(crate) enum Handed {
+    Done(NodeId, Bytes),
+    Failed(String),
+    Rejected(String),
+    Lost(NodeId),
+    /// No worker has begun it.
+    Recalled,
+}
+
+/// The channel to the workers of a queue.
+pub(crate) fn workers_of(core: &Core, queue: &RoleName) -> Channel {
+    super::workers_channel(core, queue)
+}
+
+impl Handout {
+    /// Waits for a free worker until `recalled` resolves, and sends it the job. `running` makes a guard for the time that a worker has it.
+    pub(crate) async fn run<G>(
+        &mut self,
+        core: &Core,
+        since: Instant,
+        recalled: impl Future<Output = ()>,
+        running: impl Fn() -> G,
+    ) -> Handed {
+        let backlog: Arc<_> = core.backlogs().of(core, &self.queue);
+        let mut recalled = std::pin::pin!(recalled);
+        loop {
+            let avoids = AvoidList::new(&self.failed_workers, self.is_last);
+            let mut queued = backlog.enqueue(self.priority, since, avoids);
+            let slot = tokio::select! {
+                biased;
+                () = &mut recalled => None,
+                slot = queued.wait() => slot,
+            };
+            drop(queued);
+            let Some(slot) = slot else {
+                return Handed::Recalled;
+            };
+            let _running = running();
+            let header = JobHeader {
+                attempt: self.attempt,
+                priority: self.priority,
+                is_awaited: true,
+                is_granted: slot.is_granted,
+                reserves_slot: slot.may_be_used_again(),
+            };
+            let handed = match self.send(core, slot.worker, header).await {
+                AttemptOutcome::Refused => continue,
+                AttemptOutcome::Done(result) => {
+                    backlog.reuse(*slot);
+                    return Handed::Done(slot.worker, result);
+                }
+                AttemptOutcome::Rejected(JobError::Failed { reason, .. }) => {
+                    Handed::Rejected(reason)
+                }
+                AttemptOutcome::Failed(JobError::Failed { reason, .. }) => Handed::Failed(reason),
+                AttemptOutcome::Failed(_) | AttemptOutcome::Rejected(_) => {
+                    Handed::Lost(slot.worker)
+                }
+            };
+            backlog.record_failure(&mut self.failed_workers, slot.worker);
+            return handed;
+        }
+    }
+
+    async fn send(&self, core: &Core, worker: NodeId, header: JobHeader) -> AttemptOutcome {
+        let attempt = Attempt {
+            workers: workers_of(core, &self.queue),
+            worker,
+            header,
+            retries: None,
+            payload: &self.payload,
+            headers: &self.headers,
+            end_by: deadline_in(Duration::MAX),
+        };
+        let request = WorkerRequest::Kept(header, self.origin, Box::new(self.kept.clone()));
+        let reply = attempt.request(&request).await;
+        match reply.as_ref().is_err_and(is_dropped) {
+            // A worker of release `49012fe` gets a plain job.
+            true => attempt.run().await,
+            false => attempt.interpret(reply),
+        }
+    }
+}

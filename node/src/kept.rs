@@ -1,0 +1,92 @@
+//! Kept messages: on disk until a consumer has dealt with them.
+//!
+//! An elector with a store is also a keeper ([`rolecast_kept`]), and holds a role that is named after its seat, `rolecast:keeper:2`.
+//! It receives queries as requests, and the messages of other keepers as anycasts. The leader hands messages out as a client of [queues](crate::Queue).
+//! This layer sends and receives with the public API, and takes everything else from [`Core`].
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `sending.rs` | the API that stores messages and jobs |
+//! | `ticket.rs` | the API that waits for what becomes of them |
+//! | `consumer.rs` | the API of consumers and their workers |
+//! | `handle.rs` | the API that reads, purges and revives a role's messages |
+//! | `info.rs` | the API that lists roles and keepers, and recovers a store |
+//! | `error.rs` | the error of all of these |
+//! | `batching.rs` | the task that sends this node's messages, a batch at a time |
+//! | `client.rs` | how a query finds the leader |
+//! | `keeping.rs` | a keeper's task, between the mesh and its thread |
+//! | `thread.rs` | that thread, which alone touches the disk |
+//! | `directory.rs` | its files |
+//! | `delivering.rs` | the leader's task for one consumer |
+
+mod batching;
+mod client;
+mod consumer;
+mod delivering;
+mod directory;
+mod error;
+mod handle;
+mod info;
+mod keeping;
+mod sending;
+mod thread;
+mod ticket;
+
+use rolecast_kept::KeeperStatus;
+use rolecast_membership::{KEEPER_PREFIX, RoleName};
+
+pub use self::consumer::{StartKeptWorker, Subscribe};
+pub use self::error::KeptError;
+pub use self::handle::{
+    DeadLetter, DeadLetters, Kept, KeptMessage, KeptMessages, Purge, SendAgain,
+};
+pub use self::info::{ConsumerInfo, KeeperInfo, KeptInfo, StoreRecovery};
+pub(crate) use self::keeping::serve;
+pub use self::sending::{KEPT_BYTES_MAX, KeptChannel, KeptMulticast, KeptSubmit};
+pub(crate) use self::thread::OpenStore;
+pub use self::ticket::{KeptReceipt, KeptTicket};
+use crate::Channel;
+use crate::node::layer::Core;
+
+/// This layer's state in one node.
+#[derive(Default)]
+pub(crate) struct Keepers {
+    leader: client::Leader,
+    outbox: batching::Outbox,
+    /// The state of this node's keeper, if it is one.
+    own: std::sync::Mutex<Option<KeeperStatus>>,
+}
+
+impl Core {
+    fn keepers(&self) -> &Keepers {
+        self.state()
+    }
+}
+
+impl Keepers {
+    fn own(&self) -> std::sync::MutexGuard<'_, Option<KeeperStatus>> {
+        // The option is well-formed at every point.
+        (self.own.lock()).unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+}
+
+fn keeper_role(seat: u8) -> RoleName {
+    RoleName::new(&format!("{KEEPER_PREFIX}{seat}")).expect("it is made of letters and digits")
+}
+
+fn keeper_channel(core: &Core, seat: u8) -> Channel {
+    core.channel(Ok(keeper_role(seat)))
+}
+
+/// The id of a message whose sender has given it none, and of its ticket.
+fn ticket_id(role: &RoleName, position: u64) -> String {
+    format!("{role}@{position}")
+}
+
+/// A message's id, given that of its sender.
+fn message_id(role: &RoleName, position: u64, own: &str) -> String {
+    match own {
+        "" => ticket_id(role, position),
+        own => own.to_owned(),
+    }
+}

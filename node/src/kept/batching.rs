@@ -1,0 +1,296 @@
+//! The task that sends this node's kept messages.
+//!
+//! One numbered batch is in flight, and the messages that come meanwhile form the next one. So they are stored in the order in which they were sent.
+//! A batch whose outcome is unknown is repeated unchanged, and the keepers store it once.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_kept::{BatchBuilder, Message, Query, Reply, Stored, sender_id};
+use rolecast_membership::RoleName;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::KeptError;
+use super::client::{Attempts, PAUSE, is_transient};
+use crate::error::NotSent;
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::runtime::encode;
+
+/// The bytes of messages that may wait, and the overhead of each.
+const WAITING_BYTES: usize = 16 << 20;
+const MESSAGE_BYTES: usize = 256;
+/// How long a batch is repeated while the store is full: space that was just freed takes a moment to be usable.
+const FULL_FOR: Duration = Duration::from_millis(600);
+
+/// This node's messages that wait to be stored.
+pub(super) struct Outbox {
+    task: OnceLock<mpsc::UnboundedSender<Outgoing>>,
+    room: Arc<Semaphore>,
+    /// Held while a message waits for room, so that no later one passes it.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// Where a message is stored.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Placed {
+    pub(super) position: u64,
+    pub(super) is_duplicate: bool,
+}
+
+struct Outgoing {
+    role: RoleName,
+    message: Message,
+    deadline: Instant,
+    /// `None` once its sender has an answer.
+    done: Option<oneshot::Sender<Result<Placed, KeptError>>>,
+    _room: OwnedSemaphorePermit,
+}
+
+impl Default for Outbox {
+    fn default() -> Self {
+        Outbox {
+            task: OnceLock::new(),
+            room: Arc::new(Semaphore::new(WAITING_BYTES)),
+            turn: tokio::sync::Mutex::new(()),
+        }
+    }
+}
+
+/// Stores a message. It takes its place in the order when this is first polled.
+pub(super) async fn store(
+    core: &Core,
+    role: RoleName,
+    message: Message,
+    deadline: Instant,
+) -> Result<Placed, KeptError> {
+    let outbox = &core.keepers().outbox;
+    let cost = (message.as_bytes().len() + MESSAGE_BYTES) as u32;
+    let closed = || KeptError::from(NotSent::Closed(core.closed_reason()));
+    let turn = outbox.turn(core, deadline).await?;
+    let room = match Arc::clone(&outbox.room).try_acquire_many_owned(cost) {
+        Ok(room) => room,
+        Err(_) => {
+            let room = core.timeout_at(deadline, Arc::clone(&outbox.room).acquire_many_owned(cost));
+            Box::pin(room)
+                .await
+                .and_then(Result::ok)
+                .ok_or_else(crowded)?
+        }
+    };
+    let task = outbox.task.get_or_init(|| {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        core.spawn(run(core.clone(), receiver));
+        sender
+    });
+    let (done, placed) = oneshot::channel();
+    let outgoing = Outgoing {
+        role,
+        message,
+        deadline,
+        done: Some(done),
+        _room: room,
+    };
+    task.send(outgoing).map_err(|_| closed())?;
+    drop(turn);
+    placed
+        .await
+        .unwrap_or_else(|_| Err(closed().into_unknown()))
+}
+
+impl Outbox {
+    async fn turn(
+        &self,
+        core: &Core,
+        deadline: Instant,
+    ) -> Result<tokio::sync::MutexGuard<'_, ()>, KeptError> {
+        match self.turn.try_lock() {
+            Ok(turn) => Ok(turn),
+            Err(_) => Box::pin(core.timeout_at(deadline, self.turn.lock()))
+                .await
+                .ok_or_else(crowded),
+        }
+    }
+}
+
+fn crowded() -> KeptError {
+    KeptError::unavailable("earlier messages of this node are still waiting for them")
+}
+
+async fn run(core: Core, receiver: mpsc::UnboundedReceiver<Outgoing>) {
+    let mut closed = core.watch_closed();
+    let mut batcher = Batcher {
+        sender: sender_id(core.id(), core.epoch()),
+        core,
+        number: 0,
+        receiver,
+        waiting: VecDeque::new(),
+    };
+    tokio::select! {
+        biased;
+        _ = closed.wait_for(|closed| *closed) => {}
+        () = batcher.run() => {}
+    }
+}
+
+struct Batcher {
+    core: Core,
+    sender: u64,
+    number: u64,
+    receiver: mpsc::UnboundedReceiver<Outgoing>,
+    waiting: VecDeque<Outgoing>,
+}
+
+impl Batcher {
+    async fn run(&mut self) {
+        loop {
+            if self.waiting.is_empty() {
+                let Some(first) = self.receiver.recv().await else {
+                    return;
+                };
+                self.waiting.push_back(first);
+            }
+            let batch = self.next_batch();
+            self.send(batch).await;
+        }
+    }
+
+    fn next_batch(&mut self) -> Vec<Outgoing> {
+        self.receive();
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < BatchBuilder::MESSAGES_MAX
+            && let Some(next) = self.waiting.pop_front()
+        {
+            bytes += next.message.as_bytes().len() + next.role.as_str().len();
+            if bytes > BatchBuilder::BYTES_MAX && !batch.is_empty() {
+                self.waiting.push_front(next);
+                break;
+            }
+            batch.push(next);
+        }
+        batch
+    }
+
+    fn receive(&mut self) {
+        while let Ok(outgoing) = self.receiver.try_recv() {
+            self.waiting.push_back(outgoing);
+        }
+    }
+
+    /// Repeats a batch until each of its senders has an answer.
+    async fn send(&mut self, mut batch: Vec<Outgoing>) {
+        let (mut attempts, mut query, mut full_until) = (Attempts::new(), Bytes::new(), None);
+        let mut error = crowded();
+        loop {
+            if !attempts.is_unknown {
+                // An attempt that its deadline cuts short would leave the outcome unknown.
+                let too_late = Instant::now()
+                    + if query.is_empty() {
+                        Duration::ZERO
+                    } else {
+                        PAUSE
+                    };
+                batch.retain_mut(|it| it.is_awaited_after(too_late, &error));
+                query = self.encode(&batch);
+            }
+            let awaited = batch.iter().filter(|it| it.done.is_some());
+            let Some(deadline) = awaited.map(|it| it.deadline).min() else {
+                return;
+            };
+            error = match attempts.next(&self.core, &query, deadline).await {
+                Ok(Reply::Stored(outcomes)) => return answer(batch, outcomes),
+                Ok(_) => KeptError::unexpected(),
+                Err(error) => error,
+            };
+            let goes_on = is_transient(&error)
+                || error == KeptError::Full
+                    && Instant::now() < *full_until.get_or_insert(deadline_in(FULL_FOR));
+            let until = deadline_in(2 * PAUSE);
+            let own = match attempts.is_unknown {
+                true => error.clone().into_unknown(),
+                false => error.clone(),
+            };
+            for outgoing in &mut batch {
+                outgoing.is_awaited_after(if goes_on { until } else { outgoing.deadline }, &own);
+            }
+            self.fail_waiting(&error);
+            if goes_on {
+                self.core.pause(PAUSE).await;
+            }
+        }
+    }
+
+    /// Answers the messages behind the batch that cannot be stored in time either.
+    fn fail_waiting(&mut self, error: &KeptError) {
+        self.receive();
+        let (error, until) = match error {
+            KeptError::Full => (KeptError::Full, deadline_in(FULL_FOR)),
+            KeptError::Unknown { reason } => {
+                (KeptError::unavailable(reason), deadline_in(2 * PAUSE))
+            }
+            other if is_transient(other) => (other.clone(), deadline_in(2 * PAUSE)),
+            _ => return,
+        };
+        self.waiting
+            .retain_mut(|it| it.is_awaited_after(until, &error));
+    }
+
+    fn encode(&mut self, batch: &[Outgoing]) -> Bytes {
+        let mut builder = BatchBuilder::default();
+        for outgoing in batch {
+            builder.push(&outgoing.role, &outgoing.message);
+        }
+        self.number += 1;
+        encode(&Query::Store {
+            sender: self.sender,
+            number: self.number,
+            batch: builder.finish(),
+        })
+    }
+}
+
+impl Outgoing {
+    /// Whether its sender still waits at this time. One that would time out before gets the error.
+    fn is_awaited_after(&mut self, time: Instant, error: &KeptError) -> bool {
+        let is_over = self.deadline <= time;
+        if let Some(done) = self.done.take_if(|done| is_over || done.is_closed()) {
+            // The sender may have gone.
+            let _ = done.send(Err(error.clone()));
+        }
+        self.done.is_some()
+    }
+}
+
+fn answer(batch: Vec<Outgoing>, outcomes: Vec<Stored>) {
+    let mut senders = batch.into_iter().map(|outgoing| outgoing.done);
+    let mut send = |result: Result<Placed, KeptError>| {
+        // The sender may have gone.
+        senders
+            .next()
+            .map(|done| done.map(|done| done.send(result)))
+    };
+    let placed = |position, is_duplicate| {
+        Ok(Placed {
+            position,
+            is_duplicate,
+        })
+    };
+    for outcome in outcomes {
+        match outcome {
+            Stored::At(mut positions) => {
+                while positions
+                    .next()
+                    .and_then(|at| send(placed(at, false)))
+                    .is_some()
+                {}
+            }
+            Stored::Duplicate(position) => drop(send(placed(position, true))),
+            Stored::Refused(limit) => drop(send(Err(KeptError::Limit {
+                reason: limit.to_string(),
+            }))),
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Consumers: durable subscriptions, and the workers that compete for their messages.
+
+use std::fmt;
+use std::future::IntoFuture;
+use std::ops::Range;
+use std::time::Duration;
+
+use rolecast_kept::{ConsumerId, ConsumerSettings, Query};
+use rolecast_membership::{RoleName, RoleNameError};
+use rolecast_protocol::{Filter, HeaderError};
+use rolecast_queue::BackOff;
+
+use super::KeptError;
+use super::client::{self, checked_role};
+use crate::node::layer::{BoxFuture, Core};
+use crate::{DEFAULT_TIMEOUT, StartWorker, Worker};
+
+/// A consumer to be created or changed, to be awaited; see [`Kept::consumer`](crate::Kept::consumer).
+///
+/// It resolves to the name of the queue whose [workers](crate::Node::worker) get the consumer's messages.
+/// A setting that is not given stays as it was.
+/// Dropped before it resolved, the consumer may or may not be changed.
+#[must_use = "nothing happens before this is awaited"]
+pub struct Subscribe {
+    core: Core,
+    role: Result<RoleName, RoleNameError>,
+    name: String,
+    filter: Option<Result<Filter, HeaderError>>,
+    settings: ConsumerSettings,
+    timeout: Duration,
+}
+
+/// Defines the settings of a consumer, for a type that can borrow its [`Subscribe`] with `subscribe`.
+macro_rules! consumer_setters {
+    () => {
+        /// Takes only messages whose header has this value, or begins with it if the value ends in `*`. The others count as finished.
+        pub fn matching(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+            let filter = &mut self.subscribe().filter;
+            let before = filter.take().unwrap_or(Ok(Filter::new()));
+            *filter = Some(before.and_then(|it| it.matching(name.as_ref(), value.as_ref())));
+            self
+        }
+
+        /// As [`matching`](Self::matching), for all conditions of a filter. An empty one removes the conditions that the consumer had.
+        pub fn filter(mut self, filter: &Filter) -> Self {
+            self.subscribe().filter.get_or_insert(Ok(Filter::new()));
+            let conditions = filter.conditions();
+            conditions.fold(self, |this, (name, value)| this.matching(name, value))
+        }
+
+        /// Sets how often a message may fail before it is a [dead letter](crate::Kept::dead). The default is 3.
+        pub fn attempts(mut self, attempts: u32) -> Self {
+            self.subscribe().settings.attempts = Some(attempts.max(1));
+            self
+        }
+
+        /// Sets the back-off after failed attempts: the pause doubles from the start of the range to its end. The default is a second to ten minutes.
+        pub fn back_off(mut self, pauses: Range<Duration>) -> Self {
+            self.subscribe().settings.back_off = Some(BackOff::doubling(pauses));
+            self
+        }
+
+        /// Delivers one message at a time, in the order stored. One that is delayed or waits for a retry holds up the later ones.
+        pub fn in_order(mut self) -> Self {
+            self.subscribe().settings.is_in_order = Some(true);
+            self
+        }
+
+        /// Undoes [`in_order`](Self::in_order).
+        pub fn in_any_order(mut self) -> Self {
+            self.subscribe().settings.is_in_order = Some(false);
+            self
+        }
+
+        /// Sets how long to wait for the keepers, in place of [`DEFAULT_TIMEOUT`].
+        pub fn timeout(mut self, timeout: Duration) -> Self {
+            self.subscribe().timeout = timeout;
+            self
+        }
+    };
+}
+
+impl Subscribe {
+    pub(super) fn new(core: Core, role: Result<RoleName, RoleNameError>, name: String) -> Self {
+        Subscribe {
+            core,
+            role,
+            name,
+            filter: None,
+            settings: ConsumerSettings::default(),
+            timeout: DEFAULT_TIMEOUT,
+        }
+    }
+
+    consumer_setters!();
+
+    fn subscribe(&mut self) -> &mut Subscribe {
+        self
+    }
+}
+
+impl IntoFuture for Subscribe {
+    type Output = Result<RoleName, KeptError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let (role, name) = (checked_role(&self.core, &self.role)?, self.name);
+            let consumer = ConsumerId { role, name };
+            let queue = consumer.queue().map_err(KeptError::invalid)?;
+            let settings = ConsumerSettings {
+                conditions: self.filter.transpose()?.as_ref().map(conditions_of),
+                ..self.settings
+            };
+            let query = Query::Subscribe(consumer, settings);
+            client::change(&self.core, &query, self.timeout).await?;
+            Ok(queue)
+        })
+    }
+}
+
+impl fmt::Debug for Subscribe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscribe")
+            .field("role", &self.role)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<'a> StartWorker<'a> {
+    /// Works on the role's [kept messages](crate::Channel::keep), for the consumer of this name.
+    ///
+    /// Each consumer gets every message at least once, and its workers compete for them.
+    /// A consumer is created with the messages that are still stored, and stays until it is [forgotten](crate::Kept::forget).
+    /// The workers of the [default consumer](crate::DEFAULT_CONSUMER) are those of the queue with the role's name.
+    pub fn kept_as(self, consumer: impl Into<String>) -> StartKeptWorker<'a> {
+        StartKeptWorker {
+            subscribe: Subscribe::new(self.node.core(), self.queue.clone(), consumer.into()),
+            worker: self,
+        }
+    }
+}
+
+/// A consumer's worker to be started, to be awaited; see [`StartWorker::kept_as`].
+///
+/// A setting of the consumer that is not given stays as it was.
+/// Dropped before it resolved, the node takes no jobs, but the consumer may exist.
+#[must_use = "the node works on nothing before this is awaited"]
+#[derive(Debug)]
+pub struct StartKeptWorker<'a> {
+    subscribe: Subscribe,
+    worker: StartWorker<'a>,
+}
+
+impl StartKeptWorker<'_> {
+    consumer_setters!();
+
+    /// See [`StartWorker::at_once`].
+    pub fn at_once(mut self, jobs: u32) -> Self {
+        self.worker = self.worker.at_once(jobs);
+        self
+    }
+
+    /// See [`StartWorker::rate`].
+    pub fn rate(mut self, jobs_per_second: u32) -> Self {
+        self.worker = self.worker.rate(jobs_per_second);
+        self
+    }
+
+    /// See [`StartWorker::time_limit`].
+    pub fn time_limit(mut self, limit: Duration) -> Self {
+        self.worker = self.worker.time_limit(limit);
+        self
+    }
+
+    fn subscribe(&mut self) -> &mut Subscribe {
+        &mut self.subscribe
+    }
+}
+
+impl<'a> IntoFuture for StartKeptWorker<'a> {
+    type Output = Result<Worker, KeptError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(mut self) -> Self::IntoFuture {
+        Box::pin(async move {
+            self.worker.queue = Ok(self.subscribe.await?);
+            Ok(self.worker.await?)
+        })
+    }
+}
+
+pub(super) fn conditions_of(filter: &Filter) -> Vec<(String, String)> {
+    let conditions = filter.conditions();
+    conditions
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}

@@ -1,0 +1,144 @@
+//! The error of every operation on kept messages.
+
+use rolecast_membership::RoleNameError;
+use rolecast_protocol::HeaderError;
+
+use crate::error::{NotSent, RegisterError};
+
+/// Why an operation on kept messages has failed, or why a message was not taken.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum KeptError {
+    /// Nothing was done: a name or a header is invalid, the payload is too large, this process may not use the role, or the node is closed.
+    #[error(transparent)]
+    NotSent(#[from] NotSent),
+    /// Nothing was done: an argument cannot be used with kept messages.
+    #[error("{reason}")]
+    Invalid {
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// Nothing was done: this node knows of no keeper.
+    #[error(
+        "no node keeps messages, as far as this one knows: start the electors with a store, such as `rolecast node --elector 1/1 --store DIR`"
+    )]
+    NoKeepers,
+    /// Nothing was done: the keepers have no majority, or no leader.
+    #[error("the keepers are unavailable: {reason}")]
+    Unavailable {
+        /// What they wait for.
+        reason: String,
+    },
+    /// Nothing was stored: a keeper is at its limit, or its disk is full.
+    #[error(
+        "the store is full: let consumers catch up, purge messages, or give the keepers more space (`--store-max`)"
+    )]
+    Full,
+    /// Nothing was done: the store has too many roles, or a role too many consumers or keys.
+    #[error("{reason}")]
+    Limit {
+        /// Which limit it is.
+        reason: String,
+    },
+    /// The operation may have taken effect. A message with an [id](crate::KeptMulticast::id) can safely be sent again.
+    #[error("unknown whether it was stored: {reason}")]
+    Unknown {
+        /// Why no answer came.
+        reason: String,
+    },
+    /// The message's time to live ended before it was taken.
+    #[error("it expired before it was taken")]
+    Expired,
+    /// The message was purged before it was taken.
+    #[error("it was purged before it was taken")]
+    Purged,
+    /// A consumer has given the message up, and it is a dead letter.
+    #[error("it is a dead letter after attempt {attempts}: {reason}")]
+    Dead {
+        /// The number of the last attempt.
+        attempts: u32,
+        /// Why that one failed.
+        reason: String,
+    },
+    /// The store has no such message, or no longer knows what became of it.
+    #[error("the store has no outcome for it: the ticket is wrong, or its time to live has ended")]
+    Forgotten,
+    /// The job is done, but its result was not kept.
+    #[error(
+        "the job is done, but its result was not kept: it had more than 1 MiB, or the store was full"
+    )]
+    ResultDropped,
+    /// The consumer exists, but this node cannot be its worker.
+    #[error("{reason}")]
+    NoWorker {
+        /// The text of the [`RegisterError`].
+        reason: String,
+    },
+}
+
+impl KeptError {
+    /// Whether the message may be in the store, or may have been there.
+    #[must_use]
+    pub fn may_be_stored(&self) -> bool {
+        use KeptError::{Dead, Expired, Forgotten, Purged, ResultDropped, Unknown};
+        matches!(
+            self,
+            Unknown { .. } | Expired | Purged | Dead { .. } | Forgotten | ResultDropped
+        )
+    }
+
+    pub(super) fn invalid(reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        KeptError::Invalid { reason }
+    }
+
+    pub(super) fn unavailable(reason: impl ToString) -> Self {
+        let reason = reason.to_string();
+        KeptError::Unavailable { reason }
+    }
+
+    /// A keeper has replied with something that does not answer the query.
+    pub(super) fn unexpected() -> Self {
+        let reason = "the keeper's reply does not fit the query".to_owned();
+        KeptError::Unknown { reason }
+    }
+
+    /// This error after an earlier attempt that may have taken effect.
+    pub(super) fn into_unknown(self) -> Self {
+        match self {
+            KeptError::Unknown { .. } => self,
+            KeptError::Unavailable { reason } => KeptError::Unknown { reason },
+            KeptError::NoKeepers => KeptError::Unknown {
+                reason: "the keepers have gone".to_owned(),
+            },
+            other => KeptError::Unknown {
+                reason: other.to_string(),
+            },
+        }
+    }
+}
+
+impl From<RoleNameError> for KeptError {
+    fn from(error: RoleNameError) -> Self {
+        NotSent::from(error).into()
+    }
+}
+
+impl From<HeaderError> for KeptError {
+    fn from(error: HeaderError) -> Self {
+        NotSent::from(error).into()
+    }
+}
+
+impl From<RegisterError> for KeptError {
+    fn from(error: RegisterError) -> Self {
+        match error {
+            RegisterError::Name(error) => error.into(),
+            RegisterError::Forbidden(error) => NotSent::from(error).into(),
+            RegisterError::Closed(error) => NotSent::from(error).into(),
+            other => KeptError::NoWorker {
+                reason: other.to_string(),
+            },
+        }
+    }
+}

@@ -1,0 +1,399 @@
+//! [`Kept`]: reading, purging and reviving the messages that a role has on disk.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::IntoFuture;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_kept::{ConsumerId, Found, Page, Query, Reply};
+use rolecast_membership::{NodeId, RoleName, RoleNameError};
+use rolecast_protocol::{Filter, HeaderError};
+
+use super::client::{self, checked_role};
+use super::consumer::conditions_of;
+use super::sending::checked_name;
+use super::{KeptError, Subscribe, message_id};
+use crate::node::layer::{BoxFuture, Core, header_getter};
+use crate::{DEFAULT_TIMEOUT, Headers, Node};
+
+impl Node {
+    /// A handle on the [kept messages](crate::Channel::keep) of a role, or the [kept jobs](crate::Submit::keep) of a queue.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # use std::time::Duration;
+    /// # let directory = tempfile::tempdir()?;
+    /// # let builder = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0");
+    /// # let node = builder.elector(1, 1).store(directory.path()).start().await?;
+    /// let prices = node.channel("prices").keep(Duration::from_secs(3600));
+    /// prices.multicast("80").key("shoes").await?;
+    /// prices.multicast("75").key("shoes").await?;
+    ///
+    /// let kept = node.kept("prices");
+    /// assert_eq!(kept.last("shoes").await?.ok_or("it is there")?.payload, "75");
+    /// let mut all = kept.read(1);
+    /// while let Some(message) = all.next().await? {
+    ///     println!("{}: {:?}", message.position, message.payload);
+    /// }
+    /// assert_eq!(kept.purge().await?, 2);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn kept(&self, role: impl AsRef<str>) -> Kept {
+        Kept {
+            core: self.core(),
+            role: RoleName::address(role.as_ref()),
+        }
+    }
+}
+
+/// The messages that a role has on disk; see [`Node::kept`].
+///
+/// Every read sees all that was confirmed before it began.
+#[derive(Clone)]
+pub struct Kept {
+    pub(super) core: Core,
+    pub(super) role: Result<RoleName, RoleNameError>,
+}
+
+/// A message that was read from the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeptMessage {
+    /// Its position among the role's messages.
+    pub position: u64,
+    /// The sender's id for it, or else `ROLE@POSITION`.
+    pub id: String,
+    /// Its key, if it has one.
+    pub key: Option<String>,
+    /// Its sender.
+    pub origin: NodeId,
+    /// How long ago it was stored.
+    pub age: Duration,
+    /// What is left of its time to live.
+    pub time_left: Duration,
+    /// Its payload.
+    pub payload: Bytes,
+    headers: Headers,
+}
+
+/// A message that a consumer has given up. It stays until its time to live ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetter {
+    /// The message.
+    pub message: KeptMessage,
+    /// The consumer.
+    pub consumer: String,
+    /// The number of its last attempt.
+    pub attempts: u32,
+    /// Why that one failed; at most 1 KiB of the worker's reason.
+    pub reason: String,
+}
+
+impl Kept {
+    /// The stored messages from a position on, whatever their consumers have done. Reading finishes none of them.
+    #[must_use]
+    pub fn read(&self, from: u64) -> KeptMessages {
+        KeptMessages(Pages::new(self, from))
+    }
+
+    /// The newest message with this [key](crate::KeptMulticast::key), unless it has expired or was purged.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The role or the key is invalid, or the keepers do not answer.
+    pub async fn last(&self, key: impl AsRef<str>) -> Result<Option<KeptMessage>, KeptError> {
+        let (role, key) = (
+            self.role()?,
+            checked_name("key", Some(key.as_ref()))?.to_owned(),
+        );
+        match client::read(&self.core, &Query::Last(role.clone(), key)).await? {
+            Reply::Messages(mut page) => {
+                Ok(page.items.pop().map(|it| KeptMessage::new(&role, &it)))
+            }
+            _ => Err(KeptError::unexpected()),
+        }
+    }
+
+    /// The dead letters of all consumers, by position.
+    #[must_use]
+    pub fn dead(&self) -> DeadLetters {
+        self.dead_from(0)
+    }
+
+    /// The dead letters from a position on.
+    #[must_use]
+    pub fn dead_from(&self, position: u64) -> DeadLetters {
+        DeadLetters(Pages::new(self, position))
+    }
+
+    /// Makes the dead letters wait for their consumers again, each with all its attempts; resolves to their number.
+    pub fn again(&self) -> SendAgain {
+        SendAgain {
+            kept: self.clone(),
+            consumer: None,
+            positions: 0..u64::MAX,
+        }
+    }
+
+    /// Removes messages, dead letters and results, whatever their consumers have done; resolves to the number of messages.
+    pub fn purge(&self) -> Purge {
+        Purge {
+            kept: self.clone(),
+            positions: 0..u64::MAX,
+            older: Duration::ZERO,
+            filter: Ok(Filter::new()),
+        }
+    }
+
+    /// Creates a consumer, or changes its settings, without starting a worker. Messages wait for it from then on.
+    pub fn consumer(&self, name: impl Into<String>) -> Subscribe {
+        Subscribe::new(self.core.clone(), self.role.clone(), name.into())
+    }
+
+    /// Removes a consumer with its dead letters, so that no message waits for it; returns whether it existed.
+    ///
+    /// If it was the last one, its messages stay for the next. Dropped before it resolved, it may or may not be removed.
+    ///
+    /// # Errors
+    /// A name is invalid, or the keepers do not answer.
+    pub async fn forget(&self, consumer: impl Into<String>) -> Result<bool, KeptError> {
+        let (role, name) = (self.role()?, consumer.into());
+        let consumer = ConsumerId { role, name };
+        consumer.queue().map_err(KeptError::invalid)?;
+        Ok(self.count(&Query::Forget(consumer)).await? > 0)
+    }
+
+    pub(super) fn role(&self) -> Result<RoleName, KeptError> {
+        checked_role(&self.core, &self.role)
+    }
+
+    async fn count(&self, query: &Query) -> Result<u64, KeptError> {
+        match client::change(&self.core, query, DEFAULT_TIMEOUT).await? {
+            Reply::Count(count) => Ok(count),
+            _ => Err(KeptError::unexpected()),
+        }
+    }
+}
+
+impl fmt::Debug for Kept {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Kept").field("role", &self.role).finish()
+    }
+}
+
+impl KeptMessage {
+    fn new(role: &RoleName, found: &Found) -> Self {
+        let properties = found.message.properties();
+        KeptMessage {
+            position: found.position,
+            id: message_id(role, found.position, properties.id),
+            key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
+            origin: properties.origin,
+            age: Duration::from_millis(found.age_ms),
+            time_left: Duration::from_millis(found.left_ms),
+            payload: found.message.payload(),
+            headers: found.message.headers(),
+        }
+    }
+
+    header_getter!();
+
+    /// All headers.
+    #[must_use]
+    pub fn headers(&self) -> &Headers {
+        &self.headers
+    }
+}
+
+/// A list that is fetched a page at a time.
+#[derive(Debug)]
+struct Pages<T> {
+    kept: Kept,
+    items: VecDeque<T>,
+    next: Option<u64>,
+}
+
+impl<T> Pages<T> {
+    fn new(kept: &Kept, from: u64) -> Self {
+        Pages {
+            kept: kept.clone(),
+            items: VecDeque::new(),
+            next: Some(from),
+        }
+    }
+
+    async fn next(
+        &mut self,
+        query: fn(RoleName, u64) -> Query,
+        page: fn(Reply) -> Option<Page<T>>,
+    ) -> Result<Option<(RoleName, T)>, KeptError> {
+        let role = self.kept.role()?;
+        while self.items.is_empty()
+            && let Some(from) = self.next
+        {
+            let reply = client::read(&self.kept.core, &query(role.clone(), from)).await?;
+            let Page { items, next } = page(reply).ok_or_else(KeptError::unexpected)?;
+            (self.items, self.next) = (items.into(), next);
+        }
+        Ok(self.items.pop_front().map(|item| (role, item)))
+    }
+}
+
+/// A role's messages; see [`Kept::read`].
+#[derive(Debug)]
+pub struct KeptMessages(Pages<Found>);
+
+impl KeptMessages {
+    /// The next message; `None` after the last one that is stored.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The role is invalid, or the keepers do not answer. The next call tries again.
+    pub async fn next(&mut self) -> Result<Option<KeptMessage>, KeptError> {
+        let next = self.0.next(Query::Read, |reply| match reply {
+            Reply::Messages(page) => Some(page),
+            _ => None,
+        });
+        Ok(next.await?.map(|(role, it)| KeptMessage::new(&role, &it)))
+    }
+}
+
+/// A role's dead letters; see [`Kept::dead`].
+#[derive(Debug)]
+pub struct DeadLetters(Pages<rolecast_kept::DeadLetter>);
+
+impl DeadLetters {
+    /// The next dead letter; `None` after the last one.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The role is invalid, or the keepers do not answer. The next call tries again.
+    pub async fn next(&mut self) -> Result<Option<DeadLetter>, KeptError> {
+        let next = self.0.next(Query::Dead, |reply| match reply {
+            Reply::Dead(page) => Some(page),
+            _ => None,
+        });
+        Ok(next.await?.map(|(role, dead)| DeadLetter {
+            message: KeptMessage::new(&role, &dead.found),
+            consumer: dead.consumer,
+            attempts: dead.attempts,
+            reason: dead.reason,
+        }))
+    }
+}
+
+/// Dead letters to be sent again, to be awaited; see [`Kept::again`].
+///
+/// Dropped before it resolved, they may or may not wait again.
+#[must_use = "nothing happens before this is awaited"]
+#[derive(Debug)]
+pub struct SendAgain {
+    kept: Kept,
+    consumer: Option<String>,
+    positions: Range<u64>,
+}
+
+impl SendAgain {
+    /// Only those of this consumer.
+    pub fn consumer(mut self, name: impl Into<String>) -> Self {
+        self.consumer = Some(name.into());
+        self
+    }
+
+    /// Only the message at this position.
+    pub fn position(mut self, position: u64) -> Self {
+        self.positions = position..position.saturating_add(1);
+        self
+    }
+}
+
+impl IntoFuture for SendAgain {
+    type Output = Result<u64, KeptError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let query = Query::Revive {
+                role: self.kept.role()?,
+                consumer: self.consumer,
+                positions: self.positions,
+            };
+            self.kept.count(&query).await
+        })
+    }
+}
+
+/// Messages to be removed, to be awaited; see [`Kept::purge`].
+///
+/// It works in steps, from the oldest message on, and spares what is stored after it began.
+/// Dropped before it resolved, or after an error, some of the messages may be gone.
+#[must_use = "nothing happens before this is awaited"]
+#[derive(Debug)]
+pub struct Purge {
+    kept: Kept,
+    positions: Range<u64>,
+    older: Duration,
+    filter: Result<Filter, HeaderError>,
+}
+
+impl Purge {
+    /// Only those that were stored at least this long ago.
+    pub fn older(self, older: Duration) -> Self {
+        Purge { older, ..self }
+    }
+
+    /// Only the message at this position.
+    pub fn position(mut self, position: u64) -> Self {
+        self.positions = position..position.saturating_add(1);
+        self
+    }
+
+    /// Only those whose header has this value, or begins with it if the value ends in `*`.
+    pub fn matching(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        self.filter = (self.filter).and_then(|it| it.matching(name.as_ref(), value.as_ref()));
+        self
+    }
+
+    /// As [`matching`](Self::matching), for all conditions of a filter.
+    pub fn filter(self, filter: &Filter) -> Self {
+        let conditions = filter.conditions();
+        conditions.fold(self, |purge, (name, value)| purge.matching(name, value))
+    }
+}
+
+impl IntoFuture for Purge {
+    type Output = Result<u64, KeptError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let (role, conditions) = (self.kept.role()?, conditions_of(&self.filter?));
+            let (mut left, mut total) = (self.positions, 0_u64);
+            while !left.is_empty() {
+                let query = Query::Purge {
+                    role: role.clone(),
+                    positions: left,
+                    older_ms: u64::try_from(self.older.as_millis()).unwrap_or(u64::MAX),
+                    conditions: conditions.clone(),
+                };
+                let reply = client::change(&self.kept.core, &query, DEFAULT_TIMEOUT).await?;
+                let Reply::Purged(count, rest) = reply else {
+                    return Err(KeptError::unexpected());
+                };
+                (left, total) = (rest, total.saturating_add(count));
+            }
+            Ok(total)
+        })
+    }
+}

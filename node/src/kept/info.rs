@@ -1,0 +1,314 @@
+//! What operators ask: which roles have kept messages, how the keepers are, and how a stopped store goes on.
+
+use std::time::Duration;
+
+use rolecast_kept::{ConsumerStatus, KeeperStatus, Query, Recovery, Reply, RoleStatus};
+use rolecast_membership::{NodeId, RoleName};
+use rolecast_protocol::Filter;
+
+use super::client::{self, PAUSE, Probe, ask, into_result, is_transient, probe_all};
+use super::{Kept, KeptError};
+use crate::Node;
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::runtime::encode;
+
+/// How long a recovery waits for all keepers, and how long it may take to write a checkpoint.
+const KEEPERS_WITHIN: Duration = Duration::from_secs(10);
+const RECOVERED_WITHIN: Duration = Duration::from_secs(60);
+
+/// What a role has on disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeptInfo {
+    /// The role, or the queue.
+    pub role: RoleName,
+    /// The messages that are stored: also history, dead letters and the newest of each key.
+    pub messages: u64,
+    /// Those that some consumer has not finished; all of them, if there is no consumer.
+    pub waiting: u64,
+    /// The dead letters of all consumers.
+    pub dead: u64,
+    /// The size of the messages and results, with their headers.
+    pub bytes: u64,
+    /// The age of the oldest waiting message.
+    pub oldest: Option<Duration>,
+    /// The position of the next message.
+    pub next_position: u64,
+    /// The number of keys.
+    pub keys: u64,
+    /// The consumers, by name.
+    pub consumers: Vec<ConsumerInfo>,
+}
+
+/// One consumer's progress and settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerInfo {
+    /// Its name.
+    pub name: String,
+    /// The messages that it has not finished, also those that a worker has.
+    pub waiting: u64,
+    /// Its dead letters.
+    pub dead: u64,
+    /// The age of the oldest waiting message.
+    pub oldest: Option<Duration>,
+    /// Which messages it takes.
+    pub filter: Filter,
+    /// How often a message may fail, if that was set.
+    pub attempts: Option<u32>,
+    /// Whether it gets one message at a time, in order.
+    pub is_in_order: bool,
+}
+
+/// One keeper's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeeperInfo {
+    /// Its seat.
+    pub seat: u8,
+    /// The number of seats that it was started with; 0 if it does not answer.
+    pub seats: u8,
+    /// Its node.
+    pub node: NodeId,
+    /// Whether it leads.
+    pub is_leader: bool,
+    /// What keeps it from being a member of a working group, in words.
+    pub trouble: Option<String>,
+    /// The size of its files.
+    pub bytes: u64,
+    /// Its limit for that.
+    pub bytes_max: u64,
+    /// About how many more bytes of messages it would accept.
+    pub room_bytes: u64,
+    /// The messages of which it has no intact copy yet.
+    pub missing: u64,
+    /// How many entries of the log it has applied.
+    pub commit_index: u64,
+}
+
+/// What [`Node::recover_store`] has done, or would do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoreRecovery {
+    /// The seat whose copy is kept.
+    pub seat: u8,
+    /// Whether the store had stopped. If not, only unreadable messages are given up.
+    pub was_stopped: bool,
+    /// The messages in that copy.
+    pub messages: u64,
+    /// Those of them that are damaged there.
+    pub unreadable: u64,
+    /// Whether parts of that copy's log are damaged. Their messages are lost, and later ones may be delivered again.
+    pub has_gaps: bool,
+    /// The age of the copy's last entry, if what was confirmed since then may be lost.
+    pub lost_since: Option<Duration>,
+}
+
+impl Kept {
+    /// What the role has on disk; `None` if it has neither messages nor consumers.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The role is invalid, or the keepers do not answer.
+    pub async fn info(&self) -> Result<Option<KeptInfo>, KeptError> {
+        Ok(roles(&self.core, Some(self.role()?)).await?.pop())
+    }
+}
+
+impl Node {
+    /// The roles that have kept messages or consumers, by name.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The keepers do not answer within [`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT).
+    pub async fn kept_roles(&self) -> Result<Vec<KeptInfo>, KeptError> {
+        roles(&self.core(), None).await
+    }
+
+    /// The keepers that this node knows of at the moment, by seat.
+    ///
+    /// Cancel safe.
+    pub async fn keepers(&self) -> Vec<KeeperInfo> {
+        let probes = probed(&self.core()).await.unwrap_or_default();
+        let mut keepers: Vec<KeeperInfo> = probes.into_iter().map(KeeperInfo::new).collect();
+        keepers.sort_by_key(|keeper| keeper.seat);
+        keepers
+    }
+
+    /// The state of this node's keeper, if it has a [store](crate::NodeBuilder::store).
+    #[must_use]
+    pub fn own_keeper(&self) -> Option<KeeperInfo> {
+        let status = self.core().keepers().own().clone()?;
+        Some(KeeperInfo::of(self.id(), status))
+    }
+
+    /// Makes a store go on that has stopped because no majority of its directories is intact, or because the number of seats has changed.
+    ///
+    /// Every seat needs a running keeper, if only with an empty directory. The best copy is kept, and the others start from it.
+    /// While the store works, this only gives up the messages of which no keeper has an intact copy.
+    /// Dropped before it resolved, the store may or may not be recovered.
+    ///
+    /// # Errors
+    /// A keeper does not answer, or has the directory of another store.
+    pub async fn recover_store(&self) -> Result<StoreRecovery, KeptError> {
+        let core = self.core();
+        let first = recover(&core, false).await?;
+        let mut last = first.clone();
+        while !last.was_stopped && last.unreadable > 0 {
+            last = recover(&core, false).await?;
+        }
+        Ok(first)
+    }
+
+    /// Says what [`recover_store`](Self::recover_store) would do, and changes nothing.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// As for `recover_store`.
+    pub async fn plan_store_recovery(&self) -> Result<StoreRecovery, KeptError> {
+        recover(&self.core(), true).await
+    }
+}
+
+async fn roles(core: &Core, only: Option<RoleName>) -> Result<Vec<KeptInfo>, KeptError> {
+    let mut all: Vec<KeptInfo> = Vec::new();
+    loop {
+        let (only, after) = (only.clone(), all.last().map(|last| last.role.clone()));
+        let Reply::Roles(page, has_more) =
+            client::read(core, &Query::Roles { only, after }).await?
+        else {
+            return Err(KeptError::unexpected());
+        };
+        all.extend(page.into_iter().map(KeptInfo::new));
+        if !has_more {
+            return Ok(all);
+        }
+    }
+}
+
+async fn probed(core: &Core) -> Result<Vec<Probe>, KeptError> {
+    let ((mut probes, count), mut answers) = (probe_all(core).await?, Vec::new());
+    while answers.len() < count {
+        answers.extend(probes.next().await);
+    }
+    Ok(answers)
+}
+
+async fn recover(core: &Core, is_dry_run: bool) -> Result<StoreRecovery, KeptError> {
+    let deadline = deadline_in(KEEPERS_WITHIN);
+    loop {
+        match try_recover(core, is_dry_run).await {
+            Err(error @ KeptError::Unknown { .. }) => return Err(error),
+            Err(error) if is_transient(&error) && deadline_in(PAUSE) < deadline => {
+                core.pause(4 * PAUSE).await;
+            }
+            done => return done.map(StoreRecovery::new),
+        }
+    }
+}
+
+/// Asks the keepers in turn. All but one name another.
+async fn try_recover(core: &Core, is_dry_run: bool) -> Result<Recovery, KeptError> {
+    let query = encode(&Query::Recover { is_dry_run });
+    let mut error = KeptError::unavailable("no keeper answers");
+    let answering = probed(core)
+        .await?
+        .into_iter()
+        .filter(|it| it.status.is_some());
+    for Probe { seat, .. } in answering {
+        match into_result(ask(core, seat, query.clone(), deadline_in(RECOVERED_WITHIN)).await?) {
+            Ok(Reply::Recovery(recovery)) => return Ok(recovery),
+            Ok(_) => {}
+            Err(refusal) => error = refusal,
+        }
+    }
+    Err(error)
+}
+
+impl KeptInfo {
+    fn new(status: RoleStatus) -> Self {
+        KeptInfo {
+            role: status.role,
+            messages: status.messages,
+            waiting: status.waiting,
+            dead: (status.consumers.iter()).fold(0, |sum, it| it.dead.saturating_add(sum)),
+            bytes: status.bytes,
+            oldest: status.oldest_ms.map(Duration::from_millis),
+            next_position: status.next_position,
+            keys: status.keys,
+            consumers: status
+                .consumers
+                .into_iter()
+                .map(ConsumerInfo::new)
+                .collect(),
+        }
+    }
+}
+
+impl ConsumerInfo {
+    fn new(status: ConsumerStatus) -> Self {
+        let mut conditions = status.settings.conditions.iter().flatten();
+        let filter = conditions.try_fold(Filter::new(), |all, (name, value)| {
+            all.matching(name, value)
+        });
+        ConsumerInfo {
+            name: status.name,
+            waiting: status.waiting,
+            dead: status.dead,
+            oldest: status.oldest_ms.map(Duration::from_millis),
+            filter: filter.unwrap_or_default(),
+            attempts: status.settings.attempts,
+            is_in_order: status.settings.is_in_order == Some(true),
+        }
+    }
+}
+
+impl KeeperInfo {
+    fn new(Probe { seat, node, status }: Probe) -> Self {
+        let silent = || KeeperInfo {
+            seat,
+            seats: 0,
+            node,
+            is_leader: false,
+            trouble: Some("it does not answer".to_owned()),
+            bytes: 0,
+            bytes_max: 0,
+            room_bytes: 0,
+            missing: 0,
+            commit_index: 0,
+        };
+        status.map_or_else(silent, |status| KeeperInfo::of(node, status))
+    }
+
+    fn of(node: NodeId, status: KeeperStatus) -> Self {
+        KeeperInfo {
+            seat: status.seat,
+            seats: status.seats,
+            node,
+            is_leader: status.is_leader,
+            trouble: status.trouble.map(|trouble| trouble.to_string()),
+            bytes: status.bytes,
+            bytes_max: status.bytes_max,
+            room_bytes: status.room_bytes,
+            missing: status.missing,
+            commit_index: status.commit_index,
+        }
+    }
+}
+
+impl StoreRecovery {
+    fn new(recovery: Recovery) -> Self {
+        StoreRecovery {
+            seat: recovery.seat,
+            was_stopped: recovery.was_stopped,
+            messages: recovery.messages,
+            unreadable: recovery.unreadable,
+            has_gaps: recovery.has_gaps,
+            lost_since: recovery.lost_since_ms.map(Duration::from_millis),
+        }
+    }
+}

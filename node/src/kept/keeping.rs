@@ -1,0 +1,218 @@
+//! A keeper's task: it carries messages and queries between the mesh and the keeper's thread, and starts a task for each consumer.
+//!
+//! The keeper works only while the node's elector has its seat, so the rules for two nodes in one seat are the electors'.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_kept::{ConsumerId, Output, Reply, Trouble};
+use rolecast_quorum::SEATS_MAX;
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
+
+use super::delivering::{self, FeedCommand};
+use super::thread::{self, Event, Input, Inputs, OpenStore, send_reply};
+use super::{keeper_channel, keeper_role};
+use crate::electors::elector_role;
+use crate::node::layer::Core;
+use crate::runtime::future_set::FutureSet;
+use crate::{Channel, HolderChange, Inbox, InboxItem};
+
+/// The timeout of a packet of peer messages.
+const PACKET_WITHIN: Duration = Duration::from_secs(10);
+/// What may be in flight to one seat. Further packets are dropped, and the protocol repeats them.
+const IN_FLIGHT_BYTES_MAX: usize = 24 << 20;
+const PACKET_BYTES: usize = 128 << 10;
+/// The most inbox items that one turn handles.
+const ITEMS_MAX: usize = 256;
+/// How long a shutdown waits for running attempts, and then for the disk.
+const DRAINS_WITHIN: Duration = Duration::from_millis(300);
+const CLOSES_WITHIN: Duration = Duration::from_secs(2);
+
+/// Runs a keeper until its node stops.
+pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
+    let shutdown_guard = core.delay_shutdown();
+    let (seat, (sender, events)) = (store.config.seat, mpsc::unbounded_channel());
+    let inputs = thread::spawn(&core, store, sender);
+    async move {
+        let _shutdown_guard = shutdown_guard;
+        let inputs = match inputs {
+            Ok(inputs) => inputs,
+            Err(error) => return tracing::error!(%error, "the keeper's thread cannot start"),
+        };
+        let mut task = KeeperTask {
+            seats: (0..=SEATS_MAX)
+                .map(|seat| keeper_channel(&core, seat))
+                .collect(),
+            core,
+            inputs,
+            events,
+            in_flight: FutureSet::new(),
+            in_flight_bytes: [0; SEATS_MAX as usize + 1],
+            feeds: BTreeMap::new(),
+            feed_tasks: JoinSet::new(),
+        };
+        task.run(seat).await;
+        task.stop().await;
+    }
+}
+
+struct KeeperTask {
+    core: Core,
+    inputs: Inputs,
+    events: mpsc::UnboundedReceiver<Event>,
+    /// The channels to all seats, by their numbers.
+    seats: Vec<Channel>,
+    /// The packets in flight, each with its seat and its cost.
+    in_flight: FutureSet<(u8, usize)>,
+    in_flight_bytes: [usize; SEATS_MAX as usize + 1],
+    feeds: BTreeMap<ConsumerId, (mpsc::UnboundedSender<FeedCommand>, AbortHandle)>,
+    feed_tasks: JoinSet<()>,
+}
+
+impl KeeperTask {
+    async fn run(&mut self, seat: u8) -> Option<()> {
+        let mut electors = self
+            .core
+            .channel(Ok(elector_role(seat)))
+            .holder_changes()
+            .ok()?;
+        let (mut stopping, own) = (self.core.watch_stopping(), self.core.id());
+        let (mut inbox, mut items) = (None, Vec::new());
+        loop {
+            tokio::select! {
+                biased;
+                () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => return None,
+                change = electors.next() => match change? {
+                    HolderChange::Came(node) if node == own => inbox = Some(self.take_seat(seat).await?),
+                    HolderChange::Went(node) if node == own => {
+                        inbox = None;
+                        self.inputs.send(Input::Seated(false));
+                    }
+                    _ => {}
+                },
+                event = self.events.recv() => self.on_event(event?),
+                count = next_many(inbox.as_mut(), &mut items) => {
+                    (count > 0).then_some(())?;
+                    items.drain(..).for_each(|item| self.on_item(item));
+                }
+                arrived = self.in_flight.next() => {
+                    for (seat, cost) in arrived {
+                        self.in_flight_bytes[usize::from(seat)] -= cost;
+                    }
+                }
+                Some(_) = self.feed_tasks.join_next() => {}
+            }
+        }
+    }
+
+    async fn take_seat(&mut self, seat: u8) -> Option<Inbox> {
+        loop {
+            match self.core.hold(keeper_role(seat), 0).await {
+                Ok(inbox) => {
+                    self.inputs.send(Input::Seated(true));
+                    return Some(inbox);
+                }
+                // The earlier registration is about to end.
+                Err(crate::RegisterError::Held { .. }) => {
+                    self.core.pause(Duration::from_millis(10)).await;
+                }
+                Err(_) => return None,
+            }
+        }
+    }
+
+    fn on_item(&self, item: InboxItem) {
+        let InboxItem::Message(message) = item else {
+            return;
+        };
+        let from = message.origin();
+        let input = match message.into_parts() {
+            (query, Some(responder)) => Input::Query(from, query, responder),
+            (packet, None) if self.core.rights_of(from).is_all() => Input::Packet(packet),
+            _ => return,
+        };
+        if let Some(Input::Query(_, _, responder)) = self.inputs.offer(input) {
+            send_reply(responder, &Reply::Unavailable(Trouble::Busy));
+        }
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Packet(seat, packet) => self.send(seat, packet),
+            Event::Consumer(Output::Feed(id)) => {
+                let (sender, commands) = mpsc::unbounded_channel();
+                let feed =
+                    delivering::run(self.core.clone(), id.clone(), self.inputs.clone(), commands);
+                self.feeds.insert(id, (sender, self.feed_tasks.spawn(feed)));
+            }
+            Event::Consumer(Output::Deliver(id, all)) => self.tell(&id, FeedCommand::Deliver(all)),
+            Event::Consumer(Output::Recall(id, at)) => self.tell(&id, FeedCommand::Recall(at)),
+            Event::Consumer(Output::Retire(id)) => {
+                if let Some((_, task)) = self.feeds.remove(&id) {
+                    task.abort();
+                }
+            }
+            Event::Consumer(Output::Send(..) | Output::Reply(..)) => {}
+            Event::Failed => {
+                self.feeds.clear();
+                self.feed_tasks.abort_all();
+            }
+        }
+    }
+
+    fn tell(&self, consumer: &ConsumerId, command: FeedCommand) {
+        if let Some((sender, _)) = self.feeds.get(consumer) {
+            // A feed ends early only with its node.
+            let _ = sender.send(command);
+        }
+    }
+
+    fn send(&mut self, seat: u8, packet: Bytes) {
+        let (index, cost) = (usize::from(seat), packet.len().max(PACKET_BYTES));
+        if self.in_flight_bytes[index] >= IN_FLIGHT_BYTES_MAX {
+            return;
+        }
+        self.in_flight_bytes[index] += cost;
+        let channel = self.seats[index].clone();
+        self.in_flight.push(async move {
+            // The protocol repeats lost messages.
+            let _ = channel.anycast(packet).timeout(PACKET_WITHIN).await;
+            (seat, cost)
+        });
+    }
+
+    /// Lets the feeds report what is done and what no worker has seen, so that a restart repeats little, and closes the store.
+    async fn stop(mut self) {
+        self.feeds.clear();
+        let drained = async { while self.feed_tasks.join_next().await.is_some() {} };
+        // What is still running is delivered again.
+        let _ = timeout(DRAINS_WITHIN, drained).await;
+        self.inputs.send(Input::Stop);
+        let closed = async {
+            loop {
+                tokio::select! {
+                    biased;
+                    _ = self.in_flight.next() => {}
+                    event = self.events.recv() => match event {
+                        Some(Event::Packet(seat, packet)) => self.send(seat, packet),
+                        Some(_) => {}
+                        None => return,
+                    },
+                }
+            }
+        };
+        // A disk that hangs does not hold the shutdown up.
+        let _ = timeout(CLOSES_WITHIN, closed).await;
+    }
+}
+
+/// Waits for ever while there is no inbox. Cancel safe.
+async fn next_many(inbox: Option<&mut Inbox>, items: &mut Vec<InboxItem>) -> usize {
+    match inbox {
+        Some(inbox) => inbox.next_many(items, ITEMS_MAX).await,
+        None => std::future::pending().await,
+    }
+}

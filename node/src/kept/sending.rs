@@ -1,0 +1,333 @@
+//! Storing messages and jobs.
+
+use std::fmt;
+use std::future::IntoFuture;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_kept::{JobOptions, Kind, Message, NAME_BYTES_MAX, Properties};
+use rolecast_membership::{RoleName, RoleNameError};
+
+use super::batching::{Placed, store};
+use super::client::checked_role;
+use super::{KeptError, KeptReceipt, KeptTicket};
+use crate::error::NotSent;
+use crate::node::layer::{BoxFuture, Core, Draft, header_setters};
+use crate::runtime::clock::deadline_in;
+use crate::{Channel, DEFAULT_TIMEOUT, JobResult, Submit};
+
+/// The longest payload of a kept message, and the longest result of a kept job: 1 MiB.
+pub const KEPT_BYTES_MAX: usize = rolecast_kept::PAYLOAD_BYTES_MAX;
+
+impl Channel {
+    /// Keeps this role's messages on the [keepers'](crate::NodeBuilder::store) disks, until every [consumer](crate::StartWorker::kept_as) has finished with them or their time to live ends.
+    ///
+    /// They go to consumers only, not to the inboxes of the role's holders.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # use std::time::Duration;
+    /// # let directory = tempfile::tempdir()?;
+    /// # let builder = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0");
+    /// let node = builder.elector(1, 1).store(directory.path()).start().await?;
+    ///
+    /// let orders = node.channel("orders").keep(Duration::from_secs(7 * 24 * 3600));
+    /// let receipt = orders.multicast("17 shoes").id("order-17").await?;   // on disk, though nobody listens
+    ///
+    /// let mut billing = node.worker("orders").kept_as("billing").await?;
+    /// let job = billing.next().await.ok_or("the node is up")?;
+    /// assert_eq!(job.payload(), "17 shoes");
+    /// job.done("").await?;
+    /// receipt.taken().await?;
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn keep(self, time_to_live: Duration) -> KeptChannel {
+        KeptChannel {
+            core: self.core(),
+            role: self.checked_role(),
+            time_to_live,
+            is_history: false,
+        }
+    }
+}
+
+/// A channel whose messages are kept on disk; see [`Channel::keep`].
+#[derive(Clone)]
+pub struct KeptChannel {
+    core: Core,
+    role: Result<RoleName, RoleNameError>,
+    time_to_live: Duration,
+    is_history: bool,
+}
+
+impl KeptChannel {
+    /// Keeps each message for its whole time to live, to be [read](crate::Kept::read) again after its consumers have finished with it.
+    #[must_use]
+    pub fn history(self) -> Self {
+        KeptChannel {
+            is_history: true,
+            ..self
+        }
+    }
+
+    /// Stores a message for every consumer of the role; resolves when a majority of the keepers has synced it.
+    ///
+    /// The messages of one node are stored in the order in which they are first polled, so many may be in flight.
+    pub fn multicast(&self, payload: impl Into<Bytes>) -> KeptMulticast<'_> {
+        KeptMulticast {
+            channel: self,
+            draft: MessageDraft::new(payload.into(), Draft::EMPTY, self.time_to_live),
+        }
+    }
+}
+
+impl fmt::Debug for KeptChannel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeptChannel")
+            .field("role", &self.role)
+            .field("time_to_live", &self.time_to_live)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What messages and jobs have in common.
+#[derive(Clone, Debug)]
+struct MessageDraft {
+    payload: Bytes,
+    headers: Draft,
+    id: Option<String>,
+    key: Option<String>,
+    time_to_live: Duration,
+    delay: Duration,
+    timeout: Duration,
+}
+
+/// Defines the setters of a [`MessageDraft`] in the field `draft`.
+macro_rules! draft_setters {
+    () => {
+        header_setters!(draft.headers);
+
+        /// Sets the id, of up to 256 bytes. A role stores one message for each id, so sending again is safe.
+        ///
+        /// The keepers remember an id for 24 hours, and at most the last 100,000 of all roles.
+        pub fn id(mut self, id: impl Into<String>) -> Self {
+            self.draft.id = Some(id.into());
+            self
+        }
+
+        /// Sets the key, of up to 256 bytes. The newest message of each key stays for its whole time to live, and [`Kept::last`](crate::Kept::last) finds it.
+        pub fn key(mut self, key: impl Into<String>) -> Self {
+            self.draft.key = Some(key.into());
+            self
+        }
+
+        /// Delivers it no earlier than this long after it is stored. That counts towards its time to live.
+        pub fn delay(mut self, delay: Duration) -> Self {
+            self.draft.delay = delay;
+            self
+        }
+
+        /// Sets how long storing it may take, in place of [`DEFAULT_TIMEOUT`]. Until then it is repeated, also while there are no keepers.
+        pub fn timeout(mut self, timeout: Duration) -> Self {
+            self.draft.timeout = timeout;
+            self
+        }
+    };
+}
+
+/// A message to be kept, to be awaited; see [`KeptChannel::multicast`].
+///
+/// Dropped before it resolved, the message may or may not be stored.
+#[must_use = "nothing is sent before this is awaited"]
+#[derive(Debug)]
+pub struct KeptMulticast<'a> {
+    channel: &'a KeptChannel,
+    draft: MessageDraft,
+}
+
+impl KeptMulticast<'_> {
+    draft_setters!();
+}
+
+impl<'a> IntoFuture for KeptMulticast<'a> {
+    type Output = Result<KeptReceipt, KeptError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let KeptChannel { core, role, .. } = self.channel;
+        let kind = match self.channel.is_history {
+            true => Kind::History,
+            false => Kind::Plain,
+        };
+        Box::pin(async move {
+            let role = checked_role(core, role)?;
+            let placed = self.draft.store(core, role.clone(), kind).await?;
+            Ok(KeptReceipt::new(core, role, placed))
+        })
+    }
+}
+
+impl Submit {
+    /// Keeps the job on the [keepers'](crate::NodeBuilder::store) disks, so that it outlives this process; its result stays until its time to live ends.
+    ///
+    /// The queue's ordinary workers take it. After its last attempt it becomes a [dead letter](crate::Kept::dead).
+    /// By default it has three attempts, with pauses that double from one second.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # use std::time::Duration;
+    /// # let directory = tempfile::tempdir()?;
+    /// # let builder = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0");
+    /// # let node = builder.elector(1, 1).store(directory.path()).start().await?;
+    /// let day = Duration::from_secs(24 * 3600);
+    /// let ticket = node.queue("resize").submit("a photo").keep(day).later().await?;
+    ///
+    /// let mut jobs = node.worker("resize").await?;
+    /// jobs.next().await.ok_or("the node is up")?.done("a small photo").await?;
+    ///
+    /// // From any process, later.
+    /// assert_eq!(node.ticket(ticket.id()).result().await?.payload, "a small photo");
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn keep(self, time_to_live: Duration) -> KeptSubmit {
+        let mut draft = MessageDraft::new(self.payload, self.headers, time_to_live);
+        draft.timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        KeptSubmit {
+            core: self.queue.core,
+            queue: self.queue.name,
+            draft,
+            options: JobOptions {
+                attempts: self.attempts,
+                back_off: self.back_off.map(|back_off| *back_off),
+                priority: self.priority,
+            },
+            has_deadline: self.deadline.is_some(),
+        }
+    }
+}
+
+/// A job to be kept; see [`Submit::keep`]. Awaited, it resolves to the job's result.
+///
+/// Dropped before it resolved, the job may or may not be stored, and is not cancelled.
+#[must_use = "nothing is submitted before this is awaited"]
+#[derive(Clone)]
+pub struct KeptSubmit {
+    core: Core,
+    queue: Result<RoleName, RoleNameError>,
+    draft: MessageDraft,
+    options: JobOptions,
+    has_deadline: bool,
+}
+
+impl KeptSubmit {
+    draft_setters!();
+
+    /// Resolves when a majority of the keepers has synced the job; the ticket gives its result.
+    ///
+    /// Dropped before it resolved, the job may or may not be stored.
+    ///
+    /// # Errors
+    /// [`KeptError::may_be_stored`] says whether the job may still run.
+    pub async fn later(self) -> Result<KeptTicket, KeptError> {
+        if self.has_deadline {
+            return Err(KeptError::invalid(
+                "a kept job has no deadline: its time to live says how long it waits",
+            ));
+        }
+        let queue = checked_role(&self.core, &self.queue)?;
+        let kind = Kind::Job(self.options);
+        let placed = self.draft.store(&self.core, queue.clone(), kind).await?;
+        Ok(KeptTicket::new(&self.core, queue, placed))
+    }
+}
+
+impl IntoFuture for KeptSubmit {
+    type Output = Result<JobResult, KeptError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move { self.later().await?.result().await })
+    }
+}
+
+impl fmt::Debug for KeptSubmit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeptSubmit")
+            .field("queue", &self.queue)
+            .finish_non_exhaustive()
+    }
+}
+
+impl MessageDraft {
+    fn new(payload: Bytes, headers: Draft, time_to_live: Duration) -> Self {
+        MessageDraft {
+            payload,
+            headers,
+            id: None,
+            key: None,
+            time_to_live,
+            delay: Duration::ZERO,
+            timeout: DEFAULT_TIMEOUT,
+        }
+    }
+
+    async fn store(self, core: &Core, role: RoleName, kind: Kind) -> Result<Placed, KeptError> {
+        let (message, deadline) = (self.encode(core, kind)?, deadline_in(self.timeout));
+        drop(self);
+        store(core, role, message, deadline).await
+    }
+
+    fn encode(&self, core: &Core, kind: Kind) -> Result<Message, KeptError> {
+        let (bytes, max) = (self.payload.len(), KEPT_BYTES_MAX);
+        if bytes > max {
+            return Err(NotSent::TooLarge { bytes, max }.into());
+        }
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let (ttl_ms, delay_ms) = (millis(self.time_to_live), millis(self.delay));
+        if delay_ms >= ttl_ms {
+            return Err(KeptError::invalid(match delay_ms {
+                0 => "the time to live is at least a millisecond",
+                _ => {
+                    "the message would expire before it is due: its time to live has to be longer than its delay"
+                }
+            }));
+        }
+        let properties = Properties {
+            origin: core.id(),
+            kind,
+            ttl_ms,
+            delay_ms,
+            id: checked_name("id", self.id.as_deref())?,
+            key: checked_name("key", self.key.as_deref())?,
+            headers: self.headers.get()?.encoded(),
+        };
+        Ok(Message::new(&properties, &self.payload))
+    }
+}
+
+/// An id or a key as it is stored: empty if there is none.
+pub(super) fn checked_name<'a>(what: &str, name: Option<&'a str>) -> Result<&'a str, KeptError> {
+    let problem = match name {
+        Some("") => "cannot be empty".to_owned(),
+        Some(name) if name.len() > NAME_BYTES_MAX => {
+            format!(
+                "has at most {NAME_BYTES_MAX} bytes, and this one has {}",
+                name.len()
+            )
+        }
+        Some(name) if name.contains(char::is_control) => {
+            "cannot contain control characters".to_owned()
+        }
+        _ => return Ok(name.unwrap_or_default()),
+    };
+    Err(KeptError::invalid(format!("a message's {what} {problem}")))
+}

@@ -1,0 +1,237 @@
+//! Waiting for what becomes of a kept message or job.
+
+use std::fmt;
+use std::time::Duration;
+
+use rolecast_kept::{Kind, Message, Outcome, Query, Reply};
+use rolecast_membership::RoleName;
+
+use super::batching::Placed;
+use super::client::{self, Attempts, checked_role};
+use super::{KeptError, ticket_id};
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::{DEFAULT_TIMEOUT, JobResult, Node};
+
+/// How long the leader holds one query for an outcome.
+const WAIT: Duration = Duration::from_secs(5);
+
+/// Proves that a message is on disk; see [`KeptChannel::multicast`](crate::KeptChannel::multicast).
+#[derive(Clone)]
+pub struct KeptReceipt {
+    core: Core,
+    role: RoleName,
+    placed: Placed,
+}
+
+impl KeptReceipt {
+    pub(super) fn new(core: &Core, role: RoleName, placed: Placed) -> Self {
+        let core = core.clone();
+        KeptReceipt { core, role, placed }
+    }
+
+    /// The message's position among those of its role, from 1.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.placed.position
+    }
+
+    /// Whether a message with the same [id](crate::KeptMulticast::id) was stored before. The receipt is then that message's.
+    #[must_use]
+    pub fn is_duplicate(&self) -> bool {
+        self.placed.is_duplicate
+    }
+
+    /// Waits until there is a consumer, and every consumer has finished with the message. It waits through any outage of the keepers.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// [`KeptError::Expired`], [`KeptError::Purged`] or [`KeptError::Dead`]; or the node is closed.
+    pub async fn taken(&self) -> Result<(), KeptError> {
+        let outcome = wait(&self.core, &self.role, self.placed.position, false).await?;
+        interpret(outcome).map(drop)
+    }
+}
+
+impl fmt::Debug for KeptReceipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeptReceipt")
+            .field("role", &self.role)
+            .field("position", &self.placed.position)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Node {
+    /// The ticket of a [kept job](crate::Submit::keep), by its [id](KeptTicket::id). Any process may have submitted it.
+    #[must_use]
+    pub fn ticket(&self, id: impl Into<String>) -> KeptTicket {
+        KeptTicket {
+            core: self.core(),
+            id: id.into(),
+            placed: None,
+        }
+    }
+}
+
+/// A kept job; see [`Submit::keep`](crate::Submit::keep). Dropping the ticket does not cancel the job.
+#[derive(Clone)]
+pub struct KeptTicket {
+    core: Core,
+    id: String,
+    /// Set if this node has stored the job.
+    placed: Option<Placed>,
+}
+
+impl KeptTicket {
+    pub(super) fn new(core: &Core, queue: RoleName, placed: Placed) -> Self {
+        KeptTicket {
+            core: core.clone(),
+            id: ticket_id(&queue, placed.position),
+            placed: Some(placed),
+        }
+    }
+
+    /// The text for [`Node::ticket`]: the queue and the job's position, such as `resize@17`.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Whether submitting found a job with the same [id](crate::KeptSubmit::id). The ticket is then that job's.
+    #[must_use]
+    pub fn is_duplicate(&self) -> bool {
+        self.placed.is_some_and(|placed| placed.is_duplicate)
+    }
+
+    /// Waits for the job's result. Once the keepers have answered, it waits through any outage of theirs.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// As for [`try_result`](Self::try_result).
+    pub async fn result(&self) -> Result<JobResult, KeptError> {
+        if self.placed.is_none()
+            && let Some(result) = self.try_result().await?
+        {
+            return Ok(result);
+        }
+        let (queue, position) = self.parse()?;
+        result_of(interpret(wait(&self.core, &queue, position, true).await?)?)
+    }
+
+    /// The job's result; `None` while the job waits or runs.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The job is [dead](KeptError::Dead), [expired](KeptError::Expired), [cancelled](KeptError::Purged) or [unknown](KeptError::Forgotten), or the keepers do not answer.
+    pub async fn try_result(&self) -> Result<Option<JobResult>, KeptError> {
+        let (role, position) = self.parse()?;
+        let query = Query::Outcome {
+            role,
+            position,
+            is_job: true,
+            wait_ms: 0,
+        };
+        match client::read(&self.core, &query).await? {
+            Reply::Outcome(Outcome::Waiting) => Ok(None),
+            Reply::Outcome(outcome) => result_of(interpret(outcome)?).map(Some),
+            _ => Err(KeptError::unexpected()),
+        }
+    }
+
+    /// Removes the job and its result; returns whether the job was still stored. An attempt that is running goes on.
+    ///
+    /// Dropped before it resolved, the job may or may not be removed.
+    ///
+    /// # Errors
+    /// The id is malformed, or the keepers do not answer.
+    pub async fn cancel(&self) -> Result<bool, KeptError> {
+        let (role, position) = self.parse()?;
+        let query = Query::Purge {
+            role,
+            positions: position..position.saturating_add(1),
+            older_ms: 0,
+            conditions: Vec::new(),
+        };
+        match client::change(&self.core, &query, DEFAULT_TIMEOUT).await? {
+            Reply::Purged(count, _) => Ok(count > 0),
+            _ => Err(KeptError::unexpected()),
+        }
+    }
+
+    fn parse(&self) -> Result<(RoleName, u64), KeptError> {
+        let parts = self.id.rsplit_once('@');
+        let parts = parts.and_then(|(queue, position)| Some((queue, position.parse().ok()?)));
+        let Some((queue, position)) = parts else {
+            let shown: String = self.id.chars().take(160).collect();
+            return Err(KeptError::invalid(format!(
+                "{shown:?} is not the ticket of a kept job, which looks like resize@17"
+            )));
+        };
+        Ok((checked_role(&self.core, &RoleName::new(queue))?, position))
+    }
+}
+
+impl fmt::Debug for KeptTicket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeptTicket")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Waits for an outcome other than [`Outcome::Waiting`].
+async fn wait(
+    core: &Core,
+    role: &RoleName,
+    position: u64,
+    is_job: bool,
+) -> Result<Outcome, KeptError> {
+    let query = Query::Outcome {
+        role: role.clone(),
+        position,
+        is_job,
+        wait_ms: WAIT.as_millis() as u32,
+    };
+    loop {
+        let mut attempts = Attempts::new();
+        attempts.wait = WAIT;
+        match attempts
+            .until(core, &query, deadline_in(Duration::MAX))
+            .await?
+        {
+            Reply::Outcome(Outcome::Waiting) => {}
+            Reply::Outcome(outcome) => return Ok(outcome),
+            _ => return Err(KeptError::unexpected()),
+        }
+    }
+}
+
+fn interpret(outcome: Outcome) -> Result<Option<Message>, KeptError> {
+    Err(match outcome {
+        Outcome::Taken(result) => return Ok(result),
+        Outcome::Dead { attempts, reason } => KeptError::Dead { attempts, reason },
+        Outcome::Expired => KeptError::Expired,
+        Outcome::Purged => KeptError::Purged,
+        Outcome::Waiting | Outcome::Unknown => KeptError::Forgotten,
+    })
+}
+
+fn result_of(result: Option<Message>) -> Result<JobResult, KeptError> {
+    let result = result.ok_or(KeptError::Forgotten)?;
+    let properties = result.properties();
+    match properties.kind {
+        Kind::Result {
+            attempts,
+            is_dropped: false,
+        } => Ok(JobResult {
+            payload: result.payload(),
+            worker: properties.origin,
+            attempts,
+        }),
+        _ => Err(KeptError::ResultDropped),
+    }
+}
