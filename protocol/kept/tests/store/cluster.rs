@@ -1,0 +1,360 @@
+//! Keepers with their drivers, their disks and the network between them, in virtual time.
+//!
+//! It checks what holds whatever the clients do: equal states at equal indexes, one reply to each query, and the limit for the files.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt as _, SeedableRng as _};
+use rolecast_kept::{
+    Attempted, Config, ConsumerId, Delivery, Envelope, Keeper, KeeperStatus, Now, OpenError,
+    Output, Query, QueryId, Reply,
+};
+use rolecast_membership::{May, NodeId, Time};
+
+use crate::disk::SimDisk;
+
+/// The node from which all queries come.
+pub(crate) const CLIENT: NodeId = NodeId::from_bytes([7; 32]);
+/// What a correct wall clock shows at the start.
+pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
+
+pub(crate) struct Cluster {
+    pub(crate) rng: ChaCha8Rng,
+    pub(crate) now_ms: u64,
+    pub(crate) bytes_max: u64,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) network: Network,
+    pub(crate) events: VecDeque<Event>,
+    /// The hash of the state at each index; `None` while a recovery gives indexes another meaning.
+    pub(crate) states: Option<BTreeMap<u64, u64>>,
+    pub(crate) turns: u64,
+    /// What is under way to a node, by its arrival and a serial number.
+    in_flight: BTreeMap<(u64, u64), (usize, Input)>,
+    serial: u64,
+}
+
+/// A machine. Its index is its seat minus one.
+pub(crate) struct Node {
+    pub(crate) disk: SimDisk,
+    pub(crate) keeper: Option<Keeper>,
+    pub(crate) wall_lead_ms: i64,
+    /// No flush ends before this.
+    pub(crate) stalled_until_ms: u64,
+    inbox: Vec<Input>,
+    /// When the flush that blocks the driver ends.
+    flush_ms: Option<u64>,
+    wake_ms: u64,
+    unanswered: BTreeSet<QueryId>,
+    checked_index: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Network {
+    /// The share of messages that are lost, that are repeated, and that are late by seconds.
+    pub(crate) fault_rate: f64,
+    /// The links that carry nothing, from one node to another.
+    pub(crate) cut: BTreeSet<(usize, usize)>,
+    /// Every message between keepers, encoded, with its receiver.
+    pub(crate) tap: Option<Vec<(usize, Vec<u8>)>>,
+}
+
+pub(crate) enum Input {
+    Message(Envelope),
+    Query(QueryId, Query),
+    Want(ConsumerId, usize),
+    Settle(ConsumerId, Attempted),
+}
+
+/// What clients and workers see.
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// `None` if the keeper has stopped, or was not running.
+    Reply(QueryId, Option<Reply>),
+    Feed(usize, ConsumerId),
+    Deliver(usize, ConsumerId, Vec<Delivery>),
+    Recall(usize, ConsumerId, u64),
+    Retire(usize, ConsumerId),
+    Stopped(usize),
+}
+
+impl Cluster {
+    /// No keeper runs yet.
+    pub(crate) fn new(seats: usize, bytes_max: u64, seed: u64) -> Self {
+        let mut cluster = Cluster {
+            rng: ChaCha8Rng::seed_from_u64(seed),
+            now_ms: 0,
+            bytes_max,
+            nodes: Vec::new(),
+            network: Network::default(),
+            events: VecDeque::new(),
+            states: Some(BTreeMap::new()),
+            turns: 0,
+            in_flight: BTreeMap::new(),
+            serial: 0,
+        };
+        cluster.resize(seats);
+        cluster
+    }
+
+    /// Changes the number of seats that keepers are started with.
+    pub(crate) fn resize(&mut self, seats: usize) {
+        self.nodes.resize_with(seats, || Node {
+            disk: SimDisk::new(self.rng.random()),
+            keeper: None,
+            wall_lead_ms: 0,
+            stalled_until_ms: 0,
+            inbox: Vec::new(),
+            flush_ms: None,
+            wake_ms: 0,
+            unanswered: BTreeSet::new(),
+            checked_index: 0,
+        });
+    }
+
+    pub(crate) fn all(&self) -> std::ops::Range<usize> {
+        0..self.nodes.len()
+    }
+
+    pub(crate) fn now(&self, node: usize) -> Now {
+        let lead_ms = self.nodes[node].wall_lead_ms;
+        Now {
+            time: Time::from_millis(self.now_ms),
+            wall_ms: (EPOCH_MS + self.now_ms).saturating_add_signed(lead_ms),
+        }
+    }
+
+    pub(crate) fn status(&self, node: usize) -> Option<KeeperStatus> {
+        self.nodes[node].keeper.as_ref().map(Keeper::status)
+    }
+
+    pub(crate) fn leader(&self) -> Option<usize> {
+        self.all()
+            .find(|node| self.status(*node).is_some_and(|it| it.is_leader))
+    }
+
+    /// One line for each keeper, for the message of a failure.
+    pub(crate) fn describe(&self) -> String {
+        let line = |node: usize| {
+            let damage = self.nodes[node].keeper.as_ref().and_then(Keeper::damage);
+            format!("\n  {:?} {damage:?}", self.status(node))
+        };
+        format!(
+            "at {} ms:{}",
+            self.now_ms,
+            self.all().map(line).collect::<String>()
+        )
+    }
+
+    /// Starts a keeper unless it runs. An injected fault may stop it at once.
+    pub(crate) fn start(&mut self, node: usize) {
+        if self.nodes[node].keeper.is_some() {
+            return;
+        }
+        let config = Config {
+            seat: node as u8 + 1,
+            seats: self.nodes.len() as u8,
+            bytes_max: self.bytes_max,
+            seed: self.rng.random(),
+        };
+        let disk = Box::new(self.nodes[node].disk.clone());
+        match Keeper::open(self.now(node), config, disk) {
+            Ok(keeper) => {
+                let own = &mut self.nodes[node];
+                (own.keeper, own.wake_ms, own.checked_index) = (Some(keeper), self.now_ms, 0);
+            }
+            Err(OpenError::Io(error)) => self.on_error(node, &error),
+            Err(error) => panic!("node {node} does not start: {error}"),
+        }
+    }
+
+    /// Kills a keeper's process. The cache of its disk survives.
+    pub(crate) fn kill(&mut self, node: usize) {
+        let own = &mut self.nodes[node];
+        (own.keeper, own.flush_ms) = (None, None);
+        own.disk.lock().fails_after = None;
+        let queued = own.inbox.drain(..).filter_map(|input| match input {
+            Input::Query(id, _) => Some(id),
+            _ => None,
+        });
+        let ids = queued.chain(std::mem::take(&mut own.unanswered));
+        self.events.extend(ids.map(|id| Event::Reply(id, None)));
+        self.events.push_back(Event::Stopped(node));
+    }
+
+    pub(crate) fn cut_power(&mut self, node: usize) {
+        self.kill(node);
+        self.nodes[node].disk.lock().cut_power();
+    }
+
+    /// Sends a query that arrives after a delay.
+    pub(crate) fn query(&mut self, node: usize, query: Query, delay_ms: u64) -> QueryId {
+        let id = QueryId(self.serial);
+        self.send(node, Input::Query(id, query), delay_ms);
+        id
+    }
+
+    /// Hands something to a keeper's driver.
+    pub(crate) fn give(&mut self, node: usize, input: Input) {
+        match (self.nodes.get_mut(node), input) {
+            (Some(own), input) if own.keeper.is_some() => own.inbox.push(input),
+            (_, Input::Query(id, _)) => self.events.push_back(Event::Reply(id, None)),
+            _ => {}
+        }
+    }
+
+    /// Does the next thing; returns false if there is nothing to do up to that time.
+    pub(crate) fn step(&mut self, until_ms: u64) -> bool {
+        let arrival = self.in_flight.keys().next().map(|(at, _)| (*at, None));
+        let turns = (self.all()).filter_map(|node| Some((self.nodes[node].due_ms()?, Some(node))));
+        let next = turns.chain(arrival).min().filter(|(at, _)| *at <= until_ms);
+        self.now_ms = self.now_ms.max(next.map_or(until_ms, |(at, _)| at));
+        match next {
+            None => return false,
+            Some((_, None)) => {
+                let (_, (node, input)) = self.in_flight.pop_first().expect("it was the next");
+                self.give(node, input);
+            }
+            Some((_, Some(node))) => match self.turn(node) {
+                Ok(()) => self.carry_out(node),
+                Err(error) => self.on_error(node, &error),
+            },
+        }
+        true
+    }
+
+    /// Either hands in what has arrived, or ends the flush after that.
+    fn turn(&mut self, node: usize) -> io::Result<()> {
+        let (now, own) = (self.now(node), &mut self.nodes[node]);
+        let keeper = own.keeper.as_mut().expect("it was due");
+        if own.flush_ms.take().is_some() {
+            keeper.flush()?;
+            own.wake_ms = keeper.poll_timeout().as_micros().div_ceil(1_000);
+            self.check(node);
+            return Ok(());
+        }
+        self.turns += 1;
+        own.inbox.reverse();
+        while let Some(input) = own.inbox.pop() {
+            match input {
+                Input::Message(envelope) => keeper.handle_message(now, envelope)?,
+                Input::Query(id, query) => {
+                    own.unanswered.insert(id);
+                    keeper.handle_query(now, id, CLIENT, &May::ALL, query)?;
+                }
+                Input::Want(consumer, count) => keeper.want(&consumer, count),
+                Input::Settle(consumer, attempted) => keeper.settle(&consumer, attempted),
+            }
+        }
+        own.flush_ms = Some(self.now_ms + self.rng.random_range(1..4));
+        keeper.advance(now)
+    }
+
+    fn carry_out(&mut self, node: usize) {
+        while let Some(output) = (self.nodes[node].keeper.as_mut()).and_then(Keeper::poll_output) {
+            let event = match output {
+                Output::Send(seat, envelope) => {
+                    self.transmit(node, usize::from(seat - 1), envelope);
+                    continue;
+                }
+                Output::Reply(id, reply) => {
+                    let is_first = self.nodes[node].unanswered.remove(&id);
+                    assert!(is_first, "{id:?} has a second reply: {reply:?}");
+                    Event::Reply(id, Some(reply))
+                }
+                Output::Feed(consumer) => Event::Feed(node, consumer),
+                Output::Deliver(consumer, all) => Event::Deliver(node, consumer, all),
+                Output::Recall(consumer, position) => Event::Recall(node, consumer, position),
+                Output::Retire(consumer) => Event::Retire(node, consumer),
+            };
+            self.events.push_back(event);
+        }
+    }
+
+    fn transmit(&mut self, from: usize, to: usize, envelope: Envelope) {
+        if let Some(tap) = &mut self.network.tap {
+            tap.push((to, postcard::to_stdvec(&envelope).expect("it encodes")));
+        }
+        let rate = self.network.fault_rate;
+        if self.network.cut.contains(&(from, to)) || self.rng.random_bool(rate) {
+            return;
+        }
+        if self.rng.random_bool(rate) {
+            let delay_ms = self.delay_ms();
+            self.send(to, Input::Message(envelope.clone()), delay_ms);
+        }
+        let delay_ms = self.delay_ms();
+        self.send(to, Input::Message(envelope), delay_ms);
+    }
+
+    pub(crate) fn delay_ms(&mut self) -> u64 {
+        match self.rng.random_bool(self.network.fault_rate) {
+            true => 1 << self.rng.random_range(3..13),
+            false => self.rng.random_range(1..4),
+        }
+    }
+
+    fn send(&mut self, node: usize, input: Input, delay_ms: u64) {
+        let key = (self.now_ms + delay_ms, self.serial);
+        self.in_flight.insert(key, (node, input));
+        self.serial += 1;
+    }
+
+    /// Only an injected fault may stop a keeper, or a disk that is too full to begin a store.
+    fn on_error(&mut self, node: usize, error: &io::Error) {
+        let is_injected = self.nodes[node].disk.lock().fails_after == Some(0);
+        let is_empty = self.status(node).is_none_or(|it| it.bytes <= 8_192);
+        assert!(
+            is_injected || is_empty && error.kind() == io::ErrorKind::StorageFull,
+            "node {node} has stopped: {error}, {}",
+            self.describe()
+        );
+        match self.rng.random() {
+            true => self.kill(node),
+            false => self.cut_power(node),
+        }
+    }
+
+    fn check(&mut self, node: usize) {
+        let own = &mut self.nodes[node];
+        let keeper = own.keeper.as_ref().expect("it has just run");
+        let status = keeper.status();
+        let is_new =
+            std::mem::replace(&mut own.checked_index, status.commit_index) != status.commit_index;
+        if !is_new || keeper.damage().is_some() {
+            return;
+        }
+        if let Some(states) = &mut self.states {
+            let (index, hash) = keeper.fingerprint();
+            let is_same = *states.entry(index).or_insert(hash) == hash;
+            assert!(
+                is_same,
+                "node {node} has another state at index {index}, {}",
+                self.describe()
+            );
+        }
+        let bytes = self.nodes[node].disk.lock().bytes();
+        assert!(
+            bytes <= self.bytes_max,
+            "node {node} has {bytes} bytes of files, {}",
+            self.describe()
+        );
+    }
+
+    /// How many queries the keepers have not answered yet.
+    pub(crate) fn unanswered(&self) -> usize {
+        self.nodes.iter().map(|node| node.unanswered.len()).sum()
+    }
+}
+
+impl Node {
+    fn due_ms(&self) -> Option<u64> {
+        self.keeper.as_ref()?;
+        Some(match self.flush_ms {
+            Some(flush_ms) => flush_ms.max(self.stalled_until_ms),
+            None if self.inbox.is_empty() => self.wake_ms,
+            None => 0,
+        })
+    }
+}

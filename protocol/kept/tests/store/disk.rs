@@ -1,0 +1,322 @@
+//! A directory in memory that promises no more than [`Disk`] does.
+//!
+//! Each file has a cache and a durable copy. A power cut keeps any subset of the sectors and of the changes of names that were not synced.
+//! A sync that fails leaves its sectors in the cache and never writes them, as Linux does.
+
+#![expect(clippy::disallowed_types, reason = "the test and its keeper share it")]
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use rand::rngs::ChaCha8Rng;
+use rand::seq::IteratorRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use rolecast_kept::Disk;
+
+const SECTOR: usize = 512;
+
+/// The names and the contents of files.
+pub(crate) type Image = BTreeMap<String, Vec<u8>>;
+
+/// A handle to a directory.
+#[derive(Clone)]
+pub(crate) struct SimDisk(Arc<Mutex<Directory>>);
+
+pub(crate) struct Directory {
+    rng: ChaCha8Rng,
+    files: BTreeMap<u64, File>,
+    names: BTreeMap<String, u64>,
+    durable_names: BTreeMap<String, u64>,
+    unsynced_names: Vec<NameChange>,
+    /// How many more changes succeed. All later ones fail.
+    pub(crate) fails_after: Option<u32>,
+    /// The size of the file system.
+    pub(crate) capacity: u64,
+    pub(crate) counts: Counts,
+}
+
+/// What was done to a directory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counts {
+    pub(crate) changes: u64,
+    /// The segments that were recycled or deleted.
+    pub(crate) freed: u64,
+    pub(crate) set_aside: u64,
+    pub(crate) refused: u64,
+    pub(crate) failed_syncs: u64,
+}
+
+#[derive(Default)]
+struct File {
+    cache: Vec<u8>,
+    durable: Vec<u8>,
+    /// Whole sectors as each write has left them, with their offset.
+    unsynced: Vec<(usize, Vec<u8>)>,
+}
+
+/// It takes effect as a whole or not at all.
+struct NameChange {
+    removed: Option<String>,
+    added: Option<(String, u64)>,
+}
+
+impl SimDisk {
+    pub(crate) fn new(seed: u64) -> Self {
+        SimDisk(Arc::new(Mutex::new(Directory {
+            rng: ChaCha8Rng::seed_from_u64(seed),
+            files: BTreeMap::new(),
+            names: BTreeMap::new(),
+            durable_names: BTreeMap::new(),
+            unsynced_names: Vec::new(),
+            fails_after: None,
+            capacity: u64::MAX,
+            counts: Counts::default(),
+        })))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Directory> {
+        self.0.lock().expect("one thread uses it")
+    }
+}
+
+/// Faults.
+impl Directory {
+    pub(crate) fn bytes(&self) -> u64 {
+        let lengths = self.names.values().map(|it| self.files[it].cache.len());
+        lengths.sum::<usize>() as u64
+    }
+
+    /// What a backup reads.
+    pub(crate) fn image(&self) -> Image {
+        let file = |(name, inode): (&String, _)| (name.clone(), self.files[inode].cache.clone());
+        self.names.iter().map(file).collect()
+    }
+
+    pub(crate) fn restore(&mut self, image: Image) {
+        (self.files, self.names, self.unsynced_names) = Default::default();
+        for (inode, (name, cache)) in (0..).zip(image) {
+            let file = self.files.entry(inode).or_default();
+            (file.durable, file.cache) = (cache.clone(), cache);
+            self.names.insert(name, inode);
+        }
+        self.durable_names = self.names.clone();
+    }
+
+    pub(crate) fn cut_power(&mut self) {
+        let share = [0.0, 0.5, 0.9, 1.0][self.rng.random_range(0..4)];
+        self.cut_power_keeping(share);
+    }
+
+    /// Keeps about this share of what was not synced.
+    pub(crate) fn cut_power_keeping(&mut self, share: f64) {
+        for change in std::mem::take(&mut self.unsynced_names) {
+            if self.rng.random_bool(share) {
+                change.apply(&mut self.durable_names);
+            }
+        }
+        self.names = self.durable_names.clone();
+        for file in self.files.values_mut() {
+            file.write_back(|| self.rng.random_bool(share));
+            file.cache.clone_from(&file.durable);
+        }
+    }
+
+    /// Flips one bit of a byte that is not zero, so that it mostly matters.
+    pub(crate) fn flip_bit(&mut self) {
+        let Some(inode) = self.names.values().choose(&mut self.rng) else {
+            return;
+        };
+        let file = self.files.get_mut(inode).expect("it has a name");
+        let used = file.cache.iter().rposition(|byte| *byte != 0);
+        if let Some(offset) = used.map(|last| self.rng.random_range(0..=last)) {
+            let bit = 1 << self.rng.random_range(0..8);
+            file.cache[offset] ^= bit;
+            file.durable[offset] ^= bit;
+        }
+    }
+
+    /// Deletes or truncates one file.
+    pub(crate) fn lose_file(&mut self) {
+        let mut image = self.image();
+        let Some(name) = image.keys().choose(&mut self.rng).cloned() else {
+            return;
+        };
+        let mut contents = image.remove(&name).unwrap_or_default();
+        if self.rng.random() {
+            contents.truncate(self.rng.random_range(0..=contents.len()));
+            image.insert(name, contents);
+        }
+        self.restore(image);
+    }
+}
+
+impl Directory {
+    fn begin_change(&mut self) -> io::Result<()> {
+        self.counts.changes += 1;
+        match &mut self.fails_after {
+            Some(0) => return Err(io::Error::other("an injected fault")),
+            Some(left) => *left -= 1,
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn inode(&self, name: &str) -> io::Result<u64> {
+        let inode = self.names.get(name).copied();
+        inode.ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    fn file(&mut self, name: &str) -> io::Result<&mut File> {
+        let inode = self.inode(name)?;
+        Ok(self.files.get_mut(&inode).expect("it has a name"))
+    }
+
+    fn change_name(&mut self, removed: Option<&str>, added: Option<(&str, u64)>) {
+        let change = NameChange {
+            removed: removed.map(str::to_owned),
+            added: added.map(|(name, inode)| (name.to_owned(), inode)),
+        };
+        change.apply(&mut self.names);
+        self.unsynced_names.push(change);
+    }
+}
+
+impl NameChange {
+    fn apply(&self, names: &mut BTreeMap<String, u64>) {
+        if let Some(name) = &self.removed {
+            names.remove(name);
+        }
+        if let Some((name, inode)) = &self.added {
+            names.retain(|_, other| other != inode);
+            names.insert(name.clone(), *inode);
+        }
+    }
+}
+
+impl File {
+    fn write_back(&mut self, mut is_written: impl FnMut() -> bool) {
+        for (offset, bytes) in self.unsynced.drain(..) {
+            let sectors = self.durable[offset..].chunks_mut(SECTOR);
+            for (sector, contents) in sectors.zip(bytes.chunks(SECTOR)) {
+                if is_written() {
+                    sector[..contents.len()].copy_from_slice(contents);
+                }
+            }
+        }
+    }
+}
+
+impl Disk for SimDisk {
+    fn list(&mut self) -> io::Result<Vec<(String, u64)>> {
+        let all = self.lock();
+        let file =
+            |(name, inode): (&String, _)| (name.clone(), all.files[inode].cache.len() as u64);
+        Ok(all.names.iter().map(file).collect())
+    }
+
+    fn create(&mut self, name: &str, bytes: u64) -> io::Result<()> {
+        let mut all = self.lock();
+        let had_failed = all.fails_after == Some(0) && all.rng.random();
+        let mut result = all.begin_change();
+        if had_failed {
+            return result;
+        }
+        if all.inode(name).is_err() {
+            let inode = all.files.keys().next_back().map_or(0, |last| last + 1);
+            all.files.insert(inode, File::default());
+            all.change_name(None, Some((name, inode)));
+        }
+        *all.file(name)? = File::default();
+        let free = all.capacity.saturating_sub(all.bytes());
+        let mut length = bytes.min(free) as usize;
+        if result.is_err() {
+            length = all.rng.random_range(0..=length);
+        } else if bytes > free {
+            all.counts.refused += 1;
+            result = Err(io::ErrorKind::StorageFull.into());
+        }
+        let file = all.file(name)?;
+        (file.cache, file.durable) = (vec![0; length], vec![0; length]);
+        result
+    }
+
+    fn read(&mut self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let (mut all, offset) = (self.lock(), offset as usize);
+        let bytes = all.file(name)?.cache.get(offset..offset + buffer.len());
+        buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
+        Ok(())
+    }
+
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut all = self.lock();
+        all.begin_change()?;
+        let (file, start) = (all.file(name)?, offset as usize);
+        let end = start + bytes.len();
+        if end > file.cache.len() {
+            file.cache.resize(end, 0);
+            file.durable.resize(end, 0);
+        }
+        file.cache[start..end].copy_from_slice(bytes);
+        let sectors = start - start % SECTOR..end.next_multiple_of(SECTOR).min(file.cache.len());
+        file.unsynced
+            .push((sectors.start, file.cache[sectors].to_vec()));
+        Ok(())
+    }
+
+    fn sync(&mut self, name: &str) -> io::Result<()> {
+        let all = &mut *self.lock();
+        let (result, inode) = (all.begin_change(), all.inode(name)?);
+        let file = all.files.get_mut(&inode).expect("it has a name");
+        // Otherwise the process has died before the call.
+        if result.is_ok() || all.rng.random() {
+            all.counts.failed_syncs += u64::from(result.is_err());
+            file.write_back(|| result.is_ok() || all.rng.random());
+        }
+        result
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
+        let mut all = self.lock();
+        all.begin_change()?;
+        let inode = all.inode(from)?;
+        all.counts.freed += u64::from(from.ends_with(".log"));
+        all.change_name(Some(from), Some((to, inode)));
+        Ok(())
+    }
+
+    fn remove(&mut self, name: &str) -> io::Result<()> {
+        let mut all = self.lock();
+        all.begin_change()?;
+        all.inode(name)?;
+        all.counts.freed += 1;
+        all.change_name(Some(name), None);
+        Ok(())
+    }
+
+    fn set_aside(&mut self, names: &[String]) -> io::Result<()> {
+        let mut all = self.lock();
+        all.counts.set_aside += 1;
+        for name in names {
+            all.begin_change()?;
+            all.change_name(Some(name), None);
+        }
+        Ok(())
+    }
+
+    fn sync_directory(&mut self) -> io::Result<()> {
+        let all = &mut *self.lock();
+        all.begin_change()?;
+        all.durable_names = all.names.clone();
+        all.unsynced_names.clear();
+        let names = &all.names;
+        all.files
+            .retain(|inode, _| names.values().any(|named| named == inode));
+        Ok(())
+    }
+
+    fn free_bytes(&mut self) -> u64 {
+        let all = self.lock();
+        all.capacity.saturating_sub(all.bytes())
+    }
+}

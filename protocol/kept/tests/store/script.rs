@@ -1,0 +1,224 @@
+//! Steps for tests that say what happens, one thing after the other.
+
+use bytes::Bytes;
+use rolecast_kept::{
+    Attempted, BatchBuilder, ConsumerId, ConsumerSettings, Delivery, Found, Kind, Message,
+    Properties, Query, Reply, RoleStatus, Stored, Verdict,
+};
+use rolecast_membership::RoleName;
+
+use crate::cluster::{CLIENT, Cluster, Event, Input};
+
+pub(crate) const PLAIN: Properties<'static> = Properties {
+    origin: CLIENT,
+    kind: Kind::Plain,
+    ttl_ms: 7 * 24 * 3_600_000,
+    delay_ms: 0,
+    id: "",
+    key: "",
+    headers: "",
+};
+
+pub(crate) fn role(name: &str) -> RoleName {
+    RoleName::new(name).expect("it is valid")
+}
+
+pub(crate) fn consumer(role_name: &str, name: &str) -> ConsumerId {
+    ConsumerId {
+        role: role(role_name),
+        name: name.to_owned(),
+    }
+}
+
+/// The first batch of a sender.
+pub(crate) fn store_query(sender: u64, name: &str, messages: &[Message]) -> Query {
+    let mut batch = BatchBuilder::default();
+    (messages.iter()).for_each(|message| batch.push(&role(name), message));
+    Query::Store {
+        sender,
+        number: 1,
+        batch: batch.finish(),
+    }
+}
+
+impl Cluster {
+    /// Keepers that have founded a store.
+    pub(crate) fn founded(seats: usize, bytes_max: u64, seed: u64) -> Self {
+        let mut cluster = Cluster::new(seats, bytes_max, seed);
+        cluster.start_all();
+        cluster.await_health();
+        cluster
+    }
+
+    pub(crate) fn start_all(&mut self) {
+        self.all().for_each(|node| self.start(node));
+    }
+
+    pub(crate) fn cut_all_power(&mut self) {
+        self.all().for_each(|node| self.cut_power(node));
+    }
+
+    pub(crate) fn run_for(&mut self, ms: u64) {
+        let until_ms = self.now_ms + ms;
+        while self.step(until_ms) {}
+    }
+
+    /// Runs until a condition holds; returns false if it does not within that time.
+    pub(crate) fn run_until(&mut self, ms: u64, mut is_met: impl FnMut(&Self) -> bool) -> bool {
+        let until_ms = self.now_ms + ms;
+        while !is_met(self) {
+            if !self.step(until_ms) {
+                return false;
+            }
+        }
+        true
+    }
+
+    #[track_caller]
+    pub(crate) fn await_that(&mut self, what: &str, is_met: impl FnMut(&Self) -> bool) {
+        let is_met = self.run_until(60_000, is_met);
+        assert!(is_met, "waited in vain for {what}, {}", self.describe());
+    }
+
+    /// Whether there is a leader, and all keepers vote and have all that is committed.
+    pub(crate) fn is_healthy(&self) -> bool {
+        let leader = self.leader().and_then(|node| self.status(node));
+        let index = leader.map(|it| it.commit_index);
+        self.all().all(|node| {
+            self.status(node).is_some_and(|it| {
+                it.trouble.is_none() && it.missing == 0 && Some(it.commit_index) == index
+            })
+        })
+    }
+
+    #[track_caller]
+    pub(crate) fn await_health(&mut self) {
+        self.await_that("healthy keepers", Cluster::is_healthy);
+    }
+
+    #[track_caller]
+    pub(crate) fn await_leader(&mut self) -> usize {
+        self.await_that("a leader", |it| it.leader().is_some());
+        self.leader().expect("it was awaited")
+    }
+
+    /// The reply of one keeper; `None` if that stops first.
+    #[track_caller]
+    pub(crate) fn ask_node(&mut self, node: usize, query: Query) -> Option<Reply> {
+        let id = self.query(node, query, 0);
+        let is_reply = |event: &Event| matches!(event, Event::Reply(of, _) if *of == id);
+        self.await_that("a reply", |it| it.events.iter().any(is_reply));
+        let index = self.events.iter().position(is_reply)?;
+        match self.events.remove(index) {
+            Some(Event::Reply(_, reply)) => reply,
+            _ => None,
+        }
+    }
+
+    /// The leader's reply.
+    #[track_caller]
+    pub(crate) fn ask(&mut self, query: Query) -> Reply {
+        let leader = self.await_leader();
+        self.ask_node(leader, query).expect("the leader runs")
+    }
+
+    #[track_caller]
+    pub(crate) fn try_store(&mut self, name: &str, messages: &[Message]) -> Reply {
+        self.ask(store_query(self.now_ms, name, messages))
+    }
+
+    /// Returns the position of the first message.
+    #[track_caller]
+    pub(crate) fn store_all(&mut self, name: &str, messages: &[Message]) -> u64 {
+        let reply = self.try_store(name, messages);
+        if let Reply::Stored(all) = &reply
+            && let [Stored::At(positions)] = &all[..]
+        {
+            return positions.start;
+        }
+        panic!("not stored: {reply:?}, {}", self.describe());
+    }
+
+    #[track_caller]
+    pub(crate) fn store(&mut self, name: &str, payload: &[u8]) -> u64 {
+        self.store_all(name, &[Message::new(&PLAIN, payload)])
+    }
+
+    #[track_caller]
+    pub(crate) fn read(&mut self, name: &str) -> Vec<Found> {
+        let (mut all, mut next) = (Vec::new(), Some(0));
+        while let Some(from) = next {
+            match self.ask(Query::Read(role(name), from)) {
+                Reply::Messages(page) => {
+                    all.extend(page.items);
+                    next = page.next;
+                }
+                other => panic!("not read: {other:?}, {}", self.describe()),
+            }
+        }
+        all
+    }
+
+    #[track_caller]
+    pub(crate) fn payloads(&mut self, name: &str) -> Vec<Bytes> {
+        let all = self.read(name);
+        all.iter().map(|it| it.message.payload()).collect()
+    }
+
+    #[track_caller]
+    pub(crate) fn roles(&mut self) -> Vec<RoleStatus> {
+        let (only, after) = (None, None);
+        match self.ask(Query::Roles { only, after }) {
+            Reply::Roles(roles, false) => roles,
+            other => panic!("no roles: {other:?}"),
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn subscribe(&mut self, id: &ConsumerId) {
+        let query = Query::Subscribe(id.clone(), ConsumerSettings::default());
+        assert_eq!(self.ask(query), Reply::Count(1));
+    }
+
+    /// Takes so many of a consumer's messages, and does not settle them.
+    #[track_caller]
+    pub(crate) fn take(&mut self, id: &ConsumerId, count: usize) -> Vec<Delivery> {
+        let (leader, mut taken) = (self.await_leader(), Vec::new());
+        self.give(leader, Input::Want(id.clone(), count));
+        while taken.len() < count {
+            self.events.clear();
+            self.await_that("a delivery", |it| !it.events.is_empty());
+            for event in self.events.drain(..) {
+                if let Event::Deliver(_, _, all) = event {
+                    taken.extend(all);
+                }
+            }
+        }
+        self.give(leader, Input::Want(id.clone(), 0));
+        taken
+    }
+
+    /// Takes so many messages, and ends their attempts.
+    #[track_caller]
+    pub(crate) fn work(&mut self, id: &ConsumerId, count: usize, end: &Verdict) -> Vec<Delivery> {
+        let (taken, leader) = (self.take(id, count), self.await_leader());
+        let before = self.status(leader).map(|it| it.commit_index);
+        for delivery in &taken {
+            let attempted = Attempted {
+                position: delivery.position,
+                attempt: delivery.attempt,
+                verdict: end.clone(),
+            };
+            self.give(leader, Input::Settle(id.clone(), attempted));
+        }
+        self.await_that("the commit of the ends", |it| {
+            it.status(leader).map(|it| it.commit_index) > before
+        });
+        taken
+    }
+
+    #[track_caller]
+    pub(crate) fn finish(&mut self, id: &ConsumerId, count: usize) -> Vec<Delivery> {
+        self.work(id, count, &Verdict::Done(CLIENT, Bytes::new()))
+    }
+}
