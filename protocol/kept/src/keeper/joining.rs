@@ -224,7 +224,11 @@ impl Keeper {
         if seat != self.config.seat {
             return Ok(Reply::Elsewhere(seat));
         }
-        let (size, clock) = (self.store.state.size(), self.store.state.head.clock);
+        let mut state = self.store.state.clone();
+        for entry in self.store.tail() {
+            state.apply(entry, 0);
+        }
+        let (size, clock) = (state.size(), state.head.clock);
         let is_complete = best.group.is_some_and(|group| {
             let reports = answers.reports.iter();
             let intact = reports
