@@ -15,13 +15,13 @@ const PATIENCE: Duration = Duration::from_secs(25);
 const SOON: std::ops::Range<Duration> = Duration::ZERO..Duration::from_millis(1);
 
 /// Fails a test that hangs. Elections and a busy disk take their time.
-async fn within(test: impl Future<Output = ()>) {
+pub(crate) async fn within(test: impl Future<Output = ()>) {
     let done = tokio::time::timeout(Duration::from_secs(90), test).await;
     done.expect("the test takes too long");
 }
 
 /// Starts a keeper in each of these directories, and waits until they work.
-async fn keepers(secret: &MeshSecret, directories: &[&Path]) -> Vec<Node> {
+pub(crate) async fn keepers(secret: &MeshSecret, directories: &[&Path]) -> Vec<Node> {
     let nodes = start(secret, directories).await;
     for node in &nodes {
         until(async || node.own_keeper().is_some_and(|own| own.trouble.is_none())).await;

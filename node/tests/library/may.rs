@@ -2,8 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use rolecast::{MeshSecret, Node, NotSent, RegisterError, SendError};
-use rolecast_membership::May;
+use rolecast::{KeptError, MeshSecret, Node, NotSent, RegisterError, SendError};
+use rolecast_kept::{ConsumerId, Query, Reply};
+use rolecast_membership::{May, RoleName};
 use rolecast_transport::Authority;
 use rolecast_transport::attach::{Admission, ToDaemon, ToProcess};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -114,6 +115,61 @@ async fn a_process_that_claims_more_than_its_certificate_allows_gets_nothing_don
         }
         daemon.channel("db").anycast("truth").await.unwrap();
         assert_eq!(message(&mut inbox).await.payload(), "truth");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_keepers_hold_a_process_to_its_roles() {
+    crate::kept::within(async {
+        let (secret, store) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
+        let daemon = crate::kept::keepers(&secret, &[store.path()])
+            .await
+            .remove(0);
+        let day = Duration::from_secs(24 * 3600);
+        let db = daemon.channel("db").keep(day);
+        db.multicast("secret").await.unwrap();
+        let honest = attach(&secret, &daemon, &["resize"]).await;
+
+        let resize = honest.channel("resize").keep(day);
+        let receipt = resize.multicast("photo").timeout(day).await.unwrap();
+        let mut worker = honest.worker("resize").kept_as("thumbs").await.unwrap();
+        worker.next().await.unwrap().done("").await.unwrap();
+        receipt.taken().await.unwrap();
+        let listed = honest.kept_roles().await.unwrap();
+        assert!(listed.iter().map(|it| it.role.as_str()).eq(["resize"]));
+        let refused = honest.kept("db").last("k").await;
+        assert!(matches!(
+            refused,
+            Err(KeptError::NotSent(NotSent::Forbidden(_)))
+        ));
+
+        // The library refuses these itself, so the process speaks the keepers' protocol.
+        let role = RoleName::new("db").unwrap();
+        let (name, settings) = ("spy".to_owned(), Default::default());
+        let consumer = ConsumerId {
+            role: role.clone(),
+            name,
+        };
+        for query in [
+            Query::Read(role.clone(), 0),
+            Query::Subscribe(consumer, settings),
+            Query::Purge {
+                role,
+                positions: 0..9,
+                older_ms: 0,
+                conditions: Vec::new(),
+            },
+            Query::Recover { is_dry_run: false },
+        ] {
+            let keeper = honest.channel("rolecast:keeper:1");
+            let reply = keeper
+                .request(postcard::to_stdvec(&query).unwrap())
+                .timeout(day);
+            let reply = postcard::from_bytes(&reply.await.unwrap().payload);
+            assert_eq!(reply, Ok(Reply::Refused), "{query:?}");
+        }
+        assert_eq!(daemon.kept("db").info().await.unwrap().unwrap().messages, 1);
     })
     .await;
 }
