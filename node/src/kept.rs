@@ -52,7 +52,7 @@ use crate::node::layer::Core;
 #[derive(Default)]
 pub(crate) struct Keepers {
     leader: client::Leader,
-    outbox: batching::Outbox,
+    unsent: batching::Unsent,
     /// The state of this node's keeper, if it is one.
     own: std::sync::Mutex<Option<KeeperStatus>>,
 }

@@ -27,7 +27,7 @@ const MESSAGE_BYTES: usize = 256;
 const FULL_FOR: Duration = Duration::from_millis(600);
 
 /// This node's messages that wait to be stored.
-pub(super) struct Outbox {
+pub(super) struct Unsent {
     task: OnceLock<mpsc::UnboundedSender<Outgoing>>,
     room: Arc<Semaphore>,
     /// Held while a message waits for room, so that no later one passes it.
@@ -50,9 +50,9 @@ struct Outgoing {
     _room: OwnedSemaphorePermit,
 }
 
-impl Default for Outbox {
+impl Default for Unsent {
     fn default() -> Self {
-        Outbox {
+        Unsent {
             task: OnceLock::new(),
             room: Arc::new(Semaphore::new(WAITING_BYTES)),
             turn: tokio::sync::Mutex::new(()),
@@ -67,21 +67,21 @@ pub(super) async fn store(
     message: Message,
     deadline: Instant,
 ) -> Result<Placed, KeptError> {
-    let outbox = &core.keepers().outbox;
+    let unsent = &core.keepers().unsent;
     let cost = (message.as_bytes().len() + MESSAGE_BYTES) as u32;
     let closed = || KeptError::from(NotSent::Closed(core.closed_reason()));
-    let turn = outbox.turn(core, deadline).await?;
-    let room = match Arc::clone(&outbox.room).try_acquire_many_owned(cost) {
+    let turn = unsent.turn(core, deadline).await?;
+    let room = match Arc::clone(&unsent.room).try_acquire_many_owned(cost) {
         Ok(room) => room,
         Err(_) => {
-            let room = core.timeout_at(deadline, Arc::clone(&outbox.room).acquire_many_owned(cost));
+            let room = core.timeout_at(deadline, Arc::clone(&unsent.room).acquire_many_owned(cost));
             Box::pin(room)
                 .await
                 .and_then(Result::ok)
                 .ok_or_else(crowded)?
         }
     };
-    let task = outbox.task.get_or_init(|| {
+    let task = unsent.task.get_or_init(|| {
         let (sender, receiver) = mpsc::unbounded_channel();
         core.spawn(run(core.clone(), receiver));
         sender
@@ -101,7 +101,7 @@ pub(super) async fn store(
         .unwrap_or_else(|_| Err(closed().into_unknown()))
 }
 
-impl Outbox {
+impl Unsent {
     async fn turn(
         &self,
         core: &Core,

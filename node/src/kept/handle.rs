@@ -161,7 +161,8 @@ impl Kept {
 
     /// Removes a consumer with its dead letters, so that no message waits for it; returns whether it existed.
     ///
-    /// If it was the last one, its messages stay for the next. Dropped before it resolved, it may or may not be removed.
+    /// If it was the last one, its messages stay for the next.
+    /// Dropped before it resolved, it may or may not be removed.
     ///
     /// # Errors
     /// A name is invalid, or the keepers do not answer.
