@@ -1,13 +1,17 @@
 //! Who has taken what was multicast.
 
+use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use rolecast::{NodeId, Receipt, RoleName, Unknown};
-use tokio::sync::mpsc;
+use futures_util::future::{FutureExt as _, join_all};
+use rolecast::{Node, NodeId, Receipt, RoleName, Unknown};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::address::Address;
 use crate::duration::show_duration;
 use crate::failure::Failure;
 use crate::interrupt::Interrupt;
@@ -15,21 +19,34 @@ use crate::tally::Tally;
 
 /// Awaits the acknowledgements of messages in the order in which they were sent.
 pub(crate) struct Acknowledgements {
+    node: Node,
+    address: Address,
     role: RoleName,
+    /// The oldest message that not every receiver has acknowledged.
+    awaited: watch::Receiver<Option<Receipt>>,
     receipts: mpsc::Sender<Receipt>,
     tally: Arc<Mutex<Tally>>,
     task: JoinHandle<()>,
 }
 
 impl Acknowledgements {
-    /// Starts to wait for those who take what `sender` sends to the role; must be called inside a tokio runtime.
-    pub(crate) fn collect(sender: NodeId, role: &RoleName) -> Self {
+    /// Starts to wait for those who take what `node` sends to the role; must be called inside a tokio runtime.
+    pub(crate) fn collect(node: &Node, address: &Address, role: &RoleName) -> Self {
         let (receipts, mut receive) = mpsc::channel::<Receipt>(RECEIPTS_MAX + REPLACED_MAX);
-        let tally = Arc::new(Mutex::new(Tally::of(sender, role)));
+        let tally = Arc::new(Mutex::new(Tally::of(node.id(), role)));
         let kept = Arc::clone(&tally);
+        let (oldest, awaited) = watch::channel(None);
         let task = tokio::spawn(async move {
             while let Some(receipt) = receive.recv().await {
-                let outcome = match receipt.acked().await {
+                let mut acked = pin!(receipt.acked());
+                let acked = match acked.as_mut().now_or_never() {
+                    Some(acked) => acked,
+                    None => {
+                        oldest.send_replace(Some(receipt.clone()));
+                        acked.await
+                    }
+                };
+                let outcome = match acked {
                     Ok(outcome) => outcome,
                     Err(Unknown::Forgotten) => {
                         lock(&kept).add_forgotten();
@@ -41,7 +58,10 @@ impl Acknowledgements {
             }
         });
         Acknowledgements {
+            node: node.clone(),
+            address: address.clone(),
             role: role.clone(),
+            awaited,
             receipts,
             tally,
             task,
@@ -92,8 +112,36 @@ impl Acknowledgements {
             () = interrupt.grace() => {}
         }
         task.abort();
-        lock(&self.tally).clone()
+        let mut tally = lock(&self.tally).clone();
+        let awaited = self.awaited.borrow().clone();
+        if let Some(receipt) = awaited.filter(|_| !tally.is_settled()) {
+            let each = receipt
+                .each()
+                .map(|receipt| unheard(&self.node, &self.address, receipt));
+            tally.set_awaited(join_all(each).await.into_iter().flatten().collect());
+        }
+        tally
     }
+}
+
+/// The receivers of a message in one role whose outcome is not known.
+async fn unheard(node: &Node, address: &Address, receipt: &Receipt) -> BTreeSet<NodeId> {
+    let mut outcomes = receipt.outcomes();
+    // The driver answers this after it has begun to report each receiver's acknowledgements.
+    let members = node.members().await;
+    let receivers = members
+        .iter()
+        .filter(|member| member.id != node.id() && address.receives(member, receipt.role()));
+    let mut unheard = BTreeSet::from_iter(receivers.map(|member| member.id));
+    // Behind those of its own role, the first receipt of a pattern has the outcomes of the others.
+    for _ in 0..unheard.len() {
+        match timeout(OUTCOME_WITHIN, outcomes.next()).await {
+            Ok(Some((heard, _))) => unheard.remove(&heard),
+            Ok(None) => return BTreeSet::new(),
+            Err(_) => break,
+        };
+    }
+    unheard
 }
 
 fn lock(tally: &Mutex<Tally>) -> std::sync::MutexGuard<'_, Tally> {
@@ -101,6 +149,8 @@ fn lock(tally: &Mutex<Tally>) -> std::sync::MutexGuard<'_, Tally> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// How long this node may take to report an acknowledgement that it has.
+const OUTCOME_WITHIN: Duration = Duration::from_millis(100);
 /// So many messages may be unacknowledged.
 const RECEIPTS_MAX: usize = 65_536;
 /// And so many more whose keys have later ones: the library does not remember more of each holder.

@@ -153,18 +153,45 @@ impl Address {
 
     /// Whether the address matches a member.
     pub(crate) fn means(&self, member: &MemberInfo) -> bool {
+        self.is_received_by(member) && self.is_in_place(member)
+    }
+
+    fn is_in_place(&self, member: &MemberInfo) -> bool {
         let place = &self.place;
         let is = |wanted: &Option<String>, is: &str| wanted.as_ref().is_none_or(|w| w == is);
         let instance = place.of_instance;
-        self.is_received_by(member)
-            && is(&place.in_site, &member.site)
+        is(&place.in_site, &member.site)
             && is(&place.on_host, &member.host)
             && instance.is_none_or(|instance| instance == member.service.instance)
     }
 
-    /// Whether the address matches a member only through one of its patterns.
-    pub(crate) fn means_subscriber(&self, member: &MemberInfo) -> bool {
-        self.means(member) && !self.is_held_by(member)
+    /// Whether one of these members gets a multicast only through one of its patterns.
+    pub(crate) fn has_subscriber(&self, members: &[MemberInfo]) -> bool {
+        let held = members.iter().flat_map(|member| &member.roles);
+        let roles = match RoleName::address(&self.name) {
+            Ok(pattern) if self.is_pattern() => {
+                Vec::from_iter(held.filter(|role| pattern.matches(role)).cloned())
+            }
+            _ => Vec::from_iter(self.role()),
+        };
+        let subscribes = |member: &MemberInfo, role: &RoleName| {
+            self.receives(member, role)
+                && !member.roles.contains(role)
+                && *role != RoleName::everyone()
+        };
+        members
+            .iter()
+            .any(|member| roles.iter().any(|role| subscribes(member, role)))
+    }
+
+    /// Whether a member gets the multicasts to `role`, which is one of the roles that the address stands for.
+    pub(crate) fn receives(&self, member: &MemberInfo, role: &RoleName) -> bool {
+        if !self.is_pattern() {
+            return self.means(member);
+        }
+        let role = role.base();
+        let mut own = member.roles.iter();
+        self.is_in_place(member) && own.any(|own| *own == role || own.subscribes_to(&role))
     }
 
     /// Whether a member gets what is sent, wherever it is.

@@ -222,11 +222,8 @@ impl Sending {
                     let messages = Messages::new(self.message, role, self.headers, interrupt);
                     return send_in_order(&channel.total_order(), messages, timeout, output).await;
                 }
-                let acknowledgements = Acknowledgements::collect(node.id(), &role);
-                if members
-                    .iter()
-                    .any(|member| self.address.means_subscriber(member))
-                {
+                let acknowledgements = Acknowledgements::collect(node, &self.address, &role);
+                if self.address.has_subscriber(&members) {
                     acknowledgements.expect_subscribers();
                 }
                 let headers = &self.headers;

@@ -1,6 +1,6 @@
 //! What became of multicasts: counted, shown and judged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rolecast::{NodeId, Outcome, Receipt, RoleName};
@@ -38,6 +38,8 @@ pub(crate) struct Tally {
     too_large: BTreeMap<NodeId, u64>,
     /// How many messages had no receiver after all: the holders were gone when their turn came.
     unsent: u64,
+    /// The receivers that have not acknowledged the oldest message that is not settled.
+    awaited: BTreeSet<NodeId>,
 }
 
 impl Tally {
@@ -57,12 +59,23 @@ impl Tally {
             forgotten: 0,
             too_large: BTreeMap::new(),
             unsent: 0,
+            awaited: BTreeSet::new(),
         }
     }
 
     /// Notes that not all who get the messages are holders.
     pub(crate) fn add_subscribers(&mut self) {
         self.noun = "receiver";
+    }
+
+    /// Whether it is known of every message who has taken it.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.settled >= self.sent
+    }
+
+    /// Names the receivers that hold up the rest.
+    pub(crate) fn set_awaited(&mut self, nodes: BTreeSet<NodeId>) {
+        self.awaited = nodes;
     }
 
     /// Adds a message that is in flight.
@@ -142,14 +155,18 @@ impl Tally {
                 "holders": self.holders_max, "acknowledged": self.acknowledged_min,
                 "lost": lost, "too_large": too_large, "unsent": self.unsent,
                 "superseded": superseded, "forgotten": self.forgotten,
+                "awaited": Vec::from_iter(self.awaited.iter().map(|node| node.to_hex())),
                 "ms": took.as_secs_f64() * 1_000.0,
             }));
         }
         if self.sent == 0 {
             return output.line("nothing was sent");
         }
-        let acknowledged = if self.settled < self.sent {
-            format!("{BAD}acknowledged: {}{BAD:#}", human::count(self.settled))
+        let acknowledged = if !self.is_settled() {
+            format!(
+                "{BAD}{} of them acknowledged by all{BAD:#}",
+                human::count(self.settled)
+            )
         } else if self.unsent > 0 {
             let unsent = human::count(self.unsent);
             format!("{BAD}{unsent} of them not sent{BAD:#}")
@@ -176,6 +193,12 @@ impl Tally {
             show_duration(took),
             rate(self.sent, took)
         ))?;
+        if !self.awaited.is_empty() {
+            output.line(format_args!(
+                "no acknowledgement from {}",
+                self.awaited_names()
+            ))?;
+        }
         if !self.superseded.is_empty() {
             output.line(format_args!(
                 "slow holders got only the last of each first word, and miss those before: {}",
@@ -191,12 +214,21 @@ impl Tally {
         Ok(())
     }
 
+    fn awaited_names(&self) -> String {
+        Vec::from_iter(self.awaited.iter().map(NodeId::to_string)).join(", ")
+    }
+
     /// A failure unless every holder has taken every message.
     pub(crate) fn verdict(&self, patience: Duration) -> Result<(), Failure> {
         let role = &self.role;
-        if self.settled < self.sent {
+        if !self.is_settled() {
+            let who = match self.awaited.len() {
+                0 => "one of them does".to_owned(),
+                1 => format!("{} does", self.awaited_names()),
+                _ => format!("{} do", self.awaited_names()),
+            };
             return Err(Failure::failed(format!(
-                "not every holder of {role} has taken every message within {}: one of them does not read, or cannot be reached",
+                "not every holder of {role} has taken every message within {}: {who} not read, or cannot be reached",
                 show_duration(patience)
             )));
         }
