@@ -19,9 +19,16 @@ use crate::human;
 use crate::in_order::InOrder;
 use crate::larges::{Gathered, Larges, Read};
 use crate::output::Output;
+use crate::subscriptions::is_left_to_another;
 
-/// What arrived together in one inbox, and the role that the items other than messages concern.
-pub(crate) type ArrivedBatch = (RoleName, Vec<InboxItem>);
+/// What arrived together in one inbox.
+pub(crate) struct ArrivedBatch {
+    /// The role or the pattern of the inbox.
+    inbox: RoleName,
+    /// The role that the items other than messages concern.
+    role: RoleName,
+    items: Vec<InboxItem>,
+}
 
 /// What arrives in several inboxes, batch by batch.
 pub(crate) type ArrivedBatches = SelectAll<BoxStream<'static, ArrivedBatch>>;
@@ -35,7 +42,12 @@ pub(crate) fn batches(inboxes: Vec<Inbox>) -> ArrivedBatches {
 pub(crate) fn batches_of(inbox: Inbox) -> BoxStream<'static, ArrivedBatch> {
     unfold(inbox, async |mut inbox| {
         let items = next_batch(&mut inbox).await;
-        (!items.is_empty()).then(|| ((inbox.item_role().clone(), items), inbox))
+        let batch = ArrivedBatch {
+            inbox: inbox.role().clone(),
+            role: inbox.item_role().clone(),
+            items,
+        };
+        (!batch.items.is_empty()).then_some((batch, inbox))
     })
     .boxed()
 }
@@ -77,6 +89,8 @@ pub(crate) struct Arrivals<'a> {
     fences: BTreeMap<RoleName, u64>,
     /// For the inboxes of broadcasts and unique roles, which the library does not filter.
     filter: Filter,
+    /// The roles and patterns of all inboxes, if there are several.
+    names: Vec<RoleName>,
 }
 
 /// What was read while other messages came.
@@ -111,6 +125,7 @@ impl<'a> Arrivals<'a> {
             in_order: InOrder::default(),
             fences: BTreeMap::new(),
             filter: Filter::new(),
+            names: Vec::new(),
         }
     }
 
@@ -120,9 +135,18 @@ impl<'a> Arrivals<'a> {
         self
     }
 
-    /// Whether the filter leaves a message out. Requests and messages to one holder always pass.
-    fn leaves_out(&self, message: &Message) -> bool {
-        !self.filter.accepts(message.headers()) && describe::kind(message) == "multicast"
+    /// Whether an item passes the filter, and is not shown from another inbox. Requests and messages to one holder always pass.
+    fn shows(&self, inbox: &RoleName, role: &RoleName, item: &InboxItem) -> bool {
+        let (role, passes) = match item {
+            InboxItem::Message(message) => (
+                message.role(),
+                self.filter.accepts(message.headers()) || describe::kind(message) != "multicast",
+            ),
+            InboxItem::Large(large) => (large.role(), self.filter.accepts(large.headers())),
+            InboxItem::Closed(_) => return true,
+            _ => (role, true),
+        };
+        passes && !is_left_to_another(inbox, role, &self.names)
     }
 
     /// Writes nothing but what is sent, as it is and with a line end after each message.
@@ -131,8 +155,9 @@ impl<'a> Arrivals<'a> {
         self
     }
 
-    /// Shows in each line to which of these roles, or to everyone, it was sent.
+    /// Shows in each line to which of these roles, or to everyone, it was sent, and shows once what several of them match.
     pub(crate) fn with_roles(mut self, roles: &[RoleName]) -> Self {
+        self.names = roles.to_vec();
         self.lines.name_roles(roles);
         self
     }
@@ -259,17 +284,19 @@ impl<'a> Arrivals<'a> {
     }
 
     /// Shows a batch with one write, and passes its requests on to be answered.
-    pub(crate) async fn take(&mut self, (role, items): ArrivedBatch) -> Result<(), Failure> {
+    pub(crate) async fn take(&mut self, batch: ArrivedBatch) -> Result<(), Failure> {
+        let ArrivedBatch { inbox, role, items } = batch;
         let unix_ms = human::unix_ms();
         let mut requests = Vec::new();
         for item in items {
             let start = self.lines.text.len();
+            let is_shown = self.shows(&inbox, &role, &item);
             match item {
-                InboxItem::Message(message) if self.leaves_out(&message) => {}
-                InboxItem::Large(large) if !self.filter.accepts(large.headers()) => {
+                InboxItem::Large(large) if !is_shown => {
                     // The library warns of a payload that is dropped without any read.
                     let _ = large.into_reader().chunk().now_or_never();
                 }
+                _ if !is_shown => {}
                 InboxItem::Message(message) => {
                     self.take_message(unix_ms, &message)?;
                     if message.is_request() {

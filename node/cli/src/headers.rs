@@ -8,6 +8,7 @@ use rolecast::{Filter, Headers};
 
 use crate::failure::Failure;
 use crate::human;
+use crate::output::Output;
 use crate::style::DIM;
 
 /// The headers of what a command sends.
@@ -42,6 +43,56 @@ pub(crate) fn parse_filter(conditions: &[String]) -> Result<Filter, Failure> {
         let filter = filter.matching(name, value);
         filter.map_err(|error| Failure::usage(format!("--where: {error}")))
     })
+}
+
+/// The conditions of a filter, as `--where` takes them.
+pub(crate) fn conditions(filter: &Filter) -> Vec<String> {
+    let shown = |(name, value)| format!("{name}={value}");
+    filter.conditions().map(shown).collect()
+}
+
+/// Warns of conditions that are valid, and probably not what was meant.
+pub(crate) fn warn_of_doubtful(filter: &Filter, output: &Output) {
+    for doubt in doubts(filter) {
+        output.warn(format_args!(
+            "{}; --where knows only NAME=VALUE and NAME=PREFIX*, and a message has to meet every one",
+            human::text(&doubt)
+        ));
+    }
+}
+
+fn doubts(filter: &Filter) -> Vec<String> {
+    let mut doubts = Vec::new();
+    for (index, (name, value)) in filter.conditions().enumerate() {
+        let text = value.strip_suffix('*').unwrap_or(value);
+        if name.ends_with(['!', '~', '^', '$', '*'])
+            || text.starts_with(['=', '~'])
+            || text.contains('*')
+        {
+            let has = if text == value { "is" } else { "begins with" };
+            doubts.push(format!(
+                "{name}={value} asks for a header \"{name}\" that {has} exactly \"{text}\""
+            ));
+        }
+        let mut earlier = filter.conditions().take(index);
+        if let Some((_, other)) =
+            earlier.find(|&(own, other)| own == name && !overlap(value, other))
+        {
+            doubts.push(format!(
+                "no message has both {name}={other} and {name}={value}"
+            ));
+        }
+    }
+    doubts
+}
+
+/// Whether some value meets both conditions.
+fn overlap(a: &str, b: &str) -> bool {
+    let covers = |wide: &str, narrow: &str| {
+        wide.strip_suffix('*')
+            .is_some_and(|prefix| narrow.starts_with(prefix))
+    };
+    a == b || covers(a, b) || covers(b, a)
 }
 
 /// Splits `NAME=VALUE` or `NAME: VALUE`. A name contains neither mark, so the first one separates.
@@ -122,6 +173,24 @@ mod tests {
             ("a=", ""),
         ] {
             assert!(parsed(&[text]).iter().eq([("a", value)]), "{text}");
+        }
+    }
+
+    #[test]
+    fn conditions_of_other_languages_and_contradictions_are_doubted() {
+        for (texts, doubted) in [
+            ("a!=b", 1),
+            ("a==b", 1),
+            ("a~=b", 1),
+            ("a=~b", 1),
+            ("a=*b", 1),
+            ("a=b A=c", 1),
+            ("a=b* a=c*", 1),
+            ("a=b* a=bc* a=bcd a=* b=c", 0),
+            ("a=YQ== a=YQ==", 0),
+        ] {
+            let filter = parse_filter(&Vec::from_iter(texts.split(' ').map(String::from)));
+            assert_eq!(doubts(&filter.unwrap()).len(), doubted, "{texts}");
         }
     }
 

@@ -62,6 +62,7 @@ mod shell;
 mod singles;
 mod style;
 mod submit;
+mod subscriptions;
 mod table;
 mod tally;
 mod trust;

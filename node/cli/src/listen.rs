@@ -14,13 +14,14 @@ use crate::answerer::Answerer;
 use crate::arrivals::{Arrivals, batches, batches_of};
 use crate::claims::{Claims, LeaseOption};
 use crate::failure::Failure;
-use crate::headers::{parse_filter, parse_headers};
+use crate::headers::{conditions, parse_filter, parse_headers, warn_of_doubtful};
 use crate::mesh_log::names;
 use crate::node_options::{NodeOptions, Part};
 use crate::obstacles::Obstacles;
 use crate::output::Output;
-use crate::session::{OnInterrupt, parse_roles, with_node};
+use crate::session::{OnInterrupt, with_node};
 use crate::style::{DIM, NAME};
+use crate::subscriptions::{narrowest_first, parse_roles, warn_of_foreign_wildcards};
 
 /// What `rolecast listen` is told.
 #[derive(Debug, Args)]
@@ -37,7 +38,7 @@ pub(crate) struct ListenArgs {
     #[arg(long, requires = "service")]
     own_service: bool,
     /// Show only the multicasts that have this header, or with NAME=PREFIX* one whose value begins so; may be repeated, and all must hold. Requests and messages to one holder always pass
-    #[arg(long = "where", value_name = "NAME=VALUE")]
+    #[arg(long = "where", alias = "filter", value_name = "NAME=VALUE")]
     conditions: Vec<String>,
     /// Own the roles, as the only node that does, each as soon as its turn comes; needs electors, which `rolecast electors` shows
     #[arg(long, conflicts_with_all = ["own_service", "replay"])]
@@ -59,7 +60,7 @@ pub(crate) struct ListenArgs {
     /// Write every payload of more than 64 KiB, and every file that is sent, into a file of its own in this directory, instead of showing those of up to 16 MiB
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Print nothing but what is sent: each message as it is, and the end of a line after it; messages of more than 16 MiB are refused
+    /// Print nothing but what is sent: each message as it is, and the end of a line after it; messages of more than 16 MiB are refused, or with --where of more than 1 GiB
     #[arg(long, conflicts_with = "dir")]
     raw: bool,
     #[command(flatten)]
@@ -74,10 +75,16 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
     };
     check_args(&args, &roles, output)?;
     let filter = parse_filter(&args.conditions)?;
+    warn_of_foreign_wildcards(&roles, output);
+    warn_of_doubtful(&filter, output);
     let reply_headers = parse_headers("--reply-header", &args.reply_headers)?;
     let mut settings = args.node.settings(Part::Companion("listen"), output)?;
     if args.raw {
-        settings.keep_payloads();
+        // The node refuses a payload by its length before it knows the headers, so also one that the filter leaves out.
+        settings.limit_payloads(match filter.is_empty() {
+            true => RAW_BYTES_MAX,
+            false => RAW_FILTERED_BYTES_MAX,
+        });
     }
     let has_pattern = roles.iter().any(RoleName::is_pattern);
     let alone = settings.seeds.is_empty();
@@ -93,7 +100,7 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
         if args.unique {
             claims = Claims::make(node, &roles, args.lease).await?;
         } else {
-            for role in &roles {
+            for role in narrowest_first(&roles) {
                 inboxes.push(take_up(node, role, args.replay, &filter).await?);
             }
         }
@@ -103,7 +110,7 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
                 (false, true) => "received",
                 (false, false) => "held",
             };
-            announce(node, &roles, held, alone, output)?;
+            announce(node, &roles, &filter, held, alone, output)?;
         }
         let mut arrivals = Arrivals::new(output, answerer)
             .into_files(args.dir)
@@ -202,6 +209,10 @@ fn check_writable(dir: &Path) -> Result<(), Failure> {
     })
 }
 
+/// The longest line that `rolecast send` sends.
+const RAW_BYTES_MAX: u64 = 16 << 20;
+/// A payload that passes the filter is gathered in memory, so there has to be some limit.
+const RAW_FILTERED_BYTES_MAX: u64 = 1 << 30;
 /// How often the command checks whether its output is still read.
 pub(crate) const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
@@ -237,6 +248,7 @@ pub(crate) async fn take_up(
 fn announce(
     node: &Node,
     roles: &[RoleName],
+    filter: &Filter,
     held: &str,
     alone: bool,
     output: &Output,
@@ -244,6 +256,7 @@ fn announce(
     if output.is_json() {
         return output.object(&json!({
             "event": "started", "node": node.id().to_hex(), "addr": node.addr(), "roles": role_names(roles),
+            "where": conditions(filter),
         }));
     }
     let (id, addr) = (node.id(), node.addr());
@@ -251,8 +264,12 @@ fn announce(
         1 => ("is", "it"),
         _ => ("are", "them"),
     };
+    let only = match filter.is_empty() {
+        true => String::new(),
+        false => format!(", only where {}", conditions(filter).join(" and ")),
+    };
     output.line(format_args!(
-        "{NAME}{}{NAME:#} {is} {held} by {NAME}{id}{NAME:#} at {addr} {DIM}(Ctrl-C gives {it} up){DIM:#}",
+        "{NAME}{}{NAME:#} {is} {held} by {NAME}{id}{NAME:#} at {addr}{only} {DIM}(Ctrl-C gives {it} up){DIM:#}",
         names(roles)
     ))?;
     if alone {

@@ -25,8 +25,9 @@ use crate::listen::{LOOK_PERIOD, take_up};
 use crate::mesh_log::{MeshLog, registrations};
 use crate::node_options::{NodeOptions, Part};
 use crate::output::Output;
-use crate::session::{OnInterrupt, parse_roles, with_node};
+use crate::session::{OnInterrupt, with_node};
 use crate::style::{DIM, NAME};
+use crate::subscriptions::{narrowest_first, parse_roles, warn_of_foreign_wildcards};
 use crate::trust::Trust;
 use crate::{daemon, orphans};
 
@@ -66,6 +67,7 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         &args.roles
     };
     let roles = parse_roles(named)?;
+    warn_of_foreign_wildcards(&roles, output);
     let is_own = |seed: &String| settings.listen.as_ref() == Some(seed);
     let expects_others = !settings.seeds.iter().all(is_own);
     let http = args
@@ -104,8 +106,10 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         let mut log = MeshLog::new(output);
         let all = Filter::new();
         let mut inboxes = vec![take_up(node, &RoleName::everyone(), 0, &all).await?];
-        for role in roles.iter().filter(|role| **role != RoleName::everyone()) {
-            inboxes.push(take_up(node, role, 0, &all).await?);
+        for role in narrowest_first(&roles) {
+            if *role != RoleName::everyone() {
+                inboxes.push(take_up(node, role, 0, &all).await?);
+            }
         }
         let (socket, programs, task) = match daemon {
             Some((config, mesh)) => {

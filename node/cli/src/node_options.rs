@@ -350,9 +350,9 @@ impl NodeOptions {
 }
 
 impl Settings {
-    /// Each large payload is kept as a whole, so that none is taken that is longer than the longest line that `rolecast send` sends.
-    pub(crate) fn keep_payloads(&mut self) {
-        self.limits.large_bytes_max = self.limits.payload_bytes_max as u64;
+    /// Refuses longer payloads, for a command that gathers each in memory.
+    pub(crate) fn limit_payloads(&mut self, bytes_max: u64) {
+        self.limits.large_bytes_max = bytes_max;
     }
 
     /// What a daemon with these settings tells the processes that attach.

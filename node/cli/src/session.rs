@@ -1,13 +1,12 @@
 //! A command's membership of the mesh: join, do the work, leave in good order.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
 use futures_util::future::join;
-use rolecast::{Node, RoleName};
+use rolecast::Node;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -106,16 +105,6 @@ pub(crate) fn with_node(
 /// What an interrupted command ends with.
 pub(crate) fn interrupted() -> Failure {
     Failure::failed("interrupted before it was done")
-}
-
-/// Checks the names of roles and patterns, and takes each once.
-pub(crate) fn parse_roles(names: &[String]) -> Result<Vec<RoleName>, Failure> {
-    let roles: Result<BTreeSet<RoleName>, _> =
-        names.iter().map(|name| RoleName::address(name)).collect();
-    match roles {
-        Ok(roles) => Ok(roles.into_iter().collect()),
-        Err(error) => Err(Failure::usage(error.to_string())),
-    }
 }
 
 /// How long a leaving node waits for acknowledgements; commands that promise some have awaited them before.

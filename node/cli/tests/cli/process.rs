@@ -187,6 +187,16 @@ impl Running {
         Running::spawn_at_level(command, input, "error,rolecast=info")
     }
 
+    /// As [`Running::spawn`], with a standard output that is never read.
+    pub(crate) fn spawn_unread(mut command: Command) -> Self {
+        let command = command.stdin(Stdio::null()).stderr(Stdio::null());
+        Running {
+            child: command.stdout(Stdio::piped()).spawn().unwrap(),
+            stdout: Lines::of(std::io::empty()),
+            stderr: Lines::of(std::io::empty()),
+        }
+    }
+
     fn spawn_at_level(mut command: Command, input: impl Into<Stdio>, filter: &str) -> Self {
         let mut child = command
             .env("ROLECAST_LOG", filter)

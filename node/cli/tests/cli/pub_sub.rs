@@ -143,7 +143,8 @@ fn a_subscriber_is_no_holder_for_requests_and_messages_to_one() {
     assert_eq!((answers.len(), &answers[0]["headers"]), (1, &json!({})));
     let to_audit = place.visit(seed, &["send", "orders:new", "x", "--to", &audit_id]);
     to_audit.assert_error(1, &["is no holder", "gets only multicasts"]);
-    ok(&place, seed, "send orders:* last", "");
+    let sent = ok(&place, seed, "send orders:* last", "").stdout;
+    assert!(sent.contains("2 receivers of orders:*"), "{sent}");
     assert_next(&audit, "message", "orders:new", "last", &json!({}));
 }
 
@@ -285,6 +286,11 @@ fn what_cannot_work_is_refused_with_the_reason() {
         ("listen a:* --reply x", "get no requests"),
         ("listen b a:* --reply-with cat", "a:* is a pattern"),
         ("listen a:* --unique", "only a role can be owned"),
+        (
+            "listen a:*:new",
+            "a subscription has one '*', at its end: 'a:*'",
+        ),
+        ("listen a --filter region", "--where takes NAME=VALUE"),
         ("listen a --reply-header a=b", "add --reply"),
         ("listen a --where region", "--where takes NAME=VALUE"),
         ("send a x --header é=1", "is not a header name"),
@@ -295,6 +301,88 @@ fn what_cannot_work_is_refused_with_the_reason() {
         let args = Vec::from_iter(line.split(' '));
         place.run(&args).assert_error(2, &[why]);
     }
+}
+
+#[test]
+fn overlapping_names_show_a_message_once() {
+    let place = Place::new();
+    let mesh = place.start_mesh();
+    let (listener, _) = listen(&place, &mesh, &["a:*", "a:b:*", "a:b:c", "--dir", "files"]);
+    place.write("file", &"x".repeat(3 << 20));
+    for role in ["a:b:c", "a:b:d", "a:e"] {
+        for (what, event) in [("text", "message"), ("--file=file", "large")] {
+            ok(&place, &mesh.1, &format!("send {role} {what}"), "");
+            let next: Value = serde_json::from_str(&listener.line()).unwrap();
+            let got = (&next["event"], &next["role"], &next["problem"]);
+            assert_eq!(got, (&event.into(), &role.into(), &Value::Null), "{next}");
+        }
+    }
+}
+
+#[test]
+fn a_long_message_that_is_left_out_counts_as_taken() {
+    let place = Place::new();
+    let (node, seed) = place.start_mesh();
+    let mut command = place.command(&["listen", "f", "--raw", "--where", "region=us"]);
+    command.args(["--secret-file", "mesh.secret", "--profile", "local"]);
+    command.args(["--seed", &seed, "--listen", "127.0.0.1:0"]);
+    let raw = Running::spawn(command);
+    await_roles(&node, &json!(["f"]), |_| true);
+    place.write("file", &"x".repeat((16 << 20) + 1));
+    ok(
+        &place,
+        &seed,
+        "send f --file file -H region=eu --timeout 50s",
+        "",
+    );
+    ok(&place, &seed, "send f next -H region=us", "");
+    assert_eq!(raw.line(), "next");
+}
+
+#[test]
+fn the_habits_of_other_brokers_get_a_warning() {
+    let place = Place::new();
+    let listener = place.start(&[
+        "listen",
+        "a/#",
+        "--where",
+        "b!=c",
+        "--listen",
+        "127.0.0.1:0",
+    ]);
+    for hint in ["'a/*' subscribes", "only NAME=VALUE and NAME=PREFIX*"] {
+        let warning = listener.complaint("warning").to_string();
+        assert!(warning.contains(hint), "{warning}");
+    }
+    assert_eq!(listener.event("started")["where"], json!(["b!=c"]));
+}
+
+#[test]
+fn a_sender_names_the_receiver_that_holds_it_up() {
+    let place = Place::new();
+    let mesh = place.start_mesh();
+    let (_reads, _) = listen(&place, &mesh, &["a:b"]);
+    // It blocks on its output, which is not read, and its node stays alive.
+    let mut command = place.command(&["listen", "a:*", "--json", "--seed", &mesh.1]);
+    command.args(["--secret-file", "mesh.secret", "--listen", "127.0.0.1:0"]);
+    let blocked = Running::spawn_unread(command);
+    let joined = |event: &Value| event["roles"] == json!(["a:*"]);
+    let id = loop {
+        let event: Value = serde_json::from_str(&mesh.0.line()).unwrap();
+        if joined(&event) {
+            break event["node"].as_str().unwrap().to_owned();
+        }
+    };
+    let lines = format!("{}\n", "x".repeat(1_000)).repeat(80);
+    for role in ["a:b", "a:*"] {
+        let args = ["send", role, "--json", "--timeout", "500ms"];
+        // The first lines only fill the pipe. On a slow machine, the other receiver may be late too.
+        eventually("the name of the blocked one alone", || {
+            let ended = place.visit_with_input(&mesh.1, &args, &lines);
+            ended.stderr.contains(&id[..10]) && ended.objects()[0]["awaited"] == json!([id])
+        });
+    }
+    drop(blocked);
 }
 
 const AUDIT: &str =
