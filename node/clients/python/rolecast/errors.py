@@ -39,8 +39,8 @@ class RolecastError(Exception):
         """Whether the same may work soon, because the node or a holder was only away or busy."""
         if self.status is None:
             return self.type in _TEMPORARY_TYPES
-        # A job that a worker could not do has the status of a broken gateway.
-        return self.status in _TEMPORARY_STATUSES and self.type != "failed"
+        # A job that a worker could not do has the status of a broken gateway, and some limits last.
+        return self.status in _TEMPORARY_STATUSES and self.type not in _LASTING_TYPES
 
 
 class NotSent(RolecastError):
@@ -72,6 +72,7 @@ class JobFailed(MayHaveArrived):
 
 _TEMPORARY_TYPES = {"unreachable", "cut-off"}
 _TEMPORARY_STATUSES = {429, 502, 503, 504}
+_LASTING_TYPES = frozenset({"failed", "too-many-roles"})
 
 
 def error_of(status: int, content_type: str, body: bytes) -> RolecastError:

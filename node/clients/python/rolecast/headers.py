@@ -50,6 +50,7 @@ NO_HEADERS = Headers()
 
 def to_fields(headers: Mapping[str, str]) -> dict[str, str]:
     """Check headers, and give the fields of a request for them, with a character for each byte."""
+    _check_mapping("headers", headers)
     if len(headers) > _HEADERS_MAX:
         raise _refused(f"a message has at most {_HEADERS_MAX} headers, and not {len(headers)}")
     fields: dict[str, str] = {}
@@ -91,9 +92,19 @@ def from_fields(fields: Mapping[str, str]) -> Headers:
 
 def conditions_of(where: Mapping[str, str] | None) -> list[str]:
     """Check a filter, and give the values of the parameter `where`."""
-    for name, value in (where or {}).items():
+    if where is None:
+        return []
+    _check_mapping("where", where)
+    for name, value in where.items():
         _check(name, value)
-    return [f"{name}={value}" for name, value in (where or {}).items()]
+    return [f"{name}={value}" for name, value in where.items()]
+
+
+def _check_mapping(argument: str, given: object) -> None:
+    if not hasattr(given, "items"):
+        raise TypeError(
+            f'{argument} must be a dict such as {{"region": "eu"}}, not {type(given).__name__}'
+        )
 
 
 def _check(name: object, value: object) -> None:
@@ -102,7 +113,7 @@ def _check(name: object, value: object) -> None:
             f"{name!r:.70} is not a header name: use ASCII letters, digits and marks like '-' or '_'"
         )
     if not isinstance(value, str):
-        raise _refused(f"the value of the header {name} is a str, and not {type(value).__name__}")
+        raise _refused(f"the value of the header {name} must be a str, not {type(value).__name__}")
     if found := _NOT_TEXT.search(value):
         raise _refused(f"the value of the header {name} cannot contain the character {found[0]!r}")
 

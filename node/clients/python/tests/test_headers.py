@@ -1,4 +1,4 @@
-"""Filters at a node that knows none."""
+"""Headers and filters that are refused: by the client, or by a node that knows none."""
 
 import json
 
@@ -24,6 +24,17 @@ class OlderNode(ClientCase):
         with self.assertRaisesRegex(NotSent, "upgrade it"):
             self.connect(node.url).listen("chat", where={"region": "eu"})
         self.assertEqual(node.requests[0].query, {"where": "region=eu"})
+
+    def test_arguments_of_the_wrong_type_are_named(self):
+        node = MockNode()
+        self.addCleanup(node.close)
+        mesh = self.connect(node.url)
+        with self.assertRaisesRegex(NotSent, "header n must be a str, not int"):
+            mesh.send("chat", "hi", headers={"n": 1})
+        with self.assertRaisesRegex(TypeError, "headers must be a dict .* not list"):
+            mesh.send("chat", "hi", headers=[("a", "1")])
+        with self.assertRaisesRegex(TypeError, "where must be a dict .* not str"):
+            mesh.listen("chat", where="region=eu")
 
 
 class AioOlderNode(OlderNode):
