@@ -199,7 +199,10 @@ impl Api {
         match role
             .filter(|role| parts.method == Method::POST && !role.is_empty() && !role.contains('/'))
         {
-            Some(role) => Ok((self.request(parts, &decode(role)?, body).await?, None)),
+            Some(role) => match self.request(parts, &decode(role)?, body).await {
+                Ok(response) => Ok((response, None)),
+                Err(problem) => Err(Box::pin(self.explain(problem, &decode(role)?)).await),
+            },
             None => Box::pin(self.handle_general(parts, body)).await,
         }
     }
@@ -225,8 +228,11 @@ impl Api {
             ["v1", "roles", role, "messages"] if is_post => {
                 let role = sending::role_name_or_pattern(role)?;
                 let headers = headers::from_fields(&parts.headers)?;
-                self.send(role, &query(&sending::PARAMETERS)?, &headers, body)
-                    .await?
+                let query = query(&sending::PARAMETERS)?;
+                match self.send(role.clone(), &query, &headers, body).await {
+                    Err(problem) => return Err(self.explain(problem, role.as_str()).await),
+                    Ok(response) => response,
+                }
             }
             ["v1", "roles", role, "messages"] if method == Method::DELETE => {
                 let query = query(&["after"])?;

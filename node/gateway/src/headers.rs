@@ -17,6 +17,15 @@ const PREFIX: &str = "rolecast-header-";
 const ENCODED: &str = "rolecast-headers";
 const TRACE_PARENT: &str = "traceparent";
 const TRACE_STATE: &str = "tracestate";
+/// Fields of this node's responses, which a client may pass on with the payload.
+const OF_RESPONSES: [&str; 4] = [
+    "rolecast-node",
+    "rolecast-job",
+    "rolecast-attempt",
+    "rolecast-attempts",
+];
+/// The first halves of `!=` and of the like operators of other languages. A header's name could end with one.
+const OPERATORS: [char; 6] = ['!', '~', '^', '$', '*', '|'];
 /// What has a meaning in a form-encoded text.
 const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'&').add(b'+').add(b'=');
 
@@ -31,6 +40,10 @@ pub(crate) fn from_fields(fields: &HeaderMap) -> Result<Headers, Problem> {
             field => {
                 if let Some(name) = field.strip_prefix(PREFIX) {
                     add(&mut headers, name, text()?)?;
+                } else if field.starts_with("rolecast-") && !OF_RESPONSES.contains(&field) {
+                    return Err(not_sent(format_args!(
+                        "the field {field:.80} means nothing here: write a header as `Rolecast-Header-Region: eu`, or several as `Rolecast-Headers: region=eu&size=9`"
+                    )));
                 }
             }
         }
@@ -40,7 +53,15 @@ pub(crate) fn from_fields(fields: &HeaderMap) -> Result<Headers, Problem> {
     let states = states.map(|(field, value)| text(field, value.as_bytes()));
     let states: Vec<&str> = states.collect::<Result<_, _>>()?;
     if !states.is_empty() {
-        add(&mut headers, TRACE_STATE, &states.join(","))?;
+        let mut list = states.join(",");
+        // It also allows tabs around the commas, which no header can have.
+        if list.contains('\t') {
+            let members = list
+                .split(',')
+                .map(|member| member.trim_matches([' ', '\t']));
+            list = members.collect::<Vec<_>>().join(",");
+        }
+        add(&mut headers, TRACE_STATE, &list)?;
     }
     Ok(headers)
 }
@@ -73,6 +94,14 @@ pub(crate) fn to_fields(headers: &Headers, fields: &mut HeaderMap) {
 pub(crate) fn filter(query: &Query) -> Result<Filter, Problem> {
     let mut conditions = Vec::new();
     for text in query.all(WHERE) {
+        if text
+            .split_once('=')
+            .is_some_and(|(name, _)| name.ends_with(OPERATORS))
+        {
+            return Err(Problem::malformed(format!(
+                "{WHERE}={text:.128}: a condition is NAME=VALUE, or NAME=PREFIX*; there is no `!=` and no other operator"
+            )));
+        }
         let malformed = |error| Problem::malformed(format!("{WHERE}={text:.128}: {error}"));
         let condition: Filter = text.parse().map_err(malformed)?;
         let parts = condition.conditions();

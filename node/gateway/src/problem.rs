@@ -135,6 +135,16 @@ impl Problem {
         }
     }
 
+    /// Whether the role had no holder.
+    pub(crate) fn is_no_holder(&self) -> bool {
+        self.name == "no-holder"
+    }
+
+    pub(crate) fn with_hint(self, hint: &str) -> Self {
+        let detail = format!("{}; {hint}", self.detail);
+        Problem { detail, ..self }
+    }
+
     /// Builds the response.
     pub(crate) fn response(&self) -> Response<Body> {
         let mut object = json!({
@@ -177,6 +187,12 @@ impl From<NotSent> for Problem {
         let (status, name) = match &error {
             NotSent::NoHolder { .. } | NotSent::NotJoined(_) | NotSent::TooFewHolders { .. } => {
                 (StatusCode::SERVICE_UNAVAILABLE, "no-holder")
+            }
+            NotSent::TooManyChannels { max } => {
+                let detail = format!(
+                    "this node has multicast to {max} different roles since it started, which is its limit: send through another node, or restart this one; for names that come and go, use `?to=one` or requests, or one role with the name in a header"
+                );
+                return Problem::new(StatusCode::SERVICE_UNAVAILABLE, "too-many-roles", detail);
             }
             NotSent::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
             NotSent::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
@@ -247,6 +263,10 @@ impl From<JobError> for Problem {
 impl From<RegisterError> for Problem {
     fn from(error: RegisterError) -> Self {
         let (status, name) = match &error {
+            RegisterError::Held { role } if role == "*" => {
+                let detail = "`*` alone means broadcasts, which this node's own command receives: read a role by its name, or a pattern with a prefix, such as orders:*";
+                return Problem::new(StatusCode::CONFLICT, "held", detail);
+            }
             RegisterError::Held { role } => {
                 let detail = format!(
                     "this node holds {role} in another way, by its own command or for a reader that differs in `unique`: leave the role out there to read it here"
@@ -293,5 +313,20 @@ impl From<ReplyError> for Problem {
             _ => (StatusCode::NOT_FOUND, "gone"),
         };
         Problem::new(status, name, error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_on_roles_is_not_the_fault_of_the_request_and_has_a_remedy() {
+        let problem = Problem::from(NotSent::TooManyChannels { max: 4_096 });
+        assert_eq!(
+            (problem.status.as_u16(), problem.name),
+            (503, "too-many-roles")
+        );
+        assert!(problem.detail.contains("?to=one"));
     }
 }

@@ -135,6 +135,28 @@ impl Api {
         ))
     }
 
+    /// Adds to "no holder" why the subscribers of a pattern do not count, if there are any.
+    pub(crate) async fn explain(&self, problem: Problem, role: &str) -> Problem {
+        let (true, Ok(role)) = (problem.is_no_holder(), RoleName::address(role)) else {
+            return problem;
+        };
+        let is_related = |held: &&RoleName| match (held.prefix(), role.prefix()) {
+            (Some(one), Some(other)) => one.starts_with(other) || other.starts_with(one),
+            _ => held.subscribes_to(&role),
+        };
+        let members = self.node.members().await;
+        let mut held = members.iter().flat_map(|member| &member.roles);
+        match (held.find(is_related), role.is_pattern()) {
+            (None, _) => problem,
+            (Some(pattern), true) => problem.with_hint(&format!(
+                "there is a subscriber of {pattern}, but a sender's pattern stands only for roles that have holders: name one role"
+            )),
+            (Some(pattern), false) => problem.with_hint(&format!(
+                "a subscriber of {pattern} gets only multicasts, no requests and no messages to one holder; a reader of {role} itself would hold the role"
+            )),
+        }
+    }
+
     async fn request_all(
         &self,
         channel: &Channel,
