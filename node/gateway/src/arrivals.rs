@@ -9,7 +9,7 @@ use crate::backlog::{Recipient, event};
 use crate::budget::MemoryBudget;
 use crate::describe::{self, MessageLine, is_to_all, unix_ms};
 use crate::hub::Hub;
-use crate::payloads::Payloads;
+use crate::payloads::{Audience, Payloads};
 use crate::requests::{Requests, next_id};
 use crate::tenants::Tenant;
 
@@ -56,7 +56,7 @@ impl Arrivals {
             InboxItem::Message(message) => {
                 return self.deliver_message(hub, message, now);
             }
-            InboxItem::Large(large) => return self.deliver_large(hub, large),
+            InboxItem::Large(large) => return self.deliver_large(hub, large, inbox.role()),
             InboxItem::Gap(gap) => ("gap", describe::gap(role, &gap, now)),
             InboxItem::Lagged(lagged) => ("lagged", describe::lagged(role, lagged, now)),
             InboxItem::Started(started) => ("started", describe::started(role, started, now)),
@@ -93,8 +93,8 @@ impl Arrivals {
         }
     }
 
-    /// Reads a large payload in the background and emits it when it is complete. One that is too long to inline goes to the first reader that fetches it.
-    fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage) {
+    /// Reads a large payload in the background and emits it when it is complete. One that is too long to inline is kept for the readers to fetch.
+    fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage, held: &RoleName) {
         let (origin, bytes, seq) = (large.origin(), large.length(), large.seq());
         let mut data = json!({
             "event": "large", "role": large.role().as_str(), "origin": origin.to_hex(),
@@ -105,7 +105,11 @@ impl Arrivals {
         let permit = self.budget.reserve(LARGE_BYTES_MAX as usize);
         let (true, Ok(permit)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), permit)
         else {
-            let number = self.payloads.insert(large);
+            let audience = Audience {
+                readers: hub.backlog().readers_accepting(large.headers()),
+                is_holder: !held.is_pattern(),
+            };
+            let number = self.payloads.insert(large, audience, &self.budget);
             data["payload_at"] = format!("{}/v1/payloads/{number}", self.base_path).into();
             return hub.push(event("large", &data), recipient);
         };

@@ -103,6 +103,17 @@ impl Backlog {
         self.logs.values().any(|log| log.filter.accepts(headers))
     }
 
+    /// How many readers, connected or not, would get a multicast with these headers.
+    pub(crate) fn readers_accepting(&self, headers: &Headers) -> usize {
+        let accepts = |reader: &&Reader| self.logs[&reader.log].filter.accepts(headers);
+        self.readers.values().filter(accepts).count()
+    }
+
+    /// Whether any reader, connected or not, has a filter.
+    pub(crate) fn has_filter(&self) -> bool {
+        self.logs.values().any(|log| !log.filter.is_empty())
+    }
+
     /// Adds a reader, or resumes one with the same filter after the event with `last_id`.
     ///
     /// Returns its cursor and its first events: the greeting, preceded by a `skipped` without a count if it cannot resume.

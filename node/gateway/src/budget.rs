@@ -8,6 +8,8 @@ use crate::problem::Problem;
 
 /// The limit on all buffered payloads, to and from clients.
 const BYTES_MAX: usize = 1 << 30;
+/// The limit on large payloads that wait to be fetched. It is apart from the other, so that a reader that fetches nothing makes no request fail.
+const SPOOL_BYTES_MAX: usize = 256 << 20;
 /// The unit in which memory is counted.
 const UNIT_BYTES: usize = 1 << 10;
 
@@ -15,6 +17,7 @@ const UNIT_BYTES: usize = 1 << 10;
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
     units: Arc<Semaphore>,
+    spool_units: Arc<Semaphore>,
     /// How many units this handle leaves free.
     headroom: usize,
 }
@@ -24,8 +27,20 @@ pub(crate) type Permit = OwnedSemaphorePermit;
 
 impl MemoryBudget {
     pub(crate) fn new() -> Self {
-        let units = Arc::new(Semaphore::new(BYTES_MAX / UNIT_BYTES));
-        MemoryBudget { units, headroom: 0 }
+        MemoryBudget {
+            units: Arc::new(Semaphore::new(BYTES_MAX / UNIT_BYTES)),
+            spool_units: Arc::new(Semaphore::new(SPOOL_BYTES_MAX / UNIT_BYTES)),
+            headroom: 0,
+        }
+    }
+
+    /// A handle to the budget for large payloads that wait to be fetched.
+    pub(crate) fn for_spools(&self) -> Self {
+        MemoryBudget {
+            units: Arc::clone(&self.spool_units),
+            headroom: 0,
+            ..self.clone()
+        }
     }
 
     /// A handle for payloads that add work. It leaves a quarter of the budget to the workers that complete work.

@@ -115,19 +115,24 @@ impl Hub {
         self.wake_readers();
     }
 
-    /// Takes the next item, but only while a reader is connected: taking a message acknowledges it to its sender. Cancel safe.
-    pub(crate) async fn next_item(&self, inbox: &mut Inbox) -> Next {
+    /// Takes the next item, but only while a reader is connected or `takes_ahead` says so: taking a message acknowledges it to its sender. Cancel safe.
+    pub(crate) async fn next_item(
+        &self,
+        inbox: &mut Inbox,
+        takes_ahead: impl Fn() -> bool,
+    ) -> Next {
         let mut readers = self.readers.subscribe();
         loop {
             let has_reader = *readers.borrow_and_update() > 0;
-            if !has_reader && inbox.unread_bytes() > UNREAD_BYTES_MAX {
+            let takes = has_reader || takes_ahead();
+            if !takes && inbox.unread_bytes() > UNREAD_BYTES_MAX {
                 return Next::Backpressure;
             }
             tokio::select! {
                 biased;
                 _ = readers.changed() => {}
-                item = inbox.next(), if has_reader => return item.map_or(Next::End, Next::Item),
-                () = async { sleep(POLL_INTERVAL).await }, if !has_reader => {}
+                item = inbox.next(), if takes => return item.map_or(Next::End, Next::Item),
+                () = async { sleep(POLL_INTERVAL).await }, if !takes => {}
             }
         }
     }

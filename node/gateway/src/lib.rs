@@ -33,6 +33,7 @@ mod requests;
 mod sending;
 mod server;
 mod socket;
+mod spool;
 mod submitting;
 mod tenants;
 mod tickets;

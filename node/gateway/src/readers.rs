@@ -3,6 +3,8 @@
 //! One inbox feeds all readers of a role, through a [`Hub`]. It has no filter, because each reader has its own.
 //! The role is held as long as it has a reader, and a little longer, so that a reader that restarts or reconnects misses nothing.
 //! In that time messages stay in the inbox: if no reader comes, the senders' receipts report them as lost.
+//! Behind a pattern or a filter they move on to the backlog instead, and count as taken.
+//! Acknowledgements are cumulative, so one waiting message would hold up those that a filter leaves out; and an observer that has gone must not fail every sender under its prefix.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -127,10 +129,12 @@ impl Readers {
     /// Returns true if the inbox has ended, and false if the role should be released because it has no reader.
     async fn feed_while_wanted(&self, hub: &Arc<Hub>, inbox: &mut Inbox) -> bool {
         let mut abandoned = pin!(self.abandoned(hub));
+        let is_pattern = inbox.role().is_pattern();
+        let takes_ahead = || is_pattern || hub.backlog().has_filter();
         loop {
             tokio::select! {
                 biased;
-                next = hub.next_item(inbox) => match next {
+                next = hub.next_item(inbox, takes_ahead) => match next {
                     Next::Item(item) => self.arrivals.deliver(inbox, hub, item),
                     Next::End => return true,
                     Next::Backpressure => return false,

@@ -271,7 +271,6 @@ fn other_nodes_are_reached_and_large_payloads_come_whole() {
     );
     place.write("larger", &"x".repeat(17 << 20));
     let file = format!("@{}", place.path("larger").display());
-    // It goes as fast as it is read.
     let path = "v1/roles/films/messages";
     let sending = served
         .curl(path, &["--data-binary", &file])

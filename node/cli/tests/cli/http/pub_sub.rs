@@ -181,6 +181,9 @@ fn headers_fit_up_to_their_limits_and_bad_ones_send_nothing() {
         ),
         (fields(&["Rolecast-Headers: a%3Ab=1"]), "not a header name"),
         (fields(&["Rolecast-Headers: a=%ff"]), "UTF-8"),
+        (fields(&["Rolecast-Header: a=1"]), "means nothing"),
+        (fields(&["Rolecast-Headers-A: 1"]), "means nothing"),
+        (fields(&["Rolecast-A: 1"]), "means nothing"),
     ] {
         for path in [
             "roles/chat/messages",
@@ -204,6 +207,12 @@ fn headers_fit_up_to_their_limits_and_bad_ones_send_nothing() {
     assert_eq!(post("v1/roles/chat/messages", &many(32, 256)).status, 200);
     let (_, first) = reader.next("message");
     assert_eq!(first["headers"].as_object().unwrap().len(), 32);
+    let allowed = fields(&["tracestate: a=1,\tb=2", "Rolecast-Node: 17"]);
+    assert_eq!(post("v1/roles/chat/messages", &allowed).status, 200);
+    assert_eq!(
+        reader.next("message").1["headers"],
+        json!({ "tracestate": "a=1,b=2" })
+    );
 }
 
 #[test]
@@ -229,6 +238,10 @@ fn a_reader_of_a_pattern_gets_multicasts_and_no_work() {
     for work in ["requests", "requests?to=all", "messages?to=one"] {
         let refused = sender.get(&format!("v1/roles/orders:paid/{work}"), &["-d", "?"]);
         refused.is_problem(503, "no-holder", false);
+        assert!(
+            refused.body.contains("a subscriber of orders:*"),
+            "{refused:?}"
+        );
     }
     sender.post("v1/roles/orders:new/messages", "17 shoes");
     assert_eq!(all.next("started").1["role"], "orders:new");
@@ -242,10 +255,61 @@ fn a_reader_of_a_pattern_gets_multicasts_and_no_work() {
         "orders:*/messages?unique=true",
         "rolecast:*/messages",
         "a/messages?where=b",
+        "a/messages?where=region!=eu",
     ] {
         served
             .get(&format!("v1/roles/{wrong}"), &[])
             .is_problem(400, "malformed", false);
+    }
+    let everyone = served.get("v1/roles/*/messages", &[]);
+    assert!(everyone.body.contains("means broadcasts"), "{everyone:?}");
+}
+
+#[test]
+fn a_subscriber_or_a_filter_that_is_away_delays_no_sender_and_loses_nothing() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    for (target, role, flood) in [
+        ("p:*/messages?where=region=eu", "p:x", 100),
+        ("q/messages?where=region=eu", "q", 100),
+        ("r:*/messages", "r:x", 0),
+    ] {
+        drop(read(&served, target, None));
+        served.await_readers(0);
+        let acked = |region: &str, body: &str| {
+            let sent = send(&served, &format!("{role}/messages?ack=true"), region, body);
+            assert!(sent.contains("\"acknowledged\":1"), "{target}: {sent}");
+        };
+        acked("eu", "mine");
+        // curl sends this once for each number: more than a window.
+        let path = format!("v1/roles/{role}/messages?timeout=[20-{}]", 20 + flood);
+        let body = if flood > 0 {
+            "x".repeat(60_000)
+        } else {
+            "other".to_owned()
+        };
+        output(served.curl(&path, &["-f", "-d", &body]).spawn().unwrap());
+        acked("us", "not mine");
+        assert_eq!(
+            read(&served, target, None).next("message").1["payload"],
+            "mine"
+        );
+    }
+}
+
+#[test]
+fn each_reader_can_fetch_a_large_payload_and_its_sender_waits_for_none() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let readers = [(); 3].map(|()| read(&served, "f:*/messages", None));
+    place.write("file", &"x".repeat(9 << 20));
+    let file = format!("@{}", place.path("file").display());
+    let sent = send(&served, "f:x/messages?ack=true&timeout=25", "eu", &file);
+    assert!(sent.contains("\"acknowledged\":1"), "{sent}");
+    for reader in &readers[..2] {
+        let (_, large) = reader.next("large");
+        let fetched = served.get(&large["payload_at"].as_str().unwrap()[1..], &[]);
+        assert_eq!((fetched.status, fetched.body.len()), (200, 9 << 20));
     }
 }
 
