@@ -83,9 +83,11 @@ pub(crate) fn filter_of(conditions: &[(String, String)]) -> Option<Filter> {
 
 /// The store's own time, and the wall clock at that moment.
 ///
-/// The store's time never goes back. A new leader adds what the wall clock says has passed, and then goes by its monotonic clock.
+/// Which leader has proposed an entry, and when by the store's clock and by the keepers' wall clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Clock {
+pub(crate) struct Stamp {
+    /// A random number for each leadership.
+    pub(crate) leader: u32,
     pub(crate) now_ms: u64,
     pub(crate) wall_ms: u64,
 }
@@ -142,14 +144,14 @@ pub(crate) enum Next {
     Returned,
 }
 
-pub(crate) fn encode(clock: Clock, command: &Command, body: &[u8]) -> Bytes {
+pub(crate) fn encode(stamp: Stamp, command: &Command, body: &[u8]) -> Bytes {
     let buffer = Vec::with_capacity(64 + body.len());
-    let mut bytes = postcard::to_extend(&(clock, command), buffer).expect("memory takes it");
+    let mut bytes = postcard::to_extend(&(stamp, command), buffer).expect("memory takes it");
     bytes.extend_from_slice(body);
     bytes.into()
 }
 
-pub(crate) fn decode(entry: &[u8]) -> Option<(Clock, Command, &[u8])> {
-    let ((clock, command), body) = postcard::take_from_bytes(entry).ok()?;
-    Some((clock, command, body))
+pub(crate) fn decode(entry: &[u8]) -> Option<(Stamp, Command, &[u8])> {
+    let ((stamp, command), body) = postcard::take_from_bytes(entry).ok()?;
+    Some((stamp, command, body))
 }

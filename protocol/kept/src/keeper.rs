@@ -24,7 +24,7 @@ use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{May, NodeId, Time};
-use rolecast_quorum::{Entry, LogIndex, Message, Replica};
+use rolecast_quorum::{Entry, LogIndex, Message, Replica, Term};
 use siphasher::sip::SipHasher13;
 
 use self::feed::{Attempted, Delivery};
@@ -37,12 +37,14 @@ use crate::disk::Disk;
 use crate::peer::{Body, Envelope, Peer, Peers, Relay, Report};
 use crate::query::{KeeperStatus, Query, Reply, Trouble};
 use crate::state::Effect;
-use crate::store::{OpenError, Store};
+use crate::store::{Group, OpenError, Store};
 
 /// The time between two heartbeats. A leader that misses four is replaced.
 pub const TICK: Duration = Duration::from_millis(250);
 /// A leader that has had no majority for this many ticks gives up its queries and its deliveries.
 const ISOLATED_TICKS: u8 = 8;
+/// Messages that the others have not committed after this long may use this keeper's reserve.
+const NEEDED_AFTER: Duration = Duration::from_secs(2);
 
 /// What a keeper is started with.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +83,7 @@ pub enum Output {
     Feed(ConsumerId),
     /// Offer these messages to the consumer's workers, and call [`Keeper::settle`] for each.
     Deliver(ConsumerId, Vec<Delivery>),
-    /// The message at this position has gone: return it, unless a worker has it.
+    /// The message at this position has gone, or its consumer has other settings: return it, unless a worker has it.
     Recall(ConsumerId, u64),
     /// Cancel this consumer's attempts, and stop watching: it was removed, or this keeper no longer leads.
     Retire(ConsumerId),
@@ -108,6 +110,8 @@ pub struct Keeper {
     transfers: Transfers,
     leading: Option<Leading>,
     isolated_ticks: u8,
+    /// Since when it has had no room for the leader's next entries.
+    refusing_since: Option<Time>,
     /// The messages that wait for the next sync.
     held: Vec<Output>,
     outputs: VecDeque<Output>,
@@ -134,6 +138,7 @@ impl Keeper {
             transfers: Transfers::default(),
             leading: None,
             isolated_ticks: 0,
+            refusing_since: None,
             held: Vec::new(),
             outputs: VecDeque::new(),
         };
@@ -146,6 +151,12 @@ impl Keeper {
     #[must_use]
     pub fn damage(&self) -> Option<&str> {
         self.store.damage().map(|damage| damage.what.as_str())
+    }
+
+    /// Whether its directory has never belonged to a group of keepers.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.store.membership().is_none() && self.damage().is_none()
     }
 
     /// The keeper's own state.
@@ -334,6 +345,7 @@ impl Keeper {
         if known != incarnation {
             *self.peers.get_mut(seat) = Peer {
                 incarnation,
+                wall_clock: self.peers.get(seat).wall_clock,
                 ..Peer::default()
             };
             self.send(seat, Body::Report(Box::new(self.report())));
@@ -345,7 +357,7 @@ impl Keeper {
         let peer = self.peers.get_mut(seat);
         let before = peer.report.replace(report);
         peer.silent_ticks = 0;
-        peer.wall_lead_ms = report.wall_ms.wrapping_sub(self.now.wall_ms) as i64;
+        peer.wall_clock = Some((report.wall_ms, self.now.time));
         if before.is_none() {
             self.send(seat, Body::Report(Box::new(self.report())));
         }
@@ -362,30 +374,63 @@ impl Keeper {
         message: Message<Relay>,
     ) -> io::Result<()> {
         let group = self.store.membership().map(|own| own.group);
-        let (Phase::Voting(replica), Some(group)) = (&mut self.phase, group) else {
+        let (Phase::Voting(_), Some(group)) = (&self.phase, group) else {
             return Ok(());
         };
-        if nonce != group.nonce {
+        // A leader has to know the clocks of a majority, so votes count only after a report.
+        if nonce != group.nonce || self.peers.get(seat).wall_clock.is_none() {
             return Ok(());
         }
-        if let Some(suffix) = message.entries() {
-            if suffix.snapshot.is_some() && suffix.prev_index > replica.commit_index() {
-                self.phase = Phase::Behind;
-                self.follow_replica();
-                self.fetch_from(seat, group);
-                return Ok(());
-            }
-            let entries = suffix.entries.iter().map(command_of);
-            let bytes = entries.map(|entry| Some(entry?.len() as u64)).sum();
-            // Without room, the message is lost like any other.
-            match bytes {
-                Some(bytes) if bytes == 0 || self.store.make_room(bytes)? => {}
-                _ => return Ok(()),
-            }
+        if self.admit(seat, group, &message)?
+            && let Phase::Voting(replica) = &mut self.phase
+        {
+            replica.handle(usize::from(seat - 1), message);
         }
-        replica.handle(usize::from(seat - 1), message);
         self.follow_replica();
         Ok(())
+    }
+
+    /// Makes room for the entries of a message; returns false if it has to be dropped, like one that is lost.
+    ///
+    /// A keeper that cannot take what is committed stops voting, and fetches that instead.
+    fn admit(&mut self, seat: u8, group: Group, message: &Message<Relay>) -> io::Result<bool> {
+        let Some(suffix) = message.entries() else {
+            return Ok(true);
+        };
+        if suffix.entries.iter().any(|it| command_of(it).is_none()) {
+            return Ok(false);
+        }
+        let own_index = self.store.marks().commit_index;
+        let refused_for = self.refusing_since.map(|at| self.now.time.since(at));
+        // A leader that does not hear this keeper knows nothing of its space. But entries that stay uncommitted are needed here.
+        let (their_index, optional_until) = match *message {
+            Message::Append { commit_index, .. } if refused_for < Some(NEEDED_AFTER) => {
+                (commit_index, LogIndex::MAX)
+            }
+            Message::Append { commit_index, .. } => (commit_index, commit_index),
+            _ => (
+                self.peers
+                    .get(seat)
+                    .report
+                    .map_or(0, |it| it.marks.commit_index),
+                0,
+            ),
+        };
+        let is_far = suffix.snapshot.is_some() && suffix.prev_index > own_index;
+        let entries = suffix.entries.iter().filter_map(command_of);
+        let is_taken = !is_far
+            && self
+                .store
+                .make_room_for(suffix.prev_index, entries, optional_until)?;
+        if is_far || !is_taken && their_index > own_index {
+            (self.phase, self.refusing_since) = (Phase::Behind, None);
+            self.fetch_from(seat, group);
+        } else if !is_taken {
+            self.refusing_since.get_or_insert(self.now.time);
+        } else if !suffix.entries.is_empty() {
+            self.refusing_since = None;
+        }
+        Ok(is_taken)
     }
 
     /// Brings the store up to date with the replica, and takes the replica's messages.
@@ -404,7 +449,7 @@ impl Keeper {
             let last_index = self.store.marks().last_index;
             let leading = self
                 .leading
-                .get_or_insert_with(|| Leading::new(term, last_index));
+                .get_or_insert_with(|| Leading::new(term, self.rng.random(), last_index));
             leading.applied.extend(applied);
         }
         let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
@@ -474,6 +519,11 @@ impl Keeper {
             }
             Phase::Voting(_) => None,
         }
+    }
+
+    /// Whether the candidate of a term has a seat. Only a faulty peer names another one.
+    fn is_possible(&self, term: Term) -> bool {
+        term.voter < usize::from(self.config.seats)
     }
 
     fn other_seats(&self) -> impl Iterator<Item = u8> + use<> {

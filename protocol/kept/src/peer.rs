@@ -1,6 +1,7 @@
 //! The messages between keepers, and what one knows of the others.
 
 use bytes::Bytes;
+use rolecast_membership::Time;
 use rolecast_quorum::{LogIndex, SEATS_MAX, StateMachine, Terms};
 use serde::{Deserialize, Serialize};
 
@@ -145,8 +146,8 @@ pub(crate) struct Peer {
     /// Its last report that was meant for this incarnation.
     pub(crate) report: Option<Report>,
     pub(crate) silent_ticks: u16,
-    /// How far its wall clock is ahead of this keeper's.
-    pub(crate) wall_lead_ms: i64,
+    /// The last reading of the wall clock in this seat, and when it came. It outlasts the report, so that an isolated leader is not left with its own clock alone.
+    pub(crate) wall_clock: Option<(u64, Time)>,
     pub(crate) log_bytes_max: u64,
 }
 
@@ -177,6 +178,12 @@ impl Peers {
         for peer in &mut self.0 {
             (peer.report, peer.silent_ticks) = (None, 0);
         }
+    }
+
+    /// What the wall clocks of the other seats show by now.
+    pub(crate) fn wall_clocks(&self, now: Time) -> impl Iterator<Item = u64> {
+        let readings = self.0.iter().filter_map(|peer| peer.wall_clock);
+        readings.map(move |(ms, at)| ms.saturating_add(now.since(at).as_millis() as u64))
     }
 
     /// The reachable keepers, with their seats.

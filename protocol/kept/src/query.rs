@@ -114,6 +114,8 @@ pub enum Reply {
     Roles(Vec<RoleStatus>, bool),
     /// What a recovery has done, or would do.
     Recovery(Recovery),
+    /// As `Full`, but some messages of the batch were stored before with their ids: the position of each, in order.
+    FullWithRepeats(Vec<Option<u64>>),
 }
 
 /// What became of one message of a batch, or of several in a row.

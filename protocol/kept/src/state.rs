@@ -26,11 +26,12 @@ pub use self::repeats::{ID_WINDOW, IDS_MAX};
 use self::repeats::{KnownId, LastBatch, Repeats};
 use self::role::{Consumer, End, Role, Table};
 use self::slots::Slot;
-use crate::command::{self, Clock, Command, ConsumerId, Next, Settled};
+use crate::command::{self, Command, ConsumerId, Next, Settled, Stamp};
 use crate::message::{self, Item, Kind};
 use crate::query::{Limit, Stored};
 
 const ROLES_MAX: usize = 10_000;
+const LEADERS_MAX: usize = 64;
 /// The most messages that one entry removes, so that a keeper stays responsive.
 pub(crate) const REMOVED_MAX: usize = 50_000;
 
@@ -41,14 +42,16 @@ pub(crate) struct State {
     repeats: Repeats,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Head {
-    /// The time of the last entry.
-    pub(crate) clock: Clock,
+    /// That of the last entry.
+    pub(crate) stamp: Stamp,
     /// The size of all entries so far.
     pub(crate) log_bytes: u64,
     /// No role that the state has forgotten had a position above this.
     last_forgotten: u64,
+    /// The last leaders, each after the `log_bytes` before its first entry.
+    leaders: Vec<(u64, u32)>,
 }
 
 /// Names a message or a result.
@@ -76,21 +79,29 @@ pub(crate) struct Size {
     /// The size of the messages and results.
     pub(crate) bytes: u64,
     pub(crate) checkpoint_bytes: u64,
+    /// How many of them this keeper has no intact copy of, and their size.
     pub(crate) missing: u64,
+    pub(crate) missing_bytes: u64,
 }
 
 impl State {
     /// Applies the entry that lies at this address of the log.
     pub(crate) fn apply(&mut self, entry: &[u8], address: u64) -> Effect {
-        self.head.log_bytes = self.head.log_bytes.saturating_add(entry.len() as u64);
-        let Some((clock, command, body)) = command::decode(entry) else {
+        let offset = self.head.log_bytes;
+        self.head.log_bytes = offset.saturating_add(entry.len() as u64);
+        let Some((stamp, command, body)) = command::decode(entry) else {
             return Effect::Count(0);
         };
-        self.head.clock = Clock {
-            now_ms: clock.now_ms.max(self.head.clock.now_ms),
-            ..clock
+        let leaders = &mut self.head.leaders;
+        if leaders.last().is_none_or(|(_, last)| *last != stamp.leader) {
+            leaders.drain(..leaders.len().saturating_sub(LEADERS_MAX - 1));
+            leaders.push((offset, stamp.leader));
+        }
+        self.head.stamp = Stamp {
+            now_ms: stamp.now_ms.max(self.head.stamp.now_ms),
+            ..stamp
         };
-        self.repeats.forget_old(self.head.clock.now_ms);
+        self.repeats.forget_old(self.head.stamp.now_ms);
         let address = address + (entry.len() - body.len()) as u64;
         Effect::Count(match command {
             Command::Store { sender, number } => return self.store(sender, number, body, address),
@@ -118,6 +129,17 @@ impl State {
         })
     }
 
+    /// Whether this state includes an entry that follows an earlier state of the same log.
+    ///
+    /// A leader proposes one entry for each place, so the place and the leader identify it, as index and term do in Raft.
+    pub(crate) fn includes(&self, earlier: &State, entry: &[u8]) -> bool {
+        let (offset, mut leaders) = (earlier.head.log_bytes, self.head.leaders.iter());
+        let leader = leaders.rfind(|(first, _)| *first <= offset);
+        let pair = leader.zip(command::decode(entry));
+        offset < self.head.log_bytes
+            && pair.is_some_and(|((_, leader), (stamp, ..))| *leader == stamp.leader)
+    }
+
     fn change(&mut self, role: &RoleName, change: impl FnOnce(&mut Role) -> u64) -> u64 {
         self.roles.get_mut(role).map_or(0, change)
     }
@@ -138,7 +160,7 @@ impl State {
         self.repeats.add_batch(LastBatch {
             sender,
             number,
-            stored_ms: self.head.clock.now_ms,
+            stored_ms: self.head.stamp.now_ms,
             outcomes: outcomes.clone(),
         });
         Effect::Stored(outcomes)
@@ -153,8 +175,14 @@ impl State {
         })
     }
 
+    /// The position of an earlier message with this one's id.
+    pub(crate) fn position_of(&self, item: &Item<'_>) -> Option<u64> {
+        let id = Some(item.properties.id).filter(|id| !id.is_empty())?;
+        self.repeats.position_of(&Repeats::hash(&item.role, id))
+    }
+
     fn store_one(&mut self, item: &Item<'_>, batch_address: u64) -> Stored {
-        let (properties, stored_ms) = (&item.properties, self.head.clock.now_ms);
+        let (properties, stored_ms) = (&item.properties, self.head.stamp.now_ms);
         let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
         if let Some(position) = hash.and_then(|hash| self.repeats.position_of(&hash)) {
             return Stored::Duplicate(position);
@@ -202,7 +230,7 @@ impl State {
     }
 
     fn settle(&mut self, id: &ConsumerId, all: Vec<Settled>, body: usize, address: u64) -> u64 {
-        let now_ms = self.head.clock.now_ms;
+        let now_ms = self.head.stamp.now_ms;
         self.change(&id.role, |role| {
             let mut offset = 0;
             for Settled { position, next } in all {
@@ -219,7 +247,7 @@ impl State {
     }
 
     fn expire(&mut self) -> u64 {
-        let (now_ms, mut left) = (self.head.clock.now_ms, REMOVED_MAX);
+        let (now_ms, mut left) = (self.head.stamp.now_ms, REMOVED_MAX);
         for role in self.roles.values_mut() {
             for table in [Table::Messages, Table::Results] {
                 let expired: Vec<u64> = role.table(table).expired(now_ms).take(left).collect();
@@ -272,7 +300,7 @@ impl State {
 
     pub(crate) fn size(&self) -> Size {
         let mut size = Size {
-            checkpoint_bytes: self.repeats.checkpoint_bytes(),
+            checkpoint_bytes: self.repeats.checkpoint_bytes() + 16 * self.head.leaders.len() as u64,
             ..Size::default()
         };
         for role in self.roles.values() {
@@ -280,6 +308,7 @@ impl State {
             size.bytes += role.messages.bytes() + role.results.bytes();
             size.checkpoint_bytes += role.checkpoint_bytes();
             size.missing += role.messages.missing() + role.results.missing();
+            size.missing_bytes += role.messages.missing_bytes() + role.results.missing_bytes();
         }
         size
     }

@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use self::anchor::Anchor;
 use self::cleaning::Cleaner;
+pub(crate) use self::cleaning::INDEX_BYTES;
 use self::journal::{Journal, kind};
 use crate::message::Message;
 use crate::state::slots::MISSING;
@@ -192,6 +193,20 @@ impl Store {
         Some(self.state.apply(&entry, address))
     }
 
+    /// Points another keeper's state at the copies in this store.
+    ///
+    /// Those in the tail count too: they may be the ones for which a sender has its confirmation.
+    pub(crate) fn lend_copies(&self, other: &mut State) {
+        let mut own = self.state.clone();
+        for Uncommitted { entry, address, .. } in &self.tail {
+            if !other.includes(&own, entry) {
+                break;
+            }
+            own.apply(entry, *address);
+        }
+        other.use_copies_of(&own);
+    }
+
     /// Whether a promise or an entry is not synced. The commit index need not be: it is learned again.
     pub(crate) fn is_dirty(&self) -> bool {
         let marks = self.marks();
@@ -255,18 +270,21 @@ impl Store {
         message
     }
 
-    /// Writes another keeper's copy of a message that is missing here; returns whether it was.
-    pub(crate) fn repair(&mut self, id: &SlotId, message: &Message) -> bool {
+    /// Writes another keeper's copy of a message that is missing here; returns false if there is no room for it.
+    pub(crate) fn repair(&mut self, id: &SlotId, message: &Message) -> io::Result<bool> {
         let bytes = message.as_bytes();
         let slot = self.state.slot(id);
         let fits =
             slot.is_some_and(|slot| (slot.address, slot.bytes as usize) == (MISSING, bytes.len()));
         if fits {
+            if !self.make_room_beside_a_cycle(bytes.len() as u64)? {
+                return Ok(false);
+            }
             let address = self.journal.push(kind::COPY, &[], bytes);
             self.state.relocate(id, address);
             self.cleaner.on_repaired(bytes.len() as u64);
         }
-        fits
+        Ok(true)
     }
 }
 

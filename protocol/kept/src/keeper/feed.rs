@@ -11,6 +11,7 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::BackOff;
+use rolecast_quorum::{LogIndex, SEATS_MAX};
 
 use super::Output;
 use super::leading::{Lead, Proposal, message_id};
@@ -43,6 +44,8 @@ pub struct Delivery {
     pub left_ms: u64,
     /// The message.
     pub message: Message,
+    /// A number for the group of keepers, and one that is larger for each later leader of that group.
+    pub fence: (u64, u64),
 }
 
 /// The end of a [`Delivery`].
@@ -74,6 +77,8 @@ pub enum Verdict {
 /// The leader's state for one consumer.
 #[derive(Default)]
 pub(super) struct Feed {
+    /// The last index of the log when it was created.
+    since: LogIndex,
     wanted: usize,
     /// Every pending message below this position is in `later` or in `taken`.
     cursor: u64,
@@ -127,7 +132,10 @@ impl Lead<'_> {
             let id = ConsumerId { role, name };
             let mut feed = self.leading.feeds.remove(&id).unwrap_or_else(|| {
                 self.outputs.push_back(Output::Feed(id.clone()));
-                Feed::default()
+                Feed {
+                    since: self.replica.last_index(),
+                    ..Feed::default()
+                }
             });
             self.begin(&id, &mut feed)?;
             self.propose_ends(&id, &mut feed)?;
@@ -157,6 +165,12 @@ impl Lead<'_> {
 
     pub(super) fn on_begun(&mut self, id: ConsumerId, fetched: Vec<Fetched>) {
         let (now_ms, mut deliveries) = (self.now_ms(), Vec::new());
+        let (term, own) = (self.leading.term, self.store.membership());
+        let leadership = term
+            .number
+            .saturating_mul(SEATS_MAX.into())
+            .saturating_add(term.voter as u64);
+        let fence = (own.map_or(0, |own| own.group.nonce), leadership);
         let feed = self.leading.feeds.get_mut(&id);
         let (Some(feed), Some((role, consumer))) = (feed, self.store.state.consumer(&id)) else {
             return;
@@ -184,6 +198,7 @@ impl Lead<'_> {
                     >= attempts.unwrap_or(DEFAULT_ATTEMPTS),
                 left_ms: slot.expires_ms.saturating_sub(now_ms),
                 message,
+                fence,
             });
         }
         self.outputs.push_back(Output::Deliver(id, deliveries));
@@ -282,17 +297,25 @@ impl Lead<'_> {
 
     /// Makes a role's feeds look at all messages again, after consumers or messages have come or gone.
     pub(super) fn start_over(&mut self, role: &RoleName) {
-        let (state, outputs) = (&self.store.state, &mut *self.outputs);
-        self.leading.feeds.retain(|id, feed| {
-            if id.role == *role {
-                (feed.cursor, feed.later) = Default::default();
-            }
-            let exists = id.role != *role || state.consumer(id).is_some();
-            outputs.extend((!exists).then(|| Output::Retire(id.clone())));
-            exists
-        });
+        let feeds = self.leading.feeds.iter_mut();
+        for (_, feed) in feeds.filter(|(id, _)| id.role == *role) {
+            (feed.cursor, feed.later) = Default::default();
+        }
         self.recall(Some(role));
         self.leading.changed.insert(role.clone());
+    }
+
+    /// Recalls what was selected under a consumer's former settings.
+    pub(super) fn recall_all(&mut self, id: &ConsumerId) {
+        let taken = self
+            .leading
+            .feeds
+            .get(id)
+            .into_iter()
+            .flat_map(|it| &it.taken);
+        let delivered = taken.filter(|(_, taken)| taken.attempt.is_some());
+        self.outputs
+            .extend(delivered.map(|(at, _)| Output::Recall(id.clone(), *at)));
     }
 
     /// Recalls the deliveries whose messages have gone.
@@ -310,6 +333,11 @@ impl Lead<'_> {
 }
 
 impl Feed {
+    /// Whether an entry is its own, and not that of a consumer with the same name that was forgotten.
+    pub(super) fn has_proposed(&self, index: LogIndex) -> bool {
+        index > self.since
+    }
+
     /// Reads the messages that are due, as many as are wanted. Those that the filter leaves out are settled at once.
     fn select(&mut self, id: &ConsumerId, store: &mut Store, now_ms: u64) -> Selection {
         let (mut selection, mut read_bytes, mut in_order_from) = (Selection::default(), 0, 0);

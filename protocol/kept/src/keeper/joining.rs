@@ -112,7 +112,8 @@ impl Keeper {
             .reports
             .iter()
             .filter(|(_, it)| it.group == own.group);
-        let highest = reports.map(|(_, it)| it.marks.terms.term).max();
+        let terms = reports.map(|(_, it)| it.marks.terms.term);
+        let highest = terms.filter(|term| self.is_possible(*term)).max();
         let may_write = matches!(own.standing, Standing::Voter | Standing::Learner);
         if may_write && own.group.is_some() && !planted!(PromiseNotAdopted) {
             self.store.terms.term = highest.unwrap_or_default();
@@ -228,7 +229,7 @@ impl Keeper {
         for entry in self.store.tail() {
             state.apply(entry, 0);
         }
-        let (size, clock) = (state.size(), state.head.clock);
+        let (size, stamp) = (state.size(), state.head.stamp);
         let is_complete = best.group.is_some_and(|group| {
             let reports = answers.reports.iter();
             let intact = reports
@@ -241,7 +242,7 @@ impl Keeper {
             messages: size.messages,
             unreadable: size.missing,
             has_gaps: matches!(own.standing, Standing::Damaged { .. }),
-            lost_since_ms: (!is_complete).then(|| self.now.wall_ms.saturating_sub(clock.wall_ms)),
+            lost_since_ms: (!is_complete).then(|| self.now.wall_ms.saturating_sub(stamp.wall_ms)),
         };
         if !is_dry_run {
             let era = groups.iter().map(|group| group.era).max();

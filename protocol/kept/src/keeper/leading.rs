@@ -16,22 +16,24 @@ use super::feed::{Feed, Fetched};
 use super::reading::Reads;
 use super::transfer::missing_after;
 use super::{Now, Output, QueryId, store_log};
-use crate::command::{self, Clock, Command, ConsumerId, DEFAULT_CONSUMER, filter_of};
+use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Stamp, filter_of};
 use crate::message::{self, is_valid_batch};
-use crate::peer::{Peers, Relay, Standing};
+use crate::peer::{Peers, Relay};
 use crate::query::{Query, Recovery, Reply, Trouble};
 use crate::state::role::Table;
 use crate::state::{Effect, REMOVED_MAX, SlotId};
-use crate::store::Store;
+use crate::store::{INDEX_BYTES, Store};
 
-/// What a message costs beyond its bytes: its part of two checkpoints.
-const INDEX_BYTES: u64 = 40;
 /// How much one step of a purge reads to compare headers.
 const PURGE_READ_BYTES: usize = 4 << 20;
+/// How old a peer's report may be when it is read, after a slow network and a stalled disk.
+const REPORT_AGE_MS_MAX: u64 = 10_000;
 
 /// The state that only a leader has.
 pub(super) struct Leading {
     pub(super) term: Term,
+    /// What it stamps its entries with.
+    id: u32,
     /// Its last index when it began to lead.
     ready_at: LogIndex,
     /// The store's time at a moment of the monotonic clock, once the leader serves.
@@ -53,6 +55,8 @@ pub(super) enum Proposal {
     Store(QueryId, BTreeSet<RoleName>),
     /// A change after which the role's feeds start over. A purge has the positions that are left.
     Change(QueryId, RoleName, Option<Range<u64>>),
+    Reconfigure(QueryId, ConsumerId),
+    Forget(QueryId, ConsumerId),
     GiveUp(QueryId, RoleName, Recovery),
     Expire,
     Begin(ConsumerId, Vec<Fetched>),
@@ -73,9 +77,10 @@ pub(super) struct Lead<'a> {
 }
 
 impl Leading {
-    pub(super) fn new(term: Term, last_index: LogIndex) -> Self {
+    pub(super) fn new(term: Term, id: u32, last_index: LogIndex) -> Self {
         Leading {
             term,
+            id,
             ready_at: last_index,
             origin: None,
             applied: Vec::new(),
@@ -104,8 +109,11 @@ impl Leading {
     /// Ends all that this leader has begun.
     pub(super) fn resign(self, outputs: &mut VecDeque<Output>) {
         for proposal in self.proposals.into_values() {
-            if let Proposal::Store(id, _) | Proposal::Change(id, ..) | Proposal::GiveUp(id, ..) =
-                proposal
+            if let Proposal::Store(id, _)
+            | Proposal::Change(id, ..)
+            | Proposal::Reconfigure(id, _)
+            | Proposal::Forget(id, _)
+            | Proposal::GiveUp(id, ..) = proposal
             {
                 outputs.push_back(Output::Reply(id, Reply::Unknown));
             }
@@ -126,11 +134,19 @@ impl Lead<'_> {
                 batch,
             } => self.store_batch(id, sender, number, &batch)?,
             Query::Subscribe(consumer, settings) => {
-                let proposal = change(&consumer.role);
+                let before = self
+                    .store
+                    .state
+                    .consumer(&consumer)
+                    .map(|(_, it)| &it.settings);
+                let proposal = match before.is_some_and(|it| it.updated(settings.clone()) != *it) {
+                    true => Proposal::Reconfigure(id, consumer.clone()),
+                    false => change(&consumer.role),
+                };
                 self.change(&Command::Subscribe(consumer, settings), proposal)?
             }
             Query::Forget(consumer) => {
-                let proposal = change(&consumer.role);
+                let proposal = Proposal::Forget(id, consumer.clone());
                 self.change(&Command::Forget(consumer), proposal)?
             }
             Query::Revive {
@@ -182,7 +198,12 @@ impl Lead<'_> {
             report.group == group && self.peers.get(seat).log_bytes_max < until
         });
         if is_full || !self.store.admit(cost)? {
-            return Ok(Some(Reply::Full));
+            let known = message::items(batch).map(|item| self.store.state.position_of(&item));
+            let known: Vec<Option<u64>> = known.collect();
+            return Ok(Some(match known.iter().any(Option::is_some) {
+                true => Reply::FullWithRepeats(known),
+                false => Reply::Full,
+            }));
         }
         let command = Command::Store { sender, number };
         let is_taken = self.propose(&command, batch, Proposal::Store(id, roles))?;
@@ -237,8 +258,10 @@ impl Lead<'_> {
                     }
                 }
             }
+            // Between two messages there may be results, which no filter has matched.
+            let may_span = filter.is_empty() || before == position;
             match ranges.last_mut() {
-                Some(last) if last.end == before => last.end = position + 1,
+                Some(last) if last.end == before && may_span => last.end = position + 1,
                 _ => ranges.push(position..position + 1),
             }
             if read_bytes >= PURGE_READ_BYTES {
@@ -286,11 +309,12 @@ impl Lead<'_> {
         body: &[u8],
         proposal: Proposal,
     ) -> io::Result<bool> {
-        let clock = Clock {
+        let stamp = Stamp {
+            leader: self.leading.id,
             now_ms: self.now_ms(),
             wall_ms: self.wall_ms().end,
         };
-        let entry = command::encode(clock, command, body);
+        let entry = command::encode(stamp, command, body);
         let is_taken = self.store.make_room(entry.len() as u64)?
             && self.replica.append([Entry::Command(entry)]) == 1;
         if is_taken {
@@ -329,14 +353,16 @@ impl Lead<'_> {
             if self.store.marks().commit_index < self.leading.ready_at {
                 return Ok(());
             }
-            let Clock { now_ms, wall_ms } = self.store.state.head.clock;
+            let Stamp {
+                now_ms, wall_ms, ..
+            } = self.store.state.head.stamp;
             let passed_ms = self.wall_ms().start.saturating_sub(wall_ms);
             self.leading.origin = Some((self.now.time, now_ms.saturating_add(passed_ms)));
             self.tick()?;
         }
         for (index, effect) in applied {
             if let Some(proposal) = self.leading.proposals.remove(&index) {
-                self.on_committed(proposal, effect)?;
+                self.on_committed(index, proposal, effect)?;
             }
         }
         let now_ms = self.now_ms();
@@ -352,7 +378,12 @@ impl Lead<'_> {
         Ok(())
     }
 
-    fn on_committed(&mut self, proposal: Proposal, effect: Effect) -> io::Result<()> {
+    fn on_committed(
+        &mut self,
+        index: LogIndex,
+        proposal: Proposal,
+        effect: Effect,
+    ) -> io::Result<()> {
         let (id, reply) = match (proposal, effect) {
             (Proposal::Store(id, roles), effect) => {
                 self.leading.changed.extend(roles);
@@ -364,6 +395,19 @@ impl Lead<'_> {
                     (Some(left), Effect::Count(count)) => (id, Reply::Purged(count, left)),
                     (_, effect) => (id, reply_to(effect)),
                 }
+            }
+            (Proposal::Reconfigure(id, consumer), effect) => {
+                self.recall_all(&consumer);
+                self.start_over(&consumer.role);
+                (id, reply_to(effect))
+            }
+            (Proposal::Forget(id, consumer), effect) => {
+                // A later entry may have created it again, and then it gets a fresh feed.
+                if self.leading.feeds.remove(&consumer).is_some() {
+                    self.outputs.push_back(Output::Retire(consumer.clone()));
+                }
+                self.start_over(&consumer.role);
+                (id, reply_to(effect))
             }
             (Proposal::GiveUp(id, role, recovery), _) => {
                 self.start_over(&role);
@@ -379,6 +423,15 @@ impl Lead<'_> {
                     true => self.expire(),
                     false => Ok(()),
                 };
+            }
+            (Proposal::Begin(consumer, _) | Proposal::Settle(consumer, _), _)
+                if !self
+                    .leading
+                    .feeds
+                    .get(&consumer)
+                    .is_some_and(|feed| feed.has_proposed(index)) =>
+            {
+                return Ok(());
             }
             (Proposal::Begin(consumer, fetched), _) => {
                 self.on_begun(consumer, fetched);
@@ -402,16 +455,16 @@ impl Lead<'_> {
     /// The lower and the upper median of the keepers' wall clocks.
     ///
     /// An entry has the upper one, and the next leader compares it with the lower one. So one wrong clock cannot make messages expire.
+    /// The clocks of the others seem slow by the age of their reports, which would let the store's time run ahead. So the upper one is this keeper's own if that is only a little later.
     fn wall_ms(&self) -> Range<u64> {
-        let voters = self
-            .peers
-            .reports()
-            .filter(|(_, it)| it.standing == Standing::Voter);
-        let leads = voters.map(|(seat, _)| self.peers.get(seat).wall_lead_ms);
-        let mut leads: Vec<i64> = leads.chain([0]).collect();
-        leads.sort_unstable();
-        let at = |index: usize| self.now.wall_ms.saturating_add_signed(leads[index]);
-        at((leads.len() - 1) / 2)..at(leads.len() / 2)
+        let own = self.now.wall_ms;
+        let mut all: Vec<u64> = self.peers.wall_clocks(self.now.time).chain([own]).collect();
+        all.sort_unstable();
+        let (lower, upper) = (all[(all.len() - 1) / 2], all[all.len() / 2]);
+        match own.checked_sub(upper) {
+            Some(..REPORT_AGE_MS_MAX) => lower..own,
+            _ => lower..upper,
+        }
     }
 }
 

@@ -87,16 +87,17 @@ impl Transfers {
 /// Fetching.
 impl Keeper {
     pub(super) fn fetch_from(&mut self, source: u8, group: Group) {
-        let want = match self.store.membership().map(|own| own.group) == Some(group) {
-            true => Want::EntriesAfter(self.store.marks().commit_index),
-            false => self.new_transfer(),
-        };
+        if self.store.membership().map(|own| own.group) != Some(group) {
+            return self.fetch_state(source, group);
+        }
+        let want = Want::EntriesAfter(self.store.marks().commit_index);
         self.continue_fetch(source, group, want, State::default());
     }
 
-    fn new_transfer(&mut self) -> Want {
+    fn fetch_state(&mut self, source: u8, group: Group) {
         let transfer = self.rng.random();
-        Want::State { transfer, index: 0 }
+        let want = Want::State { transfer, index: 0 };
+        self.continue_fetch(source, group, want, State::default());
     }
 
     fn continue_fetch(&mut self, source: u8, group: Group, want: Want, state: State) {
@@ -174,27 +175,26 @@ impl Keeper {
         };
         let group = fetch.group;
         match (part, &fetch.request.want) {
-            (Part::Entries(entries), Want::EntriesAfter(_)) if self.learn(&entries)? => {
-                self.fetch_from(seat, group);
+            // Without room for the entries, the state tells which messages are no longer needed.
+            (Part::Entries(entries) | Part::Rest { entries, .. }, Want::EntriesAfter(_))
+                if !self.learn(&entries)? =>
+            {
+                self.fetch_state(seat, group);
             }
+            (Part::Entries(_), Want::EntriesAfter(_)) => self.fetch_from(seat, group),
             (
                 Part::Rest {
-                    entries,
                     commit_index,
                     terms,
                     tail,
+                    ..
                 },
                 Want::EntriesAfter(_),
-            ) if self.learn(&entries)? && self.adopt_log(commit_index, terms, &tail)? => {
-                match self.phase {
-                    Phase::Behind => self.vote(),
-                    _ => self.compare()?,
-                }
-            }
-            (Part::TooOld, Want::EntriesAfter(_)) => {
-                let want = self.new_transfer();
-                self.continue_fetch(seat, group, want, State::default());
-            }
+            ) if self.adopt_log(commit_index, terms, &tail)? => match self.phase {
+                Phase::Behind => self.vote(),
+                _ => self.compare()?,
+            },
+            (Part::TooOld, Want::EntriesAfter(_)) => self.fetch_state(seat, group),
             (
                 Part::Pieces {
                     commit_index,
@@ -214,7 +214,12 @@ impl Keeper {
     /// The tail beyond them stays, since this keeper may have acknowledged it. If it is from a leader that was replaced, it never has the best rank.
     fn learn(&mut self, entries: &[Bytes]) -> io::Result<bool> {
         let rest: Vec<Bytes> = self.store.tail().skip(entries.len()).cloned().collect();
-        if !self.store.make_room(bytes_of(entries) + bytes_of(&rest))? {
+        let index = self.store.marks().commit_index;
+        if !self.store.make_room_for(
+            index,
+            entries.iter().chain(&rest),
+            index + entries.len() as u64,
+        )? {
             return Ok(false);
         }
         self.store.set_tail(entries.iter().chain(&rest));
@@ -231,9 +236,9 @@ impl Keeper {
         if let Some(known) = own
             .commit_index
             .checked_sub(after)
-            .filter(|_| rank > own.rank())
+            .filter(|_| rank > own.rank() && self.is_possible(terms.log_term))
         {
-            if !self.store.make_room(bytes_of(tail))? {
+            if !self.store.make_room_for(after, tail, 0)? {
                 return Ok(false);
             }
             self.store.set_tail(tail.iter().skip(known as usize));
@@ -272,11 +277,8 @@ impl Keeper {
         };
         let own = self.store.membership().filter(|own| own.group == group);
         let is_news = own.is_none() || commit_index > self.store.marks().commit_index;
-        if is_news
-            && commit_index < 1 << 63
-            && self.store.make_room(state.size().checkpoint_bytes)?
-        {
-            state.use_copies_of(&self.store.state);
+        self.store.lend_copies(&mut state);
+        if is_news && commit_index < 1 << 63 && self.store.make_room_for_state(&state)? {
             let membership = own.unwrap_or(Membership { group, seat: None });
             self.store.install(state, commit_index, membership)?;
             self.transfers.repair = Repair::default();
@@ -327,13 +329,12 @@ impl Keeper {
             self.transfers.repair.pass = None;
             return Ok(());
         };
-        let bytes = copies.iter().map(|(_, it)| it.as_bytes().len() as u64);
-        if !self.store.make_room(bytes.sum())? {
-            self.transfers.repair.pass = None;
-            return Ok(());
-        }
         for (id, message) in &copies {
-            self.store.repair(id, message);
+            if !self.store.repair(id, message)? {
+                let repair = &mut self.transfers.repair;
+                (repair.pass, repair.pause_ticks) = (None, REPEAT_TICKS);
+                return Ok(());
+            }
         }
         self.repair();
         Ok(())
@@ -466,8 +467,4 @@ pub(super) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId
         }
     }
     ids
-}
-
-fn bytes_of(entries: &[Bytes]) -> u64 {
-    entries.iter().map(|entry| entry.len() as u64).sum()
 }

@@ -30,6 +30,7 @@ pub(crate) struct Slots {
     count: u64,
     bytes: u64,
     missing: u64,
+    missing_bytes: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -61,6 +62,10 @@ impl Slots {
 
     pub(crate) fn missing(&self) -> u64 {
         self.missing
+    }
+
+    pub(crate) fn missing_bytes(&self) -> u64 {
+        self.missing_bytes
     }
 
     pub(crate) fn get(&self, position: u64) -> Option<Slot> {
@@ -100,7 +105,7 @@ impl Slots {
             chunk.expires_ms_min = chunk.expires_ms_min.min(slot.expires_ms);
             self.count += 1;
             self.bytes += u64::from(slot.bytes);
-            self.missing += u64::from(slot.address == MISSING);
+            self.note_address(slot.bytes, 0, slot.address);
         }
     }
 
@@ -116,7 +121,7 @@ impl Slots {
         }
         self.count -= 1;
         self.bytes -= u64::from(slot.bytes);
-        self.missing -= u64::from(slot.address == MISSING);
+        self.note_address(slot.bytes, slot.address, 0);
         Some(slot)
     }
 
@@ -125,20 +130,30 @@ impl Slots {
             && let Ok(index) = chunk.find(position)
         {
             let packed = &mut Arc::make_mut(chunk).slots[index];
-            self.missing -= u64::from(packed.address == MISSING);
-            self.missing += u64::from(address == MISSING);
+            let (bytes, before) = (packed.bytes, packed.address);
             packed.address = address;
+            self.note_address(bytes, before, address);
         }
     }
 
     pub(crate) fn relocate_all(&mut self, address_of: impl Fn(u64, Slot) -> u64) {
-        self.missing = 0;
+        (self.missing, self.missing_bytes) = (0, 0);
         for (&number, chunk) in &mut self.chunks {
             for packed in &mut Arc::make_mut(chunk).slots {
                 packed.address = address_of(packed.position(number), packed.unpack());
-                self.missing += u64::from(packed.address == MISSING);
+                if packed.address == MISSING {
+                    self.missing += 1;
+                    self.missing_bytes += u64::from(packed.bytes);
+                }
             }
         }
+    }
+
+    /// Keeps count of what is missing when a slot's address changes.
+    fn note_address(&mut self, bytes: u32, before: u64, after: u64) {
+        let (was, is) = (u64::from(before == MISSING), u64::from(after == MISSING));
+        self.missing = self.missing + is - was;
+        self.missing_bytes = self.missing_bytes + is * u64::from(bytes) - was * u64::from(bytes);
     }
 
     /// The positions that have expired, in order.

@@ -1,21 +1,27 @@
 //! How a store bounds and reuses its space.
 //!
-//! A cycle copies the live messages out of segments that are less than half live, writes a checkpoint, and recycles every segment that the checkpoint does not need.
+//! A cycle copies the live messages out of segments that are less than half live, or three quarters if space is short, writes a checkpoint, and recycles every segment that the checkpoint does not need.
 //! It runs in small steps beside the keeper's other work, once it would free enough to pay for the checkpoint.
 //! New messages are accepted only while a reserve stays allocated: for a checkpoint, and for the acknowledgements that make one worthwhile.
+//! Acknowledgements and the copies of a cycle may use the reserve, except for the room of one checkpoint. So the limit and a full disk are the same case, and a cycle can run in both.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 
+use bytes::Bytes;
 use rolecast_quorum::{LogIndex, Terms};
 
 use super::anchor::{self, Anchor};
 use super::journal::kind;
 use super::{Marks, Membership, Store, encode};
+use crate::command::{self, Command};
+use crate::message;
 use crate::state::pieces::Pieces;
 use crate::state::slots::MISSING;
 use crate::state::{Size, SlotId, State};
 
+/// What a message costs beyond its bytes: its part of two checkpoints.
+pub(crate) const INDEX_BYTES: u64 = 40;
 /// How much one step of a cycle writes.
 const STEP_BYTES: u64 = 512 << 10;
 /// The most bytes that one cycle copies.
@@ -27,6 +33,12 @@ const SPARE_SEGMENTS_MAX: u64 = 4;
 const FREE_SPACE_SHARE: u64 = 4;
 /// A cycle waits this many ticks for a keeper that is fetching entries, unless space is short.
 const HOLD_TICKS: u8 = 8;
+/// After this many ticks, any change is a reason to consider a cycle.
+const PLAN_TICKS: u8 = 8;
+/// What a record takes beyond its contents, at most.
+const RECORD_BYTES: u64 = 16;
+/// The room for the marks with which frames end, and for the first and last records of a checkpoint.
+const MARGIN_BYTES: u64 = 4_096;
 
 #[derive(Default)]
 pub(super) struct Cleaner {
@@ -37,6 +49,8 @@ pub(super) struct Cleaner {
     measured_at: u64,
     /// The end of the log and the live bytes when a cycle was last considered.
     planned_at: (u64, u64),
+    planned_index: LogIndex,
+    plan_ticks: u8,
     /// The bytes that were repaired since the last checkpoint, and are lost in a restart.
     repaired_bytes: u64,
     /// Whether a frame that a restart would read may be damaged.
@@ -79,6 +93,7 @@ impl Cleaner {
 impl Store {
     pub(crate) fn tick(&mut self) {
         self.cleaner.hold_ticks = self.cleaner.hold_ticks.saturating_sub(1);
+        self.cleaner.plan_ticks = self.cleaner.plan_ticks.saturating_sub(1);
         self.measure();
     }
 
@@ -114,7 +129,8 @@ impl Store {
 
     /// How many bytes of new messages the store would accept.
     pub(crate) fn room_bytes(&self) -> u64 {
-        self.available_bytes().saturating_sub(self.reserve_bytes())
+        let promised = self.reserve_bytes() + self.cleaner.size.missing_bytes + MARGIN_BYTES;
+        self.available_bytes().saturating_sub(promised)
     }
 
     /// Allocates space for new messages, if the reserve stays untouched.
@@ -122,12 +138,62 @@ impl Store {
         Ok(bytes <= self.room_bytes() && self.journal.reserve(bytes + self.reserve_bytes())?)
     }
 
-    /// Allocates space for what must be written even at the limit; returns false if the disk would have no room left for a checkpoint.
+    /// Allocates space for one record, even from the reserve; returns false if no room would be left for a checkpoint.
     pub(crate) fn make_room(&mut self, bytes: u64) -> io::Result<bool> {
-        let checkpoint_bytes = self.cleaner.size.checkpoint_bytes;
-        // Records have headers, and a frame ends with the marks.
-        self.journal
-            .reserve(bytes + bytes / 2 + 4_096 + checkpoint_bytes)
+        self.allocate(bytes + RECORD_BYTES + self.cleaner.size.checkpoint_bytes)
+    }
+
+    /// Allocates space for those of the entries after an index that the log does not have yet.
+    ///
+    /// The messages up to the index `optional_until` can be committed without this keeper, so they have to leave room for a cycle.
+    pub(crate) fn make_room_for<'a>(
+        &mut self,
+        prev_index: LogIndex,
+        entries: impl IntoIterator<Item = &'a Bytes>,
+        optional_until: LogIndex,
+    ) -> io::Result<bool> {
+        let committed = self.commit_index.saturating_sub(prev_index) as usize;
+        let mut own = (self.tail()).skip(prev_index.saturating_sub(self.commit_index) as usize);
+        let entries = (1..).zip(entries).skip(committed);
+        let (mut bytes, mut may_wait) = (0, false);
+        for (offset, entry) in entries.skip_while(|(_, entry)| own.next() == Some(entry)) {
+            bytes += entry.len() as u64 + RECORD_BYTES;
+            if prev_index.saturating_add(offset) <= optional_until
+                && let Some((_, Command::Store { .. }, batch)) = command::decode(entry)
+            {
+                bytes += INDEX_BYTES * message::items(batch).count() as u64;
+                may_wait = true;
+            }
+        }
+        drop(own);
+        match may_wait {
+            true => self.make_room_beside_a_cycle(bytes),
+            false => Ok(bytes == 0 || self.make_room(bytes)?),
+        }
+    }
+
+    /// Allocates space, and leaves enough for a cycle to copy more than its checkpoint costs.
+    pub(super) fn make_room_beside_a_cycle(&mut self, bytes: u64) -> io::Result<bool> {
+        let copies =
+            self.cleaner.size.checkpoint_bytes + RESERVE_SEGMENTS / 2 * self.anchor.segment_bytes;
+        self.make_room(bytes + copies)
+    }
+
+    /// Allocates space for the checkpoint of another keeper's state, unless no room would be left for the next one.
+    pub(crate) fn make_room_for_state(&mut self, state: &State) -> io::Result<bool> {
+        let (bytes, length) = (state.size().checkpoint_bytes, self.anchor.segment_bytes);
+        let (live, numbers) = (self.costs(state), &self.journal.segments.numbers);
+        let old = numbers.range(..self.journal.end / length);
+        let gain = old.filter(|it| !live.contains_key(it)).count() as u64 * length;
+        self.allocate(bytes + bytes.saturating_sub(gain))
+    }
+
+    /// Allocates space within the limit. A store whose limit was lowered is beyond it, and still has to drain.
+    fn allocate(&mut self, bytes: u64) -> io::Result<bool> {
+        let (bytes, length) = (bytes + MARGIN_BYTES, self.anchor.segment_bytes);
+        let growth = self.journal.shortfall(bytes).next_multiple_of(length);
+        let below_limit = self.bytes_max.checked_sub(self.file_bytes());
+        Ok(below_limit.is_none_or(|below| growth <= below) && self.journal.reserve(bytes)?)
     }
 
     /// Keeps the entries of the log for a while, because another keeper is fetching them.
@@ -170,6 +236,7 @@ impl Store {
             self.measure();
         }
         match std::mem::take(&mut self.cleaner.cycle) {
+            Cycle::Idle if self.renew_tail()? => {}
             Cycle::Idle => self.cleaner.cycle = self.plan(),
             Cycle::Copying(ids) if ids.is_empty() => {
                 let (state, marks) = (self.state.clone(), self.marks());
@@ -186,31 +253,50 @@ impl Store {
         Ok(())
     }
 
+    /// Writes the tail again if it has stayed uncommitted while much else was written, since no segment after it can be recycled.
+    fn renew_tail(&mut self) -> io::Result<bool> {
+        let bytes: u64 = self.tail().map(|it| it.len() as u64 + RECORD_BYTES).sum();
+        let pinned = self.journal.end - self.replay_from(0);
+        if pinned < 4 * (bytes + self.anchor.segment_bytes) || !self.make_room(bytes)? {
+            return Ok(false);
+        }
+        let entries: Vec<Bytes> = self.tail.drain(..).map(|it| it.entry).collect();
+        self.set_tail(&entries);
+        Ok(true)
+    }
+
     /// Starts a cycle if it is worthwhile.
     fn plan(&mut self) -> Cycle {
         let (size, length) = (self.cleaner.size, self.anchor.segment_bytes);
         let is_short = self.room_bytes() < size.bytes / 2 + RESERVE_SEGMENTS * length;
         let gain_min = match is_short {
+            true if self.available_bytes() < self.reserve_bytes() => {
+                size.checkpoint_bytes.max(length)
+            }
             true => size.checkpoint_bytes + length,
             false => (2 * size.checkpoint_bytes + 4 * length).max(size.bytes / 4),
         };
         let repaired = self.cleaner.repaired_bytes;
         let is_needed = self.cleaner.has_bad_frame
             || repaired > 0 && (size.missing == 0 || repaired > 4 * gain_min);
-        if is_needed {
+        if is_needed && self.available_bytes() >= 2 * size.checkpoint_bytes + MARGIN_BYTES {
             return Cycle::Copying(VecDeque::new());
         }
         let spare = (self.journal.segments.end()).saturating_sub(self.journal.end);
-        let garbage = (self.journal.segments.bytes()).saturating_sub(spare + size.bytes);
+        let live = size.bytes - size.missing_bytes;
+        let garbage = (self.journal.segments.bytes()).saturating_sub(spare + live);
         let (end, bytes) = self.cleaner.planned_at;
         let changed = self.journal.end.saturating_sub(end) + bytes.saturating_sub(size.bytes);
         // Planning looks at every message, which must not happen for each few that come or go.
         let changed_min = if is_short { length / 2 } else { gain_min / 4 };
-        if garbage < gain_min || changed < changed_min || self.cleaner.hold_ticks > 0 && !is_short {
+        let has_changed = changed > 0 || self.cleaner.planned_index != self.commit_index;
+        let is_due = changed >= changed_min || has_changed && self.cleaner.plan_ticks == 0;
+        if garbage < gain_min || !is_due || self.cleaner.hold_ticks > 0 && !is_short {
             return Cycle::Idle;
         }
         self.cleaner.planned_at = (self.journal.end, size.bytes);
-        let (sparse, gain) = self.choose_segments();
+        (self.cleaner.planned_index, self.cleaner.plan_ticks) = (self.commit_index, PLAN_TICKS);
+        let (sparse, gain) = self.choose_segments(is_short);
         match gain >= gain_min {
             true => Cycle::Copying(self.messages_in(&sparse)),
             false => Cycle::Idle,
@@ -218,7 +304,7 @@ impl Store {
     }
 
     /// The segments to copy messages out of, and the space that a cycle would free.
-    fn choose_segments(&self) -> (BTreeSet<u64>, u64) {
+    fn choose_segments(&self, is_short: bool) -> (BTreeSet<u64>, u64) {
         let length = self.anchor.segment_bytes;
         let costs = self.costs(&self.state);
         let old = self
@@ -227,7 +313,8 @@ impl Store {
             .numbers
             .range(..self.replay_from(0) / length);
         let old = old.map(|&number| (costs.get(&number).copied().unwrap_or(0), number));
-        let mut old: Vec<(u64, u64)> = old.filter(|(cost, _)| *cost < length / 2).collect();
+        let cost_max = if is_short { length / 4 * 3 } else { length / 2 };
+        let mut old: Vec<(u64, u64)> = old.filter(|(cost, _)| *cost < cost_max).collect();
         old.sort_unstable();
         let needed = self.cleaner.size.checkpoint_bytes + 2 * length;
         let mut budget = (self.available_bytes().saturating_sub(needed)).min(COPIED_BYTES_MAX);
@@ -309,7 +396,7 @@ impl Store {
         membership: Option<Membership>,
     ) -> io::Result<()> {
         (self.cleaner.has_bad_frame, self.cleaner.repaired_bytes) = (false, 0);
-        if !self.journal.reserve(4_096)? {
+        if !self.journal.reserve(MARGIN_BYTES)? {
             return Ok(());
         }
         let covered = self.tail.len() - (marks.last_index - marks.commit_index) as usize;

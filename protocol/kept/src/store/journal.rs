@@ -105,9 +105,13 @@ impl Journal {
 
     /// Makes sure that so many more bytes can be written; returns false if the disk is full.
     pub(super) fn reserve(&mut self, bytes: u64) -> io::Result<bool> {
-        // Padding, and the seal.
-        let until = self.position() + bytes + 2 * HEADER_BYTES;
+        let until = self.segments.end() + self.shortfall(bytes);
         self.segments.allocate(until)
+    }
+
+    /// What the segments lack for so many more bytes, with padding and the seal.
+    pub(super) fn shortfall(&self, bytes: u64) -> u64 {
+        (self.position() + bytes + 2 * HEADER_BYTES).saturating_sub(self.segments.end())
     }
 
     /// Writes and syncs the frame, and seals it.

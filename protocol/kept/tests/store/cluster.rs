@@ -3,13 +3,13 @@
 //! It checks what holds whatever the clients do: equal states at equal indexes, one reply to each query, and the limit for the files.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
+use std::io::{self, Write as _};
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_kept::{
     Attempted, Config, ConsumerId, Delivery, Envelope, Keeper, KeeperStatus, Now, OpenError,
-    Output, Query, QueryId, Reply,
+    Output, Query, QueryId, Reply, Trouble,
 };
 use rolecast_membership::{May, NodeId, Time};
 
@@ -19,6 +19,8 @@ use crate::disk::SimDisk;
 pub(crate) const CLIENT: NodeId = NodeId::from_bytes([7; 32]);
 /// What a correct wall clock shows at the start.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
+/// The longest time that a message travels.
+pub(crate) const DELAY_MS_MAX: u64 = 4_096;
 
 pub(crate) struct Cluster {
     pub(crate) rng: ChaCha8Rng,
@@ -56,9 +58,15 @@ pub(crate) struct Network {
     pub(crate) fault_rate: f64,
     /// The links that carry nothing, from one node to another.
     pub(crate) cut: BTreeSet<(usize, usize)>,
+    /// Decides by sender, receiver and [`kind_of`] whether a message passes.
+    pub(crate) filter: Option<Box<Filter>>,
+    /// How often a keeper was sent another one's state.
+    pub(crate) state_transfers: u64,
     /// Every message between keepers, encoded, with its receiver.
     pub(crate) tap: Option<Vec<(usize, Vec<u8>)>>,
 }
+
+pub(crate) type Filter = dyn FnMut(usize, usize, &str) -> bool;
 
 pub(crate) enum Input {
     Message(Envelope),
@@ -276,6 +284,15 @@ impl Cluster {
         if let Some(tap) = &mut self.network.tap {
             tap.push((to, postcard::to_stdvec(&envelope).expect("it encodes")));
         }
+        if let Some(filter) = &mut self.network.filter
+            && !filter(from, to, kind_of(&envelope))
+        {
+            return;
+        }
+        let trouble = (self.nodes[to].keeper.as_ref()).and_then(|it| it.status().trouble);
+        if trouble == Some(Trouble::CatchingUp) && kind_of(&envelope) == "Pieces" {
+            self.network.state_transfers += 1;
+        }
         let rate = self.network.fault_rate;
         if self.network.cut.contains(&(from, to)) || self.rng.random_bool(rate) {
             return;
@@ -290,7 +307,7 @@ impl Cluster {
 
     pub(crate) fn delay_ms(&mut self) -> u64 {
         match self.rng.random_bool(self.network.fault_rate) {
-            true => 1 << self.rng.random_range(3..13),
+            true => DELAY_MS_MAX >> self.rng.random_range(0..10),
             false => self.rng.random_range(1..4),
         }
     }
@@ -319,17 +336,15 @@ impl Cluster {
     fn check(&mut self, node: usize) {
         let own = &mut self.nodes[node];
         let keeper = own.keeper.as_ref().expect("it has just run");
-        let status = keeper.status();
-        let is_new =
-            std::mem::replace(&mut own.checked_index, status.commit_index) != status.commit_index;
-        if !is_new || keeper.damage().is_some() {
-            return;
-        }
-        if let Some(states) = &mut self.states {
-            let (index, hash) = keeper.fingerprint();
-            let is_same = *states.entry(index).or_insert(hash) == hash;
+        let index = keeper.status().commit_index;
+        let is_new = std::mem::replace(&mut own.checked_index, index) != index;
+        if let Some(states) = &mut self.states
+            && is_new
+            && keeper.damage().is_none()
+        {
+            let (_, hash) = keeper.fingerprint();
             assert!(
-                is_same,
+                *states.entry(index).or_insert(hash) == hash,
                 "node {node} has another state at index {index}, {}",
                 self.describe()
             );
@@ -357,4 +372,23 @@ impl Node {
             None => 0,
         })
     }
+}
+
+/// What a message between keepers is. Only its debug output tells.
+fn kind_of(envelope: &Envelope) -> &'static str {
+    let mut start = [0; 256];
+    // It fails where the buffer ends.
+    let _ = write!(&mut start[..], "{envelope:?}");
+    let start = String::from_utf8_lossy(&start);
+    let kinds = [
+        "Report",
+        "Pieces",
+        "Copies",
+        "Fetch",
+        "RequestVote",
+        "Vote",
+        "Append",
+    ];
+    let kind = kinds.into_iter().find(|kind| start.contains(kind));
+    kind.unwrap_or("other")
 }

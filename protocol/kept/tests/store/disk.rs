@@ -39,7 +39,6 @@ pub(crate) struct Directory {
 /// What was done to a directory.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
-    pub(crate) changes: u64,
     /// The segments that were recycled or deleted.
     pub(crate) freed: u64,
     pub(crate) set_aside: u64,
@@ -153,7 +152,6 @@ impl Directory {
 
 impl Directory {
     fn begin_change(&mut self) -> io::Result<()> {
-        self.counts.changes += 1;
         match &mut self.fails_after {
             Some(0) => return Err(io::Error::other("an injected fault")),
             Some(left) => *left -= 1,

@@ -1,8 +1,62 @@
 //! Keepers on simulated disks and a simulated network.
+//!
+//! `KEPT_SEEDS=2000 cargo test -p rolecast-kept --test store` tries more seeds.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `disk.rs`, `cluster.rs` | the simulated machines |
+//! | `script.rs` | steps for tests that follow a script |
+//! | `plain.rs` | a store's life without faults |
+//! | `world.rs`, `world/` | random clients and faults, and the ledger that checks what clients see |
+//! | `directed.rs` | schedules that chance rarely finds |
+//! | `recovery.rs` | damage to a majority, backups, and another number of seats |
+//! | `formats.rs` | a store of each format version, and mangled messages |
+//! | `canaries.rs` | planted bugs, and what finds each |
 
-#![expect(dead_code, reason = "the faults have no schedule yet")]
-
+mod canaries;
 mod cluster;
+mod directed;
 mod disk;
+mod formats;
 mod plain;
+mod recovery;
 mod script;
+mod world;
+
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use rolecast_test_support::effort;
+
+/// A sweep ends after this many failures.
+const FAILURES_MAX: usize = 10;
+
+/// Which seeds to try: `KEPT_SEEDS=7000` the first ones, `KEPT_SEEDS=6999..7000` one of them.
+///
+/// Without that variable, a quick run tries half of the `thorough` number.
+#[expect(clippy::disallowed_methods, reason = "a test is told how long to look")]
+fn seeds(thorough: u64) -> Range<u64> {
+    let Ok(seeds) = std::env::var("KEPT_SEEDS") else {
+        return 0..effort(thorough / 2, thorough);
+    };
+    let (first, end) = seeds.split_once("..").unwrap_or(("0", &seeds));
+    let number = |text: &str| text.parse().expect("KEPT_SEEDS has numbers");
+    number(first)..number(end)
+}
+
+/// Runs a test with each seed, and prints the lines that repeat its failures. Returns the number of seeds.
+fn sweep(thorough: u64, mut run: impl FnMut(u64)) -> u64 {
+    let (seeds, thread) = (seeds(thorough), std::thread::current());
+    let test = thread.name().filter(|name| *name != "main").unwrap_or("");
+    let failed = seeds.clone().filter_map(|seed| {
+        catch_unwind(AssertUnwindSafe(|| run(seed))).err()?;
+        let end = seed + 1;
+        let line =
+            format!("KEPT_SEEDS={seed}..{end} cargo test -p rolecast-kept --test store {test}");
+        eprintln!("{line}");
+        Some(line)
+    });
+    let failed: Vec<String> = failed.take(FAILURES_MAX).collect();
+    assert!(failed.is_empty(), "to repeat:\n{}", failed.join("\n"));
+    seeds.end - seeds.start
+}

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use rolecast_kept::{
     Attempted, BatchBuilder, ConsumerId, ConsumerSettings, Delivery, Found, Kind, Message,
-    Properties, Query, Reply, RoleStatus, Stored, Verdict,
+    Properties, Query, Reply, RoleStatus, Stored, Trouble, Verdict,
 };
 use rolecast_membership::RoleName;
 
 use crate::cluster::{CLIENT, Cluster, Event, Input};
+use crate::disk::Image;
 
 pub(crate) const PLAIN: Properties<'static> = Properties {
     origin: CLIENT,
@@ -56,6 +57,29 @@ impl Cluster {
 
     pub(crate) fn cut_all_power(&mut self) {
         self.all().for_each(|node| self.cut_power(node));
+    }
+
+    /// Restarts a keeper with other files.
+    pub(crate) fn replace_disk(&mut self, node: usize, image: Image) {
+        self.kill(node);
+        self.nodes[node].disk.lock().restore(image);
+        self.start(node);
+    }
+
+    /// Restarts a keeper with a flipped bit in this payload.
+    pub(crate) fn damage(&mut self, node: usize, payload: &str) {
+        let mut image = self.nodes[node].disk.lock().image();
+        let byte = image.values_mut().find_map(|file| {
+            let mut windows = file.windows(payload.len());
+            let at = windows.position(|it| it == payload.as_bytes())?;
+            Some(&mut file[at])
+        });
+        *byte.expect("the payload is on the disk") ^= 1;
+        self.replace_disk(node, image);
+    }
+
+    pub(crate) fn troubles(&self) -> Vec<Option<Trouble>> {
+        Vec::from_iter(self.all().map(|node| self.status(node)?.trouble))
     }
 
     pub(crate) fn run_for(&mut self, ms: u64) {

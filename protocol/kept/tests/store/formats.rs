@@ -1,0 +1,141 @@
+//! What keepers read from disks and from each other.
+//!
+//! `testdata/store-N` is the directory of a keeper with the format version N. Its files are never written again.
+
+use std::fs;
+use std::path::Path;
+
+use rand::RngExt as _;
+use rolecast_kept::{
+    Config, Envelope, Keeper, Message, OpenError, Outcome, Properties, Query, Reply, Stored,
+};
+
+use crate::cluster::{Cluster, Input};
+use crate::disk::Image;
+use crate::script::{PLAIN, consumer, role, store_query};
+use crate::sweep;
+
+const BYTES_MAX: u64 = 256 << 10;
+
+fn stored(version: u32) -> Image {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/store-{version}"));
+    let files = fs::read_dir(folder).unwrap().map(Result::unwrap);
+    let read = |file: fs::DirEntry| {
+        (
+            file.file_name().into_string().unwrap(),
+            fs::read(file.path()).unwrap(),
+        )
+    };
+    files.map(read).collect()
+}
+
+#[test]
+fn a_store_of_version_1_opens_whole() {
+    let mut cluster = Cluster::new(1, BYTES_MAX, 1);
+    cluster.now_ms = 60_000;
+    cluster.replace_disk(0, stored(1));
+    // The same was done before the last checkpoint and after it.
+    for name in ["checkpointed", "logged"] {
+        let all = cluster.read(name);
+        let positions = Vec::from_iter(all.iter().map(|it| it.position));
+        assert_eq!(positions, [1, 2, 4, 5]);
+        assert_eq!(
+            cluster.payloads(name),
+            ["keyed", "rejected", "delayed", "waiting"]
+        );
+        assert_eq!(all[0].message.headers().get("region"), Some("eu"));
+        let Reply::Messages(last) = cluster.ask(Query::Last(role(name), "shoes".into())) else {
+            panic!("the key is not found");
+        };
+        assert_eq!(last.items[0].position, 1);
+        let Reply::Dead(dead) = cluster.ask(Query::Dead(role(name), 0)) else {
+            panic!("the dead letters are not found");
+        };
+        assert_eq!(
+            (dead.items[0].found.position, &*dead.items[0].reason),
+            (2, "no stock")
+        );
+        let outcome = cluster.ask(Query::Outcome {
+            role: role(name),
+            position: 3,
+            is_job: true,
+            wait_ms: 0,
+        });
+        assert!(
+            matches!(outcome, Reply::Outcome(Outcome::Taken(Some(result))) if result.payload() == "result")
+        );
+        let repeat = Message::new(
+            &Properties {
+                id: "order-17",
+                ..PLAIN
+            },
+            b"",
+        );
+        assert_eq!(
+            cluster.try_store(name, &[repeat]),
+            Reply::Stored(vec![Stored::Duplicate(1)])
+        );
+        let next = &cluster.take(&consumer(name, "default"), 1)[0];
+        assert_eq!((next.position, next.attempt, next.is_last), (5, 2, true));
+        assert_eq!(cluster.store(name, b"new"), 6);
+    }
+}
+
+#[test]
+fn a_store_of_a_later_version_is_refused_and_left_alone() {
+    let mut image = stored(1);
+    for block in image.get_mut("store").unwrap().chunks_mut(4_096) {
+        block["rolecast store ".len()] = b'2';
+        let (contents, checksum) = block.split_at_mut(4_092);
+        checksum.copy_from_slice(&crc32fast::hash(contents).to_le_bytes());
+    }
+    let cluster = Cluster::new(1, BYTES_MAX, 1);
+    let disk = cluster.nodes[0].disk.clone();
+    disk.lock().restore(image.clone());
+    let config = Config {
+        seat: 1,
+        seats: 1,
+        bytes_max: BYTES_MAX,
+        seed: 1,
+    };
+    let opened = Keeper::open(cluster.now(0), config, Box::new(disk.clone()));
+    assert!(matches!(opened, Err(OpenError::LaterFormat)));
+    assert!(disk.lock().image() == image);
+}
+
+/// Messages are mangled just after they were sent, so that most of them are still awaited.
+#[test]
+fn mangled_messages_panic_no_keeper() {
+    sweep(40, |seed| {
+        let mut cluster = Cluster::founded(3, BYTES_MAX, seed);
+        cluster.subscribe(&consumer("a", "b"));
+        (cluster.states, cluster.network.tap) = (None, Some(Vec::new()));
+        for step in 0..4_000 {
+            let node = cluster.rng.random_range(0..3);
+            match step % 1_000 {
+                999 => cluster.replace_disk(node, Image::new()),
+                step if step % 20 == 0 => {
+                    let messages = [Message::new(&PLAIN, &[1; 300])];
+                    cluster.query(node, store_query(cluster.now_ms, "a", &messages), 0);
+                }
+                _ => {}
+            }
+            cluster.step(u64::MAX);
+            for (to, mut bytes) in cluster.network.tap.replace(Vec::new()).unwrap() {
+                // The incarnations come first, and a message with another one is not read.
+                let at = cluster
+                    .rng
+                    .random_range(bytes.len().min(22) - 1..bytes.len().min(120));
+                let mangled = match cluster.rng.random_range(0..40) {
+                    0 => vec![cluster.rng.random()],
+                    1 => [&[0xff; 9][..], &[1]].concat(),
+                    _ => continue,
+                };
+                bytes.splice(at..=at, mangled);
+                if let Ok(envelope) = postcard::from_bytes::<Envelope>(&bytes) {
+                    cluster.give(to, Input::Message(envelope));
+                }
+            }
+        }
+    });
+}

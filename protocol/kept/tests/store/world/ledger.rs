@@ -1,0 +1,484 @@
+//! What clients and workers have seen, and the promises that all of it has to keep.
+//!
+//! The ledger knows nothing of the keepers. Where it cannot know what has happened, such as a purge without a reply, it allows both.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_kept::{
+    ConsumerId, ConsumerSettings, DeadLetter, Delivery, Found, Kind, Message, Outcome, Page, Query,
+    Reply, Verdict,
+};
+use rolecast_queue::BackOff;
+
+use crate::script::consumer;
+
+pub(super) const JOBS: &str = "jobs";
+/// The last one has no consumer.
+pub(crate) const ROLES: [&str; 4] = ["orders", "steps", JOBS, "unread"];
+/// The first so many exist before any message, and stay. The last one comes and goes.
+pub(super) const STEADY: usize = 4;
+pub(super) const SUBSCRIPTIONS: [Subscription; STEADY + 1] = [
+    Subscription::steady("orders", "billing"),
+    Subscription {
+        region: Some("eu"),
+        ..Subscription::steady("orders", "europe")
+    },
+    Subscription {
+        is_in_order: true,
+        ..Subscription::steady("steps", "ordered")
+    },
+    Subscription::steady(JOBS, "default"),
+    Subscription {
+        region: Some("us"),
+        is_steady: false,
+        ..Subscription::steady("orders", "visitor")
+    },
+];
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Subscription {
+    role: &'static str,
+    name: &'static str,
+    region: Option<&'static str>,
+    pub(super) is_in_order: bool,
+    pub(super) is_steady: bool,
+}
+
+pub(super) struct Ledger {
+    /// By the serial number with which their payloads begin.
+    sent: Vec<Sent>,
+    roles: BTreeMap<&'static str, Role>,
+    clock_error_ms: u64,
+}
+
+#[derive(Default)]
+struct Role {
+    /// The serial number at each position that was seen.
+    serials: BTreeMap<u64, usize>,
+    ids: BTreeMap<String, u64>,
+    /// The positions of each purge, and whether it is only for one region.
+    purges: Vec<(Range<u64>, bool)>,
+}
+
+struct Sent {
+    sender: usize,
+    role: &'static str,
+    message: Message,
+    sent_ms: u64,
+    position: Option<u64>,
+    confirmed_ms: Option<u64>,
+    is_not_stored: bool,
+    /// By the names of steady consumers.
+    work: BTreeMap<&'static str, Work>,
+}
+
+/// What one consumer's workers have done with one message.
+#[derive(Debug, Default)]
+struct Work {
+    /// The attempts that were not returned, with their feeds.
+    attempts: BTreeMap<u32, u64>,
+    done: BTreeSet<u32>,
+    /// The attempts whose failure makes a dead letter.
+    fatal: BTreeSet<u32>,
+    /// The last attempt, once the store has said that it is finished.
+    decided: Option<u32>,
+    /// Whether the last list of dead letters had it.
+    is_dead: bool,
+}
+
+impl Subscription {
+    const fn steady(role: &'static str, name: &'static str) -> Self {
+        Subscription {
+            role,
+            name,
+            region: None,
+            is_in_order: false,
+            is_steady: true,
+        }
+    }
+
+    pub(super) fn of(id: &ConsumerId) -> Self {
+        let own = SUBSCRIPTIONS.into_iter().find(|it| it.name == id.name);
+        own.expect("no other consumer was created")
+    }
+
+    pub(super) fn id(&self) -> ConsumerId {
+        consumer(self.role, self.name)
+    }
+
+    pub(super) fn query(&self) -> Query {
+        let pauses = Duration::from_millis(50)..Duration::from_secs(1);
+        let settings = ConsumerSettings {
+            conditions: (self.region).map(|region| vec![("region".into(), region.into())]),
+            attempts: Some(2),
+            back_off: Some(BackOff::doubling(pauses)),
+            is_in_order: Some(self.is_in_order),
+        };
+        Query::Subscribe(self.id(), settings)
+    }
+
+    fn matches(&self, sent: &Sent) -> bool {
+        self.role == sent.role && self.region.is_none_or(|region| sent.is_in(region))
+    }
+}
+
+impl Sent {
+    fn is_in(&self, region: &str) -> bool {
+        self.message.headers().get("region") == Some(region)
+    }
+
+    fn was_confirmed_before(&self, ms: u64) -> bool {
+        self.confirmed_ms.is_some_and(|confirmed| confirmed < ms)
+    }
+
+    /// The steady consumers that have to get it.
+    fn consumers(&self) -> Vec<&'static str> {
+        let steady = SUBSCRIPTIONS[..STEADY].iter();
+        let matching = steady.filter(|it| it.matches(self));
+        matching.map(|it| it.name).collect()
+    }
+}
+
+/// What senders and workers report.
+impl Ledger {
+    pub(super) fn new(clock_error_ms: u64) -> Self {
+        Ledger {
+            sent: Vec::new(),
+            roles: ROLES.map(|name| (name, Role::default())).into(),
+            clock_error_ms,
+        }
+    }
+
+    pub(super) fn next_payload(&self, bytes: usize) -> Vec<u8> {
+        let mut payload = vec![self.sent.len() as u8 | 1; bytes];
+        payload[..8].copy_from_slice(&(self.sent.len() as u64).to_le_bytes());
+        payload
+    }
+
+    pub(super) fn last_position(&self, role: &str) -> u64 {
+        let last = self.roles[role].serials.keys().next_back();
+        last.copied().unwrap_or(0)
+    }
+
+    pub(super) fn on_sent(
+        &mut self,
+        sender: usize,
+        role: &'static str,
+        message: Message,
+        sent_ms: u64,
+    ) -> usize {
+        self.sent.push(Sent {
+            sender,
+            role,
+            message,
+            sent_ms,
+            position: None,
+            confirmed_ms: None,
+            is_not_stored: false,
+            work: BTreeMap::new(),
+        });
+        self.sent.len() - 1
+    }
+
+    pub(super) fn on_not_stored(&mut self, serial: usize) {
+        let sent = &mut self.sent[serial];
+        assert_eq!(
+            sent.position, None,
+            "a message that was not stored is there"
+        );
+        sent.is_not_stored = true;
+    }
+
+    pub(super) fn on_confirmed(&mut self, serial: usize, position: u64, now_ms: u64) {
+        self.place(serial, position);
+        self.sent[serial].confirmed_ms = Some(now_ms);
+    }
+
+    pub(super) fn on_duplicate(&mut self, serial: usize, position: u64) {
+        assert_ne!(self.sent[serial].message.properties().id, "");
+        self.on_not_stored(serial);
+        self.place_id(serial, position);
+    }
+
+    pub(super) fn on_delivery(&mut self, to: Subscription, feed: u64, it: &Delivery, now_ms: u64) {
+        let (position, attempt) = (it.position, it.attempt);
+        let serial = self.see(to.role, position, &it.message);
+        let sent = &self.sent[serial];
+        assert!(
+            to.matches(sent),
+            "{to:?} gets {position} despite its filter"
+        );
+        let due_ms = sent.sent_ms + it.message.properties().delay_ms;
+        assert!(
+            now_ms + self.clock_error_ms >= due_ms,
+            "{to:?} gets {position} at {now_ms} ms, and it is due at {due_ms}"
+        );
+        if !to.is_steady {
+            return;
+        }
+        let earlier = self.roles[to.role].serials.range(..position);
+        for (at, &serial) in earlier.filter(|_| to.is_in_order) {
+            let work = self.sent[serial].work.get(to.name);
+            let has_ended = work.is_some_and(|it| !it.done.is_empty() || !it.fatal.is_empty());
+            assert!(
+                has_ended || self.may_be_gone(serial, now_ms),
+                "{to:?} gets {position} before {at}"
+            );
+        }
+        let work = self.sent[serial].work.entry(to.name).or_default();
+        // A leader that was replaced may be late with an attempt that it has committed.
+        let mut later = work.attempts.range(attempt..);
+        assert!(
+            later.all(|(number, of)| *number > attempt && *of != feed),
+            "{to:?} gets attempt {attempt} of {position} after {work:?}"
+        );
+        assert!(
+            work.decided.is_none_or(|last| attempt < last),
+            "{to:?} gets {position} after it was finished: {work:?}"
+        );
+        work.attempts.insert(attempt, feed);
+    }
+
+    pub(super) fn on_verdict(&mut self, of: Subscription, delivery: &Delivery, verdict: &Verdict) {
+        let serial = self.roles[of.role].serials[&delivery.position];
+        let Some(work) = self.sent[serial].work.get_mut(of.name) else {
+            return;
+        };
+        match verdict {
+            Verdict::Done(..) => drop(work.done.insert(delivery.attempt)),
+            Verdict::Returned => drop(work.attempts.remove(&delivery.attempt)),
+            Verdict::Failed(_) | Verdict::Lost(_) if !delivery.is_last => {}
+            _ => drop(work.fatal.insert(delivery.attempt)),
+        }
+    }
+
+    pub(super) fn on_recall(&self, of: Subscription, position: u64, now_ms: u64) {
+        let serial = self.roles[of.role].serials[&position];
+        assert!(
+            !of.is_steady || self.may_be_gone(serial, now_ms),
+            "{position} of {of:?} is recalled for no reason"
+        );
+    }
+
+    /// After the drain, each consumer has finished or given up each confirmed message, and each sender's order holds.
+    pub(super) fn audit(&self, now_ms: u64) {
+        let mut last = BTreeMap::new();
+        for (serial, sent) in self.sent.iter().enumerate() {
+            let (role, Some(position)) = (sent.role, sent.position) else {
+                continue;
+            };
+            let before = last.insert((sent.sender, role), position);
+            assert!(
+                before < Some(position),
+                "{position} of {role} is out of order"
+            );
+            for name in sent.consumers() {
+                let work = sent.work.get(name);
+                let has_ended = work.is_some_and(|it| !it.done.is_empty() || it.is_dead);
+                assert!(
+                    has_ended || self.may_be_gone(serial, now_ms),
+                    "{name} has lost {position} of {role}: {work:?}"
+                );
+            }
+        }
+    }
+}
+
+/// What the operator reports. `during` is the time between a query and its reply.
+impl Ledger {
+    pub(super) fn on_query(&mut self, query: &Query) {
+        if let Query::Purge {
+            role,
+            positions,
+            conditions,
+            ..
+        } = query
+        {
+            let purge = (positions.clone(), !conditions.is_empty());
+            self.role_mut(role.as_str()).purges.push(purge);
+        }
+    }
+
+    pub(super) fn on_answer(&mut self, query: &Query, reply: &Reply, during: Range<u64>) {
+        match (query, reply) {
+            (Query::Read(role, from), Reply::Messages(page)) => {
+                self.on_page(role.as_str(), *from, page, &during);
+            }
+            (Query::Last(role, key), Reply::Messages(page)) => {
+                self.on_last(role.as_str(), key, page.items.first(), &during);
+            }
+            (Query::Dead(role, from), Reply::Dead(page)) => {
+                self.on_dead(role.as_str(), *from, page);
+            }
+            (Query::Outcome { role, position, .. }, Reply::Outcome(outcome)) => {
+                let serial = self.roles[role.as_str()].serials.get(position).copied();
+                let is_confirmed = |it: &usize| self.sent[*it].was_confirmed_before(during.start);
+                if let Some(serial) = serial.filter(is_confirmed) {
+                    self.on_outcome(serial, *position, outcome, during.end);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn on_page(&mut self, role: &str, from: u64, page: &Page<Found>, during: &Range<u64>) {
+        let see = |found: &Found| self.see(role, found.position, &found.message);
+        let found: BTreeSet<usize> = page.items.iter().map(see).collect();
+        let serials = &self.roles[role].serials;
+        for (position, &serial) in serials.range(from..page.next.unwrap_or(u64::MAX)) {
+            let sent = &self.sent[serial];
+            let is_done = |name: &&str| sent.work.get(name).is_some_and(|it| !it.done.is_empty());
+            let stays = sent.message.properties().kind == Kind::History
+                || SUBSCRIPTIONS.iter().all(|it| it.role != role)
+                || !sent.consumers().iter().all(is_done);
+            let is_expected = stays && sent.was_confirmed_before(during.start);
+            assert!(
+                !is_expected || found.contains(&serial) || self.may_be_gone(serial, during.end),
+                "{position} of {role} is lost"
+            );
+        }
+    }
+
+    fn on_last(&mut self, role: &str, key: &str, found: Option<&Found>, during: &Range<u64>) {
+        if let Some(found) = found {
+            self.see(role, found.position, &found.message);
+            assert_eq!(found.message.properties().key, key);
+        }
+        let has_key = |sent: &Sent| sent.role == role && sent.message.properties().key == key;
+        let all = self.sent.iter().enumerate().filter(|(_, it)| has_key(it));
+        let confirmed = all.clone().map(|(_, it)| it);
+        let confirmed = confirmed.filter(|it| it.was_confirmed_before(during.start));
+        let newest = confirmed.filter_map(|it| it.position).max();
+        let mut candidates = all.filter(|(_, it)| {
+            !it.is_not_stored && (it.position.is_none() || it.position >= newest)
+        });
+        let is_right = match found {
+            Some(found) => Some(found.position) >= newest,
+            None => newest.is_none() || candidates.any(|(it, _)| self.may_be_gone(it, during.end)),
+        };
+        assert!(is_right, "the key {key} of {role} is not at {newest:?}");
+    }
+
+    fn on_dead(&mut self, role: &str, from: u64, page: &Page<DeadLetter>) {
+        let serials = &self.roles[role].serials;
+        for (_, &serial) in serials.range(from..page.next.unwrap_or(u64::MAX)) {
+            (self.sent[serial].work.values_mut()).for_each(|work| work.is_dead = false);
+        }
+        for dead in &page.items {
+            let position = dead.found.position;
+            let serial = self.see(role, position, &dead.found.message);
+            if dead.consumer != SUBSCRIPTIONS[STEADY].name {
+                let work = self.sent[serial].work.get_mut(dead.consumer.as_str());
+                let work = work.filter(|it| it.fatal.contains(&dead.attempts));
+                let work = work.unwrap_or_else(|| panic!("{position} of {role} has not failed"));
+                work.is_dead = true;
+            }
+        }
+    }
+
+    fn on_outcome(&mut self, serial: usize, position: u64, outcome: &Outcome, now_ms: u64) {
+        let (may_be_gone, sent) = (self.may_be_gone(serial, now_ms), &self.sent[serial]);
+        let is_done = |name: &&str| sent.work.get(name).is_some_and(|it| !it.done.is_empty());
+        let is_right = match outcome {
+            Outcome::Waiting => true,
+            Outcome::Dead { .. } => {
+                sent.role == ROLES[0] || sent.work.values().any(|it| !it.fatal.is_empty())
+            }
+            Outcome::Expired => self.may_be_expired(serial, now_ms),
+            Outcome::Purged => self.may_be_purged(serial),
+            Outcome::Unknown => false,
+            Outcome::Taken(None) => {
+                let consumers = sent.consumers();
+                let lacks_result = sent.role == JOBS && !may_be_gone;
+                !consumers.is_empty() && consumers.iter().all(is_done) && !lacks_result
+            }
+            Outcome::Taken(Some(result)) => match result.properties().kind {
+                Kind::Result {
+                    attempts,
+                    is_dropped,
+                } => {
+                    sent.work.values().any(|it| it.done.contains(&attempts))
+                        && (is_dropped || result.payload() == result_of(position, attempts))
+                }
+                _ => false,
+            },
+        };
+        let (role, work) = (sent.role, &sent.work);
+        assert!(
+            is_right,
+            "{position} of {role} is not {outcome:?} at {now_ms} ms: {work:?}"
+        );
+        if matches!(outcome, Outcome::Taken(_)) {
+            for work in self.sent[serial].work.values_mut() {
+                work.decided = work.done.last().copied();
+            }
+        }
+    }
+}
+
+impl Ledger {
+    /// Returns the serial number of a message that the store has handed out.
+    fn see(&mut self, role: &str, position: u64, message: &Message) -> usize {
+        let payload = message.payload();
+        let serial = u64::from_le_bytes(*payload.first_chunk().expect("it was sent")) as usize;
+        let sent = &self.sent[serial];
+        assert!(sent.role == role && sent.message == *message);
+        self.place(serial, position);
+        serial
+    }
+
+    fn place(&mut self, serial: usize, position: u64) {
+        let sent = &mut self.sent[serial];
+        let role = sent.role;
+        assert!(!sent.is_not_stored, "{position} of {role} was not stored");
+        let before = *sent.position.get_or_insert(position);
+        assert_eq!(before, position, "a message of {role} has two positions");
+        let other = *self
+            .role_mut(role)
+            .serials
+            .entry(position)
+            .or_insert(serial);
+        assert_eq!(other, serial, "{position} of {role} has two messages");
+        self.place_id(serial, position);
+    }
+
+    fn place_id(&mut self, serial: usize, position: u64) {
+        let sent = &self.sent[serial];
+        let (role, id) = (sent.role, sent.message.properties().id.to_owned());
+        if !id.is_empty() {
+            let before = *self.role_mut(role).ids.entry(id).or_insert(position);
+            assert_eq!(before, position, "an id of {role} has two positions");
+        }
+    }
+
+    fn role_mut(&mut self, name: &str) -> &mut Role {
+        self.roles.get_mut(name).expect("no other role is used")
+    }
+
+    fn may_be_gone(&self, serial: usize, now_ms: u64) -> bool {
+        self.may_be_expired(serial, now_ms) || self.may_be_purged(serial)
+    }
+
+    fn may_be_expired(&self, serial: usize, now_ms: u64) -> bool {
+        let sent = &self.sent[serial];
+        now_ms + self.clock_error_ms >= sent.sent_ms + sent.message.properties().ttl_ms
+    }
+
+    fn may_be_purged(&self, serial: usize) -> bool {
+        let sent = &self.sent[serial];
+        let mut purges = self.roles[sent.role].purges.iter();
+        purges.any(|(positions, is_for_one)| {
+            sent.position.is_none_or(|at| positions.contains(&at))
+                && (!is_for_one || sent.is_in("us"))
+        })
+    }
+}
+
+/// What a worker answers in an attempt.
+pub(super) fn result_of(position: u64, attempt: u32) -> Bytes {
+    let text = format!("{position}/{attempt} ");
+    text.repeat(position as usize % 7 * 50).into()
+}
