@@ -16,6 +16,7 @@
 //! | `client.rs` | how a query finds the leader |
 //! | `keeping.rs` | a keeper's task, between the mesh and its thread |
 //! | `thread.rs` | that thread, which alone touches the disk |
+//! | `pulse.rs` | whether that thread has stalled |
 //! | `directory.rs` | its files |
 //! | `delivering.rs` | the leader's task for one consumer |
 
@@ -28,6 +29,7 @@ mod error;
 mod handle;
 mod info;
 mod keeping;
+mod pulse;
 mod sending;
 mod thread;
 mod ticket;
@@ -55,6 +57,7 @@ pub(crate) struct Keepers {
     unsent: batching::Unsent,
     /// The state of this node's keeper, if it is one.
     own: std::sync::Mutex<Option<KeeperStatus>>,
+    pulse: std::sync::Mutex<pulse::Pulse>,
 }
 
 impl Core {
@@ -64,6 +67,11 @@ impl Core {
 }
 
 impl Keepers {
+    fn pulse(&self) -> std::sync::MutexGuard<'_, pulse::Pulse> {
+        // Its times are well-formed at every point.
+        (self.pulse.lock()).unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
     fn own(&self) -> std::sync::MutexGuard<'_, Option<KeeperStatus>> {
         // The option is well-formed at every point.
         (self.own.lock()).unwrap_or_else(std::sync::PoisonError::into_inner)

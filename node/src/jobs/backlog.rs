@@ -353,7 +353,7 @@ impl Backlog {
     }
 
     /// Gives a slot to the next job, or keeps it for reuse until it expires.
-    fn offer(&self, slot: Slot) {
+    pub(super) fn offer(&self, slot: Slot) {
         if !self.grant(slot) && slot.may_be_used_again() {
             self.state().free.push(slot);
         }

@@ -9,6 +9,7 @@ use rolecast_queue::FailedWorkers;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::backlog::{Backlog, QueuedJob};
 use super::outcome::JobError;
 use super::packet::{JobHeader, WorkerRequest};
 use super::retry::AvoidList;
@@ -41,8 +42,17 @@ pub(crate) struct Handout {
     pub(crate) attempt: u32,
     pub(crate) is_last: bool,
     pub(crate) priority: u8,
+    /// See [`rolecast_kept::Delivery::fence`].
+    pub(crate) fence: (u64, u64),
     /// The workers that have failed it, which it avoids.
     pub(crate) failed_workers: FailedWorkers,
+}
+
+/// A [`Handout`]'s place in the backlog.
+pub(crate) struct Enqueued {
+    backlog: Arc<Backlog>,
+    queued: QueuedJob,
+    since: Instant,
 }
 
 /// How the attempt has ended.
@@ -61,19 +71,35 @@ pub(crate) fn workers_of(core: &Core, queue: &RoleName) -> Channel {
 }
 
 impl Handout {
-    /// Waits for a free worker until `recalled` resolves, and sends it the job. `running` makes a guard for the time that a worker has it.
+    /// Takes its place in the queue's backlog. Tasks start in any order, so this comes before the message's task.
+    pub(crate) fn enqueue(&self, core: &Core, since: Instant) -> Enqueued {
+        let backlog = core.backlogs().of(core, &self.queue);
+        let avoids = AvoidList::new(&self.failed_workers, self.is_last);
+        let queued = backlog.enqueue(self.priority, since, avoids);
+        Enqueued {
+            backlog,
+            queued,
+            since,
+        }
+    }
+
+    /// Waits for a free worker until `recalled` resolves, and sends it the job.
+    ///
+    /// `running` makes a guard for the time that a worker has it, and says whether it is the only such message; it returns `None` if the message must not be sent any more.
     pub(crate) async fn run<G>(
         &mut self,
         core: &Core,
-        since: Instant,
+        enqueued: Enqueued,
         recalled: impl Future<Output = ()>,
-        running: impl Fn() -> G,
+        running: impl Fn() -> Option<(G, bool)>,
     ) -> Handed {
-        let backlog: Arc<_> = core.backlogs().of(core, &self.queue);
+        let Enqueued {
+            backlog,
+            mut queued,
+            since,
+        } = enqueued;
         let mut recalled = std::pin::pin!(recalled);
         loop {
-            let avoids = AvoidList::new(&self.failed_workers, self.is_last);
-            let mut queued = backlog.enqueue(self.priority, since, avoids);
             let slot = tokio::select! {
                 biased;
                 () = &mut recalled => None,
@@ -83,18 +109,28 @@ impl Handout {
             let Some(slot) = slot else {
                 return Handed::Recalled;
             };
-            let _running = running();
+            let Some((_running, is_alone)) = running() else {
+                backlog.offer(*slot);
+                return Handed::Recalled;
+            };
+            // A reused slot can race with a granted one, which would mix up the order for a worker that takes one at a time.
+            let reuses_slot = !is_alone && slot.may_be_used_again();
             let header = JobHeader {
                 attempt: self.attempt,
                 priority: self.priority,
                 is_awaited: true,
                 is_granted: slot.is_granted,
-                reserves_slot: slot.may_be_used_again(),
+                reserves_slot: reuses_slot,
             };
             let handed = match self.send(core, slot.worker, header).await {
-                AttemptOutcome::Refused => continue,
+                AttemptOutcome::Refused => {
+                    queued = self.enqueue(core, since).queued;
+                    continue;
+                }
                 AttemptOutcome::Done(result) => {
-                    backlog.reuse(*slot);
+                    if reuses_slot {
+                        backlog.reuse(*slot);
+                    }
                     return Handed::Done(slot.worker, result);
                 }
                 AttemptOutcome::Rejected(JobError::Failed { reason, .. }) => {
@@ -120,7 +156,8 @@ impl Handout {
             headers: &self.headers,
             end_by: deadline_in(Duration::MAX),
         };
-        let request = WorkerRequest::Kept(header, self.origin, Box::new(self.kept.clone()));
+        let request =
+            WorkerRequest::Kept(header, self.origin, Box::new(self.kept.clone()), self.fence);
         let reply = attempt.request(&request).await;
         match reply.as_ref().is_err_and(is_dropped) {
             // A worker of release `49012fe` gets a plain job.

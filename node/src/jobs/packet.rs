@@ -44,8 +44,8 @@ pub(super) enum WorkerRequest {
     NamedChunk(ChunkHeader, PartName),
     /// A client withdraws its parts of a keyed job. The answer is empty.
     Withdraw { submission: u64 },
-    /// As `Job`, for a kept message of this sender.
-    Kept(JobHeader, NodeId, Box<KeptJob>),
+    /// As `Job`, for a kept message of this sender, with the fence of the leading keeper.
+    Kept(JobHeader, NodeId, Box<KeptJob>, (u64, u64)),
 }
 
 /// The retry policy and state of a detached job.

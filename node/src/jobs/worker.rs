@@ -258,6 +258,8 @@ pub(super) struct Inner {
     /// The next report, except for the number of free slots.
     pub(super) report: WorkerReport,
     details: ReportDetails,
+    /// The fence of the latest leading keeper that has sent a job.
+    leader: (u64, u64),
 }
 
 /// A job that has arrived, and that the program has not taken yet.
@@ -413,7 +415,11 @@ impl WorkerState {
             return;
         };
         let (header, from, kept) = match header {
-            WorkerRequest::Kept(header, origin, kept) => {
+            WorkerRequest::Kept(header, origin, kept, fence) => {
+                if !self.lock().accepts_leader(fence) {
+                    self.lock().on_arrived(header.is_granted);
+                    return self.requeue(ReplyTo::Client(responder));
+                }
                 (WorkerRequest::Job(header), origin, Some(kept))
             }
             other => (other, from, None),
@@ -465,10 +471,7 @@ impl WorkerState {
             ReadyJob::Single { header, .. } | ReadyJob::Keyed { header, .. } => header.is_granted,
         };
         let mut inner = self.lock();
-        match is_granted {
-            true => inner.report.arrived += 1,
-            false => drop(inner.reserved.pop_front()),
-        }
+        inner.on_arrived(is_granted);
         if inner.free(now) > 0 {
             inner.waiting.push_back(job);
             drop(inner);
@@ -586,6 +589,23 @@ impl WorkerState {
 }
 
 impl Inner {
+    /// A job has used up a granted slot, or a reserved one.
+    fn on_arrived(&mut self, is_granted: bool) {
+        match is_granted {
+            true => self.report.arrived += 1,
+            false => drop(self.reserved.pop_front()),
+        }
+    }
+
+    /// Whether a job is not from a former leader of the keepers, whose successor may have finished it long ago.
+    fn accepts_leader(&mut self, (group, leader): (u64, u64)) -> bool {
+        let is_former = group == self.leader.0 && leader < self.leader.1;
+        if !is_former {
+            self.leader = (group, leader);
+        }
+        !is_former
+    }
+
     /// When the grace period after the program's last poll ends.
     fn grace_ends_at(&self) -> Option<Instant> {
         match self.polling {

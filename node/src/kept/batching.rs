@@ -44,6 +44,7 @@ pub(super) struct Placed {
 struct Outgoing {
     role: RoleName,
     message: Message,
+    began: Instant,
     deadline: Instant,
     /// `None` once its sender has an answer.
     done: Option<oneshot::Sender<Result<Placed, KeptError>>>,
@@ -67,7 +68,7 @@ pub(super) async fn store(
     message: Message,
     deadline: Instant,
 ) -> Result<Placed, KeptError> {
-    let unsent = &core.keepers().unsent;
+    let (unsent, began) = (&core.keepers().unsent, Instant::now());
     let cost = (message.as_bytes().len() + MESSAGE_BYTES) as u32;
     let closed = || KeptError::from(NotSent::Closed(core.closed_reason()));
     let turn = unsent.turn(core, deadline).await?;
@@ -90,6 +91,7 @@ pub(super) async fn store(
     let outgoing = Outgoing {
         role,
         message,
+        began,
         deadline,
         done: Some(done),
         _room: room,
@@ -128,6 +130,7 @@ async fn run(core: Core, receiver: mpsc::UnboundedReceiver<Outgoing>) {
         number: 0,
         receiver,
         waiting: VecDeque::new(),
+        refused_at: None,
     };
     tokio::select! {
         biased;
@@ -142,6 +145,8 @@ struct Batcher {
     number: u64,
     receiver: mpsc::UnboundedReceiver<Outgoing>,
     waiting: VecDeque<Outgoing>,
+    /// When a message last failed because the store was full.
+    refused_at: Option<Instant>,
 }
 
 impl Batcher {
@@ -162,8 +167,13 @@ impl Batcher {
         self.receive();
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while batch.len() < BatchBuilder::MESSAGES_MAX
-            && let Some(next) = self.waiting.pop_front()
+            && let Some(mut next) = self.waiting.pop_front()
         {
+            // A smaller message might fit, and would leave a hole in its sender's order.
+            if Some(next.began) <= self.refused_at {
+                next.is_awaited_after(next.deadline, &KeptError::Full);
+                continue;
+            }
             bytes += next.message.as_bytes().len() + next.role.as_str().len();
             if bytes > BatchBuilder::BYTES_MAX && !batch.is_empty() {
                 self.waiting.push_front(next);
@@ -202,12 +212,19 @@ impl Batcher {
             };
             error = match attempts.next(&self.core, &query, deadline).await {
                 Ok(Reply::Stored(outcomes)) => return answer(batch, outcomes),
+                Ok(Reply::FullWithRepeats(known)) => {
+                    answer_repeats(&mut batch, known);
+                    KeptError::Full
+                }
                 Ok(_) => KeptError::unexpected(),
                 Err(error) => error,
             };
             let goes_on = is_transient(&error)
                 || error == KeptError::Full
                     && Instant::now() < *full_until.get_or_insert(deadline_in(FULL_FOR));
+            if error == KeptError::Full && !goes_on && batch.iter().any(|it| it.done.is_some()) {
+                self.refused_at = Some(Instant::now());
+            }
             let until = deadline_in(2 * PAUSE);
             let own = match attempts.is_unknown {
                 true => error.clone().into_unknown(),
@@ -261,6 +278,20 @@ impl Outgoing {
             let _ = done.send(Err(error.clone()));
         }
         self.done.is_some()
+    }
+}
+
+fn answer_repeats(batch: &mut [Outgoing], known: Vec<Option<u64>>) {
+    for (outgoing, position) in batch.iter_mut().zip(known) {
+        if let Some(position) = position
+            && let Some(done) = outgoing.done.take()
+        {
+            // The sender may have gone.
+            let _ = done.send(Ok(Placed {
+                position,
+                is_duplicate: true,
+            }));
+        }
     }
 }
 

@@ -162,22 +162,24 @@ impl Feed {
                 Kind::Job(options) => options.priority,
                 _ => 0,
             },
+            fence: delivery.fence,
             failed_workers: self.failed.remove(&position).unwrap_or_default(),
         };
         let (recall, recalled) = oneshot::channel();
         self.recalls.insert(position, recall);
         self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
-        let (core, running, since) = (
-            self.core.clone(),
-            Arc::clone(&self.running),
-            self.last_offered,
-        );
+        let enqueued = handout.enqueue(&self.core, self.last_offered);
+        let (core, running) = (self.core.clone(), Arc::clone(&self.running));
+        let offered_at = Instant::now();
         self.attempts.spawn(async move {
+            let begin = || {
+                core.keepers()
+                    .pulse()
+                    .has_run_since(offered_at)
+                    .then(|| Running::begin(&running))
+            };
             let recalled = async { drop(recalled.await) };
-            let verdict = match handout
-                .run(&core, since, recalled, || Running::begin(&running))
-                .await
-            {
+            let verdict = match handout.run(&core, enqueued, recalled, begin).await {
                 Handed::Done(worker, result) => Verdict::Done(worker, result),
                 Handed::Failed(reason) => Verdict::Failed(reason),
                 Handed::Rejected(reason) => Verdict::Rejected(reason),
@@ -213,9 +215,10 @@ impl Feed {
 }
 
 impl Running {
-    fn begin(count: &Arc<AtomicUsize>) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Running(Arc::clone(count))
+    /// Also returns whether no other message is running.
+    fn begin(count: &Arc<AtomicUsize>) -> (Self, bool) {
+        let others = count.fetch_add(1, Ordering::Relaxed);
+        (Running(Arc::clone(count)), others == 0)
     }
 }
 

@@ -325,8 +325,15 @@ impl IntoFuture for SendAgain {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
+            let role = self.kept.role()?;
+            if let Some(name) = self.consumer.clone() {
+                let role = role.clone();
+                ConsumerId { role, name }
+                    .queue()
+                    .map_err(KeptError::invalid)?;
+            }
             let query = Query::Revive {
-                role: self.kept.role()?,
+                role,
                 consumer: self.consumer,
                 positions: self.positions,
             };

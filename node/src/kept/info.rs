@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rolecast_kept::{ConsumerStatus, KeeperStatus, Query, Recovery, Reply, RoleStatus};
+use rolecast_kept::{ConsumerStatus, KeeperStatus, Query, Recovery, Reply, RoleStatus, Trouble};
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Filter;
 
@@ -16,6 +16,9 @@ use crate::runtime::encode;
 /// How long a recovery waits for all keepers, and how long it may take to write a checkpoint.
 const KEEPERS_WITHIN: Duration = Duration::from_secs(10);
 const RECOVERED_WITHIN: Duration = Duration::from_secs(60);
+
+/// A keeper whose thread has not run for this long does not work.
+const HANGS_AFTER: Duration = Duration::from_secs(3);
 
 /// What a role has on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,6 +88,8 @@ pub struct KeeperInfo {
     pub missing: u64,
     /// How many entries of the log it has applied.
     pub commit_index: u64,
+    /// Whether it is safe to restart the next keeper: this one works and has every message, or it waits for another one to start.
+    pub is_ready: bool,
 }
 
 /// What [`Node::recover_store`] has done, or would do.
@@ -141,7 +146,11 @@ impl Node {
     /// The state of this node's keeper, if it has a [store](crate::NodeBuilder::store).
     #[must_use]
     pub fn own_keeper(&self) -> Option<KeeperInfo> {
-        let status = self.core().keepers().own().clone()?;
+        let mut status = self.core().keepers().own().clone()?;
+        if self.core().keepers().pulse().silence() > HANGS_AFTER {
+            status.is_leader = false;
+            status.trouble = Some(Trouble::Stopped("its disk does not answer".to_owned()));
+        }
         Some(KeeperInfo::of(self.id(), status))
     }
 
@@ -280,6 +289,7 @@ impl KeeperInfo {
             room_bytes: 0,
             missing: 0,
             commit_index: 0,
+            is_ready: false,
         };
         status.map_or_else(silent, |status| KeeperInfo::of(node, status))
     }
@@ -290,6 +300,10 @@ impl KeeperInfo {
             seats: status.seats,
             node,
             is_leader: status.is_leader,
+            is_ready: match status.trouble {
+                None => status.missing == 0,
+                Some(ref trouble) => matches!(trouble, Trouble::Absent(_)),
+            },
             trouble: status.trouble.map(|trouble| trouble.to_string()),
             bytes: status.bytes,
             bytes_max: status.bytes_max,

@@ -127,6 +127,12 @@ impl OpenStore {
                 "the store is damaged: it is replaced from the other keepers if a majority of theirs is intact; otherwise run `rolecast kept recover`"
             );
         }
+        if keeper.is_new() {
+            tracing::warn!(
+                store = %self.path.display(),
+                "the store is empty, as on a first start; if it should hold messages, stop this node and check the path and its mount"
+            );
+        }
         self.keeper = Some(keeper);
         Ok(())
     }
@@ -314,6 +320,7 @@ impl KeeperThread {
     }
 
     fn carry_out(&mut self) {
+        self.core.keepers().pulse().on_turn();
         let mut packets: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
         // The task ends only with its node.
         let tell = |event| drop(self.events.send(event));

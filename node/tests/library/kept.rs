@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use rolecast::{
     Job, KEPT_BYTES_MAX, KeptError, KeptInfo, MeshSecret, Node, NotSent, StartError, Worker,
 };
@@ -215,11 +215,8 @@ async fn jobs_and_their_results_outlive_the_node() {
 async fn a_full_store_refuses_senders_drains_and_is_used_again() {
     within(async {
         let (node, directory) = one_keeper().await;
-        node.channel("old")
-            .keep(DAY)
-            .multicast("stays")
-            .await
-            .unwrap();
+        let old = node.channel("old").keep(DAY);
+        old.multicast("stays").id("1").await.unwrap();
         let bulk = node.channel("bulk").keep(DAY);
         for _ in 0..2 {
             let mut count = 0;
@@ -230,6 +227,20 @@ async fn a_full_store_refuses_senders_drains_and_is_used_again() {
                 }
             };
             assert_eq!(error, KeptError::Full);
+            let repeat = old
+                .multicast(vec![7; KEPT_BYTES_MAX])
+                .id("1")
+                .timeout(PATIENCE);
+            assert!(repeat.await.unwrap().is_duplicate());
+            let sizes = [KEPT_BYTES_MAX, KEPT_BYTES_MAX, 1];
+            let sent = sizes.map(|size| {
+                bulk.multicast(vec![7; size])
+                    .timeout(PATIENCE)
+                    .into_future()
+            });
+            for sent in join_all(sent).await {
+                assert_eq!(sent.unwrap_err(), KeptError::Full, "none passes another");
+            }
             assert!(count >= 25, "only {count} fit");
             let files = std::fs::read_dir(directory.path()).unwrap();
             let bytes: u64 = files.map(|it| it.unwrap().metadata().unwrap().len()).sum();
