@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Uses a client that openapi-python-client has generated, against a node that is an elector.
+"""Uses a client that openapi-python-client has generated, against a node that is an elector and a keeper.
 
     PYTHONPATH=DIRECTORY tests/browser/generated.py URL
 
@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import rolecast_api
 from rolecast_api import Client, models
+from rolecast_api.api.kept import dead_letters, kept_role, last_kept, send_again
 from rolecast_api.api.node import clients
 from rolecast_api.api.queues import (
     cancel_ticket,
@@ -30,7 +31,7 @@ from rolecast_api.api.queues import (
 from rolecast_api.api.roles import ask, release_claim, renew_claim, reply, send
 from rolecast_api.types import File
 
-from page import PATIENCE_S, Failure, body_of, next_event, passed, request
+from page import PATIENCE_S, Failure, body_of, next_event, passed, request, soon
 
 T = TypeVar("T")
 
@@ -125,7 +126,7 @@ def check_claim(client: Client, stack: ExitStack, url: str) -> None:
 
 
 def check_jobs(client: Client) -> None:
-    def submitted() -> int:
+    def submitted() -> int | str:
         answer = submit.sync("resize", client=client, body=file(BINARY), wait="0")
         return expect(models.Ticket, answer).ticket
 
@@ -160,12 +161,39 @@ def check_jobs(client: Client) -> None:
     passed("the client submits, takes and ends jobs, and follows and cancels tickets")
 
 
+def check_kept(client: Client) -> None:
+    role = "invoices"
+    answer = send.sync(role, client=client, body=file(BINARY), keep="7d", key="k")
+    position = expect(models.SentToKeepers, answer).position
+    same(expect(models.KeptRole, kept_role.sync(role, client=client)).waiting, 1)
+    last = expect(models.KeptMessage, last_kept.sync(role, client=client, key="k"))
+    same(last.payload_hex, BINARY.hex())
+    job = expect(models.Job, take.sync(role, client=client, as_="billing", wait=WAIT))
+    same(job.position, position)
+    same(reject.sync(job.job, client=client, body=file(b"no stock")), None)
+    letters = soon(
+        "it is a dead letter",
+        lambda: expect(models.DeadLetters, dead_letters.sync(role, client=client)).dead,
+        bool,
+    )
+    same(letters[0].reason, "no stock")
+    same(expect(models.SentAgain, send_again.sync(role, client=client)).again, 1)
+
+    answer = submit.sync("print", client=client, keep="1d", wait="0")
+    ticket = expect(models.Ticket, answer).ticket
+    same(
+        expect(models.Ticket, follow_ticket.sync(ticket, client=client)).ticket, ticket
+    )
+    passed("the client keeps messages and jobs, and sends a dead letter again")
+
+
 def main(url: str) -> None:
     with Client(url, raise_on_unexpected_status=True) as client, ExitStack() as stack:
         check_operations(stack, url)
         check_roles(client, stack, url)
         check_claim(client, stack, url)
         check_jobs(client)
+        check_kept(client)
 
 
 if __name__ == "__main__":

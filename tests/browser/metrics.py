@@ -20,6 +20,7 @@ from page import (
     Failure,
     Mesh,
     Missing,
+    await_keeper,
     body_of,
     main,
     passed,
@@ -28,7 +29,14 @@ from page import (
 )
 
 # A family of metrics appears only when the node has what it measures.
-FAMILIES = ("rolecast_elector", "rolecast_queue", "rolecast_program", "rolecast_http")
+FAMILIES = (
+    "rolecast_elector",
+    "rolecast_queue",
+    "rolecast_program",
+    "rolecast_http",
+    "rolecast_kept_consumer",
+    "rolecast_keeper",
+)
 
 
 def check_metrics(rolecast: str, _: str, directory: Path, stack: ExitStack) -> None:
@@ -37,7 +45,7 @@ def check_metrics(rolecast: str, _: str, directory: Path, stack: ExitStack) -> N
     # The program ends by itself, since programs outlive their daemon.
     config = directory / "node.toml"
     config.write_text(
-        "attach = 'host.sock'\nstate-dir = 'state'\nelector = '1/1'\n"
+        "attach = 'host.sock'\nstate-dir = 'state'\nelector = '1/1'\nstore = 'store'\n"
         "[program.broken]\ncommand = ['false']\n"
     )
     mesh = Mesh(rolecast, directory, stack)
@@ -48,6 +56,10 @@ def check_metrics(rolecast: str, _: str, directory: Path, stack: ExitStack) -> N
     job = json.loads(body_of(request(stack, url, "POST v1/queues/resize/take?wait=9")))
     body_of(request(stack, url, f"POST v1/jobs/{job['job']}/done"), 204)
     body_of(submit)
+
+    await_keeper(stack, url)
+    body_of(request(stack, url, "POST v1/roles/orders/messages?keep=1h"))
+    body_of(request(stack, url, "POST v1/queues/orders/take?as=billing&wait=9"))
 
     metrics = soon(
         f"the metrics include {FAMILIES}",

@@ -606,6 +606,54 @@ def check_programs(browser: Browser, mesh: Mesh) -> None:
     passed("the page shows a program, stops it and starts it")
 
 
+def await_keeper(stack: ExitStack, url: str) -> None:
+    soon(
+        "a keeper leads",
+        lambda: body_of(request(stack, url, "GET v1/kept/keepers")),
+        lambda keepers: b'"leads"' in keepers,
+    )
+
+
+def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
+    store = ("--elector", "1/1", "--store", str(mesh.directory / "store"))
+    url = mesh.start("keeper", "node", "--http", "127.0.0.1:0", *store)[1]["http"]
+    await_keeper(stack, url)
+    odd = urllib.parse.quote(MARKUP, safe="")
+
+    def take() -> dict[str, Any]:
+        line = f"POST v1/queues/{odd}/take?as=billing&wait=30"
+        return dict(json.loads(body_of(request(stack, url, line))))
+
+    for number in range(2):
+        send = f"POST v1/roles/{odd}/messages?keep=1h&key={odd}&id={odd}{number}"
+        fields = {"Rolecast-Headers": f"note={odd}"}
+        body_of(request(stack, url, send, MARKUP.encode(), fields=fields))
+        job = take()
+        reject = f"POST v1/jobs/{job['job']}/reject"
+        body_of(request(stack, url, reject, MARKUP.encode()), 204)
+    browser.open(url)
+    soon(
+        "the role and its consumer have two dead letters",
+        lambda: [(row[0], row[4]) for row in browser.rows("#kept-table")],
+        lambda rows: rows == [(MARKUP, "2"), ("billing", "2")],
+    )
+    browser.shows("#keeper-table", "leads")
+    browser.click("#kept-table .kept button")
+    soon(
+        "each letter has its reason, id, key, header and payload as text",
+        lambda: browser.text("#dead-list"),
+        lambda text: text.count(MARKUP) == 10,
+    )
+    browser.click("#dead-list li:last-child button")
+    browser.shows("#dead-outcome", "Sent 1 message again")
+    if (again := take())["position"] != job["position"]:
+        raise Failure(f"another letter was sent again: {again}")
+    browser.click("#dead-again")
+    browser.call("POST", "/alert/accept", {})
+    browser.shows("#dead-note", "There are no dead letters")
+    passed("the page lists kept messages, and shows dead letters and sends them again")
+
+
 def check_console(browser: Browser) -> None:
     if complaints := browser.complaints():
         raise Failure("the console says: " + "; ".join(complaints))
@@ -658,6 +706,9 @@ def check_page(
         check_internal(browser)
         check_address(browser, started["node"])
         check_killed(browser, database, started["node"])
+    kept = directory / "kept"
+    kept.mkdir()
+    check_kept(browser, Mesh(rolecast, kept, stack), stack)
     check_console(browser)
     check_programs(browser, mesh)
 

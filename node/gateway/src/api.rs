@@ -26,6 +26,7 @@ use crate::clients::Clients;
 use crate::describe::{self, unix_ms};
 use crate::hub::{Events, Hub};
 use crate::jobs::{Handoff, Jobs};
+use crate::kept::{self, KeepOptions, KeeperCache};
 use crate::metrics::{self, Counters, Gauges};
 use crate::page::page;
 use crate::problem::Problem;
@@ -35,7 +36,7 @@ use crate::query::{Query, WHERE, decode};
 use crate::readers::Readers;
 use crate::tenants::Tenant;
 use crate::tickets::Tickets;
-use crate::{headers, sending, submitting};
+use crate::{headers, queues, sending, submitting};
 
 /// The largest buffered body. It matches the node's default message size limit.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
@@ -71,6 +72,7 @@ pub(crate) struct Api {
     pub(crate) tickets: Arc<Tickets>,
     /// The node at which the jobs of `tickets` wait.
     pub(crate) ticket_node: Node,
+    pub(crate) kept: KeeperCache,
     pub(crate) clients: Clients,
     pub(crate) programs: Programs,
     pub(crate) counters: Counters,
@@ -127,6 +129,7 @@ impl Api {
             budget,
             node,
             expects_others: false,
+            kept: KeeperCache::default(),
             clients: Clients::default(),
             programs: Programs::default(),
             counters: Counters::default(),
@@ -226,13 +229,7 @@ impl Api {
         let is_post = method == Method::POST;
         let response = match path[..] {
             ["v1", "roles", role, "messages"] if is_post => {
-                let role = sending::role_name_or_pattern(role)?;
-                let headers = headers::from_fields(&parts.headers)?;
-                let query = query(&sending::PARAMETERS)?;
-                match self.send(role.clone(), &query, &headers, body).await {
-                    Err(problem) => return Err(self.explain(problem, role.as_str()).await),
-                    Ok(response) => response,
-                }
+                self.post_message(parts, role, body).await?
             }
             ["v1", "roles", role, "messages"] if method == Method::DELETE => {
                 let query = query(&["after"])?;
@@ -259,15 +256,8 @@ impl Api {
                 self.claims.release(number(claim)?)?;
                 no_content()
             }
-            ["v1", "tickets", ticket] if method == Method::DELETE => {
-                query(&[])?;
-                self.tickets.delete(number(ticket)?)?;
-                no_content()
-            }
-            ["v1", "tickets", ticket] => {
-                self.follow_ticket(&parts.headers, number(ticket)?, &query(&["wait"])?)
-                    .await?
-            }
+            ["v1", "tickets", ticket] => self.ticket(parts, ticket).await?,
+            ["v1", "kept", ref rest @ ..] => Box::pin(self.kept_resource(parts, rest)).await?,
             ["v1", "payloads", payload] => {
                 query(&[])?;
                 let payloads = &self.arrivals.payloads;
@@ -287,7 +277,7 @@ impl Api {
                     .await?
             }
             ["v1", "queues", queue, "take"] => {
-                let query = query(&["wait", "alive", "time_limit", "rate"])?;
+                let query = query(&queues::PARAMETERS)?;
                 // With a body unread, it would not be noticed that the client goes.
                 drop(body::read(body, BODY_BYTES_MAX, &self.budget).await?);
                 return self.take(&parts.headers, role_name(queue)?, &query).await;
@@ -312,6 +302,39 @@ impl Api {
             }
         };
         Ok((response, None))
+    }
+
+    async fn post_message(
+        &self,
+        parts: &Parts,
+        role: &str,
+        body: Incoming,
+    ) -> Result<Response<Body>, Problem> {
+        let name = sending::role_name_or_pattern(role)?;
+        let headers = headers::from_fields(&parts.headers)?;
+        let query = Query::parse(parts.uri.query(), &sending::PARAMETERS)?;
+        if let Some(keep) = KeepOptions::of_message(&query, &parts.headers)? {
+            return Box::pin(self.keep_message(&name, keep, &query, &headers, body)).await;
+        }
+        match self.send(name, &query, &headers, body).await {
+            Err(problem) => Err(self.explain(problem, role).await),
+            sent => sent,
+        }
+    }
+
+    /// Follows or cancels a ticket: `17` is one of this node, and `resize@17` that of a kept job.
+    async fn ticket(&self, parts: &Parts, id: &str) -> Result<Response<Body>, Problem> {
+        let is_delete = parts.method == Method::DELETE;
+        let query = Query::parse(parts.uri.query(), if is_delete { &[] } else { &["wait"] })?;
+        match (id.contains('@'), is_delete) {
+            (true, true) => Box::pin(self.cancel_kept_ticket(id)).await,
+            (true, false) => Box::pin(self.follow_kept_ticket(&parts.headers, id, &query)).await,
+            (false, true) => self.tickets.delete(number(id)?).map(|()| no_content()),
+            (false, false) => {
+                self.follow_ticket(&parts.headers, number(id)?, &query)
+                    .await
+            }
+        }
     }
 
     /// Holds or claims a role for a reader, or subscribes to a pattern. `HEAD` does none of that.
@@ -448,6 +471,13 @@ impl Api {
                 "this node's elector is not ready: {why}"
             )));
         }
+        if let Some(keeper) = self.node.own_keeper().filter(|keeper| !keeper.is_ready) {
+            let why = keeper
+                .trouble
+                .as_deref()
+                .unwrap_or("it is fetching messages");
+            return Err(not_ready(format!("this node's keeper is not ready: {why}")));
+        }
         // The first elector of an ordered start is alone until it is ready.
         let is_first = elector.is_some_and(|elector| elector.state == ElectorState::Waits);
         if is_alone && self.expects_others && !is_first {
@@ -490,6 +520,7 @@ fn methods(path: &[&str]) -> Option<&'static str> {
             | "owners" | "programs" | "clients",
         ]
         | ["v1", "roles" | "queues" | "programs", _] => "GET, HEAD",
+        ["v1", "kept", rest @ ..] => return kept::methods(rest),
         ["v1", "payloads", _] => "GET",
         ["v1", "roles", _, "messages"] => "GET, HEAD, POST, DELETE",
         ["v1", "tickets", _] => "GET, HEAD, DELETE",
@@ -510,7 +541,7 @@ fn methods(path: &[&str]) -> Option<&'static str> {
     })
 }
 
-fn role_name(text: &str) -> Result<RoleName, Problem> {
+pub(crate) fn role_name(text: &str) -> Result<RoleName, Problem> {
     RoleName::new(text).map_err(|error| Problem::malformed(error.to_string()))
 }
 

@@ -1,5 +1,7 @@
 //! JSON descriptions of members, queues, electors and inbox items, shared by the command and the HTTP API.
 
+mod kept;
+
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rolecast::{
@@ -8,6 +10,9 @@ use rolecast::{
 };
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
+
+pub(crate) use self::kept::{dead_letter, kept_message};
+pub use self::kept::{keeper, kept, store_recovery};
 
 /// A member's identity and roles.
 #[must_use]

@@ -1,7 +1,7 @@
 //! The mesh over HTTP: an API for programs in any language, a live page and metrics.
 //!
 //! [`Gateway`] serves what `docs/http.md` describes, for one [`rolecast::Node`], with nothing but the library's public interface.
-//! A request passes through these modules: `server` (listeners and their limits), `connection` and `guard` (authorization), `tenants` (which instance of a daemon's program it acts for), `api` (routing and the read-only resources), then `sending`, `submitting` or `queues`.
+//! A request passes through these modules: `server` (listeners and their limits), `connection` and `guard` (authorization), `tenants` (which instance of a daemon's program it acts for), `api` (routing and the read-only resources), then `sending`, `submitting`, `queues` or `kept`.
 //! State that outlives a request is kept in `readers` (roles held for event streams), `claims` (unique roles), `requests` (awaiting a reply), `jobs` (taken by workers) and `tickets` (jobs that no request waits for).
 
 mod api;
@@ -18,6 +18,7 @@ mod guard;
 mod headers;
 mod hub;
 mod jobs;
+mod kept;
 mod metrics;
 mod page;
 mod payloads;

@@ -1,4 +1,6 @@
-//! The Prometheus endpoint: the node's own metrics, and those of queues, electors and this gateway.
+//! The Prometheus endpoint: the node's own metrics, and those of queues, electors, keepers and this gateway.
+
+mod kept;
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -20,6 +22,8 @@ pub(crate) struct Counters {
     by_class: [AtomicU64; 6],
     /// How many seats of electors there were at the last scrape.
     seats: AtomicU8,
+    /// The same for keepers.
+    keeper_seats: AtomicU8,
     /// Every queue's metrics at the last scrape.
     queues: Mutex<BTreeMap<String, QueueInfo>>,
 }
@@ -86,6 +90,7 @@ pub(crate) async fn text(
     add_queues(&mut writer, &queues);
     add_programs(&mut writer, programs);
     add_electors(&mut writer, &node.electors().await, counters);
+    kept::add(&mut writer, node, counters).await;
     let requests = (1..).zip(&counters.by_class[1..]).map(|(class, count)| {
         let status = format!("{class}xx");
         (
@@ -245,6 +250,20 @@ fn help(name: &str) -> &'static str {
         "program_state" => "1, with the program's state as a label.",
         "elector_state" => "1 if the seat's elector votes, 0 if it does not or is gone.",
         "electors_leader" => "1 if the electors have a leader.",
+        "keeper_state" => "1 if the seat's keeper works, 0 if it waits or is gone.",
+        "keepers_leader" => "1 if the keepers have a leader.",
+        "keeper_disk_bytes" => "The size of the keeper's files.",
+        "keeper_limit_bytes" => "The keeper's limit for the size of its files.",
+        "keeper_room_bytes" => "About how many more bytes of messages the keeper accepts.",
+        "keeper_missing" => "Messages of which the keeper has no intact copy yet.",
+        "kept_messages" => "Stored messages, with history and dead letters.",
+        "kept_waiting" => "Kept messages that some consumer has not finished.",
+        "kept_bytes" => "The size of the role's kept messages and results.",
+        "kept_oldest_seconds" => "The age of the oldest waiting message.",
+        "kept_dead" => "Dead letters of all consumers.",
+        "kept_consumer_waiting" => "Kept messages that the consumer has not finished.",
+        "kept_consumer_oldest_seconds" => "The age of the consumer's oldest waiting message.",
+        "kept_consumer_dead" => "Dead letters of the consumer.",
         "http_requests_total" => "HTTP requests answered, by class of status.",
         "http_connections" => "Open HTTP connections.",
         "http_readers" => "Event streams of roles.",

@@ -6,8 +6,8 @@ use hyper::header::{
 };
 use hyper::{Response, StatusCode};
 use rolecast::{
-    JobError, NotSent, OwnersError, RecoverError, Refusal, RegisterError, ReplyError, SendError,
-    Unknown,
+    JobError, KeptError, NotSent, OwnersError, RecoverError, Refusal, RegisterError, ReplyError,
+    SendError, Unknown,
 };
 use serde_json::{Value, json};
 
@@ -145,6 +145,12 @@ impl Problem {
         Problem { detail, ..self }
     }
 
+    /// Adds a member to its object.
+    pub(crate) fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.extensions.get_or_insert_default()[name] = value.into();
+        self
+    }
+
     /// Builds the response.
     pub(crate) fn response(&self) -> Response<Body> {
         let mut object = json!({
@@ -256,6 +262,33 @@ impl From<JobError> for Problem {
         Problem {
             extensions,
             ..Problem::new(status, name, error.to_string()).may_have_arrived(may_have_run)
+        }
+    }
+}
+
+impl From<KeptError> for Problem {
+    fn from(error: KeptError) -> Self {
+        let (status, name) = match error {
+            KeptError::NotSent(error) => return error.into(),
+            KeptError::Invalid { .. } => (StatusCode::BAD_REQUEST, "malformed"),
+            KeptError::NoKeepers => (StatusCode::SERVICE_UNAVAILABLE, "no-keepers"),
+            KeptError::Unavailable { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
+            KeptError::Full => (StatusCode::INSUFFICIENT_STORAGE, "full"),
+            KeptError::Limit { .. } => (StatusCode::INSUFFICIENT_STORAGE, "limit"),
+            KeptError::Unknown { .. } => (StatusCode::GATEWAY_TIMEOUT, "no-answer"),
+            KeptError::Expired => (StatusCode::GATEWAY_TIMEOUT, "expired"),
+            KeptError::Purged | KeptError::Forgotten => (StatusCode::NOT_FOUND, "gone"),
+            KeptError::Dead { .. } => (StatusCode::BAD_GATEWAY, "failed"),
+            KeptError::ResultDropped => (StatusCode::BAD_GATEWAY, "result-dropped"),
+            _ => (StatusCode::BAD_GATEWAY, "unknown"),
+        };
+        let problem =
+            Problem::new(status, name, error.to_string()).may_have_arrived(error.may_be_stored());
+        match error {
+            KeptError::Dead { attempts, reason } => {
+                problem.with("attempts", attempts).with("reason", reason)
+            }
+            _ => problem,
         }
     }
 }

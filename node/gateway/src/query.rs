@@ -50,6 +50,11 @@ impl Query {
         found.map(|(_, value)| value.as_str())
     }
 
+    /// The first of these parameters that is given.
+    pub(crate) fn first_of<'a>(&self, names: &[&'a str]) -> Option<&'a str> {
+        names.iter().copied().find(|name| self.text(name).is_some())
+    }
+
     /// Every value of a parameter.
     pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         let found = self.0.iter().filter(move |(known, _)| known == name);

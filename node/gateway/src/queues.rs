@@ -11,14 +11,27 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::api::{Api, BODY_BYTES_MAX, Handled, WAIT_MAX, accepts, no_content, object, raw};
 use crate::body::{self, Body};
-use crate::describe;
 use crate::jobs::{JobEnd, TakeOptions};
 use crate::problem::Problem;
-use crate::query::Query;
+use crate::query::{Query, WHERE};
 use crate::units::{parse_duration, parse_rate};
+use crate::{describe, kept};
 
 /// The heartbeat timeout of a worker that does not set `alive`.
 const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The parameters of a `take`.
+pub(crate) const PARAMETERS: [&str; 9] = [
+    "wait",
+    "alive",
+    "time_limit",
+    "rate",
+    "as",
+    WHERE,
+    "attempts",
+    "back_off",
+    "in_order",
+];
 
 const JOB: HeaderName = HeaderName::from_static("rolecast-job");
 const ATTEMPT: HeaderName = HeaderName::from_static("rolecast-attempt");
@@ -38,6 +51,7 @@ impl Api {
             time_limit: query.parsed("time_limit", parse_duration)?,
             interval: query.parsed("rate", parse_rate)?,
         };
+        let queue = self.queue_to_take(queue, query).await?;
         let until = Instant::now() + options.wait;
         let wants_bytes = accepts(headers, "application/octet-stream");
         let taken = self.jobs.take(&queue, options, |number, job| {
@@ -48,6 +62,10 @@ impl Api {
                         "job": number, "attempt": job.attempt(), "priority": job.priority(),
                         "origin": job.origin().to_hex(), "headers": describe::headers(job.headers()),
                     });
+                    if let Some(kept) = job.kept() {
+                        taken["position"] = kept.position.into();
+                        (taken["id"], taken["key"]) = (json!(kept.id), json!(kept.key));
+                    }
                     describe::add_payload(&mut taken, job.payload());
                     object(&taken)
                 }
@@ -55,6 +73,9 @@ impl Api {
             let headers = response.headers_mut();
             headers.insert(JOB, number.into());
             headers.insert(ATTEMPT, job.attempt().into());
+            if let Some(job) = job.kept() {
+                kept::add_fields(headers, job.position, &job.id, job.key.as_deref());
+            }
             response
         });
         let taken = tokio::select! {

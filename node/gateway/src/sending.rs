@@ -28,7 +28,18 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const ID_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters of a message.
-pub(crate) const PARAMETERS: [&str; 4] = ["to", "timeout", "order", "ack"];
+pub(crate) const PARAMETERS: [&str; 10] = [
+    "to",
+    "timeout",
+    "order",
+    "ack",
+    "keep",
+    "id",
+    "key",
+    "message_key",
+    "delay",
+    "history",
+];
 
 impl Api {
     pub(crate) async fn send(

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use crate::api::{Api, BODY_BYTES_MAX, WAIT_MAX, object, payload_response};
 use crate::body::{self, Body};
 use crate::headers::from_fields;
+use crate::kept::KeepOptions;
 use crate::problem::{PART_NOT_KEPT, Problem};
 use crate::query::Query;
 use crate::tickets::{Outcome, PendingJob, TicketStatus, Tickets, compact};
@@ -35,18 +36,30 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
 
 /// The parameters of a submission.
-pub(crate) const PARAMETERS: [&str; 9] = [
-    "priority", "attempts", "back_off", "deadline", "timeout", "wait", "key", "parts", "part",
+pub(crate) const PARAMETERS: [&str; 13] = [
+    "priority",
+    "attempts",
+    "back_off",
+    "deadline",
+    "timeout",
+    "wait",
+    "key",
+    "parts",
+    "part",
+    "keep",
+    "id",
+    "message_key",
+    "delay",
 ];
 
 /// The parameters that all jobs have.
-struct JobOptions {
+pub(crate) struct JobOptions {
     priority: Option<u8>,
     attempts: Option<u32>,
     back_off: Option<Range<Duration>>,
-    timeout: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
     /// After this long the client gets a ticket instead of the result.
-    wait: Option<Duration>,
+    pub(crate) wait: Option<Duration>,
     headers: Headers,
 }
 
@@ -59,6 +72,9 @@ impl Api {
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         let options = JobOptions::parse(query, headers)?;
+        if let Some(keep) = KeepOptions::of_job(query, headers)? {
+            return Box::pin(self.keep_job(headers, &queue, &options, keep, body)).await;
+        }
         // A job with a ticket outlives an instance, so it waits at the node that keeps the ticket.
         let node = options.wait.map_or(&self.node, |_| &self.ticket_node);
         let queue = node.queue(queue.as_str());
@@ -213,7 +229,7 @@ impl JobOptions {
         })
     }
 
-    fn apply(&self, job: Submit, deadline: Option<Duration>) -> Submit {
+    pub(crate) fn apply(&self, job: Submit, deadline: Option<Duration>) -> Submit {
         let job = set(job.headers(&self.headers), self.priority, Submit::priority);
         let job = set(job, self.attempts, Submit::attempts);
         let job = set(job, self.back_off.clone(), Submit::back_off);
@@ -252,14 +268,18 @@ fn keyed_job(
 }
 
 /// Calls a builder's setter if there is a value.
-fn set<Builder, T>(builder: Builder, value: Option<T>, set: fn(Builder, T) -> Builder) -> Builder {
+pub(crate) fn set<Builder, T>(
+    builder: Builder,
+    value: Option<T>,
+    set: fn(Builder, T) -> Builder,
+) -> Builder {
     match value {
         Some(value) => set(builder, value),
         None => builder,
     }
 }
 
-fn result(headers: &HeaderMap, outcome: Outcome) -> Result<Response<Body>, Problem> {
+pub(crate) fn result(headers: &HeaderMap, outcome: Outcome) -> Result<Response<Body>, Problem> {
     let done = outcome?;
     let details = json!({ "attempts": done.attempts });
     let mut response = payload_response(headers, done.payload, None, done.worker, details);

@@ -68,7 +68,7 @@ impl Tenant {
 pub(crate) enum Scope {
     /// It sends, receives or names a node, which is the instance's own.
     Instance,
-    /// It changes programs or electors, which an instance's token does not allow.
+    /// It changes programs, or recovers electors or a store, which an instance's token does not allow.
     Operator,
     /// It is read-only.
     Anyone,
@@ -79,13 +79,15 @@ impl Scope {
         let segments = path.split('/').filter(|part| !part.is_empty());
         let segments: Vec<_> = segments.map_while(|part| decode(part).ok()).collect();
         match segments.iter().map(AsRef::as_ref).collect::<Vec<&str>>()[..] {
+            ["v1", "programs", _, _, ..]
+            | ["v1", "electors", _, ..]
+            | ["v1", "kept", "recover"] => Scope::Operator,
             ["v1", "roles" | "queues", _, _, ..]
             | [
                 "v1",
-                "requests" | "jobs" | "payloads" | "claims" | "tickets" | "node",
+                "requests" | "jobs" | "payloads" | "claims" | "tickets" | "node" | "kept",
                 ..,
             ] => Scope::Instance,
-            ["v1", "programs", _, _, ..] | ["v1", "electors", _, ..] => Scope::Operator,
             _ => Scope::Anyone,
         }
     }
@@ -182,5 +184,7 @@ mod tests {
         assert_eq!(Scope::of("//v1/%72oles/a//requests"), Scope::Instance);
         assert_eq!(Scope::of("/v%31/programs/a/stop/"), Scope::Operator);
         assert_eq!(Scope::of("/v1/queues/a"), Scope::Anyone);
+        assert_eq!(Scope::of("/v1/k%65pt/recover/"), Scope::Operator);
+        assert_eq!(Scope::of("/v1/kept/recover/purge"), Scope::Instance);
     }
 }

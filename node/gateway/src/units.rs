@@ -28,7 +28,7 @@ pub(crate) fn parse_time(text: &str) -> Option<Duration> {
 /// The text is not such a duration.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_time(text).filter(|time| !time.is_zero() && *time <= LONGEST);
-    let expected = "a duration is a number above zero with a unit, such as 500ms, 2s or 1m";
+    let expected = "a duration is a number above zero with a unit, such as 500ms, 2s, 1m, 1.5h or 7d, and at most 365d";
     duration.ok_or_else(|| expected.to_owned())
 }
 

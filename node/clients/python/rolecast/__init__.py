@@ -26,6 +26,7 @@ from .events import (
     Unread,
 )
 from .headers import Headers
+from .kept import DeadLetter, Kept, KeptMessage
 from .listening import Events, Messages, Ownership
 from .mesh import Mesh, Ticket
 from .operations import NoReply, Reply, Result, Sent
@@ -34,6 +35,7 @@ from .working import Job
 
 __all__ = [
     "Closed",
+    "DeadLetter",
     "Event",
     "Events",
     "Gap",
@@ -41,6 +43,8 @@ __all__ = [
     "Holding",
     "Job",
     "JobFailed",
+    "Kept",
+    "KeptMessage",
     "Lagged",
     "Lost",
     "MayHaveArrived",

@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -22,7 +23,13 @@ from .retry import Retry
 
 T = TypeVar("T")
 
-Query: TypeAlias = dict[str, str | int | float | bool | list[str] | None]
+Seconds: TypeAlias = float | str | timedelta
+"""A time in seconds, or with a unit, such as `"7d"`."""
+
+Query: TypeAlias = dict[str, str | int | float | bool | timedelta | list[str] | None]
+
+NO_OUTCOME = ("foreign", "busy", "no-keepers", "no-quorum")
+"""The errors of a lookup that say nothing about the job."""
 
 # The node's own answer that the time is over comes first.
 _GRACE_S = 10.0
@@ -155,7 +162,7 @@ class Endpoint:
 
 def may_repeat(call: Call, body: Body | None, error: RolecastError) -> bool:
     """Say whether a call that failed can be made again without doing anything twice."""
-    if call.is_lookup and error.status is not None and error.type not in ("foreign", "busy"):
+    if call.is_lookup and error.status is not None and error.type not in NO_OUTCOME:
         return False
     is_harmless = call.is_repeatable or not error.may_have_arrived
     return is_harmless and (body is None or body.is_repeatable)
@@ -168,7 +175,14 @@ def segment(name: str) -> str:
     return quote(name, safe="")
 
 
-def _text(value: str | int | float | bool | None) -> str:
+def range_of(pauses: tuple[float, float] | None) -> str | None:
+    """Write a back-off as a parameter."""
+    return None if pauses is None else "{:f}..{:f}".format(*pauses)
+
+
+def _text(value: str | int | float | bool | timedelta | None) -> str:
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, float):

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import logging
 import traceback
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypedDict
+from urllib.parse import unquote
 
 from . import operations
 from .caller import Caller
-from .calls import Answer, Call, Query, Steps, segment
+from .calls import Answer, Call, Query, Steps, range_of, segment
 from .errors import RolecastError
-from .headers import Headers, from_fields
+from .headers import Headers, conditions_of, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of
 from .retry import Retry
 
@@ -29,6 +31,16 @@ _TELL_WITHIN_S = 30.0
 _REASON_CHARS_MAX = 4_000
 
 
+class ConsumerOptions(TypedDict, total=False):
+    """The keyword arguments of `Mesh.work` for a consumer of kept messages."""
+
+    kept_as: str | None
+    where: Mapping[str, str] | None
+    attempts: int | None
+    back_off: tuple[float, float] | None
+    in_order: bool | None
+
+
 @dataclass(frozen=True)
 class WorkerConfig:
     """A queue and the options of its worker, as `Mesh.work` describes them."""
@@ -37,8 +49,10 @@ class WorkerConfig:
     alive: float
     time_limit: float | None
     rate: float | str | None
+    consumer: ConsumerOptions
 
     def __post_init__(self) -> None:
+        operations.check_keywords("work", self.consumer, ConsumerOptions)
         segment(self.queue)
 
     @property
@@ -49,11 +63,17 @@ class WorkerConfig:
     def take(self) -> Call:
         """Describe the call that waits for a job."""
         path, wait = f"/v1/queues/{segment(self.queue)}/take", operations.POLL_S
+        where = self.consumer.get("where")
         query: Query = {
             "wait": wait,
             "alive": float(self.alive),
             "time_limit": self.time_limit,
             "rate": self.rate,
+            "as": self.consumer.get("kept_as"),
+            "where": None if where is None else conditions_of(where) or [""],
+            "attempts": self.consumer.get("attempts"),
+            "back_off": range_of(self.consumer.get("back_off")),
+            "in_order": self.consumer.get("in_order"),
         }
         accept = "application/octet-stream"
         return Call("POST", path, query, accept=accept, timeout=wait, patience=0)
@@ -71,6 +91,15 @@ class BaseJob(Readable):
     attempt: int
     """1 at first; with a larger number, some of it may have been done already."""
 
+    position: int | None
+    """Of a kept message or job: its place in the store, which is the same in every attempt."""
+
+    id: str | None
+    """Of a kept message or job: the id that its sender gave it, or else `ROLE@POSITION`."""
+
+    key: str | None
+    """Of a kept message: its key."""
+
     is_lost: bool
     """Whether it is of no use to go on: its client has gone, or another worker has the job."""
 
@@ -79,6 +108,10 @@ class BaseJob(Readable):
         self.payload = answer.body
         self.headers = from_fields(answer.headers)
         self.attempt = int(answer.headers.get("rolecast-attempt", "1"))
+        position = answer.headers.get("rolecast-position")
+        self.position = None if position is None else int(position)
+        self.id = unquote(answer.headers.get("rolecast-id", "")) or None
+        self.key = unquote(answer.headers.get("rolecast-key", "")) or None
         self.is_lost = False
         self.has_ended = False
         self._path = f"/v1/jobs/{answer.headers['rolecast-job']}"

@@ -9,12 +9,14 @@ from . import listening, operations
 from .caller import Caller
 from .client import BaseMesh
 from .headers import conditions_of
-from .jobs import WorkerConfig
+from .jobs import ConsumerOptions, WorkerConfig
+from .kept import Kept, keepers, recover
 from .listening import Events, Messages, Ownership
 from .operations import (
     BaseTicket,
     JobOptions,
     JobState,
+    KeepOptions,
     NoReply,
     Reply,
     Result,
@@ -88,18 +90,25 @@ class Mesh(BaseMesh):
         headers: Mapping[str, str] | None = None,
         order: Literal["total"] | None = None,
         ack: bool = False,
+        **kept: Unpack[KeepOptions],
     ) -> Sent:
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node.
 
         - `headers`: up to 32 names with text as values, and 8 KiB together.
         - `order="total"`: every holder gets the messages of all senders in the same order.
         - `ack=True`: wait until every holder has acknowledged the message, or has lost it.
+        - `keep`: store it on disk for at most this long, until every consumer has finished with it;
+          `ack=True` then waits for that. These need it:
+        - `id`: a message with the same id is stored once, so a call that fails can be repeated.
+        - `key`: `kept(role).last(key)` gives the newest message with it.
+        - `delay`: how long after it is stored it is first delivered.
+        - `history=True`: it stays for all of `keep`, to be read again.
 
         `NotSent` says that nobody got it, and `MayHaveArrived` that nobody knows.
         """
         call = self._role_call(role, "messages", to, timeout)
         body = with_headers(body_of(payload, json), headers)
-        return self._blocking.run(operations.send(self._endpoint, call, body, order, ack))
+        return self._blocking.run(operations.send(self._endpoint, call, body, order, ack, kept))
 
     def request(
         self,
@@ -222,6 +231,7 @@ class Mesh(BaseMesh):
         - `timeout`: after how many seconds it has to be done.
         - `key`, `parts`, `part`: the payload is one of so many parts of the job with this key, and
           has this name. It is posted again if the job starts over, unless it is a pipe.
+        - `keep`, `id`, `delay`: as for `send`. The job waits on disk, and any node knows its ticket.
 
         `NotSent` says that no worker began with it, and `MayHaveArrived` that one may have.
         `JobFailed` tells why the workers could not do it.
@@ -232,7 +242,7 @@ class Mesh(BaseMesh):
         return self.ticket(self._blocking.run(job.ticket(self._endpoint)))
 
     def ticket(self, id: int | str) -> Ticket:
-        """Give the ticket with this id, which this node gave out. The node is not asked."""
+        """Give the ticket with this id: one of this node, or of a kept job. The node is not asked."""
         return Ticket(self._blocking, id)
 
     @overload
@@ -243,6 +253,7 @@ class Mesh(BaseMesh):
         alive: float = 30.0,
         time_limit: float | None = None,
         rate: float | str | None = None,
+        **consumer: Unpack[ConsumerOptions],
     ) -> Generator[Job, None, None]: ...
 
     @overload
@@ -254,6 +265,7 @@ class Mesh(BaseMesh):
         alive: float = 30.0,
         time_limit: float | None = None,
         rate: float | str | None = None,
+        **consumer: Unpack[ConsumerOptions],
     ) -> None: ...
 
     def work(
@@ -264,6 +276,7 @@ class Mesh(BaseMesh):
         alive: float = 30.0,
         time_limit: float | None = None,
         rate: float | str | None = None,
+        **consumer: Unpack[ConsumerOptions],
     ) -> Generator[Job, None, None] | None:
         """Do the jobs of a queue, one after the other, until SIGTERM or `drain`.
 
@@ -277,8 +290,12 @@ class Mesh(BaseMesh):
 
         - `time_limit`: after how many seconds a job has failed; `job.is_lost` then becomes true.
         - `rate`: how many jobs all workers together begin at most, a second or as in `"30/m"`.
+        - `kept_as`: do the kept messages of the role `queue`, as the consumer with this name.
+          `where`, `attempts`, `back_off` and `in_order` are that consumer's settings.
         """
-        worker = Worker(self._blocking, WorkerConfig(queue, alive, time_limit, rate), self._workers)
+        worker = Worker(
+            self._blocking, WorkerConfig(queue, alive, time_limit, rate, consumer), self._workers
+        )
         if function is None:
             return worker.jobs()
         worker.run(function)
@@ -314,6 +331,22 @@ class Mesh(BaseMesh):
         Call it only if the majority is gone for good: if it is merely cut off, a role can have two owners.
         """
         return self._blocking.run(operations.recover_electors(self._endpoint))
+
+    def kept(self, role: str) -> Kept:
+        """Give what the keepers have stored for a role or a queue. The node is not asked."""
+        return Kept(self._blocking, role)
+
+    def kept_roles(self) -> list[dict[str, Any]]:
+        """List the roles with kept messages or consumers, each as from `rolecast kept --json`."""
+        return self._list("kept")
+
+    def keepers(self) -> list[dict[str, Any]]:
+        """List the nodes that store kept messages, with their state and their use of the disk."""
+        return self._blocking.run(keepers(self._endpoint))
+
+    def recover_kept(self, *, dry_run: bool = False) -> dict[str, Any]:
+        """Make a stopped store go on with its best copy, and say what may be lost. It needs a token."""
+        return self._blocking.run(recover(self._endpoint, dry_run))
 
     def _list(self, what: str) -> list[dict[str, Any]]:
         return self._blocking.run(operations.list_of(self._endpoint, what))

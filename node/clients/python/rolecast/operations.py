@@ -7,9 +7,10 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Any, Literal, TypeAlias, TypedDict
+from typing import Any, Literal, TypeAlias, TypedDict, cast
+from urllib.parse import quote
 
-from .calls import Answer, Call, Endpoint, Query, Steps, segment
+from .calls import NO_OUTCOME, Answer, Call, Endpoint, Query, Seconds, Steps, range_of, segment
 from .errors import MayHaveArrived, RolecastError
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
@@ -38,17 +39,23 @@ class Sent:
     id: str | None
     """The message's id, if it has one."""
     holders: int
-    """To how many holders it went; 0 in total order, where the sender does not learn that."""
+    """To how many holders it went; 0 in total order and with `keep`, where the sender does not learn that."""
     node: str | None = None
     """Who took it, if it was for one."""
     position: int | None = None
-    """With `order="total"`: its place in the role's order."""
+    """With `order="total"`: its place in the role's order. With `keep`: its place in the store."""
     roles: Mapping[str, int] = field(default_factory=dict, hash=False)
     """With a pattern: the number of holders of each role that matched."""
     acknowledged: int | None = None
     """With `ack=True`: how many holders acknowledged it."""
     lost: tuple[str, ...] = ()
     """With `ack=True`: the nodes that did not acknowledge it."""
+    is_duplicate: bool = False
+    """With `keep` and `id`: whether a message with this id was stored already, and this one is not."""
+    outcome: Literal["taken", "dead", "expired", "purged", "waiting", "unknown"] | None = None
+    """With `keep` and `ack=True`: what became of it within the timeout. It was stored in any case."""
+    reason: str | None = None
+    """If the outcome is `dead`: why its last attempt failed."""
 
 
 @dataclass(frozen=True)
@@ -83,6 +90,16 @@ class Result(Readable):
     """How many attempts it took."""
 
 
+class KeepOptions(TypedDict, total=False):
+    """The keyword arguments of `Mesh.send` for a kept message."""
+
+    keep: Seconds | None
+    id: str | None
+    key: str | None
+    delay: Seconds | None
+    history: bool
+
+
 class JobOptions(TypedDict, total=False):
     """The keyword arguments of `Mesh.submit`."""
 
@@ -96,6 +113,9 @@ class JobOptions(TypedDict, total=False):
     key: str | None
     parts: int | None
     part: str | None
+    keep: Seconds | None
+    id: str | None
+    delay: Seconds | None
 
 
 @dataclass(frozen=True)
@@ -112,13 +132,15 @@ class Submission:
     key: str | None = None
     parts: int | None = None
     part: str | None = None
+    keep: Seconds | None = None
+    id: str | None = None
+    delay: Seconds | None = None
 
     @classmethod
     def of(cls, queue: str, payload: Payload | None, options: JobOptions) -> Submission:
         """Check the arguments of `Mesh.submit`."""
         others: dict[str, Any] = dict(options)
-        if unknown := others.keys() - JobOptions.__annotations__.keys():
-            raise TypeError(f"submit() got an unexpected keyword argument {min(unknown)!r}")
+        check_keywords("submit", options, JobOptions)
         body = body_of(payload, others.pop("json", NO_JSON))
         return cls(queue, with_headers(body, others.pop("headers", None)), **others)
 
@@ -126,9 +148,10 @@ class Submission:
         """Submit the job, and wait for its result."""
         return _result_of((yield from self._post(None)))
 
-    def ticket(self, endpoint: Endpoint) -> Steps[int]:
-        """Leave the job at the node, and give the id of its ticket."""
-        return int(endpoint.parse((yield from self._post(0)))["ticket"])
+    def ticket(self, endpoint: Endpoint) -> Steps[int | str]:
+        """Leave the job at the node, or with the keepers, and give the id of its ticket."""
+        ticket: int | str = endpoint.parse((yield from self._post(0)))["ticket"]
+        return ticket
 
     def _post(self, wait: int | None) -> Steps[Answer]:
         """Post the job, and a keyed part again each time that its job starts over."""
@@ -148,13 +171,16 @@ class Submission:
         query: Query = {
             "priority": self.priority,
             "attempts": self.attempts,
-            "back_off": None if self.back_off is None else "{:f}..{:f}".format(*self.back_off),
+            "back_off": range_of(self.back_off),
             "deadline": self.deadline,
             "timeout": self.timeout,
             "key": self.key,
             "parts": self.parts,
             "part": self.part,
             "wait": wait,
+            "keep": self.keep,
+            "id": self.id,
+            "delay": self.delay,
         }
         limits = [limit for limit in (self.deadline, self.timeout) if limit is not None]
         return Call(
@@ -171,10 +197,10 @@ class BaseTicket:
     """A job that waits at a node, and whose result can be fetched later."""
 
     def __init__(self, endpoint: Endpoint, id: int | str) -> None:
-        self.id = int(id)
-        """The number with which `Mesh.ticket` finds the job at the same node."""
+        self.id: int | str = int(id) if str(id).isdecimal() else id
+        """With this, `Mesh.ticket` finds the job: a number at the same node, a kept job's text at any."""
         self._endpoint = endpoint
-        self._path = f"/v1/tickets/{self.id}"
+        self._path = f"/v1/tickets/{quote(str(self.id), safe='')}"
 
     def __repr__(self) -> str:
         return f"Ticket({self.id})"
@@ -193,8 +219,10 @@ class BaseTicket:
         try:
             answer = yield from self._get(0.0)
         except RolecastError as error:
+            if error.type == "result-dropped":
+                return "done"
             is_outcome = error.status is not None and error.status >= 500
-            if error.type == "send-again" or (is_outcome and error.type not in ("foreign", "busy")):
+            if error.type == "send-again" or (is_outcome and error.type not in NO_OUTCOME):
                 return "failed"
             raise
         if answer.status != 202:
@@ -222,9 +250,14 @@ class BaseTicket:
             raise
 
 
-def send(endpoint: Endpoint, call: Call, body: Body, order: str | None, ack: bool) -> Steps[Sent]:
+def send(
+    endpoint: Endpoint, call: Call, body: Body, order: str | None, ack: bool, kept: KeepOptions
+) -> Steps[Sent]:
     """Send a message with a call from `role_call`."""
     query = {**call.query, "order": order, "ack": ack or None}
+    if kept:
+        check_keywords("send", kept, KeepOptions)
+        query |= cast(Query, kept) | {"history": kept.get("history") or None}
     said = endpoint.parse((yield replace(call, query=query, body=body)))
     return Sent(
         id=said.get("id"),
@@ -234,7 +267,16 @@ def send(endpoint: Endpoint, call: Call, body: Body, order: str | None, ack: boo
         roles={role["role"]: role["holders"] for role in said.get("roles", ())},
         acknowledged=said.get("acknowledged"),
         lost=tuple(said.get("lost", ())),
+        is_duplicate=said.get("duplicate", False),
+        outcome=said.get("outcome"),
+        reason=said.get("reason"),
     )
+
+
+def check_keywords(function: str, given: Mapping[str, object], known: type) -> None:
+    """Refuse a keyword argument that a `TypedDict` lacks, as Python does for a signature."""
+    if unknown := given.keys() - known.__annotations__.keys():
+        raise TypeError(f"{function}() got an unexpected keyword argument {min(unknown)!r}")
 
 
 def request_all(endpoint: Endpoint, call: Call, body: Body) -> Steps[list[Reply | NoReply]]:

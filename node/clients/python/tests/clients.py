@@ -85,7 +85,7 @@ def shared_node():
     """Start one node for all tests, because an elector takes seconds to become ready."""
     lab = Lab()
     atexit.register(lab.close)
-    return lab, lab.node("--elector", "1/1").start()
+    return lab, lab.node("--elector", "1/1", "--store", "store").start()
 
 
 class ClientCase(unittest.TestCase):

@@ -25,14 +25,17 @@ from ..events import (
     Unread,
 )
 from ..headers import Headers
+from ..kept import DeadLetter, KeptMessage
 from ..operations import NoReply, Reply, Result, Sent
 from ..payload import Payload
+from .kept import Kept
 from .listening import Events, Message, Messages, Ownership
 from .mesh import Mesh, Ticket
 from .working import Job
 
 __all__ = [
     "Closed",
+    "DeadLetter",
     "Event",
     "Events",
     "Gap",
@@ -40,6 +43,8 @@ __all__ = [
     "Holding",
     "Job",
     "JobFailed",
+    "Kept",
+    "KeptMessage",
     "Lagged",
     "Lost",
     "MayHaveArrived",

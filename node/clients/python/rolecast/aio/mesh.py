@@ -13,10 +13,22 @@ from ..client import BaseMesh
 from ..event_source import Cursor
 from ..events import RoleParser, mesh_event
 from ..headers import conditions_of
-from ..jobs import WorkerConfig
-from ..operations import BaseTicket, JobOptions, JobState, NoReply, Reply, Result, Sent, Submission
+from ..jobs import ConsumerOptions, WorkerConfig
+from ..kept import keepers, recover
+from ..operations import (
+    BaseTicket,
+    JobOptions,
+    JobState,
+    KeepOptions,
+    NoReply,
+    Reply,
+    Result,
+    Sent,
+    Submission,
+)
 from ..payload import NO_JSON, Payload, body_of, with_headers
 from .caller import Caller
+from .kept import Kept
 from .listening import ClaimSource, Events, EventSource, Message, Messages, Owning
 from .working import Handler, Job, Worker, run_all
 
@@ -76,11 +88,12 @@ class Mesh(BaseMesh):
         headers: Mapping[str, str] | None = None,
         order: Literal["total"] | None = None,
         ack: bool = False,
+        **kept: Unpack[KeepOptions],
     ) -> Sent:
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node."""
         call = self._role_call(role, "messages", to, timeout)
         body = with_headers(body_of(payload, json), headers)
-        return await self._caller.run(operations.send(self._endpoint, call, body, order, ack))
+        return await self._caller.run(operations.send(self._endpoint, call, body, order, ack, kept))
 
     async def request(
         self,
@@ -184,7 +197,7 @@ class Mesh(BaseMesh):
         return self.ticket(await self._caller.run(job.ticket(self._endpoint)))
 
     def ticket(self, id: int | str) -> Ticket:
-        """Give the ticket with this id, which this node gave out. The node is not asked."""
+        """Give the ticket with this id: one of this node, or of a kept job. The node is not asked."""
         return Ticket(self._caller, id)
 
     @overload
@@ -195,6 +208,7 @@ class Mesh(BaseMesh):
         alive: float = 30.0,
         time_limit: float | None = None,
         rate: float | str | None = None,
+        **consumer: Unpack[ConsumerOptions],
     ) -> AsyncGenerator[Job, None]: ...
 
     @overload
@@ -207,6 +221,7 @@ class Mesh(BaseMesh):
         alive: float = 30.0,
         time_limit: float | None = None,
         rate: float | str | None = None,
+        **consumer: Unpack[ConsumerOptions],
     ) -> Coroutine[Any, Any, None]: ...
 
     def work(
@@ -218,6 +233,7 @@ class Mesh(BaseMesh):
         alive: float = 30.0,
         time_limit: float | None = None,
         rate: float | str | None = None,
+        **consumer: Unpack[ConsumerOptions],
     ) -> AsyncGenerator[Job, None] | Coroutine[Any, Any, None]:
         """Do the jobs of a queue, until SIGTERM or `drain`.
 
@@ -227,7 +243,7 @@ class Mesh(BaseMesh):
         """
         if at_once < 1 or (function is None and at_once > 1):
             raise ValueError("at_once is at least 1, and more than 1 needs a function")
-        config = WorkerConfig(queue, alive, time_limit, rate)
+        config = WorkerConfig(queue, alive, time_limit, rate, consumer)
         workers = [
             Worker(self._caller, self._blocking, config, self._workers) for _ in range(at_once)
         ]
@@ -260,6 +276,22 @@ class Mesh(BaseMesh):
     async def recover_electors(self) -> list[int]:
         """Have the electors in reach found a new group; see `rolecast.Mesh.recover_electors`."""
         return await self._caller.run(operations.recover_electors(self._endpoint))
+
+    def kept(self, role: str) -> Kept:
+        """Give what the keepers have stored for a role or a queue. The node is not asked."""
+        return Kept(self._caller, role)
+
+    async def kept_roles(self) -> list[dict[str, Any]]:
+        """List the roles with kept messages or consumers, each as from `rolecast kept --json`."""
+        return await self._list("kept")
+
+    async def keepers(self) -> list[dict[str, Any]]:
+        """List the nodes that store kept messages, with their state and their use of the disk."""
+        return await self._caller.run(keepers(self._endpoint))
+
+    async def recover_kept(self, *, dry_run: bool = False) -> dict[str, Any]:
+        """Make a stopped store go on with its best copy, and say what may be lost. It needs a token."""
+        return await self._caller.run(recover(self._endpoint, dry_run))
 
     async def _list(self, what: str) -> list[dict[str, Any]]:
         return await self._caller.run(operations.list_of(self._endpoint, what))

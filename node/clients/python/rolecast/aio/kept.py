@@ -1,0 +1,56 @@
+"""The kept messages of a role, with asyncio."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Mapping
+from typing import Any
+
+from ..calls import Seconds
+from ..kept import BaseKept, DeadLetter, KeptMessage
+from .caller import Caller
+
+
+class Kept(BaseKept):
+    """What the keepers have stored for one role; `rolecast.Kept` describes the methods."""
+
+    def __init__(self, caller: Caller, role: str) -> None:
+        super().__init__(caller.endpoint, role)
+        self._caller = caller
+
+    async def status(self) -> dict[str, Any] | None:
+        """Describe it as `rolecast kept --json` does; None if it has no messages and no consumers."""
+        return await self._caller.run(self._status())
+
+    async def read(self, start: int = 0) -> AsyncGenerator[KeptMessage, None]:
+        """Give the messages that are still stored, for `async for`."""
+        position: int | None = start
+        while position is not None:
+            messages, position = await self._caller.run(self._read(position))
+            for message in messages:
+                yield message
+
+    async def last(self, key: str) -> KeptMessage | None:
+        """Give the newest message with this key, if one is stored."""
+        return await self._caller.run(self._last(key))
+
+    async def purge(
+        self, *, older: Seconds | None = None, where: Mapping[str, str] | None = None
+    ) -> int:
+        """Remove all messages, or those of at least this age and with these headers; count them."""
+        return await self._caller.run(self._purge(older, where))
+
+    async def dead(self) -> AsyncGenerator[DeadLetter, None]:
+        """Give the dead letters of all consumers, for `async for`."""
+        position: int | None = 0
+        while position is not None:
+            letters, position = await self._caller.run(self._dead(position))
+            for letter in letters:
+                yield letter
+
+    async def again(self, *, consumer: str | None = None, position: int | None = None) -> int:
+        """Send all dead letters again, or those of a consumer or at a position; count them."""
+        return await self._caller.run(self._again(consumer, position))
+
+    async def forget(self, consumer: str) -> bool:
+        """Remove a consumer, so that no message waits for it; say whether it existed."""
+        return await self._caller.run(self._forget(consumer))

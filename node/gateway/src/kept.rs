@@ -1,0 +1,83 @@
+//! Kept messages over HTTP. The keepers hold all their state, so every node answers alike.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `storing.rs` | `keep=` for messages and jobs, and the tickets of kept jobs |
+//! | `consumers.rs` | `take?as=` |
+//! | `resources.rs` | `/v1/kept` |
+//!
+//! The library waits half a minute for keepers that are away. This file makes a request fail sooner, and before it has sent anything.
+
+mod consumers;
+mod resources;
+mod storing;
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use hyper::header::{HeaderMap, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use rolecast::{Kept, KeptError};
+use tokio::time::{Instant, timeout};
+
+pub(crate) use self::resources::methods;
+pub(crate) use self::storing::KeepOptions;
+use crate::api::Api;
+
+/// How long a request waits for the keepers to answer at all: longer than they take to replace a leader.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// For this long after an answer, changes are sent without asking first.
+const ANSWER_VALID_FOR: Duration = Duration::from_secs(1);
+/// What a field cannot carry exactly, besides text that is not ASCII.
+const UNSAFE_IN_FIELD: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+
+/// What saves queries to the keepers.
+#[derive(Default)]
+pub(crate) struct KeeperCache {
+    answered_at: Mutex<Option<Instant>>,
+    consumers: consumers::Consumers,
+}
+
+impl Api {
+    /// Makes a query that changes nothing; if it is not answered in time, asks the keepers why.
+    async fn ask_keepers<T>(
+        &self,
+        within: Duration,
+        query: impl Future<Output = Result<T, KeptError>>,
+    ) -> Result<T, KeptError> {
+        if let Ok(answer) = timeout(within, query).await {
+            return answer;
+        }
+        let keepers = self.node.keepers().await;
+        if keepers.is_empty() {
+            return Err(KeptError::NoKeepers);
+        }
+        let answering = keepers.into_iter().filter(|keeper| keeper.seats > 0);
+        let trouble = answering.filter_map(|keeper| keeper.trouble).min();
+        let reason = trouble.unwrap_or_else(|| "no leader has answered in time".to_owned());
+        Err(KeptError::Unavailable { reason })
+    }
+
+    /// Checks that the keepers answer. An error says that nothing was changed, which a change that is given up halfway could not.
+    async fn reach_keepers(&self, kept: &Kept, within: Duration) -> Result<(), KeptError> {
+        // The option is well-formed at every point.
+        let answered_at = || (self.kept.answered_at.lock()).unwrap_or_else(PoisonError::into_inner);
+        if answered_at().is_none_or(|at| at.elapsed() > ANSWER_VALID_FOR) {
+            self.ask_keepers(within.min(PATIENCE), kept.info()).await?;
+            *answered_at() = Some(Instant::now());
+        }
+        Ok(())
+    }
+}
+
+/// Names a kept message in the fields of a response.
+pub(crate) fn add_fields(fields: &mut HeaderMap, position: u64, id: &str, key: Option<&str>) {
+    fields.insert("rolecast-position", position.into());
+    for (name, text) in [("rolecast-id", Some(id)), ("rolecast-key", key)] {
+        if let Some(text) = text {
+            let value =
+                HeaderValue::try_from(utf8_percent_encode(text, UNSAFE_IN_FIELD).to_string());
+            fields.insert(name, value.expect("it is printable ASCII"));
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The metrics of kept messages and of their keepers.
+
+use std::fmt::Display;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rolecast::{ConsumerInfo, KeeperInfo, KeptInfo, Node};
+use tokio::time::timeout;
+
+use super::{Counters, MetricWriter};
+use crate::recorder::Kind;
+
+/// How long a scrape waits for the leading keeper.
+const ROLES_WITHIN: Duration = Duration::from_secs(3);
+
+/// Adds them all. While no keeper leads, those of roles are absent, so that no unknown gauge shows as 0.
+pub(super) async fn add(
+    writer: &mut MetricWriter<'_, impl Display>,
+    node: &Node,
+    counters: &Counters,
+) {
+    let keepers = node.keepers().await;
+    add_keepers(writer, &keepers, counters);
+    if keepers.iter().any(|keeper| keeper.is_leader)
+        && let Ok(Ok(roles)) = timeout(ROLES_WITHIN, node.kept_roles()).await
+    {
+        add_roles(writer, &roles);
+        add_consumers(writer, &roles);
+    }
+}
+
+/// A seat whose keeper is gone has the state 0, so that an alert on it fires.
+fn add_keepers(
+    writer: &mut MetricWriter<'_, impl Display>,
+    keepers: &[KeeperInfo],
+    counters: &Counters,
+) {
+    let leads = keepers.iter().any(|keeper| keeper.is_leader);
+    let before = if leads {
+        0
+    } else {
+        counters.keeper_seats.load(Ordering::Relaxed)
+    };
+    let named = keepers.iter().map(|keeper| keeper.seat.max(keeper.seats));
+    let seats = named.fold(before, u8::max);
+    counters.keeper_seats.store(seats, Ordering::Relaxed);
+    let states = (1..=seats).map(|seat| {
+        let works = (keepers.iter()).any(|keeper| keeper.seat == seat && keeper.trouble.is_none());
+        (vec![("seat", seat.to_string())], f64::from(u8::from(works)))
+    });
+    writer.add("rolecast_keeper_state", Kind::Gauge, states);
+    let leader = (seats > 0).then(|| (vec![], f64::from(u8::from(leads))));
+    writer.add("rolecast_keepers_leader", Kind::Gauge, leader);
+    let mut add = |name, value: fn(&KeeperInfo) -> u64| {
+        let row = |keeper: &KeeperInfo| {
+            (
+                vec![("seat", keeper.seat.to_string())],
+                value(keeper) as f64,
+            )
+        };
+        let answering = keepers.iter().filter(|keeper| keeper.seats > 0);
+        writer.add(name, Kind::Gauge, answering.map(row));
+    };
+    add("rolecast_keeper_disk_bytes", |keeper| keeper.bytes);
+    add("rolecast_keeper_limit_bytes", |keeper| keeper.bytes_max);
+    add("rolecast_keeper_room_bytes", |keeper| keeper.room_bytes);
+    add("rolecast_keeper_missing", |keeper| keeper.missing);
+}
+
+fn add_roles(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]) {
+    let mut add = |name, value: fn(&KeptInfo) -> f64| {
+        let row = |kept: &KeptInfo| (vec![("role", kept.role.to_string())], value(kept));
+        writer.add(name, Kind::Gauge, roles.iter().map(row));
+    };
+    add("rolecast_kept_messages", |kept| kept.messages as f64);
+    add("rolecast_kept_waiting", |kept| kept.waiting as f64);
+    add("rolecast_kept_bytes", |kept| kept.bytes as f64);
+    add("rolecast_kept_oldest_seconds", |kept| seconds(kept.oldest));
+    add("rolecast_kept_dead", |kept| kept.dead as f64);
+}
+
+fn add_consumers(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]) {
+    let mut add = |name, value: fn(&ConsumerInfo) -> f64| {
+        let rows = roles.iter().flat_map(|kept| {
+            kept.consumers.iter().map(move |consumer| {
+                let labels = vec![
+                    ("role", kept.role.to_string()),
+                    ("consumer", consumer.name.clone()),
+                ];
+                (labels, value(consumer))
+            })
+        });
+        writer.add(name, Kind::Gauge, rows);
+    };
+    add("rolecast_kept_consumer_waiting", |it| it.waiting as f64);
+    add("rolecast_kept_consumer_oldest_seconds", |it| {
+        seconds(it.oldest)
+    });
+    add("rolecast_kept_consumer_dead", |it| it.dead as f64);
+}
+
+fn seconds(age: Option<Duration>) -> f64 {
+    age.unwrap_or_default().as_secs_f64()
+}
