@@ -5,6 +5,7 @@ use clap::{ArgAction, Parser, Subcommand};
 use crate::bench::BenchArgs;
 use crate::demo::{ActorArgs, DemoArgs};
 use crate::electors::ElectorsArgs;
+use crate::kept::{KeptArgs, ResultArgs};
 use crate::listen::ListenArgs;
 use crate::lock::LockArgs;
 use crate::members::MembersArgs;
@@ -57,8 +58,12 @@ pub(crate) enum Command {
     Work(WorkArgs),
     /// Submit a job to a queue, and get its result
     Submit(SubmitArgs),
+    /// Get the result of a kept job, by its ticket
+    Result(ResultArgs),
     /// Show the queues: what waits, who works, what failed
     Queues(QueuesArgs),
+    /// Show, read and purge the messages that are kept on disk, and retry dead letters
+    Kept(KeptArgs),
     /// Run a command while no other node of the mesh runs one under the same role
     Lock(LockArgs),
     /// Show who owns which unique role

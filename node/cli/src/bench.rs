@@ -10,6 +10,7 @@ mod from_all;
 mod histogram;
 mod jobs;
 mod join;
+mod kept;
 mod measure;
 mod mesh;
 mod order;
@@ -91,6 +92,8 @@ enum ScenarioArgs {
     Order(order::OrderArgs),
     /// Submit jobs to a queue: how many a second free workers take, and how long one takes
     Queue(queue::QueueArgs),
+    /// Store messages on the disks of three keepers: how many a second are confirmed, and how fast a consumer drains them
+    Kept(kept::KeptArgs),
     /// Fan out to few and many subscribers, in small and large messages: what a delivery costs
     Scale {
         /// Numbers of subscribers
@@ -294,6 +297,9 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
         }
         ScenarioArgs::Order(args) => runtime(0)?.block_on(order::run(args, output)),
         ScenarioArgs::Queue(args) => runtime(0)?.block_on(queue::run(args, output)),
+        ScenarioArgs::Kept(args) => {
+            runtime(args.threads as usize)?.block_on(kept::run(&args, output))
+        }
         ScenarioArgs::Scale {
             subs,
             sizes,

@@ -11,11 +11,13 @@ use serde::de::{DeserializeOwned, IntoDeserializer as _};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
+use crate::bytes_text::parse_bytes;
 use crate::config_programs::programs;
 use crate::config_text::{decode, line_at, syntax_problem};
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
 use crate::http::HttpOptions;
+use crate::kept::StoreOptions;
 use crate::nearest::nearest;
 use crate::node_options::MeshProfile;
 use crate::trust::TrustFiles;
@@ -49,6 +51,8 @@ pub(crate) struct ConfigFile {
     pub(crate) links_max: Option<usize>,
     /// Which elector `rolecast node` is.
     pub(crate) elector: Option<ElectorNumber>,
+    /// Where that elector keeps messages, and how many.
+    pub(crate) store: StoreOptions,
     /// The roles that `rolecast node` holds.
     pub(crate) roles: Vec<String>,
     /// How `rolecast node` serves HTTP.
@@ -84,6 +88,7 @@ impl ConfigFile {
             &mut certificates.cert,
             &mut certificates.key,
             &mut file.state_dir,
+            &mut file.store.dir,
             &mut file.http.token_file,
             &mut file.http.cert,
             &mut file.http.key,
@@ -151,6 +156,15 @@ impl ConfigFile {
                 let text: String = typed(key, value, ELECTOR)?;
                 let number = text.parse();
                 self.elector = Some(number.map_err(|problem| format!("`{key}`: {problem}"))?);
+            }
+            "store" => self.store.dir = Some(typed(key, value, TEXT)?),
+            "store-max" => {
+                let text = match value.get_ref().as_str() {
+                    Some(text) => text.to_owned(),
+                    None => typed::<u64>(key, value, "a size, such as \"10G\"")?.to_string(),
+                };
+                let bytes = parse_bytes(&text).map_err(|problem| format!("`{key}`: {problem}"))?;
+                self.store.bytes_max = Some(bytes);
             }
             "roles" => self.roles = typed(key, value, TEXTS)?,
             "http" => self.http.address = Some(typed(key, value, TEXT)?),
@@ -240,7 +254,7 @@ const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
 pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 27] = [
+pub(crate) const KEYS: [&str; 29] = [
     "advertise",
     "attach",
     "attach-users",
@@ -268,6 +282,8 @@ pub(crate) const KEYS: [&str; 27] = [
     "service",
     "site",
     "state-dir",
+    "store",
+    "store-max",
 ];
 
 /// Reads a file that is not longer than a configuration can be.

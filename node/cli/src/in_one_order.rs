@@ -10,18 +10,21 @@ use crate::failure::Failure;
 use crate::human;
 use crate::messages::{Messages, send_problem};
 use crate::output::Output;
-use crate::pipeline;
+use crate::pipeline::{self, Wording, unless_closed};
 use crate::style::{GOOD, NAME};
 use crate::tally::rate;
 
 /// Sends every message, many at once and in order, and reports their positions.
 pub(crate) async fn send_in_order(
     channel: &TotalOrder,
-    messages: Messages,
+    mut messages: Messages,
     patience: Duration,
     output: &Output,
 ) -> Result<(), Failure> {
-    let mut messages = messages.with_problems(problem);
+    let wording = Wording {
+        problem,
+        success: "taken",
+    };
     let start = Instant::now();
     let (mut sent, mut last) = (0, None);
     let headers = messages.headers().clone();
@@ -33,18 +36,24 @@ pub(crate) async fn send_in_order(
     };
     let role = messages.role().clone();
     let has_lines = messages.are_lines();
-    let result = pipeline::send_all(&mut messages, IN_FLIGHT_MAX, send, |line, receipt| {
-        sent += 1;
-        last = Some(receipt.position());
-        if output.is_json() && has_lines {
-            return output.object(&json!({
-                "event": "position", "role": role.as_str(), "line": line, "position": last,
-            }));
-        }
-        Ok(())
-    })
+    let result = pipeline::send_all(
+        &mut messages,
+        IN_FLIGHT_MAX,
+        wording,
+        send,
+        |line, receipt| {
+            sent += 1;
+            last = Some(receipt.position());
+            if output.is_json() && has_lines {
+                return unless_closed(output.object(&json!({
+                    "event": "position", "role": role.as_str(), "line": line, "position": last,
+                })));
+            }
+            Ok(())
+        },
+    )
     .await;
-    report(&role, sent, last, start.elapsed(), output)?;
+    unless_closed(report(&role, sent, last, start.elapsed(), output))?;
     result
 }
 

@@ -28,6 +28,7 @@ mod in_one_order;
 mod in_order;
 mod interrupt;
 mod job_log;
+mod kept;
 mod larges;
 mod lines;
 mod listen;
@@ -110,6 +111,8 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
         Command::Work(args) => work::run(args, output),
         Command::Submit(args) => submit::run(args, output),
         Command::Queues(args) => queues::run(args, output),
+        Command::Kept(args) => kept::run(args, output),
+        Command::Result(args) => kept::run_result(&args, output),
         Command::Members(args) => members::run(args, output),
         Command::Electors(args) => electors::run(args, output),
         Command::Owners(args) => owners::run(&args, output),

@@ -135,7 +135,7 @@ impl<R: Read> Input<R> {
         }
         if line.len() > self.bytes_max {
             return Err(io::Error::other(format!(
-                "line {} has more than {} bytes, which is the most that a message can have; `rolecast send --file` sends a file of any length to every holder",
+                "line {} has more than {} bytes, which is the most that a message can have; `rolecast send --file` sends a file of any length to every holder, but does not keep it",
                 human::count(self.lines),
                 human::count(self.bytes_max as u64)
             )));

@@ -15,6 +15,7 @@ use crate::arrivals::{Arrivals, batches, batches_of};
 use crate::claims::{Claims, LeaseOption};
 use crate::failure::Failure;
 use crate::headers::{conditions, parse_filter, parse_headers, warn_of_doubtful};
+use crate::kept::{self, ConsumerOptions, one_role};
 use crate::mesh_log::names;
 use crate::node_options::{NodeOptions, Part};
 use crate::obstacles::Obstacles;
@@ -25,7 +26,7 @@ use crate::subscriptions::{narrowest_first, parse_roles, warn_of_foreign_wildcar
 
 /// What `rolecast listen` is told.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, mut_arg("kept", |kept| kept.conflicts_with_all(NOT_KEPT)))]
 pub(crate) struct ListenArgs {
     /// The roles to hold, such as db:master; a pattern such as 'orders:*' subscribes to the multicasts of every role whose name begins so; '*' shows what is broadcast
     #[arg(
@@ -64,6 +65,8 @@ pub(crate) struct ListenArgs {
     #[arg(long, conflicts_with = "dir")]
     raw: bool,
     #[command(flatten)]
+    consumer: ConsumerOptions,
+    #[command(flatten)]
     node: NodeOptions,
 }
 
@@ -77,6 +80,9 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
     let filter = parse_filter(&args.conditions)?;
     warn_of_foreign_wildcards(&roles, output);
     warn_of_doubtful(&filter, output);
+    if args.consumer.kept {
+        return run_kept(&args, &filter, output);
+    }
     let reply_headers = parse_headers("--reply-header", &args.reply_headers)?;
     let mut settings = args.node.settings(Part::Companion("listen"), output)?;
     if args.raw {
@@ -156,6 +162,34 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
     })
 }
 
+/// Prints the kept messages of one role until Ctrl-C.
+fn run_kept(args: &ListenArgs, filter: &Filter, output: &Output) -> Result<(), Failure> {
+    let [role] = &args.roles[..] else {
+        return Err(Failure::usage(
+            "a consumer takes the messages of one role: start a command for each",
+        ));
+    };
+    let role = one_role(role).map_err(Failure::usage)?;
+    let settings = args.node.settings(Part::Visitor("listen"), output)?;
+    with_node(
+        settings,
+        OnInterrupt::Finishes,
+        output,
+        async |node, interrupt| {
+            kept::listen(
+                node,
+                &role,
+                &args.consumer,
+                filter,
+                args.raw,
+                interrupt,
+                output,
+            )
+            .await
+        },
+    )
+}
+
 /// Refuses flags that contradict each other, and a directory that cannot be written.
 fn check_args(args: &ListenArgs, roles: &[RoleName], output: &Output) -> Result<(), Failure> {
     if args.raw && output.is_json() {
@@ -209,6 +243,15 @@ fn check_writable(dir: &Path) -> Result<(), Failure> {
     })
 }
 
+/// The flags that make no sense with `--kept`.
+const NOT_KEPT: [&str; 6] = [
+    "own_service",
+    "unique",
+    "reply",
+    "reply_with",
+    "replay",
+    "dir",
+];
 /// The longest line that `rolecast send` sends.
 const RAW_BYTES_MAX: u64 = 16 << 20;
 /// A payload that passes the filter is gathered in memory, so there has to be some limit.
@@ -288,6 +331,9 @@ const EXAMPLES: &str = "Examples:
       (it gets multicasts and ordered messages, and never takes a request or an anycast from a holder)
   rolecast listen orders:new --where 'region=eu*' ...
       shows only what was sent with a header such as --header region=eu-west
+  rolecast listen orders --kept --as audit ...
+      prints what was sent with `rolecast send orders --keep 7d`, also while nobody listened
+      (a message counts as done once it is printed; `rolecast work --kept` waits for a command to succeed)
   rolecast listen db:master --reply 'not today' ...
       answers every request with the same text
   rolecast listen upper --reply-with 'tr a-z A-Z' ...

@@ -18,8 +18,6 @@ pub(crate) struct Messages {
     interrupt: Interrupt,
     /// An interrupt ended them before their end.
     cut_short: bool,
-    /// Says why one was not sent.
-    problem: fn(&RoleName, &SendError) -> String,
 }
 
 enum Source {
@@ -35,9 +33,21 @@ impl Messages {
         headers: Headers,
         interrupt: Interrupt,
     ) -> Self {
+        let bytes_max = Limits::default().payload_bytes_max;
+        Messages::within(one.map(Bytes::from), bytes_max, role, headers, interrupt)
+    }
+
+    /// As [`Messages::new`]; the input fails at the first line of more than `bytes_max`.
+    pub(crate) fn within(
+        one: Option<Bytes>,
+        bytes_max: usize,
+        role: RoleName,
+        headers: Headers,
+        interrupt: Interrupt,
+    ) -> Self {
         let source = match one {
-            Some(message) => Source::One(Some(message.into())),
-            None => Source::Lines(Lines::of_stdin(Limits::default().payload_bytes_max)),
+            Some(message) => Source::One(Some(message)),
+            None => Source::Lines(Lines::of_stdin(bytes_max)),
         };
         Messages {
             source,
@@ -46,13 +56,7 @@ impl Messages {
             taken: 0,
             interrupt,
             cut_short: false,
-            problem: send_problem,
         }
-    }
-
-    /// The same messages, whose failures are explained so.
-    pub(crate) fn with_problems(self, problem: fn(&RoleName, &SendError) -> String) -> Self {
-        Messages { problem, ..self }
     }
 
     /// Whether they are the lines of the standard input, however many there are.
@@ -105,24 +109,25 @@ impl Messages {
 
     /// Says why the message that was taken last was not sent.
     pub(crate) fn failure(&self, error: &SendError) -> Failure {
-        self.failure_of(self.taken, error)
+        self.failure_of(self.taken, send_problem(&self.role, error))
     }
 
-    /// Explains why the first of these messages failed, and how many of those in flight with it were taken.
+    /// Explains why the first of these messages failed, and how many of those in flight with it were a `success`.
     pub(crate) fn failure_among(
         &self,
         numbers: RangeInclusive<u64>,
+        sentence: String,
         taken: u64,
-        error: &SendError,
+        success: &str,
     ) -> Failure {
         let (first, last) = numbers.into_inner();
         let later = taken.saturating_sub(first - 1);
-        let failure = self.failure_of(first, error);
+        let failure = self.failure_of(first, sentence);
         if last == first {
             return failure;
         }
         Failure::failed(format!(
-            "{failure}; lines {} to {} were in flight too, and {} of them were taken",
+            "{failure}; lines {} to {} were in flight too, and {} of them were {success}",
             human::count(first + 1),
             human::count(last),
             human::count(later)
@@ -130,8 +135,7 @@ impl Messages {
     }
 
     /// Says why a message was not sent; the first one has number 1.
-    fn failure_of(&self, number: u64, error: &SendError) -> Failure {
-        let sentence = (self.problem)(&self.role, error);
+    fn failure_of(&self, number: u64, sentence: String) -> Failure {
         Failure::failed(match self.source {
             Source::One(_) => sentence,
             Source::Lines(_) => format!("line {}: {sentence}", human::count(number)),

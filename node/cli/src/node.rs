@@ -21,6 +21,7 @@ use crate::failure::Failure;
 use crate::http::{HttpOptions, open};
 use crate::human::{number_of, shell_word};
 use crate::interrupt::{Interrupt, Postponement};
+use crate::kept::StoreOptions;
 use crate::listen::{LOOK_PERIOD, take_up};
 use crate::mesh_log::{MeshLog, registrations};
 use crate::node_options::{NodeOptions, Part};
@@ -42,6 +43,8 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "SEAT/SEATS")]
     elector: Option<ElectorNumber>,
     #[command(flatten)]
+    store: StoreOptions,
+    #[command(flatten)]
     http: HttpOptions,
     #[command(flatten)]
     node: NodeOptions,
@@ -55,12 +58,15 @@ struct Banner {
     /// Where it was told to listen.
     listen: Option<String>,
     elector: Option<ElectorNumber>,
+    store: Option<PathBuf>,
 }
 
 /// Runs the node until Ctrl-C, and shows what happens in the mesh and what its roles receive.
 pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
     let mut settings = args.node.settings(Part::Daemon, output)?;
     settings.elector = args.elector.or(settings.elector);
+    settings.store = args.store.or(settings.store);
+    settings.store.check(settings.elector.is_some())?;
     let named = if args.roles.is_empty() {
         &settings.roles
     } else {
@@ -80,6 +86,7 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         roles: roles.clone(),
         listen: settings.listen.clone(),
         elector: settings.elector,
+        store: settings.store.dir.clone(),
     };
     let daemon = match args.node.daemon(&settings)? {
         Some(config) => {
@@ -218,6 +225,7 @@ impl Banner {
             return output.object(&json!({
                 "event": "started", "node": id.to_hex(), "addr": addr, "roles": roles, "seeds": self.seeds,
                 "elector": self.elector.map(|number| number.to_string()), "http": page, "attach": socket,
+                "store": self.store.as_ref().map(|dir| dir.to_string_lossy()),
             }));
         }
         let holds = match &self.roles[..] {
@@ -231,6 +239,12 @@ impl Banner {
         output.line(format_args!(
             "node {NAME}{id}{NAME:#} at {addr}{holds}{votes} {DIM}(Ctrl-C leaves the mesh){DIM:#}"
         ))?;
+        if let Some(dir) = &self.store {
+            output.line(format_args!(
+                "it keeps messages in {NAME}{}{NAME:#}",
+                dir.display()
+            ))?;
+        }
         if let Some(page) = page {
             output.line(format_args!("its page is {NAME}{page}{NAME:#}"))?;
         }
@@ -302,6 +316,8 @@ const EXAMPLES: &str = "Examples:
   rolecast node --elector 1/3 ...
       is one of three nodes, best on three machines, that agree on who owns a role and on one order
       for messages; the others are 2/3 and 3/3, a single one is 1/1, and `rolecast electors` shows them
+  rolecast node --elector 1/3 --store /var/lib/rolecast/store --store-max 10G ...
+      also keeps messages on disk, for `rolecast send --keep`; give every elector a store of its own
   rolecast node --http 127.0.0.1:7480 ...
       serves a live page there, and an API for programs in any language
   rolecast node --config node.toml
@@ -312,8 +328,8 @@ const EXAMPLES: &str = "Examples:
         secret-file = \"mesh.secret\"
         roles = [\"db:master\"]
       (further keys: site, host, service, instance, labels, state-dir, profile,
-      links-max, elector, http, http-token-file, http-cert, http-key,
-      http-public-url, and ca, cert, key instead of secret-file;
+      links-max, elector, store, store-max, http, http-token-file, http-cert,
+      http-key, http-public-url, and ca, cert, key instead of secret-file;
       relative paths start at the file's directory)
       With programs in the file, the node starts, watches and replaces them:
         [program.resize]

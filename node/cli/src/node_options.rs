@@ -13,6 +13,7 @@ use crate::daemon_config::DaemonConfig;
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
 use crate::http::HttpOptions;
+use crate::kept::StoreOptions;
 use crate::output::Output;
 use crate::own_key::OwnKey;
 use crate::secret_source::{SECRET_FILE_VARIABLE, SECRET_VARIABLE};
@@ -105,6 +106,8 @@ pub(crate) struct Settings {
     pub(crate) listen: Option<String>,
     /// Which elector the node is, if it is one.
     pub(crate) elector: Option<ElectorNumber>,
+    /// Where it keeps messages, if it is a keeper.
+    pub(crate) store: StoreOptions,
     /// How it serves HTTP, as the configuration file says.
     pub(crate) http: HttpOptions,
     /// Where its key lies, if it has one that lasts.
@@ -258,6 +261,7 @@ impl NodeOptions {
             roles,
             listen,
             elector: own.elector,
+            store: own.store,
             http,
             key,
             profile,
@@ -343,6 +347,7 @@ impl NodeOptions {
             profile: self.profile.or(file.profile),
             links_max: self.links_max.or(file.links_max),
             elector: file.elector,
+            store: file.store,
             labels,
             ..ConfigFile::default()
         }
@@ -388,6 +393,7 @@ impl Settings {
         if let Some(ElectorNumber { seat, seats }) = self.elector {
             builder = builder.elector(seat, seats);
         }
+        let builder = self.store.apply(builder);
         let node = builder.start().await;
         let node = node.map_err(|error| start_failure(&error))?;
         if own.is_none() {

@@ -4,12 +4,28 @@ use std::future::IntoFuture;
 use std::pin::pin;
 
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
-use rolecast::{Bytes, SendError};
+use rolecast::{Bytes, RoleName};
 use tokio::task::unconstrained;
 
 use crate::failure::Failure;
 use crate::messages::Messages;
 use crate::session::interrupted;
+
+/// How outcomes are worded.
+pub(crate) struct Wording<E> {
+    /// Says why a message to a role has failed.
+    pub(crate) problem: fn(&RoleName, &E) -> String,
+    /// What the others were, such as "taken".
+    pub(crate) success: &'static str,
+}
+
+/// Ignores that nobody reads the output any more: the rest of the input has to be sent, or the exit code would be wrong.
+pub(crate) fn unless_closed(written: Result<(), Failure>) -> Result<(), Failure> {
+    match written {
+        Err(Failure::OutputClosed) => Ok(()),
+        other => other,
+    }
+}
 
 /// Sends every message with `send`, up to `most` at once and in order, and tells `each` what came of it, in the same order.
 ///
@@ -17,14 +33,15 @@ use crate::session::interrupted;
 ///
 /// # Errors
 /// The first failure of a message or of the input; the messages in flight by then have been awaited and reported.
-pub(crate) async fn send_all<T, F>(
+pub(crate) async fn send_all<T, E, F>(
     messages: &mut Messages,
     most: usize,
+    wording: Wording<E>,
     send: impl Fn(Bytes) -> F,
     mut each: impl FnMut(u64, T) -> Result<(), Failure>,
 ) -> Result<(), Failure>
 where
-    F: IntoFuture<Output = Result<T, SendError>>,
+    F: IntoFuture<Output = Result<T, E>>,
 {
     let mut outstanding = FuturesOrdered::new();
     let (mut more, mut ended, mut taken) = (true, 0, 0);
@@ -64,7 +81,10 @@ where
         }
     }
     match (failed, unread) {
-        (Some((first, error)), _) => Err(messages.failure_among(first..=ended, taken, &error)),
+        (Some((first, error)), _) => {
+            let sentence = (wording.problem)(messages.role(), &error);
+            Err(messages.failure_among(first..=ended, sentence, taken, wording.success))
+        }
         (None, Some(error)) => Err(error),
         (None, None) if messages.are_interrupted() => Err(interrupted()),
         (None, None) => Ok(()),

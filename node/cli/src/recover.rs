@@ -31,17 +31,12 @@ pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Res
         return Err(failed(RecoverError::NotNeeded));
     }
     output.warn(RISK);
-    if !args.yes && !output.is_json() && io::stdin().is_terminal() {
-        output.note("Are the missing electors gone for good? Type yes to recover.");
-        let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next()).await;
-        let answer = answer
-            .ok()
-            .flatten()
-            .and_then(Result::ok)
-            .unwrap_or_default();
-        if !answer.trim().eq_ignore_ascii_case("yes") {
-            return Err(Failure::failed("nothing was changed"));
-        }
+    if !args.yes {
+        confirm(
+            "Are the missing electors gone for good? Type yes to recover.",
+            output,
+        )
+        .await?;
     }
     let seats = node.recover_electors().await.map_err(failed)?;
     if output.is_json() {
@@ -53,6 +48,20 @@ pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Res
         if seats.len() == 1 { "seat" } else { "seats" },
         seats.join(", ")
     ))
+}
+
+/// Fails unless the person at the terminal types yes. A script is not asked.
+pub(crate) async fn confirm(question: &str, output: &Output) -> Result<(), Failure> {
+    if output.is_json() || !io::stdin().is_terminal() {
+        return Ok(());
+    }
+    output.note(question);
+    let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next()).await;
+    let answer = answer.ok().flatten().and_then(Result::ok);
+    match answer.is_some_and(|answer| answer.trim().eq_ignore_ascii_case("yes")) {
+        true => Ok(()),
+        false => Err(Failure::failed("nothing was changed")),
+    }
 }
 
 const EXAMPLES: &str = "Example:

@@ -19,6 +19,7 @@ use crate::failure::Failure;
 use crate::headers::HeaderOptions;
 use crate::in_one_order::send_in_order;
 use crate::interrupt::Interrupt;
+use crate::kept::{KeptSend, SendOptions, one_role};
 use crate::messages::{Messages, send_problem};
 use crate::node_options::{NodeOptions, Part};
 use crate::obstacles::refusal;
@@ -29,13 +30,13 @@ use crate::view::{View, find_holders, find_member, find_mesh};
 
 /// What `rolecast send` is told.
 #[derive(Debug, Args)]
-#[command(after_help = SEND_EXAMPLES)]
+#[command(after_help = SEND_EXAMPLES, mut_arg("keep", |keep| keep.conflicts_with_all(NOT_KEPT)))]
 pub(crate) struct SendArgs {
     /// The role to send to; with a * at its end, every role whose name begins so
     role: String,
     /// The message; without it, every line of the standard input is one
     message: Option<String>,
-    /// Send this file as one message, of whatever length, to every holder
+    /// Send this file as one message, of whatever length, to every holder; with --keep, of up to 1 MiB
     #[arg(long, value_name = "PATH", conflicts_with_all = ["message", "anycast", "to"])]
     file: Option<PathBuf>,
     /// Send to every holder of the role, and every subscriber of a matching pattern (the default)
@@ -65,9 +66,11 @@ pub(crate) struct SendArgs {
     #[command(flatten)]
     headers: HeaderOptions,
     #[command(flatten)]
+    patience: SendPatience,
+    #[command(flatten)]
     place: PlaceOptions,
     #[command(flatten)]
-    patience: SendPatience,
+    kept: SendOptions,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -89,10 +92,10 @@ pub(crate) struct BroadcastArgs {
 /// How long a sender waits.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct SendPatience {
-    /// Wait this long for a holder of the role, also when the last one goes while lines are sent
+    /// Wait this long for a holder of the role, also when the last one goes while lines are sent; with --keep, for some keeper
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
-    /// Wait this long for room to send, and for the acknowledgements at the end
+    /// Wait this long for room to send, and for the acknowledgements at the end; with --keep, for each message to be stored
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     timeout: Duration,
 }
@@ -131,6 +134,23 @@ pub(crate) fn run(args: SendArgs, output: &Output) -> Result<(), Failure> {
         (false, None) => Mode::Multicast,
     };
     let address = Address::parse(&args.role, args.place)?;
+    if let Some(time_to_live) = args.kept.common.keep {
+        let role = one_role(&args.role).map_err(Failure::usage)?;
+        if !address.is_one_role() || address.has_preference() {
+            return Err(Failure::usage(
+                "messages are kept for one role, not for a place or a service",
+            ));
+        }
+        let send = KeptSend {
+            role,
+            time_to_live,
+            options: args.kept,
+            headers: args.headers.parse()?,
+            wait: args.patience.wait,
+            timeout: args.patience.timeout,
+        };
+        return send.run(args.message, args.file.as_deref(), &args.node, output);
+    }
     if address.has_preference() && !matches!(mode, Mode::Anycast) {
         return Err(Failure::usage(
             "--prefer-site chooses one holder of several, which only --anycast does",
@@ -534,6 +554,17 @@ fn parse_prefix(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// The flags that make no sense with `--keep`.
+const NOT_KEPT: [&str; 7] = [
+    "anycast",
+    "to",
+    "unordered",
+    "causal",
+    "k_safe",
+    "keep_last",
+    "total_order",
+];
+
 /// Of so many keys the last receipts are kept apart.
 const KEYS_MAX: usize = 16_384;
 /// The longest key of a message.
@@ -547,6 +578,9 @@ const SEND_EXAMPLES: &str = "Examples:
       sends one message to every holder, and says who acknowledged it
   rolecast send orders:new '17 shoes' --header region=eu-west ...
       adds a header; `rolecast listen 'orders:*' --where region=eu-west` gets the message too
+  rolecast send orders '17 shoes' --keep 7d --id order-17 ...
+      stores it on disk, once for each id, until `rolecast listen orders --kept` or `work --kept` has dealt with it
+      (of lines from the standard input, the first gets the id ID, and line 17 gets ID#17)
   tail -f app.log | rolecast send logs ...
       sends every line, as fast as the slowest holder takes them
   sensors | rolecast send readings --keep-last ...
@@ -569,7 +603,8 @@ const SEND_EXAMPLES: &str = "Examples:
       sends to the one node whose id starts with 3fa2
 
 Exit code 0 means that the program of every holder and subscriber has taken every message, or with --keep-last a later one instead; what it did with it is not known.
-With --total-order it means that a majority of the electors has every message, and every holder gets it.";
+With --total-order it means that a majority of the electors has every message, and every holder gets it.
+With --keep it means that a majority of the keepers has synced every message; an error says \"not stored\", or that it may be.";
 
 const BROADCAST_EXAMPLES: &str = "Examples:
   rolecast broadcast 'going down at 18:00' --seed 10.0.0.1:7400 --secret-file mesh.secret

@@ -9,9 +9,9 @@ use serde_json::json;
 
 use crate::failure::Failure;
 use crate::human;
-use crate::messages::Messages;
+use crate::messages::{Messages, send_problem};
 use crate::output::Output;
-use crate::pipeline;
+use crate::pipeline::{self, Wording};
 use crate::style::{GOOD, NAME};
 use crate::tally::rate;
 
@@ -29,6 +29,10 @@ where
     let sent = pipeline::send_all(
         &mut messages,
         OUTSTANDING_MAX,
+        Wording {
+            problem: send_problem,
+            success: "taken",
+        },
         send,
         |_, delivered: Delivered| {
             *taken.by.entry(delivered.node).or_default() += 1;

@@ -23,6 +23,7 @@ use crate::failure::Failure;
 use crate::headers::HeaderOptions;
 use crate::human;
 use crate::interrupt::Interrupt;
+use crate::kept::{self, KeepOptions, find_keepers, not_stored, one_role};
 use crate::lines::unreadable_input;
 use crate::node_options::{NodeOptions, Part};
 use crate::obstacles::refusal;
@@ -34,7 +35,7 @@ use crate::view::{View, find_mesh};
 
 /// What `rolecast submit` is told.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, mut_arg("keep", |keep| keep.conflicts_with_all(["job", "deadline"])))]
 pub(crate) struct SubmitArgs {
     /// The queue
     queue: String,
@@ -54,16 +55,16 @@ pub(crate) struct SubmitArgs {
     /// Give up if no worker has begun with the job after this long; retries may come later
     #[arg(long, value_name = "DURATION", conflicts_with = "job", value_parser = parse_duration)]
     deadline: Option<Duration>,
-    /// Give up after this long, also while a worker has the job
+    /// Give up after this long, also while a worker has the job; a kept job goes on, and the exit code is 75
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Try the job so often, if a worker fails or dies; with 1 it runs at most once [default: 3, and 1 with --no-wait]
+    /// Try the job so often, if a worker fails or dies; with 1 it runs at most once [default: 3, and 1 with --no-wait unless it is kept]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
     /// The pauses after failed attempts, which double from the first to the longest, with jitter: 1s..10m [default: from 100ms, fourfold, to 1m]
     #[arg(long, value_name = "FIRST..LONGEST", value_parser = parse_back_off)]
     back_off: Option<Range<Duration>>,
-    /// End as soon as a worker has taken the job, without its result; the job is lost if that worker dies, and retried only with --attempts or --back-off
+    /// End as soon as a worker has taken the job, without its result; the job is lost if that worker dies, and retried only with --attempts or --back-off. With --keep: end as soon as the job is on disk, and print its ticket for `rolecast result`
     #[arg(long, conflicts_with = "job")]
     no_wait: bool,
     /// Send the file as one part of the job with this key, all parts of which come to one worker
@@ -81,12 +82,18 @@ pub(crate) struct SubmitArgs {
     #[command(flatten)]
     headers: HeaderOptions,
     #[command(flatten)]
+    kept: KeepOptions,
+    #[command(flatten)]
     node: NodeOptions,
 }
 
 /// Submits a job, and shows its result.
 pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
     let headers = args.headers.parse()?;
+    if args.kept.keep.is_some() {
+        one_role(&args.queue).map_err(Failure::usage)?;
+        args.kept.check()?;
+    }
     let settings = args.node.settings(Part::Visitor("submit"), output)?;
     let seeds = settings.seeds.clone();
     with_node(
@@ -101,6 +108,23 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                 Some(_) => Bytes::new(),
                 None => source.read_job(&args).await?,
             };
+            if let Some(time_to_live) = args.kept.keep {
+                tokio::select! {
+                    biased;
+                    found = find_keepers(node, &seeds, args.wait) => found.map_err(not_stored)?,
+                    () = interrupt.wait() => return Err(not_begun()),
+                }
+                let job = args.apply_to(node.queue(&args.queue).submit(job).headers(&headers));
+                return kept::submit(
+                    job.keep(time_to_live),
+                    &args.kept,
+                    !args.no_wait,
+                    args.timeout,
+                    interrupt,
+                    output,
+                )
+                .await;
+            }
             tokio::select! {
                 biased;
                 found = find_mesh(&mut view, &seeds, args.wait) => found.map(drop)?,
@@ -134,7 +158,7 @@ impl SubmitArgs {
         if let Some(timeout) = self.timeout {
             job = job.timeout(timeout);
         }
-        if self.no_wait {
+        if self.no_wait && self.kept.keep.is_none() {
             job = job.until_taken();
         }
         job.priority(self.priority)
@@ -359,6 +383,8 @@ const EXAMPLES: &str = "Examples:
       adds a header, which the worker's command finds in ROLECAST_HEADER_TENANT
   rolecast submit mail letter.txt --no-wait --attempts 5 ...
       ends as soon as a worker has taken the job, and leaves the retries to the workers
+  rolecast submit resize photo.jpg --keep 1d --no-wait ...
+      stores the job on disk, so that it outlives this command and every worker, and prints a ticket for `rolecast result`
   rolecast submit merge --job 2026-12-22 --parts 4 --part shop-17 sales.csv ...
       one of four parts, which may come from four machines: one worker gets all, and each client its result
 

@@ -132,10 +132,14 @@ impl CertificateFiles {
     }
 
     fn complete(self, said_in: &str) -> Result<Trust, Failure> {
+        let hint = match self.ca.is_none() && self.cert.is_none() {
+            true => "; the key of a kept message is --message-key",
+            false => "",
+        };
         match (self.ca, self.cert, self.key) {
             (Some(ca), Some(cert), Some(key)) => Ok(Trust::Certificates { ca, cert, key }),
             _ => Err(Failure::usage(format!(
-                "a certificate needs three files, and the {said_in} do not name them all: ca, cert and key"
+                "a certificate needs three files, and the {said_in} do not name them all: ca, cert and key{hint}"
             ))),
         }
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use rolecast::{Headers, Job, Node, NodeId, ReplyError};
+use rolecast::{Headers, Job, KeptJob, Node, NodeId, ReplyError};
 use rolecast_gateway::describe;
 use rolecast_gateway::units::parse_rate;
 use rolecast_host::guardian::{Input, Leftovers};
@@ -19,6 +19,7 @@ use crate::duration::{parse_duration, show_duration};
 use crate::failure::Failure;
 use crate::interrupt::Interrupt;
 use crate::job_log::JobLog;
+use crate::kept::{ConsumerOptions, one_role};
 use crate::node_options::{NodeOptions, Part};
 use crate::output::Output;
 use crate::session::{OnInterrupt, with_node};
@@ -36,7 +37,7 @@ const SHOWN_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct WorkArgs {
-    /// The queue to work for
+    /// The queue to work for; with --kept, the role
     queue: String,
     /// The command that does a job, for the shell: the job comes on its standard input, and its standard output is the result
     #[arg(long, value_name = "COMMAND")]
@@ -53,6 +54,16 @@ pub(crate) struct WorkArgs {
     /// An exit code after which the job is not tried again; may be repeated
     #[arg(long = "reject-code", value_name = "CODE", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(1..=255))]
     reject_codes: Vec<i32>,
+    /// With --kept: take only the messages with this header, or with NAME=PREFIX* one whose value begins so; may be repeated, and all must hold
+    #[arg(
+        long = "where",
+        alias = "filter",
+        value_name = "NAME=VALUE",
+        requires = "kept"
+    )]
+    conditions: Vec<String>,
+    #[command(flatten)]
+    consumer: ConsumerOptions,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -62,6 +73,7 @@ struct Worked {
     /// Counts this worker's jobs, from 1.
     number: u64,
     key: Option<String>,
+    kept: Option<KeptJob>,
     from: NodeId,
     headers: Headers,
     attempt: u32,
@@ -80,25 +92,56 @@ pub(crate) fn run(args: WorkArgs, output: &Output) -> Result<(), Failure> {
             "--with is empty, so every job would be done without any work: name a command",
         ));
     }
+    let filter = headers::parse_filter(&args.conditions)?;
+    headers::warn_of_doubtful(&filter, output);
+    let (role, part) = match args.consumer.kept {
+        // A consumer is of no use without a mesh that has keepers.
+        true => (
+            Some(one_role(&args.queue).map_err(Failure::usage)?),
+            Part::Visitor("work"),
+        ),
+        false => (None, Part::Companion("work")),
+    };
     let args = Arc::new(args);
-    let settings = args.node.settings(Part::Companion("work"), output)?;
+    let settings = args.node.settings(part, output)?;
     with_node(
         settings,
         OnInterrupt::Finishes,
         output,
-        async |node, interrupt| work(&args, node, interrupt, output).await,
+        async |node, mut interrupt| {
+            let Some(role) = role else {
+                let description = format!("{NAME}{}{NAME:#}", args.queue);
+                return work(&args, &args.queue, &description, node, interrupt, output).await;
+            };
+            let consumer = tokio::select! {
+                biased;
+                () = interrupt.wait() => return Ok(()),
+                consumer = args.consumer.subscribe(node, &role, &filter, output) => consumer?,
+            };
+            work(
+                &args,
+                consumer.queue.as_str(),
+                &consumer.description,
+                node,
+                interrupt,
+                output,
+            )
+            .await
+        },
     )
 }
 
 async fn work(
     args: &Arc<WorkArgs>,
+    queue: &str,
+    description: &str,
     node: &Node,
     mut interrupt: Interrupt,
     output: &Output,
 ) -> Result<(), Failure> {
     let no_thread = |error| Failure::failed(format!("no thread can be started: {error}"));
     let log = JobLog::start(output.is_json()).map_err(no_thread)?;
-    let mut worker = node.worker(&args.queue).at_once(args.at_once);
+    let mut worker = node.worker(queue).at_once(args.at_once);
     if let Some(interval) = args.interval {
         worker = worker.rate_per(1, interval);
     }
@@ -110,12 +153,11 @@ async fn work(
     if output.is_json() {
         output.object(&json!({
             "event": "started", "node": node.id().to_hex(), "addr": node.addr().to_string(),
-            "queue": args.queue,
+            "queue": args.queue, "consumer": args.consumer.kept.then(|| args.consumer.name()),
         }))?;
     } else {
         output.note(format_args!(
-            "works for {NAME}{}{NAME:#}; Ctrl-C finishes the jobs that it has, and ends",
-            args.queue
+            "works for {description}; Ctrl-C finishes the jobs that it has, and ends"
         ));
     }
     let (lines, mut shown) = show_in_thread(args, output).map_err(no_thread)?;
@@ -186,7 +228,7 @@ async fn run_job(
 ) -> Worked {
     let (began, _unfinished) = (Instant::now(), interrupt.postpone());
     let (key, from, attempt) = (job.key().map(str::to_owned), job.origin(), job.attempt());
-    let headers = job.headers().clone();
+    let (headers, kept) = (job.headers().clone(), job.kept().cloned());
     let mut errors = log.of(number);
     let mut input = JobInput {
         job: &job,
@@ -199,6 +241,18 @@ async fn run_job(
         variables: &[
             ("ROLECAST_ATTEMPT", Some(attempt.to_string())),
             ("ROLECAST_JOB", Some(key.clone().unwrap_or_default())),
+            (
+                "ROLECAST_MESSAGE_ID",
+                kept.as_ref().map(|kept| kept.id.clone()),
+            ),
+            (
+                "ROLECAST_POSITION",
+                kept.as_ref().map(|kept| kept.position.to_string()),
+            ),
+            (
+                "ROLECAST_MESSAGE_KEY",
+                kept.as_ref().and_then(|kept| kept.key.clone()),
+            ),
         ],
         headers: &headers,
         leftovers: Leftovers::Killed,
@@ -238,6 +292,7 @@ async fn run_job(
     Worked {
         number,
         key,
+        kept,
         from,
         headers,
         attempt,
@@ -299,6 +354,7 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
     let Worked {
         number,
         key,
+        kept,
         from,
         headers,
         attempt,
@@ -313,6 +369,8 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
             "bytes": bytes, "result_bytes": result.as_ref().ok(), "failure": result.as_ref().err(),
             "ms": took.as_secs_f64() * 1_000.0, "job": number, "rejected": is_rejected,
             "role": args.queue, "headers": describe::headers(&headers),
+            "id": kept.as_ref().map(|kept| &kept.id), "position": kept.as_ref().map(|kept| kept.position),
+            "message_key": kept.as_ref().and_then(|kept| kept.key.as_ref()),
         }));
     }
     let time = human::time_of_day(human::unix_ms());
@@ -330,7 +388,10 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
             "with the key {NAME}{}{NAME:#}",
             human::payload(key.as_bytes())
         ),
-        None => format!("of {NAME}{from}{NAME:#}"),
+        None => match kept {
+            Some(kept) => format!("({}) of {NAME}{from}{NAME:#}", human::text(&kept.id)),
+            None => format!("of {NAME}{from}{NAME:#}"),
+        },
     };
     let again = match attempt {
         1 => String::new(),
@@ -349,10 +410,14 @@ const EXAMPLES: &str = "Examples:
       all workers of the queue together begin one job every two seconds at most
   rolecast work resize --with ./resize --time-limit 5m --reject-code 65 ...
       kills a command after five minutes; a job whose command exits with 65 is not retried
+  rolecast work orders --kept --as billing --attempts 5 --back-off 1s..10m --with ./bill ...
+      runs the command for each message of `rolecast send orders --keep 7d`; success is the acknowledgement,
+      and after five failures the message is a dead letter, which `rolecast kept dead orders` shows
 
 A command that exits with a code other than 0 has failed, and the last line of its standard error is the reason.
 The job is retried as often as its client allows; the command finds the number of the attempt in ROLECAST_ATTEMPT.
 It finds each header of the job in a variable: that of trace-id is ROLECAST_HEADER_TRACE_ID.
 Its standard error appears in the worker's own, line by line, with the job's number.
 Everything that a command has started is killed when its job ends or is cancelled, and when the worker dies.
-Of a keyed job, the command reads one part after the other, and finds the key in ROLECAST_JOB.";
+Of a keyed job, the command reads one part after the other, and finds the key in ROLECAST_JOB.
+A kept message or job may come twice; the command finds ROLECAST_MESSAGE_ID, ROLECAST_POSITION and ROLECAST_MESSAGE_KEY.";

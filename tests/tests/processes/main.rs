@@ -8,6 +8,7 @@ mod crash;
 mod electors;
 mod hostile;
 mod join;
+mod kept;
 mod logs;
 mod mesh;
 mod names;

@@ -67,6 +67,11 @@ impl Mesh {
         self.seed = Some(addr.to_owned());
     }
 
+    /// Makes the next node that is started the seed of the others.
+    pub(crate) fn forget_seed(&mut self) {
+        self.seed = None;
+    }
+
     /// Starts a process that joins this mesh: a subcommand with its own arguments, and `--profile local` if they name none.
     #[must_use]
     pub(crate) fn process(&self, arguments: &[&str]) -> Process {

@@ -50,7 +50,7 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
             let connection = accept(&endpoint).await?;
             subscriber(&connection, job, desk).await
         }
-        Part::Peer | Part::Joiner | Part::Sender | Part::Daemon => {
+        Part::Peer | Part::Joiner | Part::Sender | Part::Daemon | Part::Keeper => {
             Err(Failure::failed("only nodes form a mesh"))
         }
     }

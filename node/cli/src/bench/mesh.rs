@@ -11,7 +11,7 @@ use crate::bench::part::Desk;
 use crate::bench::payload::Stray;
 use crate::bench::plan::{Crowd, Plan, Scenario, System};
 use crate::bench::words::{Access, Job, Part, Word};
-use crate::bench::{jobs, join, peer, publish, roundtrip, senders, stream, subscribe};
+use crate::bench::{jobs, join, kept, peer, publish, roundtrip, senders, stream, subscribe};
 use crate::failure::Failure;
 
 /// Takes part as a node.
@@ -19,7 +19,7 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
     if let Access::Attached(role) = &job.access {
         return ask_program(role, &job.plan, desk).await;
     }
-    let node = start(job).await?;
+    let node = start(job, desk).await?;
     match job.part {
         Part::Publisher => publisher(&node, &job.plan, desk).await,
         Part::Peer => {
@@ -41,6 +41,7 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
             senders::send(channel, crowd, &job.plan, desk).await?;
             std::future::pending().await
         }
+        Part::Keeper => kept::keep(&node, desk).await,
         Part::Daemon => relay(&node, job, desk).await,
         Part::Joiner => {
             let end = hold_role(&node).await?;
@@ -91,7 +92,7 @@ async fn relay(node: &Node, job: &Job, desk: &mut Desk) -> Result<(), Failure> {
     std::future::pending().await
 }
 
-async fn start(job: &Job) -> Result<Node, Failure> {
+async fn start(job: &Job, desk: &mut Desk) -> Result<Node, Failure> {
     let (secret, mut builder) = match &job.access {
         Access::Secret(secret) => (secret, Node::builder().seeds(&job.peers)),
         Access::Behind(secret, addr, daemon) => {
@@ -110,6 +111,9 @@ async fn start(job: &Job) -> Result<Node, Failure> {
         if job.number < electors.into() {
             builder = builder.elector(job.number as u8 + 1, electors);
         }
+    }
+    if job.part == Part::Keeper {
+        builder = kept::as_keeper(builder, job, desk).await?;
     }
     let started = builder
         .secret(secret.as_str())

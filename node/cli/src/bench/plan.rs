@@ -98,6 +98,8 @@ pub(crate) enum Scenario {
     Reqrep { count: u64, inflight: usize },
     /// One process submits jobs to workers.
     Queue(Jobs),
+    /// Keepers store what the coordinator sends.
+    Kept,
 }
 
 /// Jobs for the workers of a queue.
@@ -160,6 +162,7 @@ impl Plan {
             Scenario::Order(_) => "order",
             Scenario::Reqrep { .. } => "reqrep",
             Scenario::Queue(_) => "queue",
+            Scenario::Kept => "kept",
         }
     }
 
@@ -170,9 +173,12 @@ impl Plan {
         };
         match part {
             Part::Publisher => apart.publisher,
-            Part::Subscriber | Part::Peer | Part::Joiner | Part::Sender | Part::Daemon => {
-                apart.subscribers
-            }
+            Part::Subscriber
+            | Part::Peer
+            | Part::Joiner
+            | Part::Sender
+            | Part::Daemon
+            | Part::Keeper => apart.subscribers,
         }
     }
 
@@ -218,7 +224,7 @@ impl Plan {
             | Scenario::Stream { promise, .. }
             | Scenario::Mesh { promise, .. } => Some(promise),
             Scenario::Order(_) => Some(Promise::default()),
-            Scenario::Reqrep { .. } | Scenario::Queue(_) => None,
+            Scenario::Reqrep { .. } | Scenario::Queue(_) | Scenario::Kept => None,
         }
     }
 
@@ -230,7 +236,7 @@ impl Plan {
             | Scenario::Stream { subs, .. } => subs,
             Scenario::Mesh { nodes, .. } => nodes,
             Scenario::Order(crowd) => crowd.subs,
-            Scenario::Reqrep { .. } => 1,
+            Scenario::Reqrep { .. } | Scenario::Kept => 1,
             Scenario::Queue(jobs) => jobs.workers,
         }
     }
@@ -243,7 +249,7 @@ impl Plan {
             | Scenario::Queue(Jobs { count, .. }) => count,
             Scenario::Latency { rate, secs, .. } => rate * secs,
             Scenario::Stream { .. } => 1,
-            Scenario::Mesh { .. } | Scenario::Order(_) => 0,
+            Scenario::Mesh { .. } | Scenario::Order(_) | Scenario::Kept => 0,
         }
     }
 
@@ -258,7 +264,7 @@ impl Plan {
             Scenario::Order(Crowd {
                 rate: Some(rate), ..
             }) => rate / 4,
-            Scenario::Reqrep { .. } | Scenario::Queue(_) => WARM_UP_REQUESTS,
+            Scenario::Reqrep { .. } | Scenario::Queue(_) | Scenario::Kept => WARM_UP_REQUESTS,
         };
         let by_bytes = WARM_UP_BYTES_MAX / (self.size as u64 + 1);
         count.clamp(1, by_bytes.max(1))

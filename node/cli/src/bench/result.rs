@@ -226,7 +226,7 @@ pub(crate) fn median(mut numbers: Vec<f64>) -> f64 {
 
 fn pace(scenario: Scenario) -> Option<Pace> {
     match scenario {
-        Scenario::Fanout { .. } | Scenario::Stream { .. } => None,
+        Scenario::Fanout { .. } | Scenario::Stream { .. } | Scenario::Kept => None,
         Scenario::Latency {
             rate,
             secs,

@@ -1,6 +1,7 @@
 //! What the coordinator and the processes of a benchmark say to each other: one JSON object a line, over standard input and output.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,8 @@ use crate::bench::usage::Usage;
 pub(crate) enum Order {
     /// Comes first: what to be.
     Job(Box<Job>),
+    /// Comes second, to a keeper: its directory.
+    Store(PathBuf),
     /// The measurement starts.
     Begin,
     /// Everything has been sent: what does not arrive soon is lost. A publisher is told when all subscribers are through.
@@ -48,6 +51,8 @@ pub(crate) enum Part {
     Joiner,
     /// Sends to the subscribers as one of several.
     Sender,
+    /// Keeps messages on disk.
+    Keeper,
 }
 
 /// The credentials that admit the benchmark's processes and no others.

@@ -1,6 +1,7 @@
 //! A node that serves HTTP, with curl as any program might use it.
 
 mod holders;
+mod kept;
 mod pub_sub;
 mod sending;
 mod tickets;

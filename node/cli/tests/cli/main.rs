@@ -8,6 +8,7 @@ mod host;
 mod host_mesh;
 mod http;
 mod keep_last;
+mod kept;
 mod lock;
 mod long_lines;
 mod machine;

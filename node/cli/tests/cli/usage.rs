@@ -24,6 +24,8 @@ fn every_command_teaches_with_examples() {
         "work",
         "submit",
         "queues",
+        "kept",
+        "result",
         "members",
         "electors",
         "secret",

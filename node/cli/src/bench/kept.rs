@@ -1,0 +1,354 @@
+//! How fast three keepers confirm messages, and how fast a consumer drains them.
+//!
+//! The keepers are processes of their own. The coordinator is the sender, and then the consumer.
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::{StreamExt as _, stream};
+use rolecast::{KEPT_BYTES_MAX, KeptChannel, MeshSecret, Node, NodeBuilder, Profile};
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
+
+use crate::bench::fleet::Process;
+use crate::bench::histogram::Histogram;
+use crate::bench::part::Desk;
+use crate::bench::plan::{Plan, Scenario, System};
+use crate::bench::progress::Progress;
+use crate::bench::result::{check_lost, rounded};
+use crate::bench::table::grouped;
+use crate::bench::words::{Access, Job, Order, Part, Word};
+use crate::failure::Failure;
+use crate::interrupt::Interrupt;
+use crate::output::Output;
+use crate::style::{DIM, HEADING};
+
+/// What `rolecast bench kept` is told.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct KeptArgs {
+    /// Bytes of each message
+    #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=KEPT_BYTES_MAX as i64))]
+    size: u32,
+    /// Messages to send [default: 2,000 for each in flight, and at most 200,000]
+    #[arg(long, value_name = "M", value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    count: Option<u64>,
+    /// Messages that are not confirmed yet at any time
+    #[arg(long, value_name = "K", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    inflight: u32,
+    /// Messages that the consumer takes at once
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    at_once: u32,
+    /// Put the stores on the disk of this directory; they are removed afterwards [default: TMPDIR, or /tmp]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Worker threads of each process; 0 keeps everything but a keeper's disk in the main thread
+    #[arg(long, value_name = "T", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=64))]
+    pub(crate) threads: u32,
+}
+
+/// One line of JSON.
+#[derive(Debug, Serialize)]
+struct Figures {
+    scenario: &'static str,
+    keepers: u8,
+    size: u32,
+    count: u64,
+    inflight: u32,
+    at_once: u32,
+    confirmed_per_s: f64,
+    /// From sending a message to its confirmation.
+    p50_us: f64,
+    p99_us: f64,
+    drained_per_s: f64,
+    lost: u64,
+}
+
+/// The directory of the stores, which is removed when this is dropped.
+struct Stores(PathBuf);
+
+/// Measures, and prints what came of it.
+pub(crate) async fn run(args: &KeptArgs, output: &Output) -> Result<(), Failure> {
+    let mut interrupt = Interrupt::install()?;
+    let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
+    let stores = Stores::create(&parent)?;
+    let secret = MeshSecret::generate();
+    let mut keepers = Vec::new();
+    let measuring = async {
+        let node = start_mesh(args, &secret, &stores.0, &mut keepers).await?;
+        let figures = measure(&node, args).await;
+        node.shutdown_within(Duration::from_secs(2)).await;
+        figures
+    };
+    let figures = tokio::select! {
+        biased;
+        () = interrupt.wait() => Err(Failure::OfCommand(130)),
+        figures = measuring => figures,
+    };
+    for keeper in keepers {
+        keeper.end().await;
+    }
+    let figures = figures?;
+    match output.is_json() {
+        true => output.object(&figures)?,
+        false => output.text(&table(&figures, &parent))?,
+    }
+    check_lost(figures.lost)
+}
+
+/// Gives a keeper its seat, and the directory that the coordinator names.
+pub(crate) async fn as_keeper(
+    builder: NodeBuilder,
+    job: &Job,
+    desk: &mut Desk,
+) -> Result<NodeBuilder, Failure> {
+    let Order::Store(dir) = desk.order().await else {
+        return Err(Failure::failed("a keeper needs a directory"));
+    };
+    Ok(builder
+        .elector(job.number as u8 + 1, KEEPERS)
+        .store(dir)
+        .store_max(STORE_BYTES_MAX))
+}
+
+/// Runs a keeper until the process is ended.
+pub(crate) async fn keep(node: &Node, desk: &mut Desk) -> Result<(), Failure> {
+    desk.say(&Word::Listening(node.addr()))?;
+    std::future::pending().await
+}
+
+impl Stores {
+    fn create(parent: &Path) -> Result<Self, Failure> {
+        let dir = parent.join(format!("rolecast-bench-{}", std::process::id()));
+        match std::fs::create_dir(&dir) {
+            Ok(()) => Ok(Stores(dir)),
+            Err(error) => Err(Failure::usage(format!(
+                "{} cannot be made: {error}; name another place with --dir",
+                dir.display()
+            ))),
+        }
+    }
+}
+
+impl Drop for Stores {
+    fn drop(&mut self) {
+        // What cannot be removed has the name of its maker.
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Starts the keepers, and the coordinator's node beside them.
+async fn start_mesh(
+    args: &KeptArgs,
+    secret: &MeshSecret,
+    stores: &Path,
+    keepers: &mut Vec<Process>,
+) -> Result<Node, Failure> {
+    let plan = Plan {
+        system: System::Rolecast,
+        scenario: Scenario::Kept,
+        size: args.size as usize,
+        threads: args.threads as usize,
+        apart: None,
+    };
+    let mut addrs = Vec::new();
+    for number in 0..usize::from(KEEPERS) {
+        let access = Access::Secret(secret.to_string());
+        let job = Job {
+            plan,
+            part: Part::Keeper,
+            access,
+            number,
+            peers: addrs.clone(),
+        };
+        let mut keeper = Process::start(job).await?;
+        keeper
+            .order(&Order::Store(stores.join(number.to_string())))
+            .await?;
+        let listening = |word| match word {
+            Word::Listening(addr) => Some(addr),
+            _ => None,
+        };
+        addrs.push(keeper.await_word(listening).await?);
+        keepers.push(keeper);
+    }
+    let builder = Node::builder()
+        .secret(secret)
+        .seeds(&addrs)
+        .listen(LOOPBACK);
+    builder
+        .profile(Profile::Local)
+        .start()
+        .await
+        .map_err(failed)
+}
+
+async fn measure(node: &Node, args: &KeptArgs) -> Result<Figures, Failure> {
+    let count = args
+        .count
+        .unwrap_or((2_000 * u64::from(args.inflight)).min(200_000));
+    let mut progress = Progress::new();
+    progress.title("warming up");
+    let warm_up = u64::from(args.inflight).max(50).min(count);
+    send(
+        &node.channel(WARM_UP).keep(TIME_TO_LIVE),
+        warm_up,
+        args,
+        &progress,
+    )
+    .await?;
+    node.kept(WARM_UP).purge().await.map_err(failed)?;
+
+    progress.title("sending");
+    let began = Instant::now();
+    let times = send(
+        &node.channel(ROLE).keep(TIME_TO_LIVE),
+        count,
+        args,
+        &progress,
+    )
+    .await?;
+    let confirmed_per_s = count as f64 / began.elapsed().as_secs_f64();
+    progress.title("draining");
+    let (drained, took) = drain(node, count, args.at_once, &progress).await?;
+    Ok(Figures {
+        scenario: "kept",
+        keepers: KEEPERS,
+        size: args.size,
+        count,
+        inflight: args.inflight,
+        at_once: args.at_once,
+        confirmed_per_s: rounded(confirmed_per_s, 0),
+        p50_us: rounded(times.quantile_ns(0.5) / 1e3, 1),
+        p99_us: rounded(times.quantile_ns(0.99) / 1e3, 1),
+        drained_per_s: rounded(drained as f64 / took.as_secs_f64(), 0),
+        lost: count - drained,
+    })
+}
+
+/// Sends so many messages; returns how long each took to be confirmed.
+async fn send(
+    channel: &KeptChannel,
+    count: u64,
+    args: &KeptArgs,
+    progress: &Progress,
+) -> Result<Histogram, Failure> {
+    let payload = Bytes::from(vec![b'Z'; args.size as usize]);
+    let confirm = async |_| {
+        let began = Instant::now();
+        let receipt = channel.multicast(payload.clone()).timeout(PATIENCE).await;
+        receipt.map(|_| began.elapsed())
+    };
+    let mut confirmations = stream::iter(0..count)
+        .map(confirm)
+        .buffer_unordered(args.inflight as usize);
+    let (mut times, mut done) = (Histogram::default(), 0);
+    while let Some(took) = confirmations.next().await {
+        times.record(took.map_err(failed)?.as_nanos() as u64);
+        done += 1;
+        if done % PROGRESS_EVERY == 0 {
+            progress.part(done, count);
+        }
+    }
+    Ok(times)
+}
+
+/// Takes the messages at the positions up to `count`. Returns how many came, and the time from the first one until the keepers have stored every acknowledgement.
+async fn drain(
+    node: &Node,
+    count: u64,
+    at_once: u32,
+    progress: &Progress,
+) -> Result<(u64, Duration), Failure> {
+    let worker = node
+        .worker(ROLE)
+        .at_once(at_once)
+        .kept_as("bench")
+        .timeout(PATIENCE);
+    let mut jobs = worker.await.map_err(failed)?;
+    let mut is_seen = vec![false; count as usize];
+    let (mut drained, mut began) = (0, None);
+    while drained < count {
+        let Ok(Some(job)) = timeout(PATIENCE, jobs.next()).await else {
+            return Ok((drained, PATIENCE));
+        };
+        began.get_or_insert_with(Instant::now);
+        let seen = job
+            .kept()
+            .and_then(|kept| is_seen.get_mut(kept.position as usize - 1));
+        drained += u64::from(seen.is_some_and(|seen| !std::mem::replace(seen, true)));
+        // An acknowledgement that is lost makes the message come again.
+        let _ = job.done("").await;
+        if drained % PROGRESS_EVERY == 0 {
+            progress.part(drained, count);
+        }
+    }
+    let (kept, all_came) = (node.kept(ROLE), Instant::now());
+    while kept
+        .info()
+        .await
+        .map_err(failed)?
+        .is_some_and(|info| info.waiting > 0)
+    {
+        if all_came.elapsed() > PATIENCE {
+            return Err(Failure::failed(
+                "the keepers have not stored every acknowledgement",
+            ));
+        }
+        tokio::select! {
+            Some(repeat) = jobs.next() => drop(repeat.done("").await),
+            () = sleep(Duration::from_millis(1)) => {}
+        }
+    }
+    Ok((drained, began.unwrap_or(all_came).elapsed()))
+}
+
+fn table(figures: &Figures, dir: &Path) -> String {
+    let mut text = format!(
+        "{HEADING}kept: {} messages of {} bytes, {} in flight, synced by {KEEPERS} keepers in {}{HEADING:#}\n",
+        grouped(figures.count as f64, 0),
+        figures.size,
+        grouped(figures.inflight.into(), 0),
+        dir.display()
+    );
+    for (name, value, digits) in [
+        ("confirmed a second", figures.confirmed_per_s, 0),
+        ("median, µs", figures.p50_us, 1),
+        ("99 % within, µs", figures.p99_us, 1),
+        ("drained a second", figures.drained_per_s, 0),
+        ("lost", figures.lost as f64, 0),
+    ] {
+        let _ = writeln!(
+            text,
+            "  {DIM}{name:<24}{DIM:#}{:>16}",
+            grouped(value, digits)
+        );
+    }
+    text
+}
+
+fn failed(error: impl ToString) -> Failure {
+    Failure::failed(error.to_string())
+}
+
+const KEEPERS: u8 = 3;
+const LOOPBACK: &str = "127.0.0.1:0";
+const ROLE: &str = "bench";
+const WARM_UP: &str = "warm-up";
+const TIME_TO_LIVE: Duration = Duration::from_secs(86_400);
+/// The disk is the only limit.
+const STORE_BYTES_MAX: u64 = 1 << 40;
+/// How long nothing may move.
+const PATIENCE: Duration = Duration::from_secs(60);
+const PROGRESS_EVERY: u64 = 512;
+
+const EXAMPLES: &str = "Examples:
+  rolecast bench kept
+      256 messages in flight, which share their syncs; then one consumer takes them all
+  rolecast bench kept --inflight 1 --dir /var/lib
+      one message at a time, on the disk of that directory
+
+A directory in memory, as /tmp is on some systems, syncs nothing: name one on the disk that you want to measure.";

@@ -1,0 +1,95 @@
+//! How a command reaches the keepers, and how it words their errors.
+
+use std::time::Duration;
+
+use rolecast::{KeptError, MemberInfo, Node, RoleName};
+use tokio::time::Instant;
+
+use crate::failure::Failure;
+use crate::human;
+use crate::node_options::{NodeOptions, Part};
+use crate::obstacles::refusal;
+use crate::output::Output;
+use crate::session::{OnInterrupt, with_node};
+use crate::view::View;
+
+/// Checks the name of a role that is to have kept messages.
+pub(crate) fn one_role(name: &str) -> Result<RoleName, String> {
+    if name.contains('*') {
+        return Err("messages are kept for one role, not for a pattern or a broadcast".to_owned());
+    }
+    RoleName::new(name).map_err(|error| error.to_string())
+}
+
+/// Joins the mesh, finds a keeper, does the work, and leaves.
+pub(super) fn visit(
+    options: &NodeOptions,
+    command: &'static str,
+    wait: Duration,
+    output: &Output,
+    work: impl AsyncFnOnce(&Node) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let settings = options.settings(Part::Visitor(command), output)?;
+    let seeds = settings.seeds.clone();
+    with_node(
+        settings,
+        OnInterrupt::Incomplete,
+        output,
+        async |node, _| {
+            find_keepers(node, &seeds, wait).await?;
+            work(node).await
+        },
+    )
+}
+
+/// Waits for some keeper in the mesh; the failure says whether the mesh or only a keeper is missing.
+pub(crate) async fn find_keepers(
+    node: &Node,
+    seeds: &[String],
+    wait: Duration,
+) -> Result<(), Failure> {
+    let has_keeper = |members: &[MemberInfo]| {
+        let mut roles = members.iter().flat_map(|member| &member.roles);
+        roles.any(|role| role.as_str().starts_with(KEEPER_ROLES))
+    };
+    let mut view = View::of(node);
+    let others = tokio::select! {
+        biased;
+        others = view.settle(Instant::now() + wait, has_keeper) => others,
+        refusal = refusal(node, seeds.len()) => return Err(refusal),
+    };
+    match has_keeper(&others) {
+        true => Ok(()),
+        false if others.is_empty() => Err(view.no_mesh(seeds, wait)),
+        false => Err(failure(KeptError::NoKeepers)),
+    }
+}
+
+/// An error as a failure. It may quote a worker, whose text must not control the terminal.
+pub(super) fn failure(error: KeptError) -> Failure {
+    match error {
+        KeptError::Invalid { reason } => Failure::usage(human::text(&reason)),
+        error => Failure::failed(human::text(&error.to_string())),
+    }
+}
+
+/// Says whether a message is stored, why not, and what to do.
+pub(super) fn storing_problem(error: &KeptError) -> String {
+    match error.may_be_stored() {
+        true => {
+            format!("{error}; with the same --id, a message can be sent again and is stored once")
+        }
+        false => format!("not stored: {error}"),
+    }
+}
+
+/// A failure from before anything was sent, which says so.
+pub(crate) fn not_stored(failure: Failure) -> Failure {
+    match failure {
+        Failure::Failed(why) => Failure::failed(format!("not stored: {why}")),
+        other => other,
+    }
+}
+
+/// What the roles of keepers begin with; their seats follow.
+const KEEPER_ROLES: &str = "rolecast:keeper:";

@@ -1,0 +1,114 @@
+//! `rolecast kept recover`: makes a stopped store go on from its best copy.
+
+use std::time::Duration;
+
+use clap::Args;
+use rolecast::{Node, StoreRecovery};
+use rolecast_gateway::describe;
+
+use super::joining::failure;
+use super::messages;
+use crate::failure::Failure;
+use crate::human;
+use crate::output::Output;
+use crate::recover::confirm;
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct RecoverArgs {
+    /// Only say what would be kept and what may be lost
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Says what may be lost, asks a person for confirmation, and recovers.
+pub(super) async fn run(node: &Node, args: &RecoverArgs, output: &Output) -> Result<(), Failure> {
+    let plan = node.plan_store_recovery().await.map_err(failure)?;
+    if !plan.was_stopped && plan.unreadable == 0 {
+        return Err(Failure::failed(
+            "the store works and every message is intact, so there is nothing to recover",
+        ));
+    }
+    if args.dry_run {
+        return show(&plan, true, output);
+    }
+    if !args.yes {
+        let question = format!(
+            "Recovering keeps {}.\nType yes to recover.",
+            consequences(&plan)
+        );
+        confirm(&question, output).await?;
+    }
+    show(&node.recover_store().await.map_err(failure)?, false, output)
+}
+
+fn show(recovery: &StoreRecovery, is_plan: bool, output: &Output) -> Result<(), Failure> {
+    let (event, verb) = match is_plan {
+        true => (
+            "recovery-plan",
+            "nothing was changed; recovering would keep",
+        ),
+        false => ("recovered", "the store goes on with"),
+    };
+    let sentence = format!("{verb} {}", consequences(recovery));
+    if !output.is_json() {
+        return output.line(sentence);
+    }
+    let mut object = describe::store_recovery(recovery, is_plan);
+    (object["event"], object["message"]) = (event.into(), sentence.into());
+    output.object(&object)
+}
+
+/// What is kept, and what may be lost.
+fn consequences(recovery: &StoreRecovery) -> String {
+    let StoreRecovery {
+        seat, unreadable, ..
+    } = *recovery;
+    let mut losses = Vec::new();
+    if recovery.lost_since.is_some_and(|age| age > NEVER) {
+        losses.push("that copy has no entry at all, so everything is lost".to_owned());
+    } else if let Some(age) = recovery.lost_since {
+        losses.push(format!(
+            "that copy was last written {} ago: what was confirmed since then may be lost, and what was finished since then is delivered again",
+            human::age(age)
+        ));
+    }
+    if recovery.has_gaps {
+        losses.push("parts of its log are damaged: their messages are lost, and finished ones may be delivered again".to_owned());
+    }
+    match (unreadable, recovery.was_stopped) {
+        (0, _) => {}
+        (_, true) => losses.push(format!(
+            "it has no intact copy of {}, which may be lost",
+            messages(unreadable)
+        )),
+        (_, false) => losses.push(format!(
+            "{} without any intact copy: lost",
+            messages(unreadable)
+        )),
+    }
+    if losses.is_empty() {
+        losses.push("nothing that was confirmed is lost".to_owned());
+    }
+    format!(
+        "the copy of seat {seat}, which has {}; {}",
+        messages(recovery.messages),
+        losses.join("; ")
+    )
+}
+
+/// A copy without entries counts as written in 1970.
+const NEVER: Duration = Duration::from_secs(50 * 365 * 86_400);
+
+const EXAMPLES: &str = "Examples:
+  rolecast kept recover --dry-run --seed 10.0.0.1:7400 --secret-file mesh.secret
+      says which copy would be kept, and what may be lost
+  rolecast kept recover ...
+      goes on from that copy; it asks first only on a terminal
+
+This is needed only when `rolecast kept` says so: one lost disk of three is refilled without it.
+Put back every directory that still exists, and start a keeper in every seat, if only with an empty directory.
+While the store works and every message is intact, the command changes nothing and ends with exit code 1.";

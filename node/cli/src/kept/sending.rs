@@ -1,0 +1,319 @@
+//! `rolecast send --keep`: messages that are on disk when the command ends.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use futures_util::{StreamExt as _, TryFutureExt as _, stream};
+use rolecast::{Bytes, Headers, KEPT_BYTES_MAX, KeptError, KeptReceipt, Node, RoleName};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::joining::{find_keepers, not_stored, storing_problem};
+use super::messages;
+use crate::duration::{parse_duration, show_duration};
+use crate::failure::Failure;
+use crate::human;
+use crate::interrupt::Interrupt;
+use crate::messages::Messages;
+use crate::node_options::{NodeOptions, Part};
+use crate::output::Output;
+use crate::pipeline::{self, Wording, unless_closed};
+use crate::session::{OnInterrupt, interrupted, with_node};
+use crate::style::{GOOD, NAME};
+use crate::tally::rate;
+
+/// What messages and jobs on disk have in common.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Keeping on disk")]
+pub(crate) struct KeepOptions {
+    /// Store it on the keepers' disks until a consumer has dealt with it, for at most this time to live, such as 7d; needs `rolecast node --elector 1/1 --store DIR`
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) keep: Option<Duration>,
+    /// Store it once, however often it is sent with this id within 24 hours
+    #[arg(long, value_name = "ID", requires = "keep", value_parser = parse_name)]
+    pub(super) id: Option<String>,
+    /// Give it this key; `rolecast kept last ROLE KEY` finds the newest message of a key
+    #[arg(long, value_name = "KEY", requires = "keep", value_parser = parse_name)]
+    pub(super) message_key: Option<String>,
+    /// Deliver it no earlier than after this time, which counts towards its time to live
+    #[arg(long, value_name = "DURATION", requires = "keep", value_parser = parse_duration)]
+    pub(super) delay: Option<Duration>,
+}
+
+/// What `rolecast send` is told about kept messages.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct SendOptions {
+    #[command(flatten)]
+    pub(crate) common: KeepOptions,
+    /// Keep it for its whole time to live, so that `rolecast kept read` finds it after its consumers have finished with it
+    #[arg(long, requires = "keep")]
+    history: bool,
+    /// Wait until every consumer has finished with it, for at most this long if a duration is given; fails if it expires, is purged or becomes a dead letter
+    #[arg(long, value_name = "DURATION", requires = "keep", require_equals = true, value_parser = parse_duration)]
+    #[expect(
+        clippy::option_option,
+        reason = "clap's type for a flag whose value is optional"
+    )]
+    until_taken: Option<Option<Duration>>,
+}
+
+/// Messages to be stored.
+pub(crate) struct KeptSend {
+    pub(crate) role: RoleName,
+    pub(crate) time_to_live: Duration,
+    pub(crate) options: SendOptions,
+    pub(crate) headers: Headers,
+    /// How long to wait for some keeper, and for each message to be stored.
+    pub(crate) wait: Duration,
+    pub(crate) timeout: Duration,
+}
+
+/// What has been confirmed.
+#[derive(Default)]
+struct Stored {
+    messages: u64,
+    duplicates: u64,
+    last_position: Option<u64>,
+    /// Only if the command waits until they are taken.
+    receipts: Vec<KeptReceipt>,
+}
+
+impl KeepOptions {
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        match self.delay.is_some() && self.delay >= self.keep {
+            true => Err(Failure::usage(
+                "it would expire before it is due: --keep has to be longer than --delay",
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+impl KeptSend {
+    /// Stores the text, the file, or else each line of the standard input.
+    pub(crate) fn run(
+        &self,
+        text: Option<String>,
+        file: Option<&Path>,
+        node: &NodeOptions,
+        output: &Output,
+    ) -> Result<(), Failure> {
+        self.options.common.check()?;
+        let one = file.map(read_file).transpose()?.or(text.map(Bytes::from));
+        if one.is_none()
+            && self
+                .options
+                .common
+                .id
+                .as_ref()
+                .is_some_and(|id| id.len() > NAME_BYTES_MAX - 21)
+        {
+            return Err(Failure::usage(
+                "each line gets its number added to the id, so that has at most 235 bytes",
+            ));
+        }
+        let settings = node.settings(Part::Visitor("send"), output)?;
+        let seeds = settings.seeds.clone();
+        with_node(
+            settings,
+            OnInterrupt::Reported,
+            output,
+            async |node, interrupt| {
+                find_keepers(node, &seeds, self.wait)
+                    .await
+                    .map_err(not_stored)?;
+                let (role, headers) = (self.role.clone(), self.headers.clone());
+                let lines = Messages::within(one, KEPT_BYTES_MAX, role, headers, interrupt.clone());
+                let receipts = self.store(node, lines, output).await?;
+                match self.options.until_taken {
+                    Some(patience) => {
+                        self.await_taken(&receipts, patience, interrupt, output)
+                            .await
+                    }
+                    None => Ok(()),
+                }
+            },
+        )
+    }
+
+    /// Stores many at once and in order, and reports their positions.
+    async fn store(
+        &self,
+        node: &Node,
+        mut lines: Messages,
+        output: &Output,
+    ) -> Result<Vec<KeptReceipt>, Failure> {
+        let SendOptions {
+            common,
+            history,
+            until_taken,
+        } = &self.options;
+        let channel = node.channel(&self.role).keep(self.time_to_live);
+        let channel = if *history { channel.history() } else { channel };
+        let (begun, unknown) = (Cell::new(0), Cell::new(0));
+        let send = |payload| {
+            begun.set(begun.get() + 1);
+            let mut send = channel.multicast(payload).headers(&self.headers);
+            if let Some(id) = &common.id {
+                send = send.id(id_of_line(id, begun.get()));
+            }
+            if let Some(key) = &common.message_key {
+                send = send.key(key);
+            }
+            let send = send
+                .delay(common.delay.unwrap_or_default())
+                .timeout(self.timeout);
+            let count =
+                |error: &KeptError| unknown.set(unknown.get() + u64::from(error.may_be_stored()));
+            IntoFuture::into_future(send).inspect_err(count)
+        };
+        let (mut stored, began) = (Stored::default(), Instant::now());
+        let shows_each = output.is_json() && lines.are_lines();
+        let each = |line, receipt: KeptReceipt| {
+            let (position, is_duplicate) = (receipt.position(), receipt.is_duplicate());
+            stored.messages += 1;
+            stored.duplicates += u64::from(is_duplicate);
+            stored.last_position = Some(position);
+            stored.receipts.extend(until_taken.map(|_| receipt));
+            if !shows_each {
+                return Ok(());
+            }
+            unless_closed(output.object(&json!({
+                "event": "position", "role": self.role.as_str(), "line": line, "position": position,
+                "duplicate": is_duplicate,
+            })))
+        };
+        let wording = Wording {
+            problem: |_, error| storing_problem(error),
+            success: "stored",
+        };
+        let result = pipeline::send_all(&mut lines, IN_FLIGHT_MAX, wording, send, each).await;
+        let unknown = match lines.are_interrupted() || lines.interrupt().is_asked() {
+            true => begun.get() - stored.messages,
+            false => unknown.get(),
+        };
+        unless_closed(self.report(&stored, unknown, began.elapsed(), output))?;
+        match result {
+            Ok(()) => Ok(stored.receipts),
+            Err(Failure::Failed(why)) if unknown > 0 => Err(Failure::failed(format!(
+                "{why}; {} may be stored without a confirmation",
+                messages(unknown)
+            ))),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn report(
+        &self,
+        stored: &Stored,
+        unknown: u64,
+        took: Duration,
+        output: &Output,
+    ) -> Result<(), Failure> {
+        let role = &self.role;
+        if output.is_json() {
+            return output.object(&json!({
+                "event": "receipt", "mode": "kept", "role": role.as_str(), "messages": stored.messages,
+                "duplicates": stored.duplicates, "unknown": unknown, "position": stored.last_position,
+                "ms": took.as_secs_f64() * 1_000.0,
+            }));
+        }
+        let Some(last) = stored.last_position else {
+            return Ok(());
+        };
+        let repeats = match (stored.duplicates, stored.messages) {
+            (0, _) => String::new(),
+            (_, 1) => "; it was stored before, with the same id".to_owned(),
+            (some, _) => format!(
+                "; {} of them stored before, with the same id",
+                human::count(some)
+            ),
+        };
+        output.line(format_args!(
+            "{} to {NAME}{role}{NAME:#}, {GOOD}on disk{GOOD:#}, {} @{last} in {}{}{repeats}",
+            messages(stored.messages),
+            if stored.messages == 1 {
+                "at"
+            } else {
+                "the last one at"
+            },
+            show_duration(took),
+            rate(stored.messages, took)
+        ))
+    }
+
+    async fn await_taken(
+        &self,
+        receipts: &[KeptReceipt],
+        patience: Option<Duration>,
+        mut interrupt: Interrupt,
+        output: &Output,
+    ) -> Result<(), Failure> {
+        let role = &self.role;
+        let mut outcomes = stream::iter(receipts)
+            .map(KeptReceipt::taken)
+            .buffered(AWAITED_MAX);
+        let mut too_late = std::pin::pin!(sleep(patience.unwrap_or(Duration::MAX)));
+        for receipt in receipts {
+            let why = tokio::select! {
+                biased;
+                outcome = outcomes.next() => match outcome {
+                    Some(Err(error)) => human::text(&error.to_string()),
+                    _ => continue,
+                },
+                () = &mut too_late => "it was not taken in time, and goes on waiting".to_owned(),
+                () = interrupt.wait() => format!("the command was {}", interrupted()),
+            };
+            let position = receipt.position();
+            return Err(Failure::failed(format!(
+                "the message at @{position} of {role} was stored, but {why}"
+            )));
+        }
+        match output.is_json() {
+            true => output.object(
+                &json!({ "event": "taken", "role": role.as_str(), "messages": receipts.len() }),
+            ),
+            false => output.line(format_args!("{GOOD}taken by every consumer{GOOD:#}")),
+        }
+    }
+}
+
+/// Each line needs an id of its own, which is the same when the input is sent again.
+fn id_of_line(id: &str, line: u64) -> String {
+    match line {
+        1 => id.to_owned(),
+        _ => format!("{id}#{line}"),
+    }
+}
+
+fn read_file(path: &Path) -> Result<Bytes, Failure> {
+    let (mut bytes, shown) = (Vec::new(), path.display());
+    File::open(path)
+        .and_then(|file| file.take(KEPT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| Failure::usage(format!("{shown} cannot be read: {error}")))?;
+    match bytes.len() > KEPT_BYTES_MAX {
+        true => Err(Failure::usage(format!(
+            "not stored: a kept message has at most 1 MiB, and {shown} is longer; put the file elsewhere and send its name"
+        ))),
+        false => Ok(bytes.into()),
+    }
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    match (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control) {
+        true => Ok(text.to_owned()),
+        false => Err(format!(
+            "an id or a key has 1 to {NAME_BYTES_MAX} bytes, and no control characters"
+        )),
+    }
+}
+
+const NAME_BYTES_MAX: usize = 256;
+/// The most messages in flight: those that wait for one sync share the next.
+const IN_FLIGHT_MAX: usize = 1_024;
+/// Of so many messages the outcome is asked at once.
+const AWAITED_MAX: usize = 32;

@@ -1,0 +1,178 @@
+//! `rolecast kept` without a subcommand: what waits for whom, and the state of the keepers.
+
+use std::time::Duration;
+
+use rolecast::{ConsumerInfo, KeeperInfo, KeptInfo, Node, RoleName};
+use rolecast_gateway::describe;
+use serde_json::json;
+
+use super::joining::failure;
+use super::messages;
+use crate::failure::Failure;
+use crate::headers::conditions;
+use crate::human;
+use crate::output::Output;
+use crate::style::{BAD, DIM, GOOD, NAME, WARNING};
+use crate::table::{Cell, Table};
+
+/// Shows one role, or all of them and the keepers. If the store does not answer, the keepers show why.
+pub(super) async fn show(
+    node: &Node,
+    only: Option<&RoleName>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let roles = match only {
+        Some(role) => node.kept(role).info().await.map(Vec::from_iter),
+        None => node.kept_roles().await,
+    };
+    if let Ok(roles) = &roles {
+        show_roles(roles, only, output)?;
+    }
+    if only.is_none() || roles.is_err() {
+        if roles.is_ok() && !output.is_json() {
+            output.line("")?;
+        }
+        show_keepers(&node.keepers().await, output)?;
+    }
+    roles.map(drop).map_err(failure)
+}
+
+fn show_roles(roles: &[KeptInfo], only: Option<&RoleName>, output: &Output) -> Result<(), Failure> {
+    match (roles, only) {
+        // A script that waits for a role to drain gets its zero.
+        ([], Some(role)) if output.is_json() => output.object(&json!({
+            "event": "kept", "role": role.as_str(), "messages": 0, "waiting": 0, "bytes": 0, "oldest_ms": null,
+            "dead": 0, "keys": 0, "next_position": null, "consumers": [],
+        })),
+        _ if output.is_json() => roles.iter().try_for_each(|role| output.object(&describe::kept(role))),
+        ([], Some(role)) => output.line(format_args!("{DIM}{role} has no kept messages and no consumers{DIM:#}")),
+        ([], None) => output.line(format_args!("{DIM}no messages are kept{DIM:#}")),
+        _ => output.text(&render_roles(roles)),
+    }
+}
+
+fn render_roles(roles: &[KeptInfo]) -> String {
+    let heads = [
+        "role, consumer",
+        "waiting",
+        "oldest",
+        "dead",
+        "stored",
+        "size",
+        "settings",
+    ];
+    let mut table = Table::with_heads(heads);
+    let number = |number: u64| Cell::plain(human::count(number)).right();
+    let age = |age: Option<Duration>| Cell::plain(age.map(human::age).unwrap_or_default()).right();
+    let dead = |dead: u64| match dead {
+        0 => number(0),
+        _ => Cell::styled(human::count(dead), BAD).right(),
+    };
+    for role in roles {
+        table.row(vec![
+            Cell::styled(human::text(role.role.as_str()), NAME),
+            number(role.waiting),
+            age(role.oldest),
+            dead(role.dead),
+            number(role.messages),
+            Cell::plain(size(role.bytes)).right(),
+            Cell::styled(
+                if role.consumers.is_empty() {
+                    "no consumer"
+                } else {
+                    ""
+                },
+                DIM,
+            ),
+        ]);
+        for consumer in &role.consumers {
+            table.row(vec![
+                Cell::plain(format!("  {}", human::text(&consumer.name))),
+                number(consumer.waiting),
+                age(consumer.oldest),
+                dead(consumer.dead),
+                Cell::plain(""),
+                Cell::plain(""),
+                Cell::plain(settings_of(consumer)),
+            ]);
+        }
+    }
+    table.render()
+}
+
+/// The settings of a consumer that differ from the defaults, for people.
+pub(super) fn settings_of(consumer: &ConsumerInfo) -> String {
+    let filter = conditions(&consumer.filter).join(" and ");
+    let settings = [
+        (!filter.is_empty()).then(|| format!("only where {}", human::text(&filter))),
+        consumer
+            .attempts
+            .map(|attempts| human::number_of(attempts as usize, "attempt")),
+        consumer.is_in_order.then(|| "in order".to_owned()),
+    ];
+    Vec::from_iter(settings.into_iter().flatten()).join(", ")
+}
+
+fn show_keepers(keepers: &[KeeperInfo], output: &Output) -> Result<(), Failure> {
+    let seats = keepers
+        .iter()
+        .map(|keeper| keeper.seats.max(keeper.seat))
+        .max();
+    let mut table = Table::with_heads(["keeper", "node", "on disk", "limit", "room", "state"]);
+    for seat in 1..=seats.unwrap_or(0) {
+        let keeper = keepers.iter().find(|keeper| keeper.seat == seat);
+        if output.is_json() {
+            let absent = || json!({ "event": "keeper", "seat": seat, "node": null, "state": "absent", "reason": ABSENT });
+            output.object(&keeper.map_or_else(absent, describe::keeper))?;
+            continue;
+        }
+        let answering = keeper.filter(|keeper| keeper.seats > 0);
+        let bytes = |of: fn(&KeeperInfo) -> u64| {
+            Cell::plain(answering.map(of).map(size).unwrap_or_default()).right()
+        };
+        table.row(vec![
+            Cell::plain(seat.to_string()),
+            Cell::styled(
+                keeper
+                    .map(|keeper| keeper.node.to_string())
+                    .unwrap_or_default(),
+                NAME,
+            ),
+            bytes(|keeper| keeper.bytes),
+            bytes(|keeper| keeper.bytes_max),
+            bytes(|keeper| keeper.room_bytes),
+            keeper.map_or_else(|| Cell::styled(ABSENT, BAD), state_of),
+        ]);
+    }
+    match output.is_json() {
+        true => Ok(()),
+        false => output.text(&table.render()),
+    }
+}
+
+fn state_of(keeper: &KeeperInfo) -> Cell {
+    let part = if keeper.is_leader { "leads" } else { "follows" };
+    match &keeper.trouble {
+        Some(trouble) => Cell::styled(human::text(trouble), BAD),
+        None if keeper.missing > 0 => Cell::styled(
+            format!(
+                "{part}, and lacks an intact copy of {}",
+                messages(keeper.missing)
+            ),
+            WARNING,
+        ),
+        None if keeper.room_bytes == 0 => Cell::styled(format!("{part}, and is full"), BAD),
+        None => Cell::styled(part, GOOD),
+    }
+}
+
+/// Bytes in the units of `--store-max`.
+fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
+const ABSENT: &str = "no keeper has this seat";

@@ -1,0 +1,204 @@
+//! Kept jobs: `rolecast submit --keep`, and `rolecast result`.
+
+use std::time::Duration;
+
+use clap::Args;
+use rolecast::{JobResult, KeptError, KeptSubmit, KeptTicket};
+use rolecast_gateway::describe::add_payload;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use super::joining::{failure, one_role, storing_problem, visit};
+use super::sending::KeepOptions;
+use crate::duration::parse_duration;
+use crate::failure::Failure;
+use crate::human;
+use crate::interrupt::Interrupt;
+use crate::node_options::NodeOptions;
+use crate::output::Output;
+use crate::style::{DIM, NAME};
+
+/// What `rolecast result` is told.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct ResultArgs {
+    /// The ticket that `rolecast submit --keep DURATION --no-wait` has printed, such as resize@17
+    #[arg(value_parser = parse_ticket)]
+    ticket: String,
+    /// End at once, with exit code 75, if the job is not finished
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+    /// End with exit code 75 if the job is not finished after this long; the job goes on
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+    /// Wait this long for some keeper
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
+    wait: Duration,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// Prints the result of a kept job.
+pub(crate) fn run_result(args: &ResultArgs, output: &Output) -> Result<(), Failure> {
+    visit(&args.node, "result", args.wait, output, async |node| {
+        let ticket = node.ticket(&args.ticket);
+        let result = match ticket.try_result().await {
+            Ok(None) if !args.no_wait => await_result(&ticket, args.timeout).await,
+            known => known,
+        };
+        show(&ticket, result, output)
+    })
+}
+
+/// Stores a job, and prints its ticket or, if it `waits`, its result.
+pub(crate) async fn submit(
+    mut job: KeptSubmit,
+    options: &KeepOptions,
+    waits: bool,
+    patience: Option<Duration>,
+    mut interrupt: Interrupt,
+    output: &Output,
+) -> Result<(), Failure> {
+    // The patience for a result may be hours, and an outage of the keepers is to be reported sooner.
+    job = job.timeout(patience.map_or(STORED_WITHIN, |patience| patience.min(STORED_WITHIN)));
+    if let Some(id) = &options.id {
+        job = job.id(id);
+    }
+    if let Some(key) = &options.message_key {
+        job = job.key(key);
+    }
+    let stored = tokio::select! {
+        biased;
+        stored = job.delay(options.delay.unwrap_or_default()).later() => stored,
+        () = interrupt.grace() => return Err(Failure::failed("interrupted: the job may be stored")),
+    };
+    let ticket = stored.map_err(|error| Failure::failed(storing_problem(&error)))?;
+    if !waits {
+        return match output.is_json() {
+            true => output.object(&json!({
+                "event": "ticket", "queue": queue_of(&ticket), "ticket": ticket.id(), "duplicate": ticket.is_duplicate(),
+            })),
+            false => output.line(ticket.id()),
+        };
+    }
+    let told = async {
+        sleep(TOLD_AFTER).await;
+        output.note(format_args!(
+            "the job is on disk, and outlives this command; {}",
+            how_to_fetch(&ticket)
+        ));
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        result = await_result(&ticket, patience) => show(&ticket, result, output),
+        () = interrupt.wait() => Err(Failure::failed(format!("interrupted, and the job goes on; {}", how_to_fetch(&ticket)))),
+        never = told => never,
+    }
+}
+
+/// The result; `None` if the job is not finished in time.
+async fn await_result(
+    ticket: &KeptTicket,
+    patience: Option<Duration>,
+) -> Result<Option<JobResult>, KeptError> {
+    let result = timeout(patience.unwrap_or(Duration::MAX), ticket.result()).await;
+    result.ok().transpose()
+}
+
+fn show(
+    ticket: &KeptTicket,
+    result: Result<Option<JobResult>, KeptError>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (id, queue) = (ticket.id(), queue_of(ticket));
+    let (state, failure) = match result {
+        Ok(Some(result)) if output.is_json() => {
+            let mut object = json!({
+                "event": "result", "queue": queue, "ticket": id, "worker": result.worker.to_hex(),
+                "attempts": result.attempts,
+            });
+            add_payload(&mut object, &result.payload);
+            return output.object(&object);
+        }
+        Ok(Some(result)) => {
+            match output.is_terminal() {
+                true => output.line(human::payload(&result.payload))?,
+                false => output.bytes(&result.payload)?,
+            }
+            output.note(format_args!(
+                "{DIM}done by{DIM:#} {NAME}{}{NAME:#}",
+                result.worker
+            ));
+            return Ok(());
+        }
+        Ok(None) => {
+            let why = format!(
+                "the job is not finished, and goes on; {}",
+                how_to_fetch(ticket)
+            );
+            ("waiting", Failure::Coded(NOT_FINISHED, why))
+        }
+        Err(error) => {
+            let state = state_of(&error);
+            (
+                state,
+                Failure::failed(format!("no result for {id}: {}", failure(error))),
+            )
+        }
+    };
+    if output.is_json() {
+        output.object(&json!({
+            "event": "no-result", "queue": queue, "ticket": id, "state": state,
+            "why": failure.to_string(), "may_have_run": true,
+        }))?;
+    }
+    Err(failure)
+}
+
+fn state_of(error: &KeptError) -> &'static str {
+    match error {
+        KeptError::Dead { .. } => "dead",
+        KeptError::Expired => "expired",
+        KeptError::Purged => "purged",
+        KeptError::ResultDropped => "done",
+        _ => "unknown",
+    }
+}
+
+fn how_to_fetch(ticket: &KeptTicket) -> String {
+    format!(
+        "`rolecast result {}` waits for its result",
+        human::shell_word(ticket.id())
+    )
+}
+
+fn queue_of(ticket: &KeptTicket) -> Option<&str> {
+    Some(ticket.id().rsplit_once('@')?.0)
+}
+
+fn parse_ticket(text: &str) -> Result<String, String> {
+    match text.rsplit_once('@') {
+        Some((queue, position)) if one_role(queue).is_ok() && position.parse::<u64>().is_ok() => {
+            Ok(text.to_owned())
+        }
+        _ => Err("a ticket is a queue and a position, such as resize@17".to_owned()),
+    }
+}
+
+/// `EX_TEMPFAIL`, as with `rolecast lock --no-wait`.
+const NOT_FINISHED: u8 = 75;
+/// As the default timeout of `rolecast send`.
+const STORED_WITHIN: Duration = Duration::from_secs(10);
+/// People hear the ticket if the result takes longer than this.
+const TOLD_AFTER: Duration = Duration::from_secs(1);
+
+const EXAMPLES: &str = "Examples:
+  ticket=$(rolecast submit resize photo.jpg --keep 1d --no-wait --seed 10.0.0.1:7400 --secret-file mesh.secret)
+  rolecast result \"$ticket\" ... > small.jpg
+      waits for the result; any machine can fetch it, any number of times, until the job's time to live ends
+  rolecast result resize@17 --no-wait ...
+      prints the result if the job is done, and otherwise ends with exit code 75
+
+Exit code 1 means that there is no result: the job is a dead letter, has expired or was purged, or the keepers do not answer.
+`rolecast kept purge resize --position 17` cancels the job.";

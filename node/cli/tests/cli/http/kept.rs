@@ -1,0 +1,372 @@
+//! Kept messages and jobs.
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::{Served, output};
+use crate::machine::Machine;
+use crate::process::{Place, eventually, eventually_some};
+
+const KEEPER: [&str; 4] = ["--elector", "1/1", "--store", "store"];
+
+fn start(place: &Place, args: &[&str]) -> Served {
+    let served = Served::start(place, args);
+    eventually("this node reaches the keepers", || {
+        served.get("v1/kept", &[]).status == 200
+    });
+    served
+}
+
+#[track_caller]
+fn post(served: &Served, path: &str, body: &str) -> Value {
+    serde_json::from_str(&served.post(&format!("v1/{path}"), body)).unwrap()
+}
+
+#[track_caller]
+fn take(served: &Served, queue: &str, query: &str) -> Value {
+    post(served, &format!("queues/{queue}/take?wait=25&{query}"), "")
+}
+
+#[track_caller]
+fn end(served: &Served, job: &Value, how: &str, body: &str) {
+    served.post(&format!("v1/jobs/{}/{how}", job["job"]), body);
+}
+
+fn parsed(text: &str) -> Value {
+    serde_json::from_str(text).unwrap()
+}
+
+#[test]
+fn a_message_is_stored_once_outlives_its_keeper_and_goes_to_each_consumer() {
+    let place = Place::new();
+    let mut served = start(&place, &KEEPER);
+    let send = |served: &Served, query: &str, id: &str| {
+        let id = format!("Idempotency-Key: {id}");
+        let args = [
+            "-H",
+            &id,
+            "-H",
+            "Rolecast-Header-Region: eu",
+            "-d",
+            "17 shoes",
+        ];
+        served.get(
+            &format!("v1/roles/orders/messages?keep=7d&key=%C3%A9+1{query}"),
+            &args,
+        )
+    };
+    post(
+        &served,
+        "roles/orders/messages?keep=7d&history=true",
+        "elsewhere",
+    );
+    let stored = json!({ "id": "order-17", "position": 2, "duplicate": false });
+    assert_eq!(parsed(&send(&served, "", "order-17").body), stored);
+    served.node.signal(Signal::SIGKILL);
+    served.node.wait();
+
+    let served = start(&place, &KEEPER);
+    let repeated = parsed(&send(&served, "", "\"order-17\"").body);
+    assert_eq!(
+        (&repeated["position"], &repeated["duplicate"]),
+        (&json!(2), &json!(true))
+    );
+    let unread = send(&served, "&ack=true&timeout=2", "order-17");
+    assert_eq!(
+        (unread.status, &parsed(&unread.body)["outcome"]),
+        (202, &json!("waiting"))
+    );
+
+    let job = take(&served, "orders", "as=billing&where=region=e*&back_off=0");
+    assert_eq!(
+        [&job["id"], &job["position"], &job["key"]],
+        [&json!("order-17"), &json!(2), &json!("é 1")]
+    );
+    let first = take(&served, "orders", "as=audit&in_order=true");
+    assert_eq!(first["id"], "orders@1");
+    end(&served, &job, "failed", "not now");
+    let bytes = ["-d", "", "-H", "Accept: application/octet-stream"];
+    let again = served.get("v1/queues/orders/take?as=billing&wait=25", &bytes);
+    for field in [
+        "attempt: 2",
+        "id: order-17",
+        "position: 2",
+        "key: %c3%a9%201",
+    ] {
+        assert!(
+            again.headers.contains(&format!("rolecast-{field}")),
+            "{again:?}"
+        );
+    }
+    let number = again
+        .headers
+        .lines()
+        .find_map(|line| line.strip_prefix("rolecast-job: "));
+    served.post(&format!("v1/jobs/{}/done", number.unwrap()), "");
+    end(&served, &first, "done", "");
+    end(&served, &take(&served, "orders", "as=audit"), "done", "");
+    assert_eq!(
+        parsed(&send(&served, "&ack=true", "order-17").body)["outcome"],
+        "taken"
+    );
+
+    let consumers = &served.json("v1/kept/orders")["consumers"];
+    assert_eq!(
+        (&consumers[0]["in_order"], &consumers[1]["where"]),
+        (&json!(true), &json!(["region=e*"]))
+    );
+    let page = served.json("v1/kept/orders/messages?limit=1");
+    assert_eq!(
+        (&page["messages"][0]["payload"], &page["next"]),
+        (&json!("elsewhere"), &json!(2))
+    );
+    assert_eq!(
+        served.json("v1/kept/orders/last?key=%C3%A9+1")["headers"],
+        json!({ "region": "eu" })
+    );
+    served
+        .get("v1/kept/orders/last?key=other", &[])
+        .is_problem(404, "no-message", false);
+    for (query, purged) in [("older=1d", 0), ("where=region=eu", 1), ("", 1)] {
+        assert_eq!(
+            post(&served, &format!("kept/orders/purge?{query}"), "")["purged"],
+            purged,
+            "{query}"
+        );
+    }
+}
+
+#[test]
+fn dead_letters_are_counted_listed_and_sent_again() {
+    let place = Place::new();
+    let served = start(&place, &KEEPER);
+    post(&served, "roles/mail/messages?keep=1h&id=1", "hello");
+    for job in ["as=a&attempts=1", "as=b&attempts=1"].map(|query| take(&served, "mail", query)) {
+        end(&served, &job, "failed", "no such \"user\"");
+    }
+    post(&served, "roles/mail/messages?keep=1h&delay=59m", "later");
+    eventually("both have given up", || {
+        served.json("v1/kept")["kept"][0]["dead"] == 2
+    });
+    let outcome = post(
+        &served,
+        "roles/mail/messages?keep=1h&id=1&ack=true",
+        "hello",
+    );
+    assert_eq!(
+        (&outcome["outcome"], &outcome["reason"]),
+        (&json!("dead"), &json!("no such \"user\""))
+    );
+    let page = served.json("v1/kept/mail/dead?limit=1");
+    assert_eq!(
+        (&page["dead"][1]["consumer"], &page["next"]),
+        (&json!("b"), &Value::Null)
+    );
+    for metric in [
+        r#"role="mail",consumer="a"} 1"#,
+        "\nrolecast_kept_oldest_seconds{",
+        "\nrolecast_keeper_limit_bytes{",
+    ] {
+        eventually(metric, || served.get("metrics", &[]).body.contains(metric));
+    }
+    assert_eq!(served.figure("rolecast_kept_dead") as u64, 2);
+    assert_eq!(served.figure("rolecast_keeper_state") as u64, 1);
+
+    assert_eq!(
+        post(&served, "kept/mail/again?as=b&position=2", "")["again"],
+        0
+    );
+    served
+        .get("v1/kept/mail/again?as=", &["-d", ""])
+        .is_problem(400, "malformed", false);
+    assert_eq!(post(&served, "kept/mail/again?as=b", "")["again"], 1);
+    assert_eq!(take(&served, "mail", "as=b")["payload"], "hello");
+    let forget = || served.get("v1/kept/mail/consumers/a", &["-X", "DELETE"]);
+    assert_eq!(forget().status, 204);
+    forget().is_problem(404, "no-consumer", false);
+    assert_eq!(take(&served, "mail", "as=a&attempts=1")["payload"], "hello");
+
+    assert_eq!(
+        post(&served, "kept/recover?dry_run=true", "")["was_stopped"],
+        false
+    );
+    served
+        .get("v1/kept/recover", &["-d", ""])
+        .is_problem(403, "no-token", false);
+}
+
+#[test]
+fn a_take_obeys_the_filter_that_it_names() {
+    let place = Place::new();
+    let served = start(&place, &KEEPER);
+    for region in ["us", "us", "us", "eu"] {
+        let header = format!("Rolecast-Header-Region: {region}");
+        let sent = served.get(
+            "v1/roles/a/messages?keep=1h",
+            &["-H", &header, "-d", region],
+        );
+        assert_eq!(sent.status, 200, "{sent:?}");
+    }
+    end(&served, &take(&served, "a", "as=c"), "done", "");
+    assert_eq!(take(&served, "a", "as=c&where=region=eu")["payload"], "eu");
+}
+
+#[test]
+fn any_node_knows_the_ticket_of_a_kept_job() {
+    let place = Place::new();
+    let keeper = start(&place, &KEEPER);
+    let other = start(&place, &["--seed", &keeper.addr()]);
+    let submit = |id: &str| {
+        let id = format!("Idempotency-Key: {id}");
+        let got = other.get(
+            "v1/queues/a%2Fb/jobs?keep=1d&wait=0",
+            &["-H", &id, "-d", "a photo"],
+        );
+        assert_eq!(got.status, 202, "{got:?}");
+        let location = got
+            .headers
+            .lines()
+            .find_map(|line| line.strip_prefix("location: ../../"));
+        format!("v1/{}", location.unwrap())
+    };
+    let [photo, repeated, text, film] = ["1", "1", "2", "3"].map(submit);
+    assert_eq!(photo, repeated);
+    assert_eq!(
+        keeper.json(&photo),
+        json!({ "ticket": "a/b@1", "state": "waiting" })
+    );
+    assert_eq!(keeper.get(&film, &["-X", "DELETE"]).status, 204);
+    other.get(&film, &[]).is_problem(404, "gone", true);
+
+    let waiting = keeper
+        .curl(&format!("{photo}?wait=25"), &[])
+        .spawn()
+        .unwrap();
+    for job in [(); 2].map(|()| take(&keeper, "a%2Fb", "")) {
+        match job["id"] == "1" {
+            true => end(&keeper, &job, "done", "small"),
+            false => end(&keeper, &job, "reject", "no photo"),
+        }
+    }
+    assert_eq!(output(waiting), "small");
+    let failed = other.get(&format!("{text}?wait=25"), &[]);
+    failed.is_problem(502, "failed", true);
+    assert_eq!(parsed(&failed.body)["reason"], "no photo");
+    assert_eq!(other.get(&photo, &["-X", "DELETE"]).status, 204);
+    keeper.get(&photo, &[]).is_problem(404, "gone", true);
+
+    let late = other.get("v1/queues/idle/jobs?keep=1d&timeout=2", &["-d", "x"]);
+    late.is_problem(504, "no-answer", true);
+    assert_eq!(parsed(&late.body)["ticket"], "idle@1");
+}
+
+#[test]
+fn what_cannot_be_kept_is_refused_as_not_stored() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let post = |path: &str| served.get(&format!("v1/{path}"), &["-d", "x"]);
+    for (path, why) in [
+        ("roles/a/messages?delay=5m", "keep=7d"),
+        ("roles/a/messages?keep=1d&to=one", "leave out"),
+        ("roles/a:*/messages?keep=1d", "not for a pattern"),
+        ("roles/a/messages?keep=1d&key=a&message-key=b", "give one"),
+        ("queues/a/jobs?id=1", "keep=7d"),
+        ("queues/a/jobs?keep=1d&key=k", "message_key"),
+        ("queues/a/take?attempts=5", "as=NAME"),
+        ("kept/a/purge", "into the URL"),
+    ] {
+        let refused = post(path);
+        refused.is_problem(400, "malformed", false);
+        assert!(refused.body.contains(why), "{refused:?}");
+    }
+    place.write("file", &"x".repeat((1 << 20) + 1));
+    let file = format!("@{}", place.path("file").display());
+    served
+        .get("v1/roles/a/messages?keep=1d", &["-d", &file])
+        .is_problem(413, "too-large", false);
+    post("roles/a/messages?keep=1d&timeout=0.2").is_problem(503, "no-keepers", false);
+
+    let alone = Served::start(&place, &["--elector", "1/3", "--store", "store"]);
+    eventually("its keeper waits", || {
+        alone.json("v1/kept/keepers")["keepers"][0]["state"] == "waits"
+    });
+    let refused = alone.get("v1/queues/a/jobs?keep=1d&timeout=0.2", &["-d", "x"]);
+    refused.is_problem(503, "no-quorum", false);
+    assert!(
+        alone
+            .get("metrics", &[])
+            .body
+            .contains(",seat=\"3\"} 0\n# HELP rolecast_keepers_leader")
+    );
+}
+
+#[test]
+fn a_program_keeps_to_its_may() {
+    let mut machine = Machine::new();
+    machine.script(
+        "web",
+        "echo \"$ROLECAST_URL $ROLECAST_TOKEN\" >token; exec sleep 600",
+    );
+    machine.start("http = '127.0.0.1:0'\nelector = '1/1'\nstore = 'store'\n[program.web]\ncommand = './web'\nmay = ['mine']\n");
+    let line = eventually_some("the program has its token", || {
+        let line = std::fs::read_to_string(machine.place.path("token")).ok();
+        line.filter(|line| line.ends_with('\n'))
+    });
+    let (url, token) = line.trim().split_once(' ').unwrap();
+    let curl = |url: &str, token: &str, request: &str| {
+        let (method, path) = request.split_once(' ').unwrap();
+        let mut curl = std::process::Command::new("curl");
+        curl.args([
+            "-s",
+            "--noproxy",
+            "*",
+            "-w",
+            "%{http_code}",
+            "-X",
+            method,
+            "-H",
+            token,
+        ]);
+        let got = curl
+            .arg(format!("{}/v1/{path}", url.trim_end_matches('/')))
+            .output();
+        String::from_utf8(got.unwrap().stdout).unwrap()
+    };
+    eventually("another program stores a job", || {
+        curl(
+            &machine.page,
+            "",
+            "POST queues/theirs/jobs?keep=1h&wait=0&id=1",
+        )
+        .ends_with("202")
+    });
+    let token = format!("Authorization: Bearer {token}");
+    let own = |request: &str| curl(url, &token, request);
+    eventually("it stores", || {
+        own("POST roles/mine/messages?keep=1h&id=1").ends_with("200")
+    });
+    assert!(own("POST queues/mine/take?as=a&wait=25").ends_with("200"));
+    let listed = own("GET kept");
+    assert!(
+        listed.contains("mine") && !listed.contains("theirs"),
+        "{listed}"
+    );
+    for request in [
+        "POST roles/theirs/messages?keep=1h",
+        "POST queues/theirs/jobs?keep=1h&wait=0",
+        "POST queues/theirs/take?as=a",
+        "GET tickets/theirs@1",
+        "DELETE tickets/theirs@1",
+        "GET kept/theirs",
+        "GET kept/theirs/messages",
+        "GET kept/theirs/dead",
+        "GET kept/theirs/last?key=k",
+        "POST kept/theirs/purge",
+        "POST kept/theirs/again",
+        "DELETE kept/theirs/consumers/a",
+        "POST kept/recover",
+    ] {
+        let refused = own(request);
+        assert!(refused.ends_with("403"), "{request}: {refused}");
+    }
+}

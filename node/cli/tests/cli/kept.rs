@@ -1,0 +1,425 @@
+//! Kept messages: sent to nobody, taken later, given up, read again and purged.
+
+use nix::sys::signal::Signal;
+use nix::sys::stat::Mode;
+use nix::unistd::mkfifo;
+use serde_json::{Value, json};
+
+use crate::machine::Machine;
+use crate::process::{Ended, Place, Running, eventually, eventually_some};
+
+/// A mesh with one keeper.
+struct Store {
+    place: Place,
+    keeper: Running,
+    seed: String,
+    /// Empty without `--http`.
+    page: String,
+}
+
+impl Store {
+    fn new() -> Self {
+        Store::in_place(Place::new(), "--elector 1/1")
+    }
+
+    fn in_place(place: Place, flags: &str) -> Self {
+        let line = format!("node --listen 127.0.0.1:0 --store store {flags}");
+        let keeper = place.start(&words(&line));
+        let started = keeper.event("started");
+        let [seed, page] =
+            ["addr", "http"].map(|key| started[key].as_str().unwrap_or_default().to_owned());
+        Store {
+            place,
+            keeper,
+            seed,
+            page,
+        }
+    }
+
+    /// Kills the keeper, and starts it again.
+    fn restart(self) -> Self {
+        drop(self.keeper);
+        Store::in_place(self.place, "--elector 1/1")
+    }
+
+    fn run(&self, line: &str, input: &str) -> Ended {
+        self.place.visit_with_input(&self.seed, &words(line), input)
+    }
+
+    #[track_caller]
+    fn ok(&self, line: &str, input: &str) -> Ended {
+        let ended = self.run(line, input);
+        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
+        ended
+    }
+
+    /// The events of one kind that a visitor prints.
+    #[track_caller]
+    fn events(&self, line: &str, event: &str) -> Vec<Value> {
+        let mut objects = self.ok(&format!("{line} --json"), "").objects();
+        objects.retain(|object| object["event"] == event);
+        objects
+    }
+
+    /// Starts a consumer, and waits until the keeper has stored its subscription.
+    fn consume(&self, args: &[&str]) -> Running {
+        let common = ["--seed", &self.seed, "--listen", "127.0.0.1:0"];
+        let consumer = self.place.start(&[args, &common].concat());
+        consumer.event("started");
+        consumer
+    }
+
+    /// Waits until a role has so many messages in this state.
+    #[track_caller]
+    fn await_count(&self, role: &str, state: &str, count: u64) -> Value {
+        eventually_some(state, || {
+            let status = self.events(&format!("kept {role}"), "kept").pop()?;
+            (status[state] == count).then_some(status)
+        })
+    }
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn column(events: &[Value], key: &str) -> Value {
+    events.iter().map(|event| event[key].clone()).collect()
+}
+
+#[test]
+fn what_is_sent_to_nobody_survives_a_kill_and_is_printed_later_in_order() {
+    let store = Store::new();
+    let first = "send orders shoes --keep 7d --id é-17 --message-key k -H region=eu";
+    let receipt = &store.events(first, "receipt")[0];
+    let again = &store.events(first, "receipt")[0];
+    assert_eq!(
+        column(&[receipt.clone(), again.clone()], "duplicates"),
+        json!([0, 1])
+    );
+    assert_eq!(receipt["position"], again["position"]);
+    let lines = String::from_iter((1..=300).map(|line| format!("{line}\n")));
+    for _ in 0..2 {
+        store.ok("send orders --keep 7d --id batch", &lines);
+    }
+    let file = "x".repeat(1 << 20);
+    store.place.write("file", &file);
+    store.ok("send orders --keep 7d --file file", "");
+
+    let store = store.restart();
+    let status = store.await_count("orders", "waiting", 302);
+    assert!(status["bytes"].as_u64() > Some(1 << 20), "{status}");
+    assert!(status["oldest_ms"].is_u64(), "{status}");
+    assert_eq!(
+        (&status["dead"], &status["consumers"]),
+        (&json!(0), &json!([]))
+    );
+    let mut listener = store.consume(&words("listen orders --kept --in-order"));
+    let message = listener.event("message");
+    for (key, value) in [
+        ("kind", json!("kept")),
+        ("payload", json!("shoes")),
+        ("id", json!("é-17")),
+        ("key", json!("k")),
+        ("attempt", json!(1)),
+        ("headers", json!({"region": "eu"})),
+        ("position", receipt["position"].clone()),
+    ] {
+        assert_eq!(message[key], value, "{message}");
+    }
+    for line in lines.lines().chain([&file[..]]) {
+        assert_eq!(listener.event("message")["payload"], line);
+    }
+    listener.signal(Signal::SIGTERM);
+    assert_eq!(listener.wait(), Some(0));
+    store.await_count("orders", "waiting", 0);
+}
+
+/// Only `--in-order` promises that, but without it a lone listener must not see each small batch mixed up.
+#[test]
+fn one_listener_gets_nearly_all_messages_in_order() {
+    let store = Store::new();
+    let listener = store.consume(&words("listen orders --kept"));
+    let script = "for batch in $(seq 100); do seq 5; sleep 0.005; done | \
+        \"$0\" send orders --keep 1h --secret-file mesh.secret --listen 127.0.0.1:0 --seed $1";
+    store.ok("send orders first --keep 1h --until-taken", "");
+    let mut send = std::process::Command::new("sh");
+    send.args(["-c", script, env!("CARGO_BIN_EXE_rolecast"), &store.seed]);
+    assert!(
+        send.current_dir(store.place.path(""))
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    let positions =
+        Vec::from_iter((0..501).map(|_| listener.event("message")["position"].as_u64()));
+    let inversions = positions.windows(2).filter(|pair| pair[0] > pair[1]);
+    assert!(inversions.count() < 15, "{positions:?}");
+}
+
+#[test]
+fn all_lines_are_stored_although_nobody_reads_the_output() {
+    let store = Store::new();
+    let script = "seq 5000 | \"$0\" send orders --keep 1h --json --secret-file mesh.secret --listen 127.0.0.1:0 --seed $1 | head -1";
+    let mut send = std::process::Command::new("sh");
+    send.args(["-c", script, env!("CARGO_BIN_EXE_rolecast"), &store.seed]);
+    send.current_dir(store.place.path("")).output().unwrap();
+    assert_eq!(store.events("kept orders", "kept")[0]["messages"], 5_000);
+}
+
+#[test]
+fn a_message_that_cannot_be_printed_stays() {
+    let store = Store::new();
+    store.ok("send orders shoes --keep 1h", "");
+    let mut listen = store
+        .place
+        .command(&words("listen orders --kept --raw --listen 127.0.0.1:0"));
+    listen.args(["--seed", &store.seed, "--secret-file", "mesh.secret"]);
+    listen.stdout(std::fs::File::create("/dev/full").unwrap());
+    let error = String::from_utf8(listen.output().unwrap().stderr).unwrap();
+    assert!(error.contains("cannot be written"), "{error}");
+    let listener = store.consume(&words("listen orders --kept"));
+    assert_eq!(listener.event("message")["payload"], "shoes");
+}
+
+#[test]
+fn a_message_that_fails_becomes_a_dead_letter_and_can_be_sent_again() {
+    let store = Store::new();
+    let command = "test -e mended || { echo no stock >&2; exit 1; }; \
+        echo $ROLECAST_MESSAGE_ID $ROLECAST_POSITION $ROLECAST_MESSAGE_KEY $ROLECAST_ATTEMPT $(cat) >> done";
+    let flags = "work orders --kept --as billing --where region=eu --in-order --attempts 2 --back-off 10ms --with";
+    let _worker = store.consume(&[&words(flags)[..], &[command]].concat());
+    store.ok("send orders hats --keep 1h -H region=us", "");
+    let send = "send orders shoes --keep 1h -H region=eu --id $(id) --message-key k --until-taken";
+    store
+        .run(send, "")
+        .assert_error(1, &["dead letter", "no stock"]);
+
+    let status = store.await_count("orders", "dead", 1);
+    assert_eq!(status["consumers"][0]["name"], "billing");
+    let letter = &store.events("kept dead orders", "dead")[0];
+    assert_eq!(
+        (&letter["payload"], &letter["attempts"]),
+        (&json!("shoes"), &json!(2))
+    );
+    assert!(store.ok("kept dead orders", "").stdout.contains("no stock"));
+    assert!(store.ok("kept", "").stdout.contains("billing"));
+
+    store.place.write("mended", "");
+    assert_eq!(
+        store.events("kept dead orders --again", "retried")[0]["messages"],
+        1
+    );
+    let done = format!("$(id) {} k 3 shoes\n", letter["position"]);
+    eventually("the third attempt", || {
+        std::fs::read_to_string(store.place.path("done")).is_ok_and(|text| text == done)
+    });
+    store.ok("send orders socks --keep 1h -H region=eu --until-taken", "");
+    store.ok("kept forget orders billing", "");
+    store
+        .run("kept forget orders biling", "")
+        .assert_error(1, &["no consumer"]);
+}
+
+#[test]
+fn history_is_read_by_position_or_key_and_purged() {
+    let store = Store::new();
+    store.ok(
+        "send prices --keep 1h --history --message-key hats -H shop=a",
+        "1\n2\n",
+    );
+    store.ok(
+        "send prices 3 --keep 1h --history --message-key shoes -H shop=b",
+        "",
+    );
+    let all = store.events("kept read prices", "message");
+    assert_eq!(column(&all, "payload"), json!(["1", "2", "3"]));
+    let rest = format!(
+        "kept read prices --from {} --limit 1 --raw",
+        all[1]["position"]
+    );
+    assert_eq!(store.ok(&rest, "").stdout, "2\n");
+    assert_eq!(store.ok("kept last prices hats", "").stdout, "2");
+    store
+        .run("kept last prices socks", "")
+        .assert_error(1, &["no message", "socks"]);
+    for (flags, purged) in [(" --older 1d", 0), (" --where shop=a", 2), ("", 1)] {
+        let events = store.events(&format!("kept purge prices{flags}"), "purged");
+        assert_eq!(events[0]["messages"], purged, "{flags}");
+    }
+    let delayed = "send prices 4 --keep 1h --delay 30m --until-taken=100ms";
+    store
+        .run(delayed, "")
+        .assert_error(1, &["stored", "not taken"]);
+    store
+        .run("send prices 5 --keep 50ms --until-taken", "")
+        .assert_error(1, &["expired"]);
+}
+
+#[test]
+fn a_kept_job_outlives_its_client_and_its_result_is_fetched_by_ticket() {
+    let store = Store::new();
+    let ticket = store.ok("submit upper --keep 1h --no-wait", "shoes").stdout;
+    let result = format!("result {}", ticket.trim_end());
+    store
+        .run(&format!("{result} --no-wait"), "")
+        .assert_error(75, &["not finished"]);
+    let store = store.restart();
+    let _worker = store.consume(&["work", "upper", "--with", "tr a-z A-Z | grep S"]);
+    for _ in 0..2 {
+        assert_eq!(store.ok(&result, "").stdout, "SHOES\n");
+    }
+    assert_eq!(
+        store.ok("submit upper --keep 1h --text socks", "").stdout,
+        "SOCKS\n"
+    );
+    store
+        .run("submit upper --keep 1h --attempts 1 --text cap", "")
+        .assert_error(1, &["exit status: 1"]);
+}
+
+#[test]
+fn a_store_without_its_majority_says_so_and_is_recovered_by_a_script() {
+    let start = |place| {
+        let store = Store::in_place(place, "--elector 1/3");
+        let others = [2, 3].map(|seat| {
+            let flags = format!(
+                "--elector {seat}/3 --store store-{seat} --seed {}",
+                store.seed
+            );
+            store
+                .place
+                .start(&words(&format!("node --listen 127.0.0.1:0 {flags}")))
+        });
+        (store, others)
+    };
+    let (store, others) = start(Place::new());
+    store.ok("send orders shoes --keep 1h --wait 50s --timeout 50s", "");
+    eventually("every keeper has it", || {
+        let keepers = store.events("kept", "keeper");
+        column(&keepers, "commit_index") == json!([1, 1, 1])
+    });
+    store.run("kept recover", "").assert_error(1, &["nothing"]);
+    drop((others, store.keeper));
+
+    for lost in ["store-2", "store-3"] {
+        std::fs::remove_dir_all(store.place.path(lost)).unwrap();
+    }
+    let (store, _others) = start(store.place);
+    eventually("the advice", || {
+        let status = store.run("kept", "");
+        assert_eq!(status.code, Some(1), "{status:?}");
+        status.stdout.contains("rolecast kept recover")
+    });
+    store
+        .run("send orders hats --keep 1h --timeout 1s", "")
+        .assert_error(1, &["not stored"]);
+    let plan = store.ok("kept recover --dry-run", "").stdout;
+    assert!(
+        plan.contains("seat 1") && plan.contains("1 message"),
+        "{plan}"
+    );
+    assert_eq!(store.events("kept recover", "recovered")[0]["seat"], 1);
+    eventually("the message", || {
+        store.run("kept read orders --raw", "").stdout == "shoes\n"
+    });
+}
+
+/// The keeper's next file is a named pipe, so it blocks when it opens that.
+#[test]
+fn a_store_that_hangs_holds_up_no_lock() {
+    let store = Store::in_place(Place::new(), "--elector 1/1 --http 127.0.0.1:0");
+    store.ok("send orders shoes --keep 1h", "");
+    let files = std::fs::read_dir(store.place.path("store")).unwrap();
+    let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+    let last = names
+        .filter_map(|name| Some(name.strip_suffix(".log")?.to_owned()))
+        .max()
+        .unwrap();
+    let (salt, number) = last.split_once('-').unwrap();
+    let next = format!(
+        "store/{salt}-{:010}.log",
+        number.parse::<u64>().unwrap() + 1
+    );
+    mkfifo(&store.place.path(&next), Mode::S_IRWXU).unwrap();
+    store.place.write("file", &"x".repeat(1 << 20));
+    eventually("a message that is not confirmed", || {
+        let sent = store.run("send orders --file file --keep 1h --timeout 1s", "");
+        sent.stderr.contains("may be stored")
+    });
+    // The command outlasts a lease.
+    let line = format!(
+        "lock cron --secret-file mesh.secret --listen 127.0.0.1:0 --seed {} -- sleep 2.5",
+        store.seed
+    );
+    let locked = store.place.run(&words(&line));
+    assert_eq!(locked.code, Some(0), "{locked:?}");
+    eventually("the node says that it is not ready", || {
+        let mut curl = std::process::Command::new("curl");
+        let answer = curl
+            .args(["-s", "--noproxy", "*", &format!("{}readyz", store.page)])
+            .output();
+        String::from_utf8_lossy(&answer.unwrap().stdout).contains("its disk does not answer")
+    });
+}
+
+#[test]
+fn a_daemon_keeps_messages_as_its_file_says_for_attached_commands() {
+    let mut machine = Machine::new();
+    machine.start("elector = '1/1'\nstore = 'store'\nstore-max = '64M'\n");
+    machine.ok(&words("send orders shoes --keep 1h"));
+    let status = machine.ok(&words("kept --json"));
+    assert!(status.contains(r#""bytes_max":67108864"#), "{status}");
+    assert!(status.contains(r#""waiting":1"#), "{status}");
+    assert!(machine.place.path("store").is_dir());
+}
+
+#[test]
+fn without_keepers_nothing_is_stored_and_the_error_says_what_to_do() {
+    let place = Place::new();
+    let (_node, seed) = place.start_mesh();
+    for line in ["send a x --keep 1h", "submit a --text x --keep 1h", "kept"] {
+        eventually(line, || {
+            let ended = place.visit(&seed, &words(&format!("{line} --wait 500ms")));
+            assert_eq!(ended.code, Some(1), "{ended:?}");
+            ended.stderr.contains("--store")
+        });
+    }
+}
+
+#[test]
+fn flags_that_cannot_work_are_refused_before_anything_starts() {
+    let place = Place::new();
+    place.write("long", &"x".repeat((1 << 20) + 1));
+    for (line, why) in [
+        ("node --store s --secret-file mesh.secret", "--elector 1/1"),
+        (
+            "node --elector 1/1 --store-max 1G --secret-file mesh.secret",
+            "--store DIR",
+        ),
+        ("send a x --id 1", "--keep"),
+        ("send a x --keep 1h --anycast", "cannot be used with"),
+        ("send a:* x --keep 1h", "one role"),
+        ("send a x --keep 1h --in-site ams", "one role"),
+        ("send a x --keep 1m --delay 1h", "expire before"),
+        ("send a --file long --keep 1h", "1 MiB"),
+        (
+            "send a x --keep 1h --key k --seed 127.0.0.1:1",
+            "--message-key",
+        ),
+        ("send a x --keep 366d", "365d"),
+        ("listen a --as b", "--kept"),
+        ("listen a:* --kept", "one role"),
+        ("listen a --kept --reply x", "cannot be used with"),
+        ("work a --with cat --attempts 2", "--kept"),
+        (
+            "submit a --keep 1h --job j --parts 1",
+            "cannot be used with",
+        ),
+        ("result nonsense", "ticket"),
+        ("kept read a:*", "one role"),
+    ] {
+        place.run(&words(line)).assert_error(2, &[why]);
+    }
+}
