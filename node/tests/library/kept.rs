@@ -283,7 +283,8 @@ async fn three_keepers_keep_the_order_through_a_lost_leader_and_a_lost_disk() {
         assert_eq!(sent.unwrap().last().unwrap().position(), 600);
 
         nodes.pop().unwrap().shutdown().await;
-        until(async || nodes[0].own_keeper().unwrap().trouble.is_some()).await;
+        let trouble = || nodes[0].own_keeper().unwrap().trouble.unwrap_or_default();
+        until(async || trouble().contains("no majority")).await;
         let refused = channel.multicast("x").timeout(Duration::from_millis(300));
         assert!(matches!(refused.await, Err(KeptError::Unavailable { .. })));
         let emptied = usize::from(nodes[0].own_keeper().unwrap().seat) - 1;
