@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
-use quinn::{Connecting, Endpoint, Incoming, Runtime, TokioRuntime};
+use quinn::{Connecting, Endpoint, Incoming, Runtime};
 use rolecast_membership::NodeId;
 use socket2::{Domain, Protocol, Type};
 use tokio::runtime::Handle;
@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
+use crate::coarse_timers::CoarseTimers;
 use crate::config::{BindError, Socket, TransportConfig};
 use crate::counters::Counters;
 use crate::dials::{Dials, FreshPorts};
@@ -237,8 +238,8 @@ pub(crate) fn system(socket: UdpSocket, dials: &Arc<Dials>) -> io::Result<Opened
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let socket = SystemSocket::over(socket, dials.clone())?;
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    let socket = TokioRuntime.wrap_udp_socket(socket)?;
-    Ok((socket, Arc::new(TokioRuntime)))
+    let socket = quinn::TokioRuntime.wrap_udp_socket(socket)?;
+    Ok((socket, Arc::new(CoarseTimers::new())))
 }
 
 /// Binds a socket; on the unspecified IPv6 address it accepts IPv4 too, which is not the default on every system.

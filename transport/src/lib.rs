@@ -11,6 +11,7 @@
 
 pub mod attach;
 mod authority;
+mod coarse_timers;
 mod config;
 mod counters;
 mod dials;

@@ -13,7 +13,7 @@ use socket2::{Domain, Protocol, SockRef, Type};
 
 use crate::config::TransportConfig;
 use crate::entropy;
-use crate::timing::{IDLE, KEEP_ALIVE};
+use crate::timing::{IDLE, KEEP_ALIVE, KEEP_ALIVE_ANSWERING};
 use crate::tls;
 
 /// Everything that a QUIC endpoint starts with.
@@ -23,6 +23,13 @@ pub(crate) struct Settings {
     pub(crate) server: Sides<Arc<ServerConfig>>,
     #[cfg(feature = "qlog")]
     logged: Option<(crate::qlog::Qlog, rolecast_membership::NodeId)>,
+}
+
+/// Which end of a connection this node is.
+#[derive(Clone, Copy)]
+enum End {
+    Dials,
+    Answers,
 }
 
 /// A setting for peers on this machine, and one for all others.
@@ -48,14 +55,14 @@ impl Settings {
         let keys = Keys::derive(config);
         let client = Arc::new(tls::client_config(&config.trust, alpn)?);
         let server = Arc::new(tls::server_config(&config.trust, alpn)?);
-        let loopback = Arc::new(transport_config(PACKET_BYTES_MAX, None));
-        let network = Arc::new(transport_config(PACKET_BYTES_SAFE, None));
-        let client = |transport| {
+        let client = |initial| {
+            let transport = Arc::new(transport_config(End::Dials, initial, None));
             let mut config = quinn::ClientConfig::new(client.clone());
             config.transport_config(transport);
             config
         };
-        let server = |transport| {
+        let server = |initial| {
+            let transport = Arc::new(transport_config(End::Answers, initial, None));
             let mut config = ServerConfig::new(server.clone(), keys.token.clone());
             config
                 .transport_config(transport)
@@ -67,12 +74,12 @@ impl Settings {
         Ok(Settings {
             endpoint: keys.endpoint_config(config.rng_seed),
             client: Sides {
-                loopback: client(loopback.clone()),
-                network: client(network.clone()),
+                loopback: client(PACKET_BYTES_MAX),
+                network: client(PACKET_BYTES_SAFE),
             },
             server: Sides {
-                loopback: server(loopback),
-                network: server(network),
+                loopback: server(PACKET_BYTES_MAX),
+                network: server(PACKET_BYTES_SAFE),
             },
             #[cfg(feature = "qlog")]
             logged: config
@@ -85,7 +92,7 @@ impl Settings {
     /// The settings to dial this address; `known` is its cached MTU.
     pub(crate) fn dialling(&self, peer: SocketAddr, known: Option<u16>) -> quinn::ClientConfig {
         let mut config = self.client.towards(peer.ip()).clone();
-        if let Some(transport) = self.special("dials", peer, known) {
+        if let Some(transport) = self.special(End::Dials, peer, known) {
             config.transport_config(Arc::new(transport));
         }
         config
@@ -94,7 +101,7 @@ impl Settings {
     /// The settings to accept a connection from this address.
     pub(crate) fn answering(&self, peer: SocketAddr, known: Option<u16>) -> Arc<ServerConfig> {
         let mut config = self.server.towards(peer.ip()).clone();
-        if let Some(transport) = self.special("answers", peer, known) {
+        if let Some(transport) = self.special(End::Answers, peer, known) {
             Arc::make_mut(&mut config).transport_config(Arc::new(transport));
         }
         config
@@ -104,18 +111,22 @@ impl Settings {
     #[cfg_attr(not(feature = "qlog"), expect(unused_variables, reason = "for qlog"))]
     fn special(
         &self,
-        end: &str,
+        end: End,
         peer: SocketAddr,
         known: Option<u16>,
     ) -> Option<quinn::TransportConfig> {
         #[cfg(feature = "qlog")]
         if let Some((qlog, node)) = self.logged.as_ref() {
             let initial = packet_bytes_initial(peer.ip());
-            let mut config = transport_config(known.unwrap_or(initial), known);
-            config.qlog_stream(qlog.stream(*node, end, peer));
+            let mut config = transport_config(end, known.unwrap_or(initial), known);
+            let name = match end {
+                End::Dials => "dials",
+                End::Answers => "answers",
+            };
+            config.qlog_stream(qlog.stream(*node, name, peer));
             return Some(config);
         }
-        known.map(|bytes| transport_config(bytes, known))
+        known.map(|bytes| transport_config(end, bytes, known))
     }
 }
 
@@ -130,7 +141,7 @@ fn packet_bytes_initial(peer: IpAddr) -> u16 {
 }
 
 /// The settings of a connection whose MTU starts at `initial` and is discovered up to `most`.
-fn transport_config(initial: u16, most: Option<u16>) -> quinn::TransportConfig {
+fn transport_config(end: End, initial: u16, most: Option<u16>) -> quinn::TransportConfig {
     let mut mtu_discovery = MtuDiscoveryConfig::default();
     mtu_discovery.upper_bound(most.unwrap_or(PACKET_BYTES_MAX));
     let mut config = quinn::TransportConfig::default();
@@ -145,7 +156,10 @@ fn transport_config(initial: u16, most: Option<u16>) -> quinn::TransportConfig {
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
         .datagram_send_buffer_size(DATAGRAM_BUFFER)
         .max_idle_timeout(Some(IDLE.try_into().expect("ten seconds are in range")))
-        .keep_alive_interval(Some(KEEP_ALIVE));
+        .keep_alive_interval(Some(match end {
+            End::Dials => KEEP_ALIVE,
+            End::Answers => KEEP_ALIVE_ANSWERING,
+        }));
     config
 }
 

@@ -50,8 +50,9 @@ pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared)
     // Streams are accepted in the order in which the peer opened them, whichever of them carried something first.
     let mut accept = pin!(connection.accept_uni());
     let end = poll_fn(|cx| {
-        sink.poll_datagrams(cx, connection, datagrams.as_mut());
+        // A datagram that says farewell must not overtake the last acknowledgements.
         let control = control.poll(cx, &sink, accept.as_mut())?;
+        sink.poll_datagrams(cx, connection, datagrams.as_mut());
         let data_end = data.poll(cx, &sink, accept.as_mut())?;
         let bulk_end = match data.source {
             Source::Awaited => Poll::Pending,

@@ -21,5 +21,7 @@ pub(crate) const DRAIN: Duration = Duration::from_secs(2);
 pub(crate) const DRAIN_IN_ORDER: Duration = Duration::from_millis(500);
 /// How long a connection stays up without hearing anything.
 pub(crate) const IDLE: Duration = Duration::from_secs(10);
-/// How long a connection is silent before it sends a keep-alive.
-pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(3);
+/// How long a connection is silent before the end that dialled sends a keep-alive, which then waits for the [full second](crate::coarse_timers).
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(2_500);
+/// The same at the other end. It is longer, or both ends would send one in the same second.
+pub(crate) const KEEP_ALIVE_ANSWERING: Duration = Duration::from_millis(3_500);

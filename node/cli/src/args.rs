@@ -38,6 +38,8 @@ pub(crate) struct Cli {
 
 /// The commands.
 #[derive(Debug, Subcommand)]
+// The options of all commands would take more memory than a node.
+#[command(defer = true)]
 pub(crate) enum Command {
     /// Show what a mesh does: five processes, two senders, one of them killed, every promise checked
     Demo(DemoArgs),

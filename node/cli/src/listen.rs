@@ -1,14 +1,12 @@
 //! `rolecast listen`: hold a role or subscribe to a pattern, show what arrives, answer requests.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt as _;
 use rolecast::{Filter, Inbox, MeshEvent, Node, RegisterError, RoleName};
 use rolecast_gateway::describe::role_names;
 use serde_json::json;
-use tokio::time::MissedTickBehavior;
 
 use crate::answerer::Answerer;
 use crate::arrivals::{Arrivals, batches, batches_of};
@@ -128,13 +126,12 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
             arrivals = arrivals.with_roles(&roles);
         }
         let mut batches = batches(inboxes);
-        let mut look = tokio::time::interval(LOOK_PERIOD);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut closed = std::pin::pin!(output.closed());
         loop {
             tokio::select! {
                 biased;
                 // Once the output is closed, further messages would be acknowledged without being shown.
-                _ = look.tick() => output.check_read()?,
+                failure = &mut closed => return Err(failure),
                 Some((turn, inbox)) = claims.next() => {
                     arrivals.tell(&turn)?;
                     batches.extend(inbox.map(batches_of));
@@ -256,8 +253,6 @@ const NOT_KEPT: [&str; 6] = [
 const RAW_BYTES_MAX: u64 = 16 << 20;
 /// A payload that passes the filter is gathered in memory, so there has to be some limit.
 const RAW_FILTERED_BYTES_MAX: u64 = 1 << 30;
-/// How often the command checks whether its output is still read.
-pub(crate) const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
 /// Takes up a role, with so many former messages of each sender; for the role of everyone, takes what is broadcast, unfiltered.
 pub(crate) async fn take_up(

@@ -12,7 +12,6 @@ use rolecast_host::{Daemon, Event, create_public, raise_file_limit};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval};
 
 use crate::answerer::Answerer;
 use crate::arrivals::{Arrivals, batches};
@@ -22,7 +21,7 @@ use crate::http::{HttpOptions, open};
 use crate::human::{number_of, shell_word};
 use crate::interrupt::{Interrupt, Postponement};
 use crate::kept::StoreOptions;
-use crate::listen::{LOOK_PERIOD, take_up};
+use crate::listen::take_up;
 use crate::mesh_log::{MeshLog, registrations};
 use crate::node_options::{NodeOptions, Part};
 use crate::output::Output;
@@ -192,13 +191,12 @@ async fn follow(
 ) -> Result<(), Failure> {
     let mut arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(roles);
     let mut batches = batches(inboxes);
-    let mut look = interval(LOOK_PERIOD);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut closed = std::pin::pin!(output.closed());
     loop {
         tokio::select! {
             biased;
             // Once the output is closed, further messages would be acknowledged without being shown.
-            _ = look.tick() => output.check_read()?,
+            failure = &mut closed => return Err(failure),
             event = events.next() => match event {
                 Some(event) => log.take(event)?,
                 None => return Err(Failure::failed("the node is closed")),

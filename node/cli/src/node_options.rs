@@ -389,7 +389,8 @@ impl Settings {
     /// Starts the node; no other command takes its key as long as the second is kept.
     pub(crate) async fn start(self) -> Result<(Node, Option<OwnKey>), Failure> {
         let mut own = take(self.key.as_deref()).await?;
-        let mut builder = self.builder.limits(self.limits);
+        // Threads that share a node's tasks wake each other for every packet.
+        let mut builder = self.builder.limits(self.limits).own_thread();
         if let Some(ElectorNumber { seat, seats }) = self.elector {
             builder = builder.elector(seat, seats);
         }

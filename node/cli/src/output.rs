@@ -7,6 +7,8 @@ use std::process::ExitCode;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 use crate::failure::Failure;
 use crate::style;
@@ -76,6 +78,26 @@ impl Output {
     /// Whether a terminal shows it, which what others sent must not control.
     pub(crate) fn is_terminal(&self) -> bool {
         self.terminal
+    }
+
+    /// Resolves when the standard output is a pipe whose reader is gone.
+    pub(crate) async fn closed(&self) -> Failure {
+        let stdout = io::stdout().as_fd().try_clone_to_owned();
+        #[expect(
+            deprecated,
+            reason = "its successor is unsafe, for types that do not own their descriptor"
+        )]
+        let watched = stdout.and_then(|stdout| AsyncFd::with_interest(stdout, Interest::ERROR));
+        // A file cannot be watched, and has no reader to lose.
+        while let Ok(watched) = &watched
+            && let Ok(mut ready) = watched.ready(Interest::ERROR).await
+        {
+            match self.check_read() {
+                Ok(()) => ready.clear_ready(),
+                Err(failure) => return failure,
+            }
+        }
+        std::future::pending().await
     }
 
     /// Fails if the standard output is a pipe whose reader is gone.

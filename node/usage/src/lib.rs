@@ -4,6 +4,7 @@
 
 use std::ffi::OsString;
 
+use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Parser};
 
@@ -18,13 +19,32 @@ pub fn parse<C: Parser>(args: impl IntoIterator<Item: Into<OsString>>) -> Result
     C::try_parse_from(&args).map_err(|error| {
         let shows_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
         if !error.use_stderr() || shows_help {
-            error.exit();
+            complete::<C>()
+                .try_get_matches_from(&args)
+                .err()
+                .unwrap_or(error)
+                .exit();
         }
         let words = args.iter().skip(1);
         let words: Vec<String> = words
             .map(|word| word.to_string_lossy().into_owned())
             .collect();
-        complaint(error, &C::command(), &words)
+        complaint(error, &complete::<C>(), &words)
+    })
+}
+
+/// The command with its deferred subcommands built. Each keeps its own summary, which the comment on its arguments would replace.
+fn complete<C: Parser>() -> Command {
+    let (declared, mut command) = (C::command(), C::command());
+    command.build();
+    command.mut_subcommands(|built| {
+        let own = declared.find_subcommand(built.get_name());
+        match own.and_then(|own| Some((own.get_about()?.clone(), own.get_long_about()))) {
+            Some((about, long)) => built
+                .about(about)
+                .long_about(long.cloned().map_or(Resettable::Reset, Resettable::Value)),
+            None => built,
+        }
     })
 }
 

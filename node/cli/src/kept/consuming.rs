@@ -8,14 +8,12 @@ use rolecast::{ConsumerInfo, DEFAULT_CONSUMER, Filter, Job, KeptError, Node, Rol
 use rolecast_gateway::describe::role_names;
 use rolecast_gateway::units::parse_back_off;
 use serde_json::json;
-use tokio::time::{MissedTickBehavior, interval};
 
 use super::joining::failure;
 use super::reading::Line;
 use super::status::settings_of;
 use crate::failure::Failure;
 use crate::interrupt::Interrupt;
-use crate::listen::LOOK_PERIOD;
 use crate::output::Output;
 use crate::style::{DIM, NAME};
 
@@ -153,16 +151,12 @@ pub(crate) async fn listen(
             consumer.description
         ));
     }
-    let mut look = interval(LOOK_PERIOD);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut closed = std::pin::pin!(output.closed());
     loop {
         let job = tokio::select! {
             biased;
             () = interrupt.wait() => return Ok(()),
-            _ = look.tick() => {
-                output.check_read()?;
-                continue;
-            }
+            failure = &mut closed => return Err(failure),
             job = jobs.next() => job,
         };
         let Some(job) = job else {

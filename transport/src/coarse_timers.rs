@@ -1,0 +1,92 @@
+//! A runtime for QUIC whose distant timers fire together, on the full second.
+//!
+//! An idle node spends its time on waking up, for the keep-alive of each link and for each acknowledgement.
+//! With these timers it wakes once for all keep-alives that it sends, and mostly once for those of its peers, whose clocks show the same second.
+
+use std::future::Future;
+use std::io;
+use std::net::UdpSocket;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant, SystemTime};
+
+use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
+use tokio::time::{Sleep, sleep_until};
+
+/// Only keep-alives, the idle timeout and late retransmissions are so far ahead.
+const DISTANT: Duration = Duration::from_secs(2);
+
+/// Tokio's runtime, with such timers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CoarseTimers {
+    /// A moment at which the wall clock showed a full second.
+    full_second: Instant,
+}
+
+impl CoarseTimers {
+    pub(crate) fn new() -> Self {
+        let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now = TokioRuntime.now();
+        let since = Duration::from_nanos(wall.subsec_nanos().into());
+        CoarseTimers {
+            full_second: now.checked_sub(since).unwrap_or(now),
+        }
+    }
+
+    fn round(self, now: Instant, at: Instant) -> Instant {
+        match at < now + DISTANT {
+            true => at,
+            false => self.full_second + Duration::from_secs((at - self.full_second).as_secs() + 1),
+        }
+    }
+}
+
+impl Runtime for CoarseTimers {
+    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        let sleep = Box::pin(sleep_until(self.round(self.now(), at).into()));
+        Box::pin(Timer { sleep, of: *self })
+    }
+
+    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        TokioRuntime.spawn(task);
+    }
+
+    fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        TokioRuntime.wrap_udp_socket(socket)
+    }
+
+    fn now(&self) -> Instant {
+        TokioRuntime.now()
+    }
+}
+
+#[derive(Debug)]
+struct Timer {
+    sleep: Pin<Box<Sleep>>,
+    of: CoarseTimers,
+}
+
+impl AsyncTimer for Timer {
+    fn reset(mut self: Pin<&mut Self>, at: Instant) {
+        let at = self.of.round(self.of.now(), at);
+        self.sleep.as_mut().reset(at.into());
+    }
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        Future::poll(self.sleep.as_mut(), cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_distant_timer_is_put_off_to_the_full_second_and_a_near_one_is_exact() {
+        let timers = CoarseTimers::new();
+        let at = |ms| timers.full_second + Duration::from_millis(ms);
+        let rounded = [525, 2_499, 2_500, 2_999, 3_001].map(|ms| timers.round(at(500), at(ms)));
+        assert_eq!(rounded, [525, 2_499, 3_000, 3_000, 4_000].map(at));
+    }
+}
