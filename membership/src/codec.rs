@@ -137,9 +137,20 @@ pub(crate) fn packet(
     message: Message<SwimId>,
     updates: &[Member<SwimId>],
 ) -> Vec<u8> {
+    packet_of(src, 0, dst, message, updates)
+}
+
+/// As [`packet`], with the sender's SWIM incarnation number, which refutes older suspicions.
+pub(crate) fn packet_of(
+    src: SwimId,
+    src_incarnation: foca::Incarnation,
+    dst: SwimId,
+    message: Message<SwimId>,
+    updates: &[Member<SwimId>],
+) -> Vec<u8> {
     let header = Header {
         src,
-        src_incarnation: 0,
+        src_incarnation,
         dst,
         message,
     };

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::budget::Budget;
 use crate::packet::{News, PacketBuilder};
 use crate::registry::Entry;
 use crate::suspicion::Doubt;
@@ -47,8 +48,8 @@ pub(crate) struct Gossip {
     pushed: u64,
     last_round: Option<Time>,
     next_round: Option<Time>,
-    /// The rate limiter's theoretical arrival time for changes of this node's record.
-    own_until: Time,
+    /// Limits how often changes of this node's record go out at once.
+    own_changes: Budget,
 }
 
 impl Gossip {
@@ -61,7 +62,7 @@ impl Gossip {
             pushed: 0,
             last_round: None,
             next_round: None,
-            own_until: Time::ZERO,
+            own_changes: Budget::default(),
         }
     }
 
@@ -77,11 +78,8 @@ impl Gossip {
 
     /// Gossips a change of this node's record; frequent changes are limited to one per round, so peers see only a few of them.
     pub(crate) fn push_own(&mut self, now: Time, entry: Entry, encoded: &[u8]) {
-        // The generic cell rate algorithm, as in ITU-T I.371, annex A.
-        let until = now.max(self.own_until) + self.period;
-        let allowed = until <= now + self.period * OWN_AT_ONCE;
-        if allowed {
-            self.own_until = until;
+        let credit = self.period * (OWN_AT_ONCE - 1);
+        if self.own_changes.spend(now, self.period, credit) {
             self.push(now, entry, encoded);
         } else {
             let news = news(entry, encoded);

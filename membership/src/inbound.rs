@@ -43,13 +43,15 @@ impl Membership {
             self.next_watch = self.now;
         }
         self.tell_of_twin(identity);
+        let is_daemon = self.peers.daemon == Some(id);
+        self.peers.is_daemon_lost &= !is_daemon;
         // Most links of a large mesh join two nodes that have heard of each other.
         let stamp = Stamp {
             epoch: identity.epoch,
             version: 0,
         };
         self.on_hint(id, Entry { id, stamp }, false);
-        if self.greeted < GREETED_MAX {
+        if self.greeted < GREETED_MAX && (is_daemon || !self.is_watched) {
             self.greeted += 1;
             self.send_digest(id);
         }
@@ -58,6 +60,9 @@ impl Membership {
     /// A link is gone: records the peer's incarnation, which may be stored nowhere else.
     pub(crate) fn on_disconnected(&mut self, id: NodeId) {
         let epoch = self.peers.disconnect(id);
+        if self.registry.member(id).is_some() {
+            self.probes.on_unlinked(self.now + self.tempo.probe_period);
+        }
         self.note_linked(id, epoch);
     }
 
@@ -92,15 +97,17 @@ impl Membership {
                 News::Doubt(doubt) => {
                     match self.swim.on_doubt(self.now, doubt) {
                         // A daemon has gossiped what it tells its processes.
-                        Some(news) if self.peers.daemon == Some(from) => {
-                            self.pass_doubt_down(&news);
-                        }
+                        Some(_) if self.is_watched || self.peers.daemon == Some(from) => {}
                         Some(news) => self.spread_doubt(&news),
                         None => {}
                     }
+                    if self.is_watched {
+                        self.next_watch = self.now;
+                    }
                     self.settle();
                 }
-                News::Asked(number) => self.swim.on_asked(number),
+                News::Asked(number) => self.probes.on_asked(number),
+                News::Heartbeat => self.on_heartbeat(from),
                 News::Digest(known) => digest = Some(known),
             }
         }
@@ -182,6 +189,9 @@ impl Membership {
         self.answer_suspicions(src, &parsed);
         let bytes = parsed.keep(|update| self.is_news(update));
         self.notice_suspicions(&parsed);
+        if self.is_watched && !parsed.updates.is_empty() {
+            self.next_watch = self.now;
+        }
         self.swim.on_packet(self.now, &bytes);
         if !matches!(parsed.header.message, Message::Ack(_)) {
             self.tell_if_suspect(src);
@@ -194,11 +204,11 @@ impl Membership {
     /// Handles what `foca` ignores in the messages of a probe.
     fn on_probe_message(&mut self, src: SwimId, message: &Message<SwimId>) {
         match message {
-            Message::Ack(number) => self.swim.on_ack(self.now, src, *number),
+            Message::Ack(number) => self.on_answer(src.id(), *number),
             Message::ForwardedAck {
                 origin,
                 probe_number,
-            } => self.swim.on_forwarded_ack(*origin, *probe_number),
+            } => self.on_answer(origin.id(), *probe_number),
             Message::PingReq { probe_number, .. } => {
                 let mut packet = PacketBuilder::new(self.registry.side(), &[]);
                 packet.add(&News::Asked(*probe_number).encode());

@@ -13,6 +13,7 @@
 
 mod antientropy;
 mod api;
+mod budget;
 pub mod canary;
 mod codec;
 mod daemon;
@@ -26,12 +27,14 @@ mod inbound;
 mod incarnations;
 mod may;
 mod membership;
+mod orphans;
 mod own;
 mod packet;
 mod patterns;
 mod peers;
 mod place;
 mod planting;
+mod probing;
 mod random;
 mod record;
 mod records;
@@ -46,6 +49,7 @@ mod time;
 mod tombs;
 mod twins;
 mod wants;
+mod watching;
 
 pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};

@@ -9,12 +9,15 @@ use foca::{Member as SwimMember, Message, State};
 use rand::rngs::ChaCha8Rng;
 
 use crate::codec::{packet, shorten};
+use crate::daemon::Downstream;
 use crate::frame::Frame;
 use crate::gossip::Gossip;
 use crate::id::SwimId;
 use crate::incarnations::KnownIncarnations;
+use crate::orphans::Handshakes;
 use crate::packet::PacketBuilder;
 use crate::peers::Peers;
+use crate::probing::Probes;
 use crate::random::{fork, jitter, sample};
 use crate::registry::Registry;
 use crate::seeds::Seeds;
@@ -22,6 +25,7 @@ use crate::swim::{LEFT, Swim};
 use crate::tempo::Tempo;
 use crate::tombs::Tombs;
 use crate::wants::Wants;
+use crate::watching::Heartbeats;
 use crate::{Config, Epoch, Event, Input, May, Member, NodeId, Output, Record, Time};
 
 /// The membership of one node.
@@ -44,6 +48,14 @@ pub struct Membership {
     pub(crate) tempo: Tempo,
     pub(crate) phase: Phase,
     pub(crate) swim: Swim,
+    pub(crate) probes: Probes,
+    pub(crate) heartbeats: Heartbeats,
+    /// Whether this node is a process that gets its daemon's heartbeats.
+    pub(crate) is_watched: bool,
+    /// Whether any member has ever been a daemon that watches.
+    pub(crate) has_watchers: bool,
+    pub(crate) downstream: Downstream,
+    pub(crate) handshakes: Handshakes,
     pub(crate) registry: Registry,
     pub(crate) gossip: Gossip,
     /// The version of this node's record that its processes have been sent.
@@ -106,6 +118,12 @@ impl Membership {
             tempo,
             phase: Phase::Active,
             swim: Swim::new(record.identity, tempo, fork(seed, 2)),
+            probes: Probes::default(),
+            heartbeats: Heartbeats::new(now, tempo.probe_period),
+            is_watched: false,
+            has_watchers: false,
+            downstream: Downstream::default(),
+            handshakes: Handshakes::default(),
             seeds: Seeds::new(now, seeds, record.identity.addr),
             registry: Registry::new(record, encoded),
             gossip: Gossip::new(tempo.gossip_period),
@@ -160,13 +178,18 @@ impl Membership {
                 self.on_heard(from);
                 self.on_frame(from, &bytes);
             }
-            Input::Timeout => self.swim.on_timeout(self.now, &self.peers),
+            Input::Timeout => {
+                self.run_heartbeats();
+                self.run_probes();
+                self.swim.on_timeout(self.now, self.is_watched);
+            }
         }
         self.finish();
     }
 
     fn on_heard(&mut self, from: NodeId) {
         self.swim.on_heard(self.now);
+        self.heartbeats.on_heard(from);
         self.heard = Some(from);
     }
 
@@ -200,14 +223,24 @@ impl Membership {
             return None;
         }
         Time::first_of([
-            self.swim.deadline(),
+            self.detection_deadline(),
             self.gossip.deadline(),
+            self.downstream.deadline(),
             self.peers.deadline(),
             self.seeds.deadline(),
             self.wants.deadline(),
-            Some(self.next_exchange),
-            (!self.tombs.is_empty()).then_some(self.next_reach),
+            (!self.is_watched).then_some(self.next_exchange),
+            (!self.tombs.is_empty() && !self.is_watched).then_some(self.next_reach),
             self.swim.in_doubt().then_some(self.next_watch),
+        ])
+    }
+
+    /// The next deadline of failure detection.
+    fn detection_deadline(&self) -> Option<Time> {
+        Time::first_of([
+            self.swim.deadline(),
+            self.probes.deadline(),
+            self.heartbeats.deadline(),
         ])
     }
 
@@ -284,14 +317,21 @@ impl Membership {
     /// Advances the clock; returns whether this node is still active.
     pub(crate) fn begin(&mut self, now: Time) -> bool {
         self.now = self.now.max(now);
-        if self.phase == Phase::Active {
-            self.swim.absorb_stall(self.now);
+        let late = self
+            .detection_deadline()
+            .map(|deadline| self.now.since(deadline));
+        if let Some(late) = late.filter(|late| *late > self.tempo.probe_rtt) {
+            self.swim.put_off(late);
+            self.probes.put_off(late);
+            self.heartbeats.put_off(late);
         }
+        self.check_handshakes();
         self.phase == Phase::Active
     }
 
     /// Runs the timers that are due, and applies their effects.
     fn finish(&mut self) {
+        self.check_daemon();
         self.settle();
         self.find_deadline();
         // Usually nothing is due.
@@ -306,6 +346,7 @@ impl Membership {
         self.dial_seeds();
         self.settle();
         self.spread();
+        self.flush_downstream();
         self.find_deadline();
     }
 
@@ -325,10 +366,11 @@ impl Membership {
             return;
         }
         let alone = self.swim.active() == 0;
-        let members = self.registry.members();
-        let mut addrs: Vec<SocketAddr> = members.map(|m| m.record.identity.addr).collect();
-        addrs.sort_unstable();
-        let has_member_at = |addr| addrs.binary_search(&addr).is_ok();
+        let has_member_at = |addr| {
+            self.registry
+                .members()
+                .any(|it| it.record.identity.addr == addr)
+        };
         for addr in self
             .seeds
             .take_due(self.now, alone, has_member_at, &mut self.rng)
@@ -354,6 +396,9 @@ impl Membership {
     }
 
     pub(crate) fn send_swim(&mut self, to: SwimId, swim: &[u8]) {
+        if !self.affords(to.id()) {
+            return;
+        }
         let bytes = PacketBuilder::new(self.registry.side(), &shorten(swim)).finish();
         self.outputs.push_back(Output::Datagram { to: to.0, bytes });
     }

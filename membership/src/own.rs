@@ -158,7 +158,10 @@ impl Membership {
 
     /// Says whether packets may not get through this attached node's daemon. Gossip then goes over the node's other links.
     pub fn set_daemon_lost(&mut self, is_lost: bool) {
-        self.peers.is_daemon_lost = is_lost;
+        if std::mem::replace(&mut self.peers.is_daemon_lost, is_lost) != is_lost && is_lost {
+            self.check_daemon();
+            self.find_deadline();
+        }
     }
 
     /// Replaces the own record and spreads it.
@@ -209,6 +212,7 @@ impl Membership {
         self.registry.set_own(record, encoded);
         self.tell(Event::Renewed(identity));
         self.swim.reconnect(self.now);
+        self.probes.cancel();
         self.push_own();
         let bytes = self.own_frame();
         for to in self.peers.ids() {

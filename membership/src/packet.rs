@@ -56,6 +56,8 @@ pub(crate) enum News<'a> {
     Asked(u8),
     /// The digest of the sender's records, for anti-entropy.
     Digest(Digest),
+    /// The sender is the receiver's daemon, and watches it.
+    Heartbeat,
 }
 
 impl News<'_> {

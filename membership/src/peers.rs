@@ -51,6 +51,8 @@ pub(crate) struct Peers {
     pub(crate) daemon: Option<NodeId>,
     /// Whether packets may not get through that daemon.
     pub(crate) is_daemon_lost: bool,
+    /// Whether this attached node has used up its budget for handshakes.
+    pub(crate) is_out_of_handshakes: bool,
     /// Empty as long as every connected peer is a member.
     hails: BTreeMap<NodeId, Hail>,
     /// When the first hail is due; cached, because it is read for every packet.
@@ -115,7 +117,9 @@ impl Peers {
         let has_links = || self.linked.iter().any(|&peer| Some(peer) != self.daemon);
         match self.peers.get(&id) {
             // A process without its daemon needs links to members that take part in the epidemic.
-            Some(LinkStatus::Indirect { is_attached }) => *is_attached && has_links(),
+            Some(LinkStatus::Indirect { is_attached }) => {
+                (*is_attached || self.is_out_of_handshakes) && has_links()
+            }
             Some(LinkStatus::IdleClosed) => has_links(),
             Some(LinkStatus::Linked(_)) => self.processes.contains(&id),
             Some(LinkStatus::Unmet(_)) | None => false,
@@ -147,6 +151,16 @@ impl Peers {
         self.put(id, status);
     }
 
+    /// The members that are attached to this node.
+    pub(crate) fn processes(&self) -> impl Iterator<Item = NodeId> {
+        self.processes.iter().copied()
+    }
+
+    /// The linked peers other than this node's processes.
+    pub(crate) fn others(&self) -> impl Iterator<Item = NodeId> {
+        self.linked.iter().copied()
+    }
+
     /// The members that are attached to this node and linked.
     pub(crate) fn linked_processes(&self) -> impl Iterator<Item = NodeId> {
         let processes = self.processes.iter().copied();
@@ -175,6 +189,10 @@ impl Peers {
     /// Whether this member has never had a link and is still within its grace period.
     pub(crate) fn is_new(&self, id: NodeId, now: Time) -> bool {
         matches!(self.peers.get(&id), Some(LinkStatus::Unmet(until)) if now < *until)
+    }
+
+    pub(crate) fn is_indirect(&self, id: NodeId) -> bool {
+        matches!(self.peers.get(&id), Some(LinkStatus::Indirect { .. }))
     }
 
     pub(crate) fn is_connected(&self, id: NodeId) -> bool {

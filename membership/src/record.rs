@@ -214,6 +214,9 @@ pub struct Record {
     /// Roles and patterns that the node has received without a break since a registration that has ended, each with that registration.
     #[serde(skip)]
     pub inherited: BTreeMap<RoleName, Registration>,
+    /// Whether the node is a daemon that watches its processes, so that others need not probe them.
+    #[serde(skip)]
+    pub is_watching: bool,
 }
 
 /// What the record of an attached process adds.
@@ -244,6 +247,7 @@ impl Record {
             unreachable: BTreeSet::new(),
             attached: None,
             inherited: BTreeMap::new(),
+            is_watching: false,
         }
     }
 
@@ -320,7 +324,13 @@ impl Record {
     pub(crate) fn encode(&self) -> Bytes {
         let attached = self.attached.as_deref();
         let encoded = match Subscriptions::split(self) {
-            Some((plain, subscriptions)) => postcard::to_stdvec(&(plain, attached, subscriptions)),
+            Some((plain, rest)) if self.is_watching => {
+                postcard::to_stdvec(&(plain, attached, rest, true))
+            }
+            Some((plain, rest)) => postcard::to_stdvec(&(plain, attached, rest)),
+            None if self.is_watching => {
+                postcard::to_stdvec(&(self, attached, Subscriptions::default(), true))
+            }
             None if attached.is_some() => postcard::to_stdvec(&(self, attached)),
             None => postcard::to_stdvec(self),
         };
@@ -349,8 +359,9 @@ impl Record {
             [0, rest @ ..] => rest,
             _ => &[],
         };
-        if let Ok((subscriptions, _later_fields)) = postcard::take_from_bytes(rest) {
+        if let Ok((subscriptions, rest)) = postcard::take_from_bytes(rest) {
             Subscriptions::add_to(subscriptions, &mut record);
+            record.is_watching = rest.first() == Some(&1);
         }
         record.check_parts().is_ok().then_some(record)
     }
@@ -454,6 +465,7 @@ mod tests {
                 labels,
                 (roles, replays, placed, unreachable),
             )| Record {
+                is_watching: false,
                 identity,
                 version,
                 site,
@@ -522,6 +534,13 @@ mod tests {
             let later = [&bytes[..], not_attached.as_slice(), &[more]].concat();
             prop_assert_eq!(Record::decode(&later), Some(record.clone()), "a later version says more");
             prop_assert_eq!(Record::decode(&bytes[..bytes.len() - 1]), None);
+        }
+
+        #[test]
+        fn a_daemon_says_that_it_watches_behind_all_that_earlier_versions_read(record in record()) {
+            let watching = Record { is_watching: true, ..record.clone() };
+            prop_assert!(watching.encode().starts_with(&record.encode()));
+            prop_assert_eq!(Record::decode(&watching.encode()), Some(watching));
         }
 
         #[test]

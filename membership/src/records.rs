@@ -12,11 +12,14 @@ use crate::id::SwimId;
 use crate::inbound::MEMBERS_MAX;
 use crate::membership::{Membership, Phase};
 use crate::packet::{News, PacketBuilder};
-use crate::random::jitter;
+use crate::random::{jitter, sample};
 use crate::registry::{Digest, Entry, Stamp};
 use crate::tempo::transmissions;
 use crate::wants::Ask;
 use crate::{Event, NodeId, Output, Record};
+
+/// How often a watched process sends a rumour to its daemon.
+const TRANSMISSIONS_TO_DAEMON: u8 = 4;
 
 impl Membership {
     /// Accepts a record if it is newer than the known one and its incarnation is not declared down.
@@ -61,11 +64,9 @@ impl Membership {
             self.settle();
         }
         if self.live_epoch(entry.id) == Some(identity.epoch) {
-            self.accept(
-                record,
-                Bytes::copy_from_slice(encoded),
-                news || from == entry.id,
-            );
+            let is_news =
+                news && !self.is_watched || from == entry.id && self.peers.daemon != Some(from);
+            self.accept(record, Bytes::copy_from_slice(encoded), is_news);
         }
     }
 
@@ -90,11 +91,12 @@ impl Membership {
             stamp: Stamp::of(&record),
         };
         let relay = self.wants.on_record(entry);
-        if news || relay {
+        if news || relay && !self.is_watched {
             self.gossip.push(self.now, entry, &encoded);
         }
         let is_process = record.daemon() == Some(self.registry.own().identity.id);
         self.peers.set_process(entry.id, is_process);
+        self.has_watchers |= record.is_watching;
         let event = match self.registry.put(record.clone(), encoded) {
             None => Event::Joined(record),
             Some(before) if before.identity.epoch == record.identity.epoch => Event::Updated {
@@ -108,6 +110,9 @@ impl Membership {
         };
         self.tell(event);
         self.pass_record_down(entry.id);
+        if is_process {
+            self.begin_watching();
+        }
     }
 
     pub(crate) fn on_hint(&mut self, from: NodeId, entry: Entry, relay: bool) {
@@ -166,16 +171,15 @@ impl Membership {
             return;
         }
         self.pass_own_record_down();
-        let limit = transmissions(self.registry.len() + 1);
+        let limit = self.transmissions();
         let side = self.registry.side();
-        let (peers, fanout) = (&self.peers, self.tempo.gossip_fanout);
-        let drawn = self
-            .registry
-            .draw(&mut self.rng, fanout, |member| !peers.spares(member));
-        for to in drawn {
+        for to in self.gossip_targets(self.tempo.gossip_fanout, |_| true) {
             let Some(to) = self.registry.member(to).map(|to| to.record.identity) else {
                 continue;
             };
+            if !self.affords(to.id) {
+                continue;
+            }
             let mut packet = PacketBuilder::new(side, &[]);
             self.gossip.fill(&mut packet, limit);
             if !packet.is_empty() {
@@ -188,6 +192,33 @@ impl Membership {
         // Without members no further round is scheduled; the record of the next member starts one.
         if self.registry.len() > 0 {
             self.gossip.end_round(self.now);
+        }
+    }
+
+    /// How often a rumour is sent.
+    pub(crate) fn transmissions(&self) -> u8 {
+        match self.is_watched {
+            true => TRANSMISSIONS_TO_DAEMON,
+            false => transmissions(self.swim.probers()),
+        }
+    }
+
+    /// Draws up to `count` of the `wanted` members that are not spared.
+    pub(crate) fn gossip_targets(
+        &mut self,
+        count: usize,
+        wanted: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        match self.peers.working_daemon() {
+            Some(daemon) => Vec::from_iter(wanted(daemon).then_some(daemon)),
+            None if self.peers.is_out_of_handshakes || self.swim.has_few_witnesses() => sample(
+                &mut self.rng,
+                self.peers.others().filter(|id| wanted(*id)),
+                count,
+            ),
+            None => self.registry.draw(&mut self.rng, count, |id| {
+                !self.peers.spares(id) && wanted(id)
+            }),
         }
     }
 
@@ -211,7 +242,7 @@ impl Membership {
 
     /// Starts anti-entropy with a random peer, if it is due.
     pub(crate) fn exchange(&mut self) {
-        if self.next_exchange > self.now {
+        if self.next_exchange > self.now || self.is_watched {
             return;
         }
         self.begin_exchange();
@@ -225,8 +256,8 @@ impl Membership {
         }
     }
 
-    fn begin_exchange(&mut self) {
-        let period = self.tempo.exchange_period;
+    pub(crate) fn begin_exchange(&mut self) {
+        let period = self.tempo.exchange_period * self.stride();
         self.next_exchange = self.now + period / 4 + jitter(&mut self.rng, period);
         self.greeted = 0;
         self.answered.clear();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use foca::Member as SwimMember;
 
-use crate::codec::{gossip_for, shorten};
+use crate::codec::{gossip_for, is_gossip, parse, shorten};
 use crate::id::SwimId;
 use crate::incarnations::NodeEpoch;
 use crate::membership::{Membership, Phase};
@@ -13,7 +13,6 @@ use crate::packet::PacketBuilder;
 use crate::registry::{Entry, Stamp};
 use crate::suspicion::Doubt;
 use crate::swim::{LEFT, is_active};
-use crate::tempo::transmissions;
 use crate::{Event, Identity, NodeId, Output};
 
 impl Membership {
@@ -34,7 +33,7 @@ impl Membership {
             }
             if !effects.touched.is_empty() {
                 self.reconcile(&effects.touched);
-                self.swim.adapt();
+                self.swim.adapt(self.is_watched);
             }
             if let Some(node) = effects.renewed {
                 self.renew(node);
@@ -43,7 +42,6 @@ impl Membership {
                 self.seeds.restart(self.now, &mut self.rng);
             }
             for (to, bytes) in effects.sends {
-                self.pass_updates_down(&bytes);
                 self.forward(to, &bytes);
             }
         }
@@ -81,7 +79,8 @@ impl Membership {
                 self.on_active(*state.id());
             } else if state.id().id() != self.swim.identity().id() {
                 self.lose(state.id().0, state.incarnation() == LEFT);
-                self.pass_end_down(&state);
+                self.tell_witnesses(&state);
+                self.pass_state_down(state);
             }
         }
     }
@@ -98,6 +97,7 @@ impl Membership {
             return;
         }
         self.incarnations.learned += 1;
+        self.add_to_round(id);
         let until = self.now + self.tempo.probe_period * MEETING_PROBES;
         self.peers.expect(self.now, id, until);
         let (epoch, version) = (node.epoch(), 1);
@@ -116,6 +116,9 @@ impl Membership {
             self.peers.hail(self.now, identity);
         }
         if let Some(record) = self.registry.remove(id) {
+            if record.is_watching {
+                self.uncover(id);
+            }
             let identity = record.identity;
             let event = if left {
                 Event::Left(identity)
@@ -129,7 +132,6 @@ impl Membership {
     /// Gossips a suspicion that has one more accuser.
     pub(crate) fn spread_doubt(&mut self, doubt: &Doubt) {
         self.gossip.push_doubt(self.now, doubt);
-        self.pass_doubt_down(doubt);
     }
 
     /// Sends one of SWIM's packets, with news if it goes to a live member.
@@ -137,13 +139,22 @@ impl Membership {
         if to.id() == self.swim.identity().id() {
             return;
         }
+        if self.is_watched
+            && is_gossip(swim)
+            && !parse(swim).is_some_and(|it| self.concerns_this_node(&it.updates))
+        {
+            return;
+        }
         if let Some((other, swim)) = self.instead_of_waking(to, swim) {
             return self.forward(other, &swim);
+        }
+        if !self.affords(to.id()) {
+            return;
         }
         let mut packet = PacketBuilder::new(self.registry.side(), &shorten(swim));
         self.add_digest(to.id(), swim, &mut packet);
         if self.registry.member(to.id()).is_some() {
-            let limit = transmissions(self.registry.len() + 1);
+            let limit = self.transmissions();
             self.gossip.fill(&mut packet, limit);
         }
         let bytes = packet.finish();

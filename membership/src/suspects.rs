@@ -27,7 +27,14 @@ impl Membership {
         if !self.swim.in_doubt() || self.next_watch > self.now {
             return;
         }
-        self.next_watch = self.now + WATCH_PERIOD.min(self.tempo.probe_rtt);
+        // A watched process is told of changes by its daemon, and asks with each heartbeat.
+        let is_passive = self.is_watched && !self.swim.suspects_any();
+        self.next_watch = self.now
+            + match is_passive {
+                true => 2 * self.heartbeat_period(),
+                false => WATCH_PERIOD.min(self.tempo.probe_rtt) * self.stride(),
+            };
+        let mut changed = Vec::new();
         for state in self.swim.states().filter(|state| is_active(state)) {
             let suspect = state.state() == State::Suspect;
             let liveness = if suspect {
@@ -43,10 +50,24 @@ impl Membership {
                     Event::AliveAgain(id)
                 };
                 self.outputs.push_back(Output::Event(Box::new(event)));
+                changed.push(state.clone());
             }
+        }
+        for state in changed {
+            self.pass_state_down(state);
         }
         let suspects = self.swim.take_stock();
         self.swim.set_doubt(!suspects.is_empty());
+        for id in suspects.iter().map(|it| it.id().id()) {
+            if self
+                .registry
+                .member(id)
+                .is_some_and(|it| it.record.attached.is_some())
+                && !self.swim.suspects(id)
+            {
+                self.add_to_round(id);
+            }
+        }
         self.ask_about_suspects(&suspects);
         self.challenge(suspects);
     }
@@ -67,7 +88,7 @@ impl Membership {
         let heard = self
             .heard
             .filter(|&id| suits(id) && self.rng.random_bool(0.5));
-        let asked = heard.or_else(|| self.registry.draw(&mut self.rng, 1, suits).pop());
+        let asked = heard.or_else(|| self.gossip_targets(1, |id| place(id).is_err()).pop());
         let asked = asked.and_then(|asked| self.registry.member(asked));
         if let Some(asked) = asked.map(|asked| SwimId(asked.record.identity)) {
             let about = sample(&mut self.rng, suspects.iter().cloned(), ASKED_MAX);

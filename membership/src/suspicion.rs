@@ -204,6 +204,14 @@ impl Suspicions {
         }
     }
 
+    /// Recounts the confirmations of all suspicions, because fewer members can confirm them.
+    pub(crate) fn shorten_all(&mut self, me: NodeId, patience: Patience) {
+        for id in Vec::from_iter(self.own.keys().copied()) {
+            self.shorten(id, me, patience);
+        }
+        self.find_first_due();
+    }
+
     /// Whether this node suspects `node` at this SWIM incarnation number or a later one.
     pub(crate) fn is_accused(&self, node: SwimId, incarnation: Incarnation) -> bool {
         let own = self.own.get(&node.id());
@@ -253,6 +261,10 @@ impl Suspicions {
             own.due = own.due.max(until.min(own.latest));
         }
         self.find_first_due();
+    }
+
+    pub(crate) fn doubts(&self) -> impl Iterator<Item = &Doubt> {
+        self.doubts.values()
     }
 
     /// How many members this node suspects.

@@ -2,24 +2,23 @@
 //!
 //! `foca` decides who is alive; it asks for packets to be sent and for timers, and says what changed.
 //! All of that is collected in [`Effects`], so that nothing happens while `foca` runs.
-//! No error of `foca` stops anything: it means that one packet or one step of a probe was lost, which SWIM survives.
+//! No error of `foca` stops anything: it means that one packet was lost, which SWIM survives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use foca::{
-    Error, Foca, Incarnation, Member, Message, NoCustomBroadcast, Notification, ProbeNumber,
-    Runtime, State, Timer,
+    Error, Foca, Incarnation, Member, Message, NoCustomBroadcast, Notification, Runtime, State,
+    Timer,
 };
 use rand::rngs::ChaCha8Rng;
 
 use crate::canary::planted;
-use crate::codec::{PacketCodec, packet, ping_number};
-use crate::health::{Health, Probe};
+use crate::codec::{PacketCodec, packet_of};
+use crate::health::Health;
 use crate::id::SwimId;
-use crate::peers::Peers;
-use crate::suspicion::{Doubt, Suspicions};
+use crate::suspicion::{Doubt, Patience, Suspicions};
 use crate::tempo::Tempo;
 use crate::{Identity, NodeId, Time};
 
@@ -97,12 +96,14 @@ pub(crate) struct Swim {
     /// The timer token that `foca` accepts; timers with another one are dead.
     token: foca::TimerToken,
     effects: Effects,
-    health: Health,
+    pub(crate) health: Health,
     suspicions: Suspicions,
     /// When the last packet or frame arrived.
     heard_at: Time,
-    /// The last probe.
-    probing: Option<Probe>,
+    /// How many members do not probe, because their daemons watch them.
+    covered: usize,
+    /// How many others can confirm a suspicion, while many links are lost.
+    witnesses: Option<usize>,
     /// The lowest SWIM incarnation number at which this node has not been accused yet.
     unrefuted: Incarnation,
     /// The timer of the next gossip round, held back while there is nothing to gossip.
@@ -134,7 +135,8 @@ impl Swim {
             health: Health::default(),
             suspicions: Suspicions::default(),
             heard_at: Time::ZERO,
-            probing: None,
+            covered: 0,
+            witnesses: None,
             unrefuted: 0,
             paused_gossip: None,
             told_at: Time::ZERO,
@@ -150,6 +152,53 @@ impl Swim {
     /// How many members are active, this node not counted.
     pub(crate) fn active(&self) -> usize {
         self.foca.num_members()
+    }
+
+    /// How many nodes probe, this one included.
+    pub(crate) fn probers(&self) -> usize {
+        self.active().saturating_sub(self.covered) + 1
+    }
+
+    pub(crate) fn set_covered(&mut self, covered: usize) {
+        self.covered = covered;
+    }
+
+    /// Says how many other members are in reach to confirm suspicions; `None` if most are.
+    pub(crate) fn set_witnesses(&mut self, witnesses: Option<usize>) {
+        if std::mem::replace(&mut self.witnesses, witnesses) != witnesses {
+            self.suspicions
+                .shorten_all(self.identity().id(), self.patience());
+        }
+    }
+
+    /// The accusers of all suspects.
+    pub(crate) fn doubts(&self) -> impl Iterator<Item = &Doubt> {
+        self.suspicions.doubts()
+    }
+
+    /// Whether many links are lost.
+    pub(crate) fn has_few_witnesses(&self) -> bool {
+        self.witnesses.is_some()
+    }
+
+    fn patience(&self) -> Patience {
+        let patience = self.tempo.patience(self.probers());
+        let witnesses = self.witnesses.map_or(usize::MAX, |count| count.max(1));
+        Patience {
+            confirmations: patience.confirmations.min(witnesses),
+            ..patience
+        }
+    }
+
+    /// A packet without updates.
+    pub(crate) fn packet(&self, to: SwimId, message: Message<SwimId>) -> Vec<u8> {
+        packet_of(self.identity(), self.unrefuted, to, message, &[])
+    }
+
+    pub(crate) fn send(&mut self, to: SwimId, message: Message<SwimId>) {
+        self.effects
+            .sends
+            .push((to, self.packet(to, message).into()));
     }
 
     /// The next deadline.
@@ -234,18 +283,12 @@ impl Swim {
     /// Runs the timers that are due.
     ///
     /// Periodic timers are rescheduled from `now`, so each runs once however late the call comes.
-    pub(crate) fn on_timeout(&mut self, now: Time, peers: &Peers) {
+    /// A node that `is_watched` by its daemon asks nobody for members.
+    pub(crate) fn on_timeout(&mut self, now: Time, is_watched: bool) {
         while let Some(timer) = self.take_due(now) {
             match timer {
-                Timer::ProbeRandomMember(_) => self.probe(now, timer, peers),
-                Timer::SendIndirectProbe { .. } => {
-                    let sends = self.effects.sends.len();
-                    self.attempt(now, |foca, effects| foca.handle_timer(timer, effects));
-                    let asked = self.effects.sends.iter().skip(sends);
-                    let helpers = asked.filter(|(to, _)| peers.may_answer(to.id())).count();
-                    if let Some(probe) = &mut self.probing {
-                        probe.ask(helpers);
-                    }
+                Timer::PeriodicAnnounce(_) if is_watched => {
+                    self.submit(now + self.tempo.announce_period, timer);
                 }
                 timer if self.is_refuted(&timer) => {}
                 timer => self.attempt(now, |foca, effects| foca.handle_timer(timer, effects)),
@@ -267,106 +310,45 @@ impl Swim {
         }
     }
 
-    /// Ends one probe and begins the next one.
-    fn probe(&mut self, now: Time, timer: Timer<SwimId>, peers: &Peers) {
-        if let Some(probe) = self.probing.take() {
-            self.judge(now, probe, peers);
+    /// Gossips all updates at once, so that no later round wakes this node.
+    pub(crate) fn finish_gossip(&mut self, now: Time) {
+        for _ in 0..self.transmissions {
+            if self.foca.updates_backlog() > 0 {
+                self.attempt(now, |foca, effects| foca.gossip(effects));
+            }
         }
-        let again = timer.clone();
-        let sends = self.effects.sends.len();
-        let result = self.run(now, |foca, effects| foca.handle_timer(timer, effects));
-        if let Err(error) = result {
-            self.keep_probing(now, again, &error);
-        }
-        let ping = self.effects.sends.get(sends);
-        self.probing = ping.and_then(|(to, bytes)| Some(Probe::new(*to, ping_number(bytes)?)));
-    }
-
-    /// Updates the local health from a finished probe, and excuses a member that has had no time for a link.
-    fn judge(&mut self, now: Time, probe: Probe, peers: &Peers) {
-        if probe.is_answered() {
-            self.health.improve();
-        } else if peers.is_new(probe.node.id(), now) {
-            // A forged ack makes `foca` count the probe as answered.
-            let ack = packet(probe.node, self.identity(), Message::Ack(probe.number), &[]);
-            self.attempt(now, |foca, effects| foca.handle_data(&ack, effects));
-        } else if probe.is_own_fault() {
-            self.health.worsen();
-        }
-    }
-
-    /// A member has answered a probe; `foca` has already seen the packet.
-    ///
-    /// If that was the current probe, no indirect probe is needed, and its timer is run early to save a wake-up.
-    pub(crate) fn on_ack(&mut self, now: Time, from: SwimId, number: ProbeNumber) {
-        let Some(probe) = self
-            .probing
-            .as_mut()
-            .filter(|probe| probe.is_of(from.id(), number))
-        else {
-            return;
-        };
-        probe.answer();
-        let asks = |timer: &Timer<SwimId>| matches!(timer, Timer::SendIndirectProbe { probed_id, .. } if *probed_id == from);
-        let waiting = self.timers.iter().find(|(_, timer)| asks(timer));
-        if let Some(&key) = waiting.map(|(key, _)| key)
-            && let Some(timer) = self.timers.remove(&key)
-        {
-            self.attempt(now, |foca, effects| foca.handle_timer(timer, effects));
-        }
-    }
-
-    /// A helper has passed on a member's answer.
-    pub(crate) fn on_forwarded_ack(&mut self, about: SwimId, number: ProbeNumber) {
-        let probe = self.probing.as_mut();
-        if let Some(probe) = probe.filter(|probe| probe.is_of(about.id(), number)) {
-            probe.answer();
-        }
-    }
-
-    /// A helper confirms the request for an indirect probe.
-    pub(crate) fn on_asked(&mut self, number: ProbeNumber) {
-        if let Some(probe) = &mut self.probing {
-            probe.on_asked(number);
+        if self.foca.updates_backlog() == 0 {
+            let is_gossip = |timer: &Timer<SwimId>| matches!(timer, Timer::PeriodicGossip(_));
+            let key = self
+                .timers
+                .iter()
+                .find(|(_, timer)| is_gossip(timer))
+                .map(|(key, _)| *key);
+            if let Some(((at, _), timer)) = key.and_then(|key| self.timers.remove_entry(&key)) {
+                self.paused_gossip = Some((at, timer));
+            }
         }
     }
 
     /// Shifts all timers by the time for which this process did not run.
     ///
     /// A stalled process has not read the answers of its suspects yet, and must not declare them down as soon as it resumes.
-    pub(crate) fn absorb_stall(&mut self, now: Time) {
-        let Some(late) = self.deadline().map(|deadline| now.since(deadline)) else {
-            return;
-        };
-        if late > self.tempo.probe_rtt {
-            self.health.worsen();
-            self.suspicions.put_off(late);
-            let timers = std::mem::take(&mut self.timers);
-            self.timers = timers
-                .into_iter()
-                .map(|((at, order), timer)| ((at + late, order), timer))
-                .collect();
-        }
+    pub(crate) fn put_off(&mut self, late: Duration) {
+        self.health.worsen();
+        self.suspicions.put_off(late);
+        let timers = std::mem::take(&mut self.timers).into_iter();
+        self.timers = timers
+            .map(|((at, order), timer)| ((at + late, order), timer))
+            .collect();
     }
 
-    /// Adapts to the size of the mesh.
-    pub(crate) fn adapt(&mut self) {
-        let config = self.tempo.foca(self.active() + 1);
+    /// Adapts to the size of the mesh. A node that `is_watched` gossips to its daemon alone.
+    pub(crate) fn adapt(&mut self, is_watched: bool) {
+        let config = self.tempo.foca(if is_watched { 2 } else { self.probers() });
         if config.max_transmissions.get() != self.transmissions {
             self.transmissions = config.max_transmissions.get();
             // Only the fields that may change differ, so this cannot be refused.
             let _ = self.foca.set_config(config);
-        }
-    }
-
-    /// `foca` schedules the next probe last, so an earlier error would otherwise end all probing.
-    fn keep_probing(&mut self, now: Time, timer: Timer<SwimId>, error: &Error) {
-        let scheduled = self
-            .timers
-            .values()
-            .any(|t| matches!(t, Timer::ProbeRandomMember(_)));
-        if !scheduled && *error != Error::NotConnected {
-            self.submit(now + self.tempo.probe_period, timer);
         }
     }
 
@@ -376,42 +358,19 @@ impl Swim {
         now: Time,
         call: impl FnOnce(&mut Inner, &mut Effects) -> Result<(), Error>,
     ) {
-        let _ = self.run(now, call);
-    }
-
-    fn run(
-        &mut self,
-        now: Time,
-        call: impl FnOnce(&mut Inner, &mut Effects) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let result = call(&mut self.foca, &mut self.effects);
+        let _ = call(&mut self.foca, &mut self.effects);
         let mut timers = std::mem::take(&mut self.effects.timers);
         for (after, timer) in timers.drain(..) {
-            let at = now + after;
             match timer {
+                // It is never run: see the module `probing`.
                 Timer::ProbeRandomMember(token) => self.accept_token(token),
-                Timer::PeriodicGossip(_) => {
-                    self.paused_gossip = Some((at, timer));
-                    continue;
-                }
-                Timer::ChangeSuspectToDown { .. } => {
-                    self.on_probe_failed(now, timer);
-                    continue;
-                }
-                _ => {}
+                Timer::PeriodicGossip(_) => self.paused_gossip = Some((now + after, timer)),
+                timer => self.submit(now + after, timer),
             }
-            let at = match timer {
-                Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } => {
-                    now + self.health.scale(after)
-                }
-                _ => at,
-            };
-            self.submit(at, timer);
         }
         // Reuses the vector's capacity.
         self.effects.timers = timers;
         self.resume_gossip(now);
-        result
     }
 
     /// Resumes the gossip rounds on their original schedule, if there is something to gossip.
@@ -476,7 +435,7 @@ impl Swim {
             incarnation,
             token: self.token,
         };
-        let patience = self.tempo.patience(self.active() + 1);
+        let patience = self.patience();
         self.suspicions.believe(now, timer, patience);
         self.doubt = true;
     }
@@ -503,7 +462,7 @@ impl Swim {
             self.apply(now, [Member::new(node, doubt.incarnation, State::Suspect)]);
         }
         self.doubt = true;
-        let patience = self.tempo.patience(self.active() + 1);
+        let patience = self.patience();
         self.suspicions.hear(self.identity().id(), doubt, patience)
     }
 
@@ -519,10 +478,10 @@ impl Swim {
 
     /// Whether nothing has arrived for so long that this node is likely to be at fault itself.
     ///
-    /// That does not apply if it suspects every member, because no peer is left to hear from.
+    /// That does not apply if it suspects every member that probes, because no peer is left to hear from.
     fn is_deaf(&self, now: Time) -> bool {
         let silent = now.since(self.heard_at) > self.tempo.silence();
-        silent && self.suspicions.count() < self.active() && !planted!(DeafAccuses)
+        silent && self.suspicions.count() + 1 < self.probers() && !planted!(DeafAccuses)
     }
 
     /// A peer suspects this node, which refutes it.
@@ -549,19 +508,40 @@ impl Swim {
         suspects.into_values().cloned().collect()
     }
 
+    /// Leaves it to other nodes to declare this node's suspects down.
+    pub(crate) fn drop_suspicions(&mut self) {
+        self.suspicions.clear_own();
+    }
+
+    pub(crate) fn suspects_any(&self) -> bool {
+        self.suspicions.count() > 0
+    }
+
     /// Whether this node suspects another one.
     pub(crate) fn suspects(&self, id: NodeId) -> bool {
         self.suspicions.accuses(id)
     }
 
-    /// A probe has failed: `timer` is to run unless the member answers.
-    fn on_probe_failed(&mut self, now: Time, timer: Timer<SwimId>) {
+    /// A probe has failed: the member is declared down unless it refutes.
+    pub(crate) fn suspect(&mut self, now: Time, node: SwimId, incarnation: Incarnation) {
+        if self
+            .state(node.id())
+            .is_none_or(|state| *state.id() != node)
+        {
+            return;
+        }
+        self.apply(now, [Member::new(node, incarnation, State::Suspect)]);
+        let timer = Timer::ChangeSuspectToDown {
+            member_id: node,
+            incarnation,
+            token: self.token,
+        };
         // The member may meanwhile have refuted another node's suspicion.
         if self.is_refuted(&timer) {
             return;
         }
         self.doubt = true;
-        let patience = self.tempo.patience(self.active() + 1);
+        let patience = self.patience();
         let me = self.identity().id();
         let doubt = self.suspicions.accuse(now, me, timer, patience);
         self.effects.doubts.extend(doubt);
@@ -590,7 +570,7 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::codec::parse;
+    use crate::codec::{packet, parse};
     use crate::{Epoch, Profile};
 
     fn node(number: u8) -> SwimId {
@@ -609,8 +589,13 @@ mod tests {
         swim.apply(now, [Member::alive(node(2))]);
         let mut suspicions = 0;
         while now < end {
-            now = swim.deadline().expect("it probes");
-            swim.on_timeout(now, &Peers::default());
+            let incarnation = swim
+                .state(node(2).id())
+                .expect("it is a member")
+                .incarnation();
+            swim.suspect(now, node(2), incarnation);
+            now = now + tempo.probe_period;
+            swim.on_timeout(now, false);
             let effects = swim.take_effects().unwrap_or_default();
             for (to, bytes) in effects.sends {
                 let message = parse(&bytes).expect("well-formed").header.message;

@@ -32,7 +32,7 @@ pub(crate) struct Tempo {
     /// How many members each round goes to.
     pub(crate) gossip_fanout: usize,
     /// How often a random member is asked for the members that it knows.
-    announce_period: Duration,
+    pub(crate) announce_period: Duration,
     /// How often a digest is exchanged with some connected peer.
     pub(crate) exchange_period: Duration,
     /// How often nodes that are declared down are contacted.

@@ -228,6 +228,9 @@ impl Membership {
             self.incarnations.note(NodeEpoch::of(node));
             self.swim.forget(self.now, node);
         }
+        if self.is_watched {
+            return;
+        }
         let period = self.tempo.reach_period;
         let live = self.registry.len() + 1;
         for node in self.tombs.take_calls(self.now, period, live, &mut self.rng) {

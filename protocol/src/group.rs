@@ -135,6 +135,11 @@ impl Group {
         held
     }
 
+    /// How many members hold a role that is neither a pattern nor narrowed.
+    pub(crate) fn holder_count(&self, role: &RoleName) -> usize {
+        self.holders.get(role).map_or(0, BTreeMap::len)
+    }
+
     fn table_of(&mut self, role: &RoleName) -> &mut Registrations {
         match role.is_pattern() {
             true => &mut self.subscribers,

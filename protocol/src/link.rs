@@ -52,10 +52,10 @@ pub(crate) struct Links {
     dials: BinaryHeap<Reverse<(Time, NodeId)>>,
     /// The number of the route that was opened last.
     last_route: u64,
-    /// How many peers are reached over a route or have a link on trial.
-    routed_peers: usize,
-    /// Peers whose links are idle-closed and not needed.
-    idle_closed_peers: BTreeSet<NodeId>,
+    /// The peers that are reached over a route or have a link on trial.
+    routed_peers: BTreeSet<NodeId>,
+    /// The peers other than those whose links are idle-closed and not needed, which are nearly all peers of an attached process.
+    awake_peers: BTreeSet<NodeId>,
     /// Peers whose links are idle-closed and are being reopened.
     reopening: BTreeSet<NodeId>,
     /// Links that recently failed as part of a route.
@@ -202,8 +202,8 @@ impl Links {
             small: SmallTraffic::default(),
             dials: BinaryHeap::new(),
             last_route: 0,
-            routed_peers: 0,
-            idle_closed_peers: BTreeSet::new(),
+            routed_peers: BTreeSet::new(),
+            awake_peers: BTreeSet::new(),
             reopening: BTreeSet::new(),
             avoided: Avoided::default(),
             indirect: Indirect::default(),
@@ -229,6 +229,13 @@ impl Links {
         self.by_node.iter().map(|(&node, peer)| (node, &**peer))
     }
 
+    /// The peers that periodic work has to look at.
+    pub(crate) fn awake(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+        self.awake_peers
+            .iter()
+            .filter_map(|&node| Some((node, self.get(node)?)))
+    }
+
     /// The sessions with all peers.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = &Session> {
         self.by_node
@@ -238,8 +245,8 @@ impl Links {
 
     /// Whether every known peer has a link that is in use or idle-closed.
     pub(crate) fn are_all_linked(&self) -> bool {
-        let linked = self.by_link.len() + self.idle_closed_peers.len() + self.reopening.len();
-        linked == self.by_node.len() && self.routed_peers == 0
+        let linked = self.by_link.len() + self.reopening.len();
+        linked == self.awake_peers.len() && self.routed_peers.is_empty()
     }
 
     /// Whether any idle-closed link is being reopened.
@@ -320,7 +327,7 @@ impl Links {
         peer.activity.reopened = peer.is_idle_closed();
         peer.activity.asked_at = None;
         peer.link = Some(Link::new(Path::Direct(id)));
-        self.idle_closed_peers.remove(&node);
+        self.awake_peers.insert(node);
         self.reopening.remove(&node);
         match before {
             Some(_) => NewLink::Replacement,

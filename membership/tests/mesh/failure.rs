@@ -56,6 +56,17 @@ fn a_crash_is_found_out() {
 }
 
 #[test]
+fn the_crash_of_most_nodes_is_found_out_soon_after_their_links_are_lost() {
+    for seed in 0..10 {
+        let mut net = Net::joined(Setup::new(seed, Profile::Lan), 15);
+        net.run(SECOND * 15);
+        (3..15).for_each(|place| net.crash(place));
+        let took = net.run_until(SECOND * 13, Net::all_know_all);
+        assert!(took.is_some(), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_leave_is_known_at_once_and_told_from_a_crash() {
     for (places, loss) in [(2, 0), (5, 0), (100, 0), (100, 25)] {
         let mut net = Net::joined(Setup::new(2, Profile::Lan), places);

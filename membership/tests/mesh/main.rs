@@ -1,5 +1,6 @@
 //! Meshes of memberships in virtual time.
 
+mod attached;
 mod bytes;
 mod failure;
 mod heal;

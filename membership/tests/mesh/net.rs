@@ -545,6 +545,12 @@ impl Net {
             Output::Event(event) => {
                 // A driver stops a node that is superseded.
                 let superseded = matches!(*event, Event::Superseded(_));
+                if let Event::Joined(record) = &*event
+                    && self.is_indirect(from, record)
+                {
+                    let (now, input) = (self.now, Input::PeerIndirect(record.identity.id));
+                    self.node(from).handle(now, input);
+                }
                 self.events.push((self.now, from, *event));
                 if superseded {
                     self.crash(from);
@@ -566,6 +572,19 @@ impl Net {
                 self.send_frame(from, to, bytes);
             }
         }
+    }
+
+    /// Whether a node would reach a member over daemons. Here their packets open a link.
+    fn is_indirect(&self, place: usize, other: &Record) -> bool {
+        let (own, id) = (self.view(place).record(), other.identity.id);
+        let is_linked = self
+            .place_of(place, id)
+            .and_then(|to| self.link(place, to))
+            .is_some();
+        (own.attached.is_some() || other.attached.is_some())
+            && own.daemon() != Some(id)
+            && other.daemon() != Some(own.identity.id)
+            && !is_linked
     }
 
     pub(crate) fn push(&mut self, after: Duration, happening: Happening) {

@@ -9,6 +9,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::FutureExt as _;
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::geteuid;
 use rolecast::{MeshEvent, Node, RoleName};
@@ -88,7 +89,10 @@ pub enum Event {
 pub(crate) enum Input {
     Connected(Peer),
     Message(Peer, ToDaemon),
-    Disconnected(u64),
+    Disconnected {
+        connection: u64,
+        by_peer: bool,
+    },
     /// A message waits for a holder of this role.
     Demanded(RoleName),
     /// In these queues jobs wait for a worker.
@@ -124,6 +128,8 @@ struct Supervisor<R> {
     /// The queues in which jobs waited, until the next step.
     backlogs: BTreeSet<String>,
     attached: AttachedNodes,
+    /// Whether the roles of an attached node may have changed.
+    are_roles_stale: bool,
     tenants: Tenants,
     inputs: mpsc::Sender<Input>,
     events: Vec<Event>,
@@ -240,6 +246,7 @@ impl Daemon {
             read_settings,
             programs: self.programs,
             attached: AttachedNodes::new(),
+            are_roles_stale: false,
             tenants: self.tenants,
             inputs: inputs.clone(),
             events: self.events,
@@ -254,6 +261,24 @@ impl Daemon {
         ));
         supervisor.tasks.spawn(server.run());
         loop {
+            // A step takes as long as there are instances and members, so one follows all that has happened meanwhile.
+            for _ in 0..INPUTS_MAX {
+                match (
+                    mesh_events.next().now_or_never().flatten(),
+                    next_input.try_recv().ok(),
+                ) {
+                    (None, None) => break,
+                    (event, input) => {
+                        event.inspect(|event| supervisor.on_mesh_event(event));
+                        input
+                            .into_iter()
+                            .for_each(|input| supervisor.on_input(input));
+                    }
+                }
+            }
+            if std::mem::take(&mut supervisor.are_roles_stale) {
+                supervisor.refresh_roles().await;
+            }
             supervisor.reconcile();
             for event in supervisor.events.drain(..) {
                 // An output that is not read must not block supervision.
@@ -276,10 +301,10 @@ impl Daemon {
                 }
                 _ = self.children.recv() => {}
                 event = mesh_events.next() => match event {
-                    Some(event) => supervisor.on_mesh_event(&event).await,
+                    Some(event) => supervisor.on_mesh_event(&event),
                     None => return,
                 },
-                Some(input) = next_input.recv() => supervisor.on_input(input).await,
+                Some(input) = next_input.recv() => supervisor.on_input(input),
                 () = sleep(supervisor.tick_interval()) => {}
             }
         }
@@ -383,7 +408,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         }
     }
 
-    async fn on_mesh_event(&mut self, event: &MeshEvent) {
+    fn on_mesh_event(&mut self, event: &MeshEvent) {
         let node = match event {
             MeshEvent::Joined(member) | MeshEvent::Restarted(member) => Some(member.id),
             MeshEvent::RoleTakenUp { node, .. }
@@ -398,7 +423,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
             .values()
             .any(|attached| node.is_none_or(|node| node == attached.node))
         {
-            self.refresh_roles().await;
+            self.are_roles_stale = true;
         }
     }
 
@@ -416,7 +441,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         }
     }
 
-    async fn on_input(&mut self, input: Input) {
+    fn on_input(&mut self, input: Input) {
         match input {
             Input::Connected(peer) | Input::Message(peer, _)
                 if !self.admissions.admits(peer.uid, &self.programs) =>
@@ -429,10 +454,10 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
             }
             Input::Connected(_) => {}
             Input::Message(peer, ToDaemon::Attach { key }) => {
-                self.admit(&peer, Identity::Key(key)).await;
+                self.admit(&peer, Identity::Key(key));
             }
             Input::Message(peer, ToDaemon::Announce(node)) => {
-                self.admit(&peer, Identity::Node(node)).await;
+                self.admit(&peer, Identity::Node(node));
             }
             Input::Message(peer, ToDaemon::Work { delivered, open }) => {
                 self.on_work_report(&peer, delivered, open);
@@ -443,7 +468,10 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
                 }
             }
             Input::Message(peer, ToDaemon::Control(json)) => self.on_control_message(&peer, &json),
-            Input::Disconnected(connection) => drop(self.attached.remove(&connection)),
+            Input::Disconnected {
+                connection,
+                by_peer,
+            } => self.on_disconnected(connection, by_peer),
             Input::Demanded(role) => {
                 let mut programs = self.programs.values_mut();
                 if let Some(program) =
@@ -476,8 +504,19 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         }
     }
 
+    /// A node closes its connection only when it ends, so the mesh need not wait for probes to fail.
+    fn on_disconnected(&mut self, connection: u64, by_peer: bool) {
+        let Some(AttachedNode { node, .. }) = self.attached.remove(&connection) else {
+            return;
+        };
+        // Any connection may name any node.
+        if by_peer && self.attached.values().all(|other| other.node != node) {
+            self.node.declare_ended(node);
+        }
+    }
+
     /// Admits a process, and notes which instance it belongs to.
-    async fn admit(&mut self, peer: &Peer, identity: Identity) {
+    fn admit(&mut self, peer: &Peer, identity: Identity) {
         let Admitted {
             node,
             admission,
@@ -506,7 +545,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
             .or_insert(attached)
             .admitted_at = SystemTime::now();
         // After a restart of the daemon, a node may be a member before it attaches again.
-        self.refresh_roles().await;
+        self.are_roles_stale = true;
     }
 
     /// Sends a new certificate to the nodes that have not asked for one in time: their timers stall while the machine is suspended.

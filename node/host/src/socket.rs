@@ -133,9 +133,17 @@ pub(crate) async fn serve(
             inputs.clone(),
         );
         tokio::spawn(async move {
-            // However it ends, the peer is gone.
-            let _ = serve_connection(stream, peer, outbox, &inputs).await;
-            let _ = inputs.send(Input::Disconnected(connection)).await;
+            let ended = serve_connection(stream, peer, outbox, &inputs).await;
+            let by_peer = ended.is_err_and(|error| {
+                use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+                matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+            });
+            let _ = inputs
+                .send(Input::Disconnected {
+                    connection,
+                    by_peer,
+                })
+                .await;
             drop(counts);
         });
     }
@@ -166,7 +174,7 @@ async fn serve_connection(
             }
             () = &mut first_message_timeout, if !has_sent => return Ok(()),
             read = read_line(&mut stream, &mut line, LINE_BYTES_MAX) => {
-                let Some(read) = read? else { return Ok(()) };
+                let read = read?.ok_or(io::ErrorKind::UnexpectedEof)?;
                 let Some(message) = ToDaemon::decode(&read) else { continue };
                 has_sent |= !matches!(message, ToDaemon::Claims(_));
                 inputs.send(Input::Message(peer.clone(), message)).await.map_err(io::Error::other)?;

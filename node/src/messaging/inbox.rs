@@ -17,7 +17,6 @@ use std::fmt;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
@@ -539,10 +538,7 @@ impl Inbox {
 
     /// Starts on a totally ordered batch, skipping its first `known` messages.
     fn open_ordered(&mut self, ordered: &Ordered, known: u32, window: Arc<dyn OrderedWindow>) {
-        self.shared
-            .other_work
-            .ordered
-            .fetch_add(1, Ordering::Relaxed);
+        self.shared.other_work.on_ordered();
         let origin = Origin {
             node: ordered.client.node,
             epoch: ordered.batch.epoch,

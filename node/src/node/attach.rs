@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::Profile;
+use rolecast_membership::{NodeId, Profile};
 use rolecast_transport::attach::{self, Admission, ToDaemon, ToProcess};
 use rolecast_transport::{NodeKey, Trust};
 use tokio::io::{AsyncWriteExt as _, BufReader};
@@ -51,6 +51,15 @@ impl Node {
     pub async fn attach() -> Result<Node, StartError> {
         let socket = attach::find_socket().unwrap_or_else(|| attach::SYSTEM_SOCKET.into());
         Node::builder().attach_to(socket).start().await
+    }
+
+    /// For the daemon: a process that is attached to this node has ended.
+    #[doc(hidden)]
+    pub fn declare_ended(&self, process: NodeId) {
+        // A closed node has no processes.
+        let _ = self
+            .shared()
+            .submit(Command::ProcessEnded { node: process });
     }
 }
 
@@ -108,7 +117,13 @@ impl Attachment {
             },
             Credentials::Own(trust) => ToDaemon::Announce(trust.node_id()),
         };
-        let attached = timeout(ATTACH_TIMEOUT, Connection::attach(&socket, &request)).await;
+        let is_supervised = std::env::var_os("ROLECAST_RUN").is_some();
+        let patience = if is_supervised {
+            BUSY_DAEMON_TIMEOUT
+        } else {
+            ATTACH_TIMEOUT
+        };
+        let attached = timeout(patience, Connection::attach(&socket, &request)).await;
         let attached = attached.unwrap_or_else(|_| Err("the daemon does not answer".to_owned()));
         let (connection, admission) = attached.map_err(|problem| StartError::Attach {
             socket: socket.clone(),
@@ -142,6 +157,8 @@ impl Attachment {
             loop {
                 let Err(error) = self.serve(&shared).await;
                 tracing::info!(%error, "the daemon is gone: the node keeps running, and attaches again when the daemon is back");
+                // A closed node probes nobody.
+                let _ = shared.submit(Command::DaemonEnded);
                 self.fall_back(&shared).await;
                 self.reconnect(&shared).await;
             }
@@ -178,7 +195,12 @@ impl Attachment {
                     }
                     continue;
                 }
-                _ = sampling.tick() => {
+                _ = async {
+                    if reported.open == 0 {
+                        shared.other_work.changed().await;
+                    }
+                    sampling.tick().await
+                } => {
                     let (done, work) = oneshot::channel();
                     let _ = shared.submit(Command::Work { done });
                     let sample = work.await.unwrap_or(reported);
@@ -221,7 +243,7 @@ impl Attachment {
         loop {
             sleep(RETRY_AFTER).await;
             let attached = timeout(
-                ATTACH_TIMEOUT,
+                BUSY_DAEMON_TIMEOUT,
                 Connection::attach(&self.socket, &self.request),
             )
             .await;
@@ -326,6 +348,8 @@ fn complete(builder: &mut NodeBuilder, admission: Admission) {
 }
 
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// A daemon that starts many processes at once gets no more processor time than each of them.
+const BUSY_DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two attempts to reach a daemon that is gone.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// A certificate is valid for a day, so the daemon may be away for 23 hours.

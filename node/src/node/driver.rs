@@ -94,8 +94,8 @@ pub(crate) struct Driver {
     stalls_checked_at: Time,
     /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
     departed: Option<mesh::Departure>,
-    /// Patterns for which the holders of some role have changed.
-    patterns_changed: Vec<Arc<Role>>,
+    /// Patterns and large roles whose holders have changed in this turn.
+    stale_roles: Vec<Arc<Role>>,
     witnessed: Witnessed,
 }
 
@@ -161,7 +161,7 @@ impl Driver {
             phase: Phase::Running,
             stalls_checked_at: Time::ZERO,
             departed: None,
-            patterns_changed: Vec::new(),
+            stale_roles: Vec::new(),
             witnessed: network.witnessed,
         }
     }
@@ -310,7 +310,7 @@ impl Driver {
                 break;
             }
         }
-        self.refresh_patterns();
+        self.refresh_stale_roles();
         self.notify_ended_incarnations();
         self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();

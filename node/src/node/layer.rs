@@ -326,6 +326,7 @@ impl Core {
     /// Counts the program as busy until the guard is dropped, for work that is not an open request.
     pub(crate) fn mark_busy(&self) -> Busy {
         self.0.other_work.jobs.fetch_add(1, Ordering::Relaxed);
+        self.0.other_work.note_change();
         Busy(self.clone())
     }
 }

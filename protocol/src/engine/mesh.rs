@@ -206,6 +206,18 @@ impl Engine {
         self.finish_step(now);
     }
 
+    /// Tells an attached node that its connection to the daemon has ended.
+    pub fn on_daemon_ended(&mut self, now: Time) {
+        self.cx.group.membership.on_daemon_ended(now);
+    }
+
+    /// Declares down a process that is attached to this node, unless its farewell arrives in a moment.
+    pub fn declare_ended(&mut self, now: Time, process: NodeId) {
+        self.cx.links.now = now;
+        self.cx.group.membership.declare_ended(now, process);
+        self.finish_step(now);
+    }
+
     /// Adds or removes a channel that wants links to the holders of a role, where messages would otherwise go over daemons.
     pub fn count_direct_channel(&mut self, role: RoleName, is_added: bool) {
         self.cx.links.count_direct_channel(role, is_added);
@@ -312,7 +324,11 @@ impl Engine {
     pub(super) fn expire_unconfirmed_peers(&mut self, now: Time) {
         self.calls
             .cancel_unconfirmed_requests(&mut self.cx, now, UNCONFIRMED_PEER_TIMEOUT);
-        let unlinked = self.cx.links.iter().filter(|(_, peer)| peer.link.is_none());
+        let unlinked = self
+            .cx
+            .links
+            .awake()
+            .filter(|(_, peer)| peer.link.is_none());
         let nodes: Vec<NodeId> = unlinked.map(|(node, _)| node).collect();
         for node in nodes {
             let member = self.cx.group.membership.member(node).is_some();

@@ -118,6 +118,12 @@ impl Engine {
         holders.map(|holder| holder.node).collect()
     }
 
+    /// How many members hold a role that is neither a pattern nor narrowed, without subscribers. It takes constant time.
+    #[must_use]
+    pub fn holder_count(&self, role: &RoleName) -> usize {
+        self.cx.group.holder_count(role)
+    }
+
     /// As [`Engine::holders`], with the incarnation and the registration in which each node holds the role.
     #[must_use]
     pub fn registrations(&self, role: &RoleName) -> Vec<Holder> {

@@ -74,6 +74,12 @@ impl Peer {
         self.pairing != Pairing::Linked
     }
 
+    /// Whether a frame to or from the peer awaits its acknowledgement.
+    fn has_frames_under_way(&self) -> bool {
+        let session = self.session.as_ref();
+        session.is_some_and(|session| !session.is_settled() || !session.has_acked_all())
+    }
+
     /// Whether the peer is indirect, and a frame to it would open a route.
     pub(crate) fn lacks_daemon_route(&self) -> bool {
         self.is_indirect() && self.is_idle_closed()
@@ -89,6 +95,11 @@ impl Links {
     /// Whether a tick has to look after links to indirect peers.
     pub(crate) fn has_indirect_links(&self) -> bool {
         self.indirect.any_link
+    }
+
+    /// Whether there are so many peers that work which concerns all of them is rationed.
+    pub(super) fn is_large(&self) -> bool {
+        self.by_node.len() > LARGE_MESH
     }
 
     /// Whether `reopen_indirect` has work to do.
@@ -205,16 +216,17 @@ impl LinkLayer<'_> {
 
     /// Answers to probes come over the own daemon, so its silence shows a failure before any suspicion does.
     fn is_daemon_silent(&self, now: Time) -> bool {
-        self.is_daemon_unheard()
+        !self.membership.is_watched()
+            && self.is_daemon_unheard()
             && now.since(self.links.indirect.unanswered_since) > self.membership.silence()
     }
 
     /// Tells the membership whether packets may not get through this node's own daemon.
     pub(super) fn check_daemon(&mut self, now: Time) {
         if let Some(daemon) = self.membership.record().daemon() {
+            let is_in_doubt = || self.is_daemon_silent(now) || !self.is_sound(self.me.id, daemon);
             let is_lost = self.links.direct(daemon).is_none()
-                || self.is_daemon_silent(now)
-                || !self.is_sound(self.me.id, daemon);
+                || !self.membership.is_watched() && is_in_doubt();
             self.membership.set_daemon_lost(is_lost);
         }
     }
@@ -237,6 +249,22 @@ impl LinkLayer<'_> {
             && !next.record.unreachable.contains(&from)
             && relay.is_none_or(relays)
             && !self.links.avoided.has(from, to)
+    }
+
+    /// Whether a node without a link is worth a search for a route, and repeated dials.
+    ///
+    /// A search takes as long as there are members. In a large mesh, attached processes do not make one just for SWIM's packets, and none is made for such packets to them.
+    pub(super) fn is_worth_a_search(&self, node: NodeId) -> bool {
+        !self.links.is_large()
+            || self.links.get(node).is_some_and(Peer::has_frames_under_way)
+            || !self.links.is_indirect(node) && self.membership.record().attached.is_none()
+    }
+
+    /// Whether a member is this node's daemon, or one of its processes.
+    pub(super) fn is_attachment(&self, node: NodeId) -> bool {
+        let member = self.membership.member(node);
+        member.is_some_and(|member| member.record.daemon() == Some(self.me.id))
+            || self.membership.record().daemon() == Some(node)
     }
 
     /// Whether the program has a channel that wants a link to this member.
@@ -303,11 +331,13 @@ impl LinkLayer<'_> {
         if !self.links.indirect.any {
             return;
         }
+        self.give_up_needless_dials(now);
         let bytes_max = TICK.as_millis() * ROUTE_BYTES_PER_MS_MAX;
-        let indirect = || self.links.iter().filter(|(_, peer)| peer.is_indirect());
-        let open = indirect().filter(|(_, peer)| peer.link.is_some() && !peer.is_idle_closed());
+        let is_open =
+            |peer: &Peer| peer.is_indirect() && peer.link.is_some() && !peer.is_idle_closed();
+        let open = self.links.awake().filter(|(_, peer)| is_open(peer));
         let open: BTreeSet<NodeId> = open.map(|(node, _)| node).collect();
-        let any = indirect().next().is_some();
+        let any = self.links.iter().any(|(_, peer)| peer.is_indirect());
         (self.links.indirect.any, self.links.indirect.any_link) = (any, !open.is_empty());
         for node in open {
             if self.links.is_linked(node) {
@@ -327,6 +357,26 @@ impl LinkLayer<'_> {
                 && !planted!(IndirectLinkKept)
             {
                 self.ask_to_close(now, node);
+            }
+        }
+    }
+
+    /// Stops dialling the indirect peers that were dialled in doubt, once the known route is sound again and no frame waits.
+    fn give_up_needless_dials(&mut self, now: Time) {
+        let is_unlinked =
+            |peer: &Peer| peer.is_indirect() && peer.link.is_none() && peer.trial.is_none();
+        let lost = self
+            .links
+            .awake()
+            .filter(|(_, peer)| is_unlinked(peer) && !peer.has_frames_under_way());
+        let members = lost.filter_map(|(node, _)| self.membership.member(node));
+        for identity in members
+            .map(|member| member.record.identity)
+            .collect::<Vec<_>>()
+        {
+            if !self.is_worth_a_search(identity.id) || self.known_route(now, identity.id).is_some()
+            {
+                self.keep_in_touch(now, identity, now);
             }
         }
     }
@@ -356,6 +406,7 @@ impl LinkLayer<'_> {
     }
 }
 
+const LARGE_MESH: usize = 128;
 /// A route that carries more than this, a megabyte a second, gives way to a link.
 const ROUTE_BYTES_PER_MS_MAX: u128 = 1_000;
 /// How long early frames are kept. The source gives its route up soon after.

@@ -229,8 +229,16 @@ impl From<Tombstone> for Box<Peer> {
 impl Links {
     /// The entry for a peer. A missing entry is created, from the peer's tombstone if there is one.
     pub(super) fn get_or_create(&mut self, node: NodeId) -> &mut Peer {
-        let Links { by_node, gone, .. } = self;
-        let before = || gone.remove(&node).map_or_else(Box::default, Box::from);
+        let Links {
+            by_node,
+            gone,
+            awake_peers,
+            ..
+        } = self;
+        let before = || {
+            awake_peers.insert(node);
+            gone.remove(&node).map_or_else(Box::default, Box::from)
+        };
         by_node.entry(node).or_insert_with(before)
     }
 
@@ -269,15 +277,20 @@ impl Links {
     /// Removes unused peers, and leaves a tombstone for each one with an ended incarnation.
     /// Such a peer stays while it has ended an incarnation or become reachable within `lately`.
     pub(crate) fn forget(&mut self, lately: Duration) {
-        let (now, gone) = (self.now, &mut self.gone);
+        let now = self.now;
         let matters = |at: Option<Time>| at.is_some_and(|at| now < at + lately);
-        self.by_node.retain(|&node, peer| {
+        let is_kept = |peer: &Peer| {
             let linked = peer.link.is_some() || peer.trial.is_some();
             let used = linked || peer.session.is_some() || peer.dial.addr.is_some();
             let happened = matters(peer.ended_at) || matters(peer.reachable_at);
-            if used || peer.doubtful_epoch.is_some() || (happened && peer.dead_epoch.is_some()) {
-                return true;
-            }
+            used || peer.doubtful_epoch.is_some() || (happened && peer.dead_epoch.is_some())
+        };
+        let unused = self.awake().filter(|(_, peer)| !is_kept(peer));
+        let unused: Vec<NodeId> = unused.map(|(node, _)| node).collect();
+        let gone = &mut self.gone;
+        for node in unused {
+            let peer = self.by_node.remove(&node).expect("it was just there");
+            self.awake_peers.remove(&node);
             if let Some(dead_epoch) = peer.dead_epoch {
                 let present = peer.member_since;
                 gone.insert(
@@ -289,8 +302,7 @@ impl Links {
                     },
                 );
             }
-            false
-        });
+        }
         if gone.len() > TOMBSTONES_MAX + TOMBSTONES_MAX / 8 {
             let mut ages: Vec<_> = gone
                 .iter()

@@ -93,7 +93,8 @@ impl Links {
         rng: &mut ChaCha8Rng,
     ) -> Vec<NodeId> {
         let mut awaited = Vec::new();
-        for (&node, peer) in &mut self.by_node {
+        for &node in &self.awake_peers {
+            let peer = self.by_node.get_mut(&node).expect("it is a peer");
             if peer.dial.addr == Some(addr) && peer.direct().is_none() && !peer.is_dormant() {
                 awaited.extend(peer.is_idle_closed().then_some(node));
                 peer.unlinked_since.get_or_insert(now);

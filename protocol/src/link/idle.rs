@@ -230,7 +230,7 @@ impl Links {
         if planted!(IdleLinkTakenForDeath) {
             peer.unlinked_since = Some(now);
         } else {
-            self.idle_closed_peers.insert(node);
+            self.awake_peers.remove(&node);
         }
         Some(id)
     }
@@ -250,7 +250,7 @@ impl Links {
     /// Closes the routes to and from an indirect peer as idle.
     pub(super) fn mark_route_idle_closed(&mut self, now: Time, node: NodeId) {
         self.put_idle_closed(now, node, self.incarnation_of_link(node));
-        self.count_routed_peers();
+        self.update_routed_peers(node);
     }
 
     fn put_idle_closed(&mut self, now: Time, node: NodeId, hello: Option<Epoch>) {
@@ -265,7 +265,7 @@ impl Links {
             addr: peer.dial.addr,
             ..Dial::default()
         };
-        self.idle_closed_peers.insert(node);
+        self.awake_peers.remove(&node);
     }
 
     /// Dials an indirect peer that has no link, where a route would not do.
@@ -310,7 +310,7 @@ impl Links {
             peer.dial.at = Some(now);
             self.dials.push(Reverse((now, node)));
         }
-        self.idle_closed_peers.remove(&node);
+        self.awake_peers.insert(node);
         self.reopening.insert(node);
     }
 
@@ -323,17 +323,15 @@ impl Links {
             peer.unlinked_since.get_or_insert(since);
         }
         peer.link = None;
-        self.idle_closed_peers.remove(&node);
+        self.awake_peers.insert(node);
         self.reopening.remove(&node);
         Some(waking)
     }
 
     /// The peers whose links are idle-closed, including those that are being reopened.
     pub(crate) fn idle_closed(&self) -> Vec<NodeId> {
-        self.idle_closed_peers
-            .union(&self.reopening)
-            .copied()
-            .collect()
+        let closed = self.iter().filter(|(_, peer)| peer.is_idle_closed());
+        closed.map(|(node, _)| node).collect()
     }
 
     /// The peers whose links are being reopened and did not come up in time.
@@ -454,8 +452,7 @@ impl LinkLayer<'_> {
         let member = self.membership.member(node)?;
         let well =
             member.liveness == Liveness::Alive && member.record.identity.epoch == incarnation;
-        let is_attachment = member.record.daemon() == Some(self.me.id)
-            || self.membership.record().daemon() == Some(node);
+        let is_attachment = self.is_attachment(node);
         let reported_unreachable = self.membership.record().unreachable.contains(&node);
         let passes_on = self.links.routes().any(|(_, route)| route.relay() == node);
         (well && !is_attachment && !reported_unreachable && !passes_on && !self.lifecycle.draining)

@@ -596,9 +596,9 @@ impl Links {
             (peer.activity.at, peer.activity.asked_at) = (now, None);
         }
         peer.link = Some(link);
-        self.idle_closed_peers.remove(&node);
+        self.awake_peers.insert(node);
         self.reopening.remove(&node);
-        self.count_routed_peers();
+        self.update_routed_peers(node);
     }
 
     /// Clears the backoff, so that the next route to a peer may be opened at once.
@@ -639,7 +639,7 @@ impl Links {
             peer.unlinked_since.get_or_insert(now);
             self.dial_soon(node);
         }
-        self.count_routed_peers();
+        self.update_routed_peers(node);
         true
     }
 
@@ -661,7 +661,7 @@ impl Links {
         }));
         peer.link = None;
         peer.unlinked_since.get_or_insert(now);
-        self.count_routed_peers();
+        self.update_routed_peers(node);
         Some(id)
     }
 
@@ -692,24 +692,28 @@ impl Links {
             // A request to close the route does not apply to the link.
             peer.activity.asked_at = None;
         }
-        self.count_routed_peers();
+        self.update_routed_peers(node);
         Some(trial.id)
     }
 
-    pub(super) fn count_routed_peers(&mut self) {
-        let detoured = |(_, peer): &(NodeId, &Peer)| peer.is_routed() || peer.trial.is_some();
-        self.routed_peers = self.iter().filter(detoured).count();
+    /// Brings `routed_peers` up to date after the route or trial of this peer has changed.
+    pub(super) fn update_routed_peers(&mut self, node: NodeId) {
+        let is_detoured = |peer: &Peer| peer.is_routed() || peer.trial.is_some();
+        self.routed_peers.insert(node);
+        self.routed_peers
+            .retain(|node| self.by_node.get(node).is_some_and(|peer| is_detoured(peer)));
     }
 
     /// Whether any peer is reached over a route or has a link on trial.
     pub(super) fn has_routed_peers(&self) -> bool {
-        self.routed_peers > 0
+        !self.routed_peers.is_empty()
     }
 
     /// A superset of the peers with a route or a link on trial: all peers if there is such a peer, and none otherwise.
     fn maybe_routed(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
-        let any = self.has_routed_peers().then(|| self.iter());
-        any.into_iter().flatten()
+        self.routed_peers
+            .iter()
+            .filter_map(|&node| Some((node, self.get(node)?)))
     }
 
     /// The peers whose link has been on trial for long enough.
@@ -730,7 +734,10 @@ impl Links {
     /// The peers whose routes are due for a keep-alive, each with the streams that need one: control, and those with frames in flight.
     pub(super) fn due_keep_alives(&mut self, now: Time) -> Vec<(NodeId, Vec<StreamKind>)> {
         let mut due = Vec::new();
-        for (&node, peer) in &mut self.by_node {
+        for &node in &self.routed_peers {
+            let Some(peer) = self.by_node.get_mut(&node) else {
+                continue;
+            };
             let Some(route) = peer.route_mut().filter(|route| route.keep_alive_at <= now) else {
                 continue;
             };
@@ -759,7 +766,10 @@ impl Links {
             false => peer.is_unlinked(now) && counts(node),
         };
         // No route counts on a link between indirect members.
-        self.iter()
+        let listed = before
+            .iter()
+            .filter_map(|&node| Some((node, self.get(node)?)));
+        (self.awake().chain(listed))
             .filter(|(_, peer)| !peer.is_indirect())
             .filter(out_of_reach)
             .map(|(node, _)| node)

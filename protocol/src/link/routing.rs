@@ -82,24 +82,30 @@ impl<'a> Topology<'a> {
     ///
     /// A member that has been reached is not examined again, so the time is linear in the number of members and of links that are reported as dead.
     fn search(&'a self, avoided: &'a Avoided) -> Routes<'a> {
-        let mut unseen: BTreeSet<NodeId> = self.members.keys().copied().collect();
+        // Attached members are grouped by their daemons, which alone reach them.
+        let mut unseen: BTreeMap<Option<NodeId>, Vec<NodeId>> = BTreeMap::new();
         let linked = |node: &NodeId| self.linked.contains(node) && !avoided.has(self.me, *node);
-        let mut edge: Vec<NodeId> = unseen.iter().copied().filter(linked).collect();
-        for node in &edge {
-            unseen.remove(node);
+        let mut edge = Vec::new();
+        for &node in self.members.keys() {
+            match linked(&node) {
+                true => edge.push(node),
+                false => unseen
+                    .entry(self.daemons.get(&node).copied())
+                    .or_default()
+                    .push(node),
+            }
         }
         let mut links: BTreeMap<NodeId, usize> = BTreeMap::new();
         let mut between = Vec::new();
         for away in 2..=HOPS_MAX {
             let mut next = Vec::new();
             for &node in &edge {
-                unseen.retain(|&other| {
-                    let reached = self.works(avoided, node, other);
-                    if reached {
-                        next.push(other);
-                    }
-                    !reached
-                });
+                for daemon in [None, Some(node)] {
+                    let Some(group) = unseen.get_mut(&daemon) else {
+                        continue;
+                    };
+                    next.extend(group.extract_if(.., |other| self.works(avoided, node, *other)));
+                }
             }
             links.extend(next.iter().map(|&node| (node, away)));
             between.push(std::mem::replace(&mut edge, next));
@@ -410,6 +416,7 @@ impl LinkLayer<'_> {
         let back = self.links.route_back(now, node);
         let hops = match back {
             Some(back) if answering => Some(back),
+            back if !self.is_worth_a_search(node) => back,
             back => self.routes_to(&[node]).remove(&node).or(back),
         };
         self.start_route(now, node, hops);
@@ -417,17 +424,18 @@ impl LinkLayer<'_> {
 
     /// Opens routes to all members that have been without a link for too long, with a single search.
     fn route_around_dead_links(&mut self, now: Time) {
-        let members = self.membership.members();
-        let members = members.map(|member| member.record.identity.id);
         // Suspected members are included. Such a member may only have missed a probe, or answer over a link that is dead at this end only; a route tells it so.
-        let lacking: Vec<NodeId> = members
-            .filter(|&node| {
-                let peer = self.links.get(node);
-                peer.is_some_and(|peer| {
-                    peer.lacks_link_since(now, ROUTE_AFTER) && peer.may_open_route(now)
-                })
-            })
-            .collect();
+        let is_lacking =
+            |peer: &Peer| peer.lacks_link_since(now, ROUTE_AFTER) && peer.may_open_route(now);
+        let lacking = self
+            .links
+            .awake()
+            .filter(|(_, peer)| is_lacking(peer))
+            .map(|(node, _)| node);
+        let is_wanted = |node: &NodeId| {
+            self.membership.member(*node).is_some() && self.is_worth_a_search(*node)
+        };
+        let lacking: Vec<NodeId> = lacking.filter(is_wanted).collect();
         if lacking.is_empty() {
             return;
         }
@@ -603,9 +611,6 @@ impl LinkLayer<'_> {
             }
         }
         self.give_up_routes(now);
-        let members = self.membership.members();
-        let alive = members.filter(|member| member.liveness == Liveness::Alive);
-        let alive: BTreeSet<NodeId> = alive.map(|member| member.record.identity.id).collect();
         self.route_around_dead_links(now);
         for (node, stream_kinds) in self.links.due_keep_alives(now) {
             for stream_kind in stream_kinds {
@@ -618,7 +623,7 @@ impl LinkLayer<'_> {
                 );
             }
         }
-        self.publish_unreachable(now, &alive);
+        self.publish_unreachable(now);
     }
 
     /// Closes the routes to peers that are silent or have ceased to be members.
@@ -645,13 +650,17 @@ impl LinkLayer<'_> {
     }
 
     /// Publishes in this node's record which members it has been unable to reach directly for a while.
-    fn publish_unreachable(&mut self, now: Time, alive: &BTreeSet<NodeId>) {
+    fn publish_unreachable(&mut self, now: Time) {
         let before = &self.membership.record().unreachable;
         // Suspected members are not added: it is unknown whether the link or the node is dead.
-        let mut unreachable = self
-            .links
-            .unreachable(now, before, |node| alive.contains(&node));
+        let mut unreachable = self.links.unreachable(now, before, |node| {
+            self.membership
+                .member(node)
+                .is_some_and(|member| member.liveness == Liveness::Alive)
+        });
         unreachable.retain(|node| self.membership.member(*node).is_some());
+        // In a large mesh, overload breaks the links of many processes to their daemons, and every member would get all their records.
+        unreachable.retain(|node| !self.links.is_large() || !self.is_attachment(*node));
         if unreachable != *before {
             self.membership.set_unreachable(now, unreachable);
         }
@@ -671,7 +680,10 @@ impl LinkLayer<'_> {
         {
             return Some(back.clone());
         }
-        self.routes_to(&[node]).remove(&node)
+        let routes = self
+            .is_worth_a_search(node)
+            .then(|| self.routes_to(&[node]));
+        routes?.remove(&node)
     }
 
     /// Sends a membership datagram over a route, and returns whether it was sent.

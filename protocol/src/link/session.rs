@@ -397,8 +397,8 @@ impl LinkLayer<'_> {
     /// Calls `release_forwarded` for peers whose sessions make no progress.
     /// Otherwise one unreachable member would make all members look slow to the origin, long before the dead link is detected.
     pub(crate) fn release_stuck_forwarded(&mut self) {
-        let linked: Vec<NodeId> = self.links.linked().map(|(node, _)| node).collect();
-        for node in linked {
+        let linked = self.links.awake().filter(|(_, peer)| peer.is_linked());
+        for node in linked.map(|(node, _)| node).collect::<Vec<_>>() {
             let peer = self.links.get_mut(node);
             let session = peer.and_then(|peer| peer.session.as_mut());
             if session.is_some_and(Session::check_progress) {

@@ -22,8 +22,6 @@ const QUIET: Duration = Duration::from_millis(250);
 const LOOKED_AT: Duration = Duration::from_secs(1);
 /// Links that may be open for other reasons than probes: requests between memberships, and links that are being closed.
 const AWAKE_BESIDE: usize = 6;
-/// A probe and its answer cross six links, within a probe period of half a second.
-const ROUTED_LATENCY_US_MAX: u64 = 60_000;
 
 impl World<'_> {
     pub(super) fn probe(&mut self, now: Time) -> Result<(), Violation> {
@@ -204,9 +202,7 @@ impl World<'_> {
     fn linked_past_daemons(&self, now: Time) -> Option<Violation> {
         // An idle-closed link between two daemons is no route either.
         let is_whole = self.scenario.core.is_none() && self.scenario.limits.links_max == usize::MAX;
-        // Where probes over the daemons take too long, peers suspect and dial each other.
-        let is_slow = self.scenario.network.latency_us.1 > ROUTED_LATENCY_US_MAX;
-        if self.scenario.attached.is_empty() || !is_whole || is_slow || self.is_retaining() {
+        if self.scenario.attached.is_empty() || !is_whole || self.is_retaining() {
             return None;
         }
         let late_s = now.since(self.scenario.healed_at()).as_secs();

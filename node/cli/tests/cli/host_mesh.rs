@@ -5,7 +5,7 @@ use std::{fs, thread};
 
 use nix::sys::signal::Signal;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
-use rolecast::{LinkState, Node};
+use rolecast::{LinkState, MeshEvent, Node};
 use serde_json::Value;
 
 use crate::machine::{ANSWER, Machine};
@@ -370,4 +370,25 @@ fn http_shows_programs_and_changes_them_with_a_token_only() {
             );
         }
     }
+}
+
+#[test]
+fn the_crash_of_an_attached_process_is_known_behind_another_daemon_at_once() {
+    let mut far = Machine::new();
+    far.node = far.node.replace("'local'", "'wan'");
+    far.start("");
+    let near = beside(&far, "rack-8", "");
+    let victim = Running::spawn(far.command(&["listen", "victim"]));
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let witness = Node::builder().attach_to(near.place.path("host.sock"));
+        let witness = witness.start().await.unwrap();
+        witness.channel("victim").wait_for_holders(1).await.unwrap();
+        let mut events = witness.watch();
+        victim.signal(Signal::SIGKILL);
+        let down = async { while !matches!(events.next().await.unwrap(), MeshEvent::Down(_)) {} };
+        // With this profile, probes would take twelve seconds at least.
+        tokio::time::timeout(Duration::from_secs(5), down)
+            .await
+            .unwrap();
+    });
 }

@@ -86,10 +86,14 @@ fn lines_that_later_ones_replaced_are_counted() {
     drop(lines);
     let last = format!("sensor {LINES} {long}");
     quick.event_where("message", |message| message["payload"] == last);
-    let read = shown.map(Result::unwrap);
-    let got = thread::spawn(move || read.take_while(|line| !line.contains(&last)).count());
+    let got = thread::spawn(move || {
+        let read = shown.by_ref().map(Result::unwrap);
+        (read.take_while(|line| !line.contains(&last)).count(), shown)
+    });
     eventually("the slow listener gets the last line", || got.is_finished());
-    assert!(got.join().unwrap() < LINES, "it was slow");
+    // The listener would leave if its output were closed.
+    let (count, _shown) = got.join().unwrap();
+    assert!(count < LINES, "it was slow");
 
     let receipt = sender.event("receipt");
     assert_eq!(sender.wait(), Some(0), "{receipt}");

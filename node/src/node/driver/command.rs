@@ -92,6 +92,10 @@ pub(crate) enum Command {
     Seeds { addrs: Vec<SocketAddr> },
     /// Use this node as the daemon.
     Daemon { node: NodeId },
+    /// This attached node's connection to its daemon has ended.
+    DaemonEnded,
+    /// A process that is attached to this node has closed its connection.
+    ProcessEnded { node: NodeId },
     /// A channel that wants direct links to the holders of a role was made or dropped.
     Direct { role: RoleName, is_added: bool },
     /// Report the number of deliveries and of unanswered requests.
@@ -189,6 +193,8 @@ impl Driver {
                 self.engine.set_seeds(self.now, addrs);
             }
             Command::Daemon { node } => self.engine.set_daemon(self.now, node),
+            Command::DaemonEnded => self.engine.on_daemon_ended(self.now),
+            Command::ProcessEnded { node } => self.engine.declare_ended(self.now, node),
             Command::Direct { role, is_added } => self.engine.count_direct_channel(role, is_added),
             Command::Work { done } => {
                 let _ = done.send(self.work.sample(&self.engine, &self.shared.other_work));

@@ -48,7 +48,8 @@ impl Driver {
             delivery: &delivery,
         };
         self.witnessed.saw(&self.engine, sight);
-        self.work.on_delivered(&self.engine, inbox, &delivery);
+        self.work
+            .on_delivered(&self.engine, &self.shared.other_work, inbox, &delivery);
         let key = |origin, flow| DownloadKey {
             inbox,
             origin,

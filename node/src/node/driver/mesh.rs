@@ -108,14 +108,15 @@ impl Driver {
     /// Refreshes the holders of a role, of its scoped roles and of the patterns that match it, as far as these are in use.
     pub(super) fn on_holders(&mut self, role: &RoleName) {
         if *role == RoleName::everyone() {
-            let holders = self.engine.holders(role).len();
+            let holders = self.engine.holder_count(role);
             self.counters.members.set(holders as f64);
             self.shared.join_state.set_has_peers(holders > 1);
             if holders > 1 {
                 self.forget_dials();
             }
         }
-        let is_held = || !self.engine.holders(role).is_empty();
+        let is_held =
+            || self.engine.holder_count(role) > 0 || !self.engine.holders(role).is_empty();
         let occupancy = || match self.departed {
             _ if is_held() => Occupancy::Held,
             Some(gone) if gone.cause != HolderOutcome::Left => Occupancy::Failed,
@@ -130,19 +131,20 @@ impl Driver {
                 self.refresh_holders(&role);
             }
         }
+        let is_large = self.engine.holder_count(role) > REFRESHED_AT_ONCE_MAX;
         for role in self.shared.roles_in_use(role) {
-            if !role.name.is_pattern() {
+            if !role.name.is_pattern() && !is_large {
                 self.refresh_holders(&role);
-            } else if !self.patterns_changed.iter().any(|p| p.name == role.name) {
-                self.patterns_changed.push(role);
+            } else if !self.stale_roles.iter().any(|p| p.name == role.name) {
+                self.stale_roles.push(role);
             }
         }
     }
 
-    /// Brings the holders of patterns up to date: once for all roles that changed together, since a pattern may stand for thousands.
-    pub(super) fn refresh_patterns(&mut self) {
-        for pattern in std::mem::take(&mut self.patterns_changed) {
-            self.refresh_holders(&pattern);
+    /// Brings the holders of patterns and large roles up to date, once for all changes of a turn: each time takes as long as there are holders.
+    pub(super) fn refresh_stale_roles(&mut self) {
+        for role in std::mem::take(&mut self.stale_roles) {
+            self.refresh_holders(&role);
         }
     }
 
@@ -248,6 +250,9 @@ impl Driver {
         self.phase = Phase::Over(ClosedReason::Superseded { epoch });
     }
 }
+
+/// The holders of a larger role are refreshed at the end of the turn.
+const REFRESHED_AT_ONCE_MAX: usize = 32;
 
 /// Which roles a member took up and dropped.
 fn role_changes(before: &Record, after: &Record) -> Vec<MeshEvent> {

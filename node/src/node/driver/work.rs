@@ -1,18 +1,42 @@
 //! Counts the program's work, so that its daemon can tell whether it is idle.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use rolecast_membership::{RoleName, WORKER_PREFIX};
 use rolecast_protocol::{Delivery, Engine, InboxId, ReplyTo};
+use tokio::sync::Notify;
 
 /// Work of the program that the driver does not see.
 #[derive(Default)]
 pub(crate) struct OtherWork {
     /// How many batches in total order the program has taken.
-    pub(crate) ordered: AtomicU64,
+    ordered: AtomicU64,
     /// How many jobs it has at this moment. A job whose client does not await the result is not an open request.
     pub(crate) jobs: AtomicUsize,
+    /// Whether there was no work of any kind since the last sample. An idle node takes no samples.
+    is_unchanged: AtomicBool,
+    change: Notify,
+}
+
+impl OtherWork {
+    pub(crate) fn on_ordered(&self) {
+        self.ordered.fetch_add(1, Ordering::Relaxed);
+        self.note_change();
+    }
+
+    pub(crate) fn note_change(&self) {
+        if self.is_unchanged.swap(false, Ordering::AcqRel) {
+            self.change.notify_one();
+        }
+    }
+
+    /// Resolves when there has been work since the last sample. Cancel safe.
+    pub(crate) async fn changed(&self) {
+        while self.is_unchanged.load(Ordering::Acquire) {
+            self.change.notified().await;
+        }
+    }
 }
 
 /// What a node reports to its daemon.
@@ -49,11 +73,18 @@ impl WorkCount {
     }
 
     #[inline]
-    pub(super) fn on_delivered(&mut self, engine: &Engine, inbox: InboxId, delivery: &Delivery) {
+    pub(super) fn on_delivered(
+        &mut self,
+        engine: &Engine,
+        other: &OtherWork,
+        inbox: InboxId,
+        delivery: &Delivery,
+    ) {
         if !self.is_wanted || !self.inboxes.contains(&inbox) {
             return;
         }
         self.delivered += 1;
+        other.note_change();
         if let Delivery::Call { from, .. } = delivery {
             self.open.push(*from);
             if self.open.len() > self.prune_above {
@@ -65,6 +96,7 @@ impl WorkCount {
     /// Samples the counts. The first call starts the counting.
     pub(super) fn sample(&mut self, engine: &Engine, other: &OtherWork) -> WorkSample {
         self.is_wanted = true;
+        other.is_unchanged.swap(true, Ordering::AcqRel);
         self.prune(engine);
         let delivered = self.delivered + other.ordered.load(Ordering::Relaxed);
         let open = self.open.len().max(other.jobs.load(Ordering::Relaxed));

@@ -88,7 +88,7 @@ fn all_parts_of_a_job_come_to_one_worker_whatever_breaks() {
     check(break_workers);
     Check::new().seeds(0..effort(1, 32)).run(|sim| async move {
         let nodes = sim.start(6).await;
-        break_workers_of(sim, nodes, Sending::AllAtOnce).await;
+        break_workers_of(sim, nodes, Sending::AllAtOnce, 1).await;
     });
 }
 
@@ -124,23 +124,29 @@ fn all_parts_of_a_job_come_to_one_worker_with_electors_too() {
             let elector = sim.builder().elector(seat, 3).start();
             nodes.push(elector.await.unwrap());
         }
-        break_workers_of(sim, nodes, Sending::AllAtOnce).await;
+        break_workers_of(sim, nodes, Sending::AllAtOnce, 1).await;
     });
 }
 
-pub(crate) async fn break_workers(sim: Sim) {
+async fn break_workers(sim: Sim) {
     let nodes = sim.start(6).await;
-    break_workers_of(sim, nodes, Sending::ByHand).await;
+    break_workers_of(sim, nodes, Sending::ByHand, 1).await;
+}
+
+/// The same with three times the jobs and faults, so that a client is more likely to lose two runs in a row.
+pub(crate) async fn break_workers_often(sim: Sim) {
+    let nodes = sim.start(6).await;
+    break_workers_of(sim, nodes, Sending::ByHand, 3).await;
 }
 
 /// The first three nodes work and the others are clients: workers crash, and workers and clients pause and are cut off while parts come.
-async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>, sending: Sending) {
+async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>, sending: Sending, scale: usize) {
     sim.meet(&nodes).await;
     for (place, node) in nodes.iter().enumerate().take(3) {
         merge(&sim, place, node.clone());
     }
     let ends = Ends::default();
-    let jobs = 8;
+    let jobs = 8 * scale;
     let mut counts = BTreeMap::new();
     for number in 0..jobs {
         let key = format!("day {number}");
@@ -149,7 +155,7 @@ async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>, sending: Sending) {
             let job = nodes[3 + client].queue("merge").job(key.clone());
             let job = job.parts(each.iter().sum::<usize>() as u64).attempts(100);
             let (sim, key, ends) = (sim.clone(), key.clone(), Arc::clone(&ends));
-            let at = sim.below(15_000) as u64;
+            let at = sim.below(15_000 * scale) as u64;
             tokio::spawn(async move {
                 sim.sleep(Duration::from_millis(at)).await;
                 let end = match sending {
@@ -162,7 +168,7 @@ async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>, sending: Sending) {
         }
         counts.insert(key, each);
     }
-    for _ in 0..4 {
+    for _ in 0..4 * scale {
         let place = sim.below(6);
         match sim.below(3) {
             0 if place < 3 => {

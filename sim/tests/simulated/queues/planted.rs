@@ -23,7 +23,7 @@ fn planted_bugs_are_found() {
         Canary::OneAttemptMore | Canary::LostIsRefused => {
             shows(bug, seed, jobs::break_workers, jobs::TOO_OFTEN)
         }
-        Canary::SentTwice => shows(bug, seed, keyed::break_workers, keyed::NOT_ONCE),
+        Canary::SentTwice => shows(bug, seed, keyed::break_workers_often, keyed::NOT_ONCE),
         Canary::AnyWorkerRetries | Canary::RejectedIsRetried | Canary::WithdrawnCounts => {
             shows_in_sweep(bug, seed)
         }
