@@ -176,6 +176,9 @@ pub struct Dispatcher {
     unreported_clients: BTreeSet<NodeId>,
     /// Until this time, nothing is granted while one of them has not reported.
     expects_until: Time,
+    /// The next job of each client whose long poll has just timed out. Less urgent jobs wait for its next query, until `renewed_by`.
+    renewing: BTreeSet<(Urgency, NodeId)>,
+    renewed_by: Time,
     /// Nothing is granted before this time.
     opens_at: Time,
     /// When the next job may start, if the rate limit or the takeover delays it.
@@ -208,7 +211,10 @@ impl Dispatcher {
     /// Waits for a client with jobs too, if it appears just after the start, as it may while this node joins the mesh.
     pub fn expect_client(&mut self, now: Time, client: NodeId) {
         if now < self.knows_all_at + JOINED_WITHIN && !self.clients.contains_key(&client) {
-            self.unreported_clients.insert(client);
+            if self.unreported_clients.insert(client) {
+                // The records of further clients may be on their way.
+                self.opens_at = self.opens_at.max(now + TAKEOVER);
+            }
             self.expects_until = now + EXPECTED_WITHIN;
         }
     }
@@ -393,6 +399,7 @@ impl Dispatcher {
         let client = self.clients.get(&node);
         if let Some((urgency, _)) = client.and_then(|client| client.heads.front()) {
             self.waiting.remove(&(*urgency, node));
+            self.renewing.remove(&(*urgency, node));
         }
     }
 
@@ -421,7 +428,7 @@ impl Dispatcher {
     }
 
     /// The most urgent job for which a worker is free that it does not avoid, and that worker.
-    fn next_match(&self, alternatives: &[NodeId]) -> Option<(Match, NodeId)> {
+    fn next_match(&self, alternatives: &[NodeId]) -> Option<(Urgency, Match, NodeId)> {
         let worker_for = |failed_workers: &FailedWorkers| {
             let mut free = self.free.iter().map(|rank| rank.node);
             free.find(|worker| !failed_workers.avoids(*worker, alternatives))
@@ -451,7 +458,7 @@ impl Dispatcher {
             });
             best = found.or(best);
         }
-        best.map(|(_, job, worker)| (job, worker))
+        best
     }
 
     /// Gives free workers to the most urgent jobs.
@@ -462,8 +469,12 @@ impl Dispatcher {
         }
         let alternatives = self.alternatives(now);
         let mut granted: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
-        while let Some((job, worker)) = self.next_match(&alternatives) {
-            self.held_until = Some(self.next_start()).filter(|at| *at > now);
+        while let Some((urgency, job, worker)) = self.next_match(&alternatives) {
+            let start = match self.renewing.first() {
+                Some((ahead, _)) if *ahead < urgency => self.next_start().max(self.renewed_by),
+                _ => self.next_start(),
+            };
+            self.held_until = Some(start).filter(|at| *at > now);
             if self.held_until.is_some() {
                 break;
             }
@@ -535,9 +546,13 @@ impl Dispatcher {
         };
         let clients = self.clients.iter().filter(|(_, client)| late(client));
         let clients: Vec<NodeId> = clients.map(|(node, _)| *node).collect();
+        self.renewing.clear();
+        self.renewed_by = now + TAKEOVER;
         for node in clients {
             self.unmark_waiting(node);
             if let Some(client) = self.clients.get_mut(&node) {
+                let head = client.heads.front().map(|(urgency, _)| (*urgency, node));
+                self.renewing.extend(head);
                 let pending_query = client.pending_query.take();
                 self.replies
                     .extend(pending_query.map(|id| (id, no_grants(client.number))));
