@@ -324,6 +324,8 @@ mod tests {
             profile = "wan"
             links-max = 64
             elector = "2/3"
+            store = "store"
+            store-max = "10G"
             roles = ["db:master"]
             http = "127.0.0.1:7480"
             http-token-file = "http.token"

@@ -211,13 +211,15 @@ fn processes_outlive_a_daemon_that_falls_silent_and_come_back_to_it() {
 }
 
 #[test]
-fn an_idle_process_costs_less_than_two_datagrams_a_second() {
+fn an_idle_process_costs_two_datagrams_a_second() {
     Check::new().seeds(0..effort(1, 6)).run(|sim| async move {
         let nodes = crowd(&sim).await;
         let before = sim.sent().0;
         sim.sleep(secs(20)).await;
         let sent = sim.sent().0 - before;
-        assert!(sent < 2 * 20 * nodes.len() as u64, "{sent} datagrams");
+        // A heartbeat every 2 s, or a daemon's probe every second, has an answer, and QUIC acknowledges both.
+        let processes = nodes.len() as u64 - 2;
+        assert!(sent <= 4 * (10 * processes + 20 * 2), "{sent} datagrams");
     });
 }
 

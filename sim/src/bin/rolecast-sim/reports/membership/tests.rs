@@ -163,13 +163,14 @@ mod canaries {
         };
         let sound = false_alarms::<Own>(many);
         assert_eq!(sound.healthy, 0, "{sound:?}");
-        for (canary, grid) in [
-            (Canary::DeafAccuses, deaf_for_long()),
-            (Canary::ConfirmedAtOnce, many),
-        ] {
-            let alarms = with(canary, || false_alarms::<Own>(grid));
-            assert!(alarms.healthy > 0, "{canary:?}: {alarms:?}");
-        }
+        let alarms = with(Canary::DeafAccuses, || false_alarms::<Own>(deaf_for_long()));
+        assert!(alarms.healthy > 0, "{alarms:?}");
+        // This bug shows with about two seeds in three.
+        let has_alarms = |seed| false_alarms::<Own>(Grid { seed, ..many }).healthy > 0;
+        let found = with(Canary::ConfirmedAtOnce, || {
+            (2..10).find(|it| has_alarms(*it))
+        });
+        assert!(!has_alarms(found.expect("some seed shows the bug")));
     }
 
     #[test]
@@ -185,7 +186,16 @@ mod canaries {
         };
         assert!(!cuts.iter().any(is_broken));
         // In some of them it is enough that a node that hears of a refuted suspicion passes that on.
-        assert!(with(Canary::NobodyAsked, || cuts.iter().any(is_broken)));
+        // So the bug shows in only one run of 200, and any change of timing moves that run.
+        let with_seed = |seed| {
+            cuts.iter().map(move |cut| Scenario {
+                seed,
+                ..cut.clone()
+            })
+        };
+        let mut runs = (0..400).flat_map(with_seed);
+        let found = with(Canary::NobodyAsked, || runs.find(is_broken));
+        assert!(!is_broken(&found.expect("some seed shows the bug")));
     }
 
     #[test]
