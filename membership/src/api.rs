@@ -94,6 +94,15 @@ pub enum Output {
         /// The address, as it stood in [`Config::seeds`].
         addr: SocketAddr,
     },
+    /// This guest has another daemon, and keeps a link to that one.
+    Moved {
+        /// The former daemon.
+        before: NodeId,
+        /// The present one.
+        daemon: NodeId,
+    },
+    /// A peer's record was refused, because the peer may not hold this role.
+    Refused(NodeId, crate::RoleName),
     /// An event for the layer above; boxed, because it is rare and ten times the size of the other variants.
     Event(Box<Event>),
 }

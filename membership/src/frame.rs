@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::incarnations::NodeEpoch;
 use crate::record::RECORD_BYTES_MAX;
 use crate::registry::{Digest, Entry};
+use crate::revocations::Revocation;
 use crate::{Epoch, Identity, NodeId};
 
 /// The largest frame, in bytes.
@@ -54,6 +55,12 @@ pub(crate) enum Frame<'a> {
     Ask(Vec<NodeEpoch>),
     /// The answer to `Ask`: those of the incarnations that the sender knows.
     Known(Vec<NodeEpoch>),
+    /// Credentials that are revoked.
+    Revoked {
+        entries: Vec<Revocation>,
+        /// Whether the receiver is to send the first entry back.
+        confirm: bool,
+    },
 }
 
 /// The digest of the sender's records in a range of ids.

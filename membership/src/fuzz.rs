@@ -121,6 +121,7 @@ impl Pair {
 fn heard(from: u8, output: Output) -> Option<Input> {
     let from = id(from);
     match output {
+        Output::Moved { .. } | Output::Refused(..) => unreachable!("no node is restricted"),
         Output::Datagram { bytes, .. } => Some(Input::Datagram { from, bytes }),
         Output::Frame { bytes, .. } => Some(Input::Frame { from, bytes }),
         Output::DialSeed { .. } | Output::Event(_) => None,

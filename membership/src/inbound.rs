@@ -38,6 +38,8 @@ impl Membership {
         self.incarnations.learned += 1;
         self.peers
             .connect(identity, stranger.then_some(self.now + patience));
+        self.on_connected_as_guest(id);
+        self.greet_with_revocations(id);
         if self.swim.suspects(id) {
             // The suspect is notified as soon as there is a link to it.
             self.next_watch = self.now;
@@ -60,6 +62,7 @@ impl Membership {
     /// A link is gone: records the peer's incarnation, which may be stored nowhere else.
     pub(crate) fn on_disconnected(&mut self, id: NodeId) {
         let epoch = self.peers.disconnect(id);
+        self.on_lost_as_guest(id, self.tempo.probe_rtt);
         if self.registry.member(id).is_some() {
             self.probes.on_unlinked(self.now + self.tempo.probe_period);
         }
@@ -81,6 +84,13 @@ impl Membership {
     }
 
     pub(crate) fn on_datagram(&mut self, from: NodeId, bytes: &[u8], takes_records: bool) {
+        let confined = self
+            .may(from)
+            .is_guest()
+            .then(|| self.confine_datagram(from, bytes));
+        let bytes = confined
+            .as_ref()
+            .map_or(bytes, |it| it.as_deref().unwrap_or_default());
         let Some(packet) = Packet::decode(bytes) else {
             return;
         };
@@ -118,7 +128,11 @@ impl Membership {
     }
 
     pub(crate) fn on_frame(&mut self, from: NodeId, bytes: &[u8]) {
-        match Frame::decode(bytes) {
+        let mut frame = Frame::decode(bytes);
+        if self.may(from).is_guest() {
+            frame = frame.and_then(|frame| Membership::confine_frame(from, frame));
+        }
+        match frame {
             Some(Frame::Digest(digest)) => self.on_digest(from, digest),
             Some(Frame::Ranges {
                 from: first,
@@ -141,6 +155,8 @@ impl Membership {
                     self.on_record(from, encoded, false);
                 }
             }
+            Some(Frame::Revoked { entries, confirm }) => self.on_revoked(from, entries, confirm),
+            Some(Frame::Gone(gone)) if self.guest.is_some() => self.on_gone_as_guest(from, &gone),
             Some(Frame::Gone(gone)) => self.on_gone(&gone),
             Some(Frame::Farewell(identity)) => self.on_farewell(from, identity),
             Some(Frame::Ask(incarnations)) => self.on_asked_about(from, &incarnations),
@@ -654,6 +670,54 @@ mod tests {
         assert!(membership.knows_incarnation(incarnation.id, incarnation.epoch));
         assert!(!membership.knows_incarnation(incarnation.id, Epoch(2)));
         assert!(membership.incarnations_learned() > learned);
+    }
+
+    #[test]
+    fn a_guests_packets_change_no_other_member_even_when_they_are_relayed() {
+        use crate::{CredentialId, CredentialInfo, May, Rights};
+        let info = CredentialInfo::new(CredentialId::new([1; 11], 1), "guest", Rights::default());
+        let from = identity(2).id;
+        let mut entry = membership();
+        entry.certify(from, May::of_credential(info.expect("it is a name")));
+        let (own, other) = (SwimId(identity(1)), SwimId(identity(3)));
+        let later = SwimId(Identity {
+            epoch: Epoch(2),
+            ..identity(1)
+        });
+        let undead = shorten(&packet(SwimId(identity(2)), own, Message::TurnUndead, &[]));
+        let lies = [
+            SwimMember::down(other),
+            SwimMember::down(own),
+            SwimMember::alive(later),
+        ];
+        let lies = lies.map(|update| packet_from(2, [update].into_iter()));
+        for lie in lies
+            .into_iter()
+            .chain([PacketBuilder::new(Side { live: 9, low: 0 }, &undead).finish()])
+        {
+            let confined = entry
+                .confine_datagram(from, &lie)
+                .expect("it is well-formed");
+            for (may, bytes, is_harmless) in [
+                (May::ALL, lie.clone(), false),
+                (May::ALL, confined, true),
+                (entry.may(from).clone(), lie, true),
+            ] {
+                let mut node = membership();
+                let records = Frame::Records(vec![&Record::new(other.0).encode()]).encode();
+                node.handle(
+                    Time::ZERO,
+                    Input::Frame {
+                        from,
+                        bytes: records,
+                    },
+                );
+                node.certify(from, may);
+                node.handle(Time::ZERO, Input::Datagram { from, bytes });
+                let is_same = node.phase == Phase::Active && node.swim.identity() == own;
+                assert_eq!(is_same && node.member(other.id()).is_some(), is_harmless);
+            }
+        }
     }
 
     #[test]

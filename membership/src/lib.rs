@@ -16,11 +16,13 @@ mod api;
 mod budget;
 pub mod canary;
 mod codec;
+mod credential;
 mod daemon;
 mod frame;
 #[cfg(test)]
 mod fuzz;
 mod gossip;
+mod guests;
 mod health;
 mod id;
 mod inbound;
@@ -39,6 +41,7 @@ mod random;
 mod record;
 mod records;
 mod registry;
+mod revocations;
 mod seeds;
 mod settle;
 mod suspects;
@@ -52,6 +55,9 @@ mod wants;
 mod watching;
 
 pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
+pub use credential::{
+    CredentialId, CredentialInfo, ParseCredentialIdError, Right, Rights, SecretId,
+};
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use may::{
     BACKLOG_PREFIX, CONSUMER_PREFIX, DISPATCHER_PREFIX, KEEPER_PREFIX, May, START_PREFIX,
@@ -65,5 +71,6 @@ pub use record::{
     Attached, LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX,
     Record, RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
 };
+pub use revocations::{REVOCATIONS_MAX, Revocation};
 pub use seeds::SEEDS_MAX;
 pub use time::Time;

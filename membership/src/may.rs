@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Membership, NodeId, Record, RoleName};
+use crate::credential::{CredentialInfo, Right};
+use crate::id::SwimId;
+use crate::{Membership, NodeId, Output, Record, RoleName};
 
 /// The roles that a process may hold and send to; by default all.
 ///
@@ -22,11 +24,39 @@ use crate::{Membership, NodeId, Record, RoleName};
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Option<Vec<String>>", into = "Option<Vec<String>>")]
-pub struct May(Option<Arc<[RoleName]>>);
+pub struct May {
+    /// A guest has an empty list, so that release `49012fe`, which reads only this, allows it nothing.
+    roles: Option<Arc<[RoleName]>>,
+    credential: Option<Arc<CredentialInfo>>,
+}
 
 impl May {
     /// No restriction.
-    pub const ALL: May = May(None);
+    pub const ALL: May = May {
+        roles: None,
+        credential: None,
+    };
+
+    /// The restriction of a guest: a process that has this credential.
+    #[must_use]
+    pub fn of_credential(credential: CredentialInfo) -> Self {
+        May {
+            credential: Some(Arc::new(credential)),
+            ..May::nothing()
+        }
+    }
+
+    /// The credential of a guest.
+    #[must_use]
+    pub fn credential(&self) -> Option<&CredentialInfo> {
+        self.credential.as_deref()
+    }
+
+    /// Whether the process has a credential, and so may speak only for itself.
+    #[must_use]
+    pub fn is_guest(&self) -> bool {
+        self.credential.is_some()
+    }
 
     /// Reads roles and patterns such as `log:*`; `*` alone allows everything.
     ///
@@ -44,62 +74,97 @@ impl May {
             ));
         }
         let is_all = roles.contains(&RoleName::everyone());
-        Ok(May((!is_all).then(|| roles.into())))
+        Ok(May {
+            roles: (!is_all).then(|| roles.into()),
+            credential: None,
+        })
     }
 
     /// A restriction to no role at all.
     #[must_use]
     pub fn nothing() -> Self {
-        May(Some(Arc::new([])))
+        May {
+            roles: Some(Arc::new([])),
+            credential: None,
+        }
     }
 
     /// The roles and patterns; `None` if there is no restriction.
     #[must_use]
     pub fn entries(&self) -> Option<&[RoleName]> {
-        self.0.as_deref()
+        self.roles.as_deref()
     }
 
     /// Whether there is no restriction.
     #[must_use]
     pub fn is_all(&self) -> bool {
-        self.0.is_none()
+        self.roles.is_none()
     }
 
     /// Whether the process may send to a role. Every process may query the electors and the keepers, which check what it asks for.
     #[must_use]
     pub fn send_to(&self, role: &RoleName) -> bool {
         let is_seat = |prefix: &&str| role.as_str().starts_with(prefix);
-        self.covers(role) || [ELECTOR_PREFIX, KEEPER_PREFIX].iter().any(is_seat)
+        self.covers(Right::Send, role) || [ELECTOR_PREFIX, KEEPER_PREFIX].iter().any(is_seat)
     }
 
     /// Whether the process may hold a role. Every process receives broadcasts.
     #[must_use]
     pub fn hold(&self, role: &RoleName) -> bool {
-        self.covers(role) || role.base() == RoleName::everyone()
+        self.covers(Right::Hold, role) || role.base() == RoleName::everyone()
     }
 
     /// Whether `other` allows all that this allows.
     #[must_use]
     pub fn is_within(&self, other: &May) -> bool {
-        let each = |roles: &[RoleName]| roles.iter().all(|role| other.covers(role));
+        match (self.credential(), other.credential()) {
+            (Some(own), Some(other)) => return own.rights.are_within(&other.rights),
+            (Some(_), None) => return other.is_all(),
+            (None, Some(_)) => return false,
+            (None, None) => {}
+        }
+        let each = |roles: &[RoleName]| roles.iter().all(|role| other.covers(Right::Hold, role));
         other.is_all() || self.entries().is_some_and(each)
     }
 
-    /// A scoped role counts as its base, and the library's roles for a queue or an on-demand start count as the name that they end with.
-    fn covers(&self, role: &RoleName) -> bool {
+    /// The name that a restriction has to cover for this role.
+    #[must_use]
+    pub fn subject_of(role: &RoleName) -> String {
+        subject(role.base().as_str()).0.to_owned()
+    }
+
+    fn covers(&self, right: Right, role: &RoleName) -> bool {
         let Some(entries) = self.entries() else {
             return true;
         };
         let base = role.base();
-        let mut inner = SERVING_PREFIXES.iter();
-        let inner = inner.find_map(|prefix| base.as_str().strip_prefix(prefix));
-        let name = inner.unwrap_or(base.as_str());
-        let consumer = inner.and_then(|name| name.strip_prefix(CONSUMER_PREFIX)?.split_once(':'));
-        let name = consumer.map_or(name, |(_, role)| role);
+        let (name, is_consumer) = subject(base.as_str());
+        if let Some(CredentialInfo { rights, .. }) = self.credential() {
+            return match right {
+                // Workers report to the dispatcher.
+                Right::Send if base.as_str().starts_with(DISPATCHER_PREFIX) => {
+                    rights.allow(Right::Send, name) || rights.allow(Right::Hold, name)
+                }
+                // Only keepers hand out kept messages.
+                Right::Send if is_consumer => false,
+                right => rights.allow(right, name),
+            };
+        }
         entries.iter().any(|entry| match entry.prefix() {
             Some(prefix) => name.starts_with(prefix),
             None => name == entry.as_str(),
         })
+    }
+}
+
+/// The library's roles for a queue or an on-demand start count as the name that they end with. Also returns whether it is a consumer's queue.
+fn subject(role: &str) -> (&str, bool) {
+    let inner = SERVING_PREFIXES
+        .iter()
+        .find_map(|prefix| role.strip_prefix(prefix));
+    match inner.and_then(|name| name.strip_prefix(CONSUMER_PREFIX)?.split_once(':')) {
+        Some((_, role)) => (role, true),
+        None => (inner.unwrap_or(role), false),
     }
 }
 
@@ -133,6 +198,11 @@ impl fmt::Display for May {
 impl Membership {
     /// Records what the certificate of a direct peer allows, before its link is used. [`May::ALL`] removes the entry.
     pub fn certify(&mut self, node: NodeId, may: May) {
+        // Otherwise a guest could keep the record that it had published under a wider credential.
+        let record = self.member(node).map(|member| &member.record);
+        if let Some(record) = record.filter(|it| may.is_guest() && !it.may().is_within(&may)) {
+            self.declare_down(SwimId(record.identity));
+        }
         match may.is_all() {
             true => self.certified.remove(&node),
             false => self.certified.insert(node, may),
@@ -150,10 +220,27 @@ impl Membership {
     /// Whether a record from this peer is accepted. Of a restricted peer only its own is, and only within its restriction.
     pub(crate) fn believes(&self, from: NodeId, record: &Record) -> bool {
         let (bound, may) = (self.may(from), record.may());
-        bound.is_all()
-            || record.identity.id == from
+        let is_truthful = || {
+            record.identity.id == from
                 && may.is_within(bound)
+                && may.credential() == bound.credential()
                 && record.roles.keys().all(|role| may.hold(role))
+                && !(may.is_guest() && record.is_watching)
+        };
+        !self.is_revoked(may) && (bound.is_all() || is_truthful())
+    }
+
+    pub(crate) fn is_revoked(&self, may: &May) -> bool {
+        may.credential()
+            .is_some_and(|it| self.revocations.contains(it.id))
+    }
+
+    /// Reports the role for which a peer's own record was not believed, if that was the reason.
+    pub(crate) fn note_refusal(&mut self, record: &Record) {
+        let (node, bound) = (record.identity.id, self.may(record.identity.id));
+        let role = record.roles.keys().find(|role| !bound.hold(role));
+        let refusal = role.map(|role| Output::Refused(node, role.clone()));
+        self.outputs.extend(refusal);
     }
 }
 
@@ -210,6 +297,46 @@ mod tests {
                 "{role}"
             );
         }
+    }
+
+    #[test]
+    fn a_credential_has_separate_rights_and_none_to_the_librarys_roles() {
+        let may = |send: &[&str], hold: &[&str]| {
+            let (id, rights) = (
+                crate::CredentialId::new([1; 11], 1),
+                crate::Rights::new(send, hold),
+            );
+            May::of_credential(CredentialInfo::new(id, "shop", rights.unwrap()).unwrap())
+        };
+        let (shop, wide) = (may(&["orders:*"], &["mail"]), may(&["*"], &["r*", "*"]));
+        for (may, role, hold, send) in [
+            (&shop, "orders:new", false, true),
+            (&shop, "mail [site=ams]", true, false),
+            (&shop, "rolecast:worker:orders:new", false, true),
+            (&shop, "rolecast:worker:mail", true, false),
+            (&shop, "rolecast:dispatcher:mail", true, true),
+            (&shop, "rolecast:worker:rolecast:kept:a:mail", true, false),
+            (
+                &shop,
+                "rolecast:worker:rolecast:kept:a:orders:new",
+                false,
+                false,
+            ),
+            (&shop, "*", true, false),
+            (&wide, "*", true, true),
+            (&wide, "rolecast:elector:1", false, true),
+            (&wide, "rolecast:keeper:1", false, true),
+            (&wide, "rolecast:host", false, false),
+        ] {
+            let name = RoleName::parse_any(role).unwrap();
+            assert_eq!(
+                (may.hold(&name), may.send_to(&name)),
+                (hold, send),
+                "{role}"
+            );
+        }
+        assert!(shop.is_within(&wide) && !wide.is_within(&shop) && !May::ALL.is_within(&wide));
+        assert_eq!(Option::<Vec<String>>::from(wide), Some(Vec::new()));
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::codec::{packet, shorten};
 use crate::daemon::Downstream;
 use crate::frame::Frame;
 use crate::gossip::Gossip;
+use crate::guests::Guest;
 use crate::id::SwimId;
 use crate::incarnations::KnownIncarnations;
 use crate::orphans::Handshakes;
@@ -20,6 +21,7 @@ use crate::peers::Peers;
 use crate::probing::Probes;
 use crate::random::{fork, jitter, sample};
 use crate::registry::Registry;
+use crate::revocations::Revocations;
 use crate::seeds::Seeds;
 use crate::swim::{LEFT, Swim};
 use crate::tempo::Tempo;
@@ -63,6 +65,9 @@ pub struct Membership {
     pub(crate) peers: Peers,
     /// The direct peers whose certificates restrict them.
     pub(crate) certified: BTreeMap<NodeId, May>,
+    pub(crate) revocations: Revocations,
+    /// Set if this node has a credential.
+    pub(crate) guest: Option<Guest>,
     /// The sender of the last packet or frame.
     pub(crate) heard: Option<NodeId>,
     pub(crate) seeds: Seeds,
@@ -120,7 +125,9 @@ impl Membership {
             swim: Swim::new(record.identity, tempo, fork(seed, 2)),
             probes: Probes::default(),
             heartbeats: Heartbeats::new(now, tempo.probe_period),
-            is_watched: false,
+            is_watched: record.may().is_guest(),
+            guest: record.may().is_guest().then(|| Guest::new(now)),
+            revocations: Revocations::default(),
             has_watchers: false,
             downstream: Downstream::default(),
             handshakes: Handshakes::default(),
@@ -179,6 +186,7 @@ impl Membership {
                 self.on_frame(from, &bytes);
             }
             Input::Timeout => {
+                self.run_guest();
                 self.run_heartbeats();
                 self.run_probes();
                 self.swim.on_timeout(self.now, self.is_watched);
@@ -191,6 +199,7 @@ impl Membership {
         self.swim.on_heard(self.now);
         self.heartbeats.on_heard(from);
         self.heard = Some(from);
+        self.on_heard_as_guest(from);
     }
 
     /// What is to be done next; drain to `None` after every call that takes `now`.
@@ -241,6 +250,7 @@ impl Membership {
             self.swim.deadline(),
             self.probes.deadline(),
             self.heartbeats.deadline(),
+            self.guest.as_ref().map(|guest| guest.moves_at),
         ])
     }
 
@@ -324,6 +334,7 @@ impl Membership {
             self.swim.put_off(late);
             self.probes.put_off(late);
             self.heartbeats.put_off(late);
+            self.guest.iter_mut().for_each(|guest| guest.put_off(late));
         }
         self.check_handshakes();
         self.phase == Phase::Active

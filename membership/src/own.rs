@@ -9,8 +9,8 @@ use crate::gossip::NEWS_BYTES_MAX;
 use crate::id::SwimId;
 use crate::registry::{Entry, Stamp};
 use crate::{
-    Event, Membership, NodeId, Output, ROLES_MAX, Record, RecordError, Registration, RoleName,
-    Service, Time, UNREACHABLE_MAX,
+    Event, May, Membership, NodeId, Output, ROLES_MAX, Record, RecordError, Registration, RoleName,
+    SecretId, Service, Time, UNREACHABLE_MAX,
 };
 
 /// A node's location, service and labels.
@@ -151,6 +151,19 @@ impl Membership {
         if let Some(attached) = attached.filter(|attached| attached.daemon != daemon) {
             attached.daemon = daemon;
             self.peers.daemon = Some(daemon);
+            record.version += 1;
+            self.publish(now, record);
+        }
+    }
+
+    /// Publishes the secrets that this node trusts, and the restriction of a guest that has another credential.
+    pub fn set_trust(&mut self, now: Time, secrets: Vec<SecretId>, may: &May) {
+        let mut record = self.registry.own().clone();
+        record.secrets = secrets;
+        if let Some(attached) = record.attached.as_mut().filter(|_| may.is_guest()) {
+            attached.may = may.clone();
+        }
+        if record != *self.registry.own() && record.check().is_ok() {
             record.version += 1;
             self.publish(now, record);
         }

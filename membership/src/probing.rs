@@ -232,8 +232,16 @@ impl Membership {
     fn ask_helpers(&mut self, probe: &Probe) -> usize {
         let (target, rng) = (probe.node, &mut self.rng);
         let peers = &self.peers;
-        let suits =
-            |id| id != target.id() && !(peers.is_out_of_handshakes && peers.is_indirect(id));
+        let is_guest = |id| {
+            self.registry
+                .member(id)
+                .is_some_and(|it| it.record.may().is_guest())
+        };
+        let suits = |id| {
+            id != target.id()
+                && !is_guest(id)
+                && !(peers.is_out_of_handshakes && peers.is_indirect(id))
+        };
         let probes = |id| suits(id) && !self.registry.is_covered(id);
         let mut helpers = self.registry.draw(rng, HELPERS, probes);
         if helpers.len() < HELPERS {

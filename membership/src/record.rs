@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::credential::{CredentialInfo, SecretId};
 use crate::may::{May, UNRESTRICTED};
 use crate::patterns::Subscriptions;
 use crate::place::Placed;
@@ -217,6 +218,9 @@ pub struct Record {
     /// Whether the node is a daemon that watches its processes, so that others need not probe them.
     #[serde(skip)]
     pub is_watching: bool,
+    /// The mesh secrets that the node trusts, the signing one first; empty if it has certificates, or does not say.
+    #[serde(skip)]
+    pub secrets: Vec<SecretId>,
 }
 
 /// What the record of an attached process adds.
@@ -248,7 +252,14 @@ impl Record {
             attached: None,
             inherited: BTreeMap::new(),
             is_watching: false,
+            secrets: Vec::new(),
         }
+    }
+
+    /// Whether a process with a credential can attach to the node.
+    #[must_use]
+    pub fn accepts_credentials(&self) -> bool {
+        self.attached.is_none() && !self.secrets.is_empty()
     }
 
     /// The node's daemon, if it is attached.
@@ -323,7 +334,13 @@ impl Record {
     /// The record in its wire format.
     pub(crate) fn encode(&self) -> Bytes {
         let attached = self.attached.as_deref();
+        let access = (&self.secrets, self.may().credential());
         let encoded = match Subscriptions::split(self) {
+            split if !access.0.is_empty() || access.1.is_some() => {
+                let (plain, rest) =
+                    split.unwrap_or_else(|| (self.clone(), Subscriptions::default()));
+                postcard::to_stdvec(&(plain, attached, rest, self.is_watching, access))
+            }
             Some((plain, rest)) if self.is_watching => {
                 postcard::to_stdvec(&(plain, attached, rest, true))
             }
@@ -360,10 +377,22 @@ impl Record {
             _ => &[],
         };
         if let Ok((subscriptions, rest)) = postcard::take_from_bytes(rest) {
-            Subscriptions::add_to(subscriptions, &mut record);
             record.is_watching = rest.first() == Some(&1);
+            record.decode_access(rest.get(1..).unwrap_or_default());
+            Subscriptions::add_to(subscriptions, &mut record);
         }
         record.check_parts().is_ok().then_some(record)
+    }
+
+    /// Reads the secrets and the credential. A guest whose credential cannot be read may do nothing.
+    fn decode_access(&mut self, bytes: &[u8]) {
+        type Access = (Vec<SecretId>, Option<CredentialInfo>);
+        if let Ok(((secrets, credential), _)) = postcard::take_from_bytes::<Access>(bytes) {
+            self.secrets = secrets.into_iter().take(2).collect();
+            if let Some((attached, credential)) = self.attached.as_mut().zip(credential) {
+                attached.may = May::of_credential(credential);
+            }
+        }
     }
 }
 
@@ -465,6 +494,7 @@ mod tests {
                 labels,
                 (roles, replays, placed, unreachable),
             )| Record {
+                secrets: Vec::new(),
                 is_watching: false,
                 identity,
                 version,

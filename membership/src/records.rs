@@ -55,6 +55,8 @@ impl Membership {
             if entry.id != from {
                 // The record is fetched from another peer.
                 self.on_hint(entry.id, entry, news);
+            } else {
+                self.note_refusal(&record);
             }
             return;
         }
@@ -136,6 +138,10 @@ impl Membership {
 
     pub(crate) fn on_digest(&mut self, from: NodeId, digest: Digest) {
         if digest != self.registry.digest() {
+            if self.guest.is_some() {
+                // Only the daemon's list shows a guest whom it has wrongly declared down.
+                self.send_digest(from);
+            }
             let known = antientropy::tell(&self.registry, ALL_IDS);
             self.send_frames(from, vec![known]);
         }
@@ -150,6 +156,10 @@ impl Membership {
         let room = self.answered.entry(from).or_insert(ANSWER_BYTES_MAX);
         let frames = Frame::records(ours, room);
         self.send_frames(from, frames);
+        if self.may(from).is_guest() {
+            return self.correct_guest(from, &difference.theirs);
+        }
+        self.rejoin_as_guest(from, &difference.theirs);
         let (mut pull, mut gone) = (Vec::new(), Vec::new());
         for entry in difference.theirs {
             // If the peer lists a node that is declared down here, both should contact that node.

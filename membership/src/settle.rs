@@ -107,6 +107,7 @@ impl Membership {
 
     fn lose(&mut self, identity: Identity, left: bool) {
         let id = identity.id;
+        self.on_lost_as_guest(id, std::time::Duration::ZERO);
         self.wants.remove(id);
         self.gossip.remove(id);
         self.peers.set_process(id, false);

@@ -94,6 +94,12 @@ impl Tombs {
         tomb.map(|tomb| tomb.node.epoch)
     }
 
+    /// Since when this incarnation is declared down, unless it left.
+    pub(crate) fn down_since(&self, id: NodeId, epoch: Epoch) -> Option<Time> {
+        let tomb = self.tombs.get(&id)?;
+        (tomb.node.epoch == epoch && !tomb.left && !tomb.pardoned).then_some(tomb.since)
+    }
+
     /// Whether this incarnation left gracefully.
     pub(crate) fn left(&self, node: Identity) -> bool {
         self.tombs
@@ -252,7 +258,8 @@ impl Membership {
         }
         let ours = self.registry.side();
         let own = self.swim.identity();
-        if ours.outweighs(&theirs) || (ours == theirs && own.id() < src.id()) {
+        let prevails = ours.outweighs(&theirs) || (ours == theirs && own.id() < src.id());
+        if prevails && self.guest.is_none() {
             if self
                 .tombs
                 .may_refuse(self.now, src.id(), self.tempo.probe_rtt)
@@ -262,19 +269,24 @@ impl Membership {
             }
             return false;
         }
+        self.pardon_all(src.id());
+        true
+    }
+
+    /// Withdraws this node's declarations of failure, and asks a peer which of those nodes are alive.
+    pub(crate) fn pardon_all(&mut self, peer: NodeId) {
         let pardoned = self.tombs.pardon_all();
         for &(_, node) in &pardoned {
             self.incarnations.note(NodeEpoch::of(node));
             self.swim.forget(self.now, node);
         }
         let ids: Vec<NodeId> = pardoned.iter().map(|(_, node)| node.id).collect();
-        self.pull(src.id(), &ids);
+        self.pull(peer, &ids);
         // Retracts the deaths that are still queued for gossip.
         let told_at = self.swim.told_at();
         let untold = pardoned.into_iter().filter(|(since, _)| *since >= told_at);
         let alive = untold.map(|(_, node)| SwimMember::alive(SwimId(node)));
         self.swim.apply(self.now, alive);
-        true
     }
 
     /// A peer has declared down incarnations that are alive here: the rumour of their death was lost, or it was false.

@@ -120,7 +120,7 @@ impl Membership {
         }
     }
 
-    fn declare_down(&mut self, node: SwimId) {
+    pub(crate) fn declare_down(&mut self, node: SwimId) {
         if self.live_epoch(node.id()) != Some(node.epoch()) {
             return;
         }
@@ -215,6 +215,7 @@ impl Membership {
     /// Makes a watched process probe again if its daemon has failed, and else spares it the rounds of gossip.
     pub(crate) fn check_daemon(&mut self) {
         match (self.silent_daemon(), self.is_watched) {
+            _ if self.guest.is_some() => {}
             (None, true) => self.end_watched(self.overload_allowance()),
             (None, false) => self.heartbeats.has_missed = false,
             (Some(_), false) if !self.heartbeats.has_missed => self.await_heartbeat(),
@@ -332,11 +333,13 @@ impl Membership {
     }
 
     pub(crate) fn on_heartbeat(&mut self, from: NodeId) {
-        if self.silent_daemon() != Some(from) {
-            return;
+        if self.guest.is_none() {
+            if self.silent_daemon() != Some(from) {
+                return;
+            }
+            self.swim.health.improve();
+            self.await_heartbeat();
         }
-        self.swim.health.improve();
-        self.await_heartbeat();
         self.begin_exchange();
         self.next_watch = self.now;
     }

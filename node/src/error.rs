@@ -43,7 +43,7 @@ pub(crate) const LEASE_REFUSED: &str = "a lease of more than 2 s needs electors 
 pub enum StartError {
     /// Neither a mesh secret nor certificates were given.
     #[error(
-        "a node needs a mesh secret or certificates: call `secret` or `certificates` on the builder"
+        "a node needs a mesh secret or certificates: call `secret`, `certificates` or `credential` on the builder"
     )]
     NoTrust,
     /// The text is not a mesh secret.
@@ -288,17 +288,36 @@ pub enum ReplyError {
     Header(#[from] HeaderError),
 }
 
-/// The daemon has restricted this process to other roles, with `may` in its configuration.
+/// This process may not use the role: its credential lacks the right, or its daemon has restricted it with `may`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "this process may use only {may}, and not {role}: add it to `may` in the daemon's configuration"
-)]
 #[non_exhaustive]
 pub struct Forbidden {
     /// The role that it wanted to hold or send to.
     pub role: String,
-    /// The roles that it may use.
+    /// The roles that it may use in this way.
     pub may: String,
+    /// The right that its credential lacks, if it has one.
+    pub right: Option<rolecast_membership::Right>,
+}
+
+impl std::fmt::Display for Forbidden {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Forbidden { role, may, right } = self;
+        let Some(right) = right else {
+            return write!(
+                f,
+                "this process may use only {may}, and not {role}: add it to `may` in the daemon's configuration"
+            );
+        };
+        let flag = match right {
+            rolecast_membership::Right::Send => "--send",
+            rolecast_membership::Right::Hold => "--hold",
+        };
+        write!(
+            f,
+            "the credential lacks the right to {right} {role}, and may {right} {may}: have one made with {flag} '{role}'"
+        )
+    }
 }
 
 fn refusal_text(refusal: Refusal) -> &'static str {

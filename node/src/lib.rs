@@ -61,7 +61,7 @@
 //! - at `info` members that come and go;
 //! - at `debug` links.
 //!
-//! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links` and `rolecast_members`.
+//! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links`, `rolecast_members` and, with a credential, `rolecast_credential_expiry_seconds`.
 //! A recorder has to be installed before the node starts.
 
 mod electors;
@@ -114,19 +114,23 @@ pub use node::builder::{
 };
 pub use node::describe::{Describe, DescribeError};
 pub use node::members::{LinkState, MemberInfo, MeshEvent, MeshEvents};
+pub use node::revoking::{RevokeError, Revoked};
 #[cfg(feature = "simulation")]
 pub use node::simulation;
 pub use node::{Node, SHUTDOWN_PATIENCE};
 pub use rolecast_kept::DEFAULT_CONSUMER;
 pub use rolecast_membership::{
-    Epoch, Liveness, NodeId, ParseNodeIdError, Profile, RecordError, RoleName, RoleNameError,
-    Service,
+    CredentialId, CredentialInfo, Epoch, Liveness, NodeId, ParseCredentialIdError,
+    ParseNodeIdError, Profile, RecordError, Revocation, Right, Rights, RoleName, RoleNameError,
+    SecretId, Service,
 };
 pub use rolecast_protocol::{
     Dissemination, Filter, FlowId, Gap, HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers,
     HeadersIter, LagReason, Lagged, Limits, Order, Origin, Pick, Refusal, Seq, Started,
 };
-pub use rolecast_transport::{BindError, DialError, MeshSecret, ParseSecretError, TrustError};
+pub use rolecast_transport::{
+    BindError, Credential, DialError, MeshSecret, MeshSecrets, ParseSecretError, TrustError,
+};
 pub use typed::{
     DecodeError, TypedAnswer, TypedAnswers, TypedChannel, TypedInbox, TypedItem, TypedJob,
     TypedJobError, TypedMessage, TypedNoAnswer, TypedQueue, TypedReply, TypedRequest,

@@ -12,6 +12,7 @@
 //! | `describe.rs` | changing the site, host, service and labels of a running node |
 //! | `joining.rs` | why a node has not joined its mesh |
 //! | `attach.rs`, `behind.rs`, `restrictions.rs` | joining through a daemon: the connection, the one link, and restrictions |
+//! | `trust.rs`, `revoking.rs` | reading secrets, certificates and credentials again, and revoking credentials |
 //! | `own_address.rs`, `seeds.rs`, `resolve.rs` | the addresses to listen at, to advertise and to dial |
 //! | `state_dir.rs` | the key and the epoch on disk |
 //! | `surroundings.rs`, `simulation.rs` | what a node takes from the operating system, or from a simulation |
@@ -28,6 +29,7 @@ pub(crate) mod members;
 pub(crate) mod own_address;
 pub(crate) mod resolve;
 pub(crate) mod restrictions;
+pub(crate) mod revoking;
 pub(crate) mod seeds;
 pub(crate) mod shared;
 #[cfg(feature = "simulation")]
@@ -37,6 +39,7 @@ pub mod simulation;
 pub(crate) mod simulation;
 pub(crate) mod state_dir;
 pub(crate) mod surroundings;
+pub(crate) mod trust;
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -4,7 +4,7 @@
 //! A node's own thread ends when the node is closed, by whatever cause.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use std::{io, thread};
 
 use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record};
 use rolecast_protocol::{Config, Engine, Limits};
-use rolecast_transport::{NodeKey, Transport, TransportConfig, Trust};
+use rolecast_transport::{NodeKey, Transport, TransportConfig};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tracing::subscriber::NoSubscriber;
@@ -24,7 +24,7 @@ use crate::jobs::Backlogs;
 use crate::kept::{self, Keepers, OpenStore};
 #[cfg(unix)]
 use crate::node::attach::{Attachment, Credentials};
-use crate::node::builder::{NodeBuilder, TrustSource};
+use crate::node::builder::NodeBuilder;
 use crate::node::driver::{Driver, Network};
 use crate::node::joining::JoinState;
 use crate::node::layer::{Core, Layers};
@@ -34,6 +34,7 @@ use crate::node::seeds::Seeds;
 use crate::node::shared::Shared;
 use crate::node::state_dir::{StateDir, beside_the_runtime};
 use crate::node::surroundings::Surroundings;
+use crate::node::trust::{self, OwnTrust, TrustSource};
 use crate::node::{Node, OwnThread};
 use crate::runtime::clock::{Clock, deadline_in};
 
@@ -78,9 +79,25 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     let listen = own.listen(&seeds);
     let source = std::mem::replace(&mut builder.trust, TrustSource::None);
     let state_dir = surroundings.state_dir(builder.state_dir.clone());
-    let (state, trust) = identity(source, state_dir, surroundings.key()).await?;
+    let (state, own_trust) = identity(source, state_dir, surroundings.key()).await?;
+    let trust = own_trust.trust.clone();
     let id = trust.node_id();
+    if trust.may().is_guest() {
+        if elector.is_some() {
+            return Err(trust::needs_secret("an elector"));
+        }
+        // It names itself as its daemon until it has found one.
+        (builder.daemon, builder.has_direct_links, builder.may) = (Some(id), false, trust.may());
+    }
     let mut record = record(&builder, id, listen);
+    if !surroundings.are_simulated() {
+        record.secrets = trust.secrets();
+    }
+    let revocations = match state.clone() {
+        Some(state) => beside_the_runtime(move || state.revocations()).await?,
+        None => Vec::new(),
+    };
+    trust.set_revoked(revocations.iter().map(|it| it.id).collect());
     record.check()?;
     let store = match elector {
         Some(_) => {
@@ -114,11 +131,21 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     };
     let limits = builder.limits.clone();
     let join_state = JoinState::new(is_seedless, seeds.unknown());
-    let shared = Shared::new(&record, limits, clock.clone(), join_state, layers);
+    let shared = Shared::new(
+        &record,
+        limits,
+        clock.clone(),
+        join_state,
+        layers,
+        own_trust,
+    );
     let config = Config::new(record, seeds.addrs(), builder.profile, builder.limits);
     #[cfg(feature = "canaries")]
     let config = Config { canary, ..config };
-    let engine = Engine::new(config, seed, clock.now());
+    let mut engine = Engine::new(config, seed, clock.now());
+    if !revocations.is_empty() {
+        engine.add_revocations(clock.now(), revocations);
+    }
     let tasks = transport.tasks();
     shared.set_tasks(tasks.clone());
     let network = Network {
@@ -135,6 +162,9 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
             .run()
             .instrument(span.clone()),
     );
+    if shared.trust.needs_watching() {
+        tokio::spawn(trust::watch(Arc::clone(&shared)).instrument(span.clone()));
+    }
     #[cfg(unix)]
     if let Some(attachment) = attachment {
         tokio::spawn(
@@ -170,10 +200,20 @@ async fn attach(
         (TrustSource::None, Some(dir)) => {
             Credentials::Key(beside_the_runtime(move || StateDir::open(dir)?.key()).await?)
         }
-        (own, dir) => Credentials::Own(identity(own, dir, surroundings.key()).await?.1),
+        (own, dir) => {
+            let own = identity(own, dir, surroundings.key()).await?.1;
+            if own.trust.may().is_guest() {
+                return Err(trust::needs_secret("attaching at a daemon's socket"));
+            }
+            let credentials = Credentials::Own(own.trust.clone());
+            builder.trust = TrustSource::Loaded(Box::new(own));
+            credentials
+        }
     };
     let attachment = Attachment::open(socket, credentials, builder).await?;
-    builder.trust = TrustSource::Attached(attachment.trust());
+    if matches!(builder.trust, TrustSource::None) {
+        builder.trust = TrustSource::Loaded(Box::new(OwnTrust::fixed(attachment.trust())));
+    }
     Ok(Some(attachment))
 }
 
@@ -271,48 +311,18 @@ async fn identity(
     source: TrustSource,
     state_dir: Option<PathBuf>,
     fresh: NodeKey,
-) -> Result<(Option<StateDir>, Trust), StartError> {
-    let on_disk = state_dir.is_some() || matches!(source, TrustSource::Files { .. });
+) -> Result<(Option<StateDir>, OwnTrust), StartError> {
+    let on_disk = state_dir.is_some() || !source.files().is_empty();
     let identify = move || {
         let state = state_dir.map(StateDir::open).transpose()?;
-        let trust = trust(&source, state.as_ref(), &fresh)?;
+        let key = || state.as_ref().map_or(Ok(fresh), StateDir::key);
+        let trust = OwnTrust::load(source, key)?;
         Ok((state, trust))
     };
     match on_disk {
         true => beside_the_runtime(identify).await,
         false => identify(),
     }
-}
-
-fn trust(
-    source: &TrustSource,
-    state: Option<&StateDir>,
-    fresh: &NodeKey,
-) -> Result<Trust, StartError> {
-    match source {
-        TrustSource::None => Err(StartError::NoTrust),
-        TrustSource::Attached(trust) => Ok(trust.clone()),
-        TrustSource::Secret(secret) => {
-            let secret = secret.as_ref().map_err(Clone::clone)?;
-            let key = state.map_or_else(|| Ok(fresh.clone()), StateDir::key)?;
-            Ok(Trust::from_secret(secret, &key))
-        }
-        TrustSource::Pem { ca, chain, key } => Ok(Trust::from_pem(ca, chain, key)?),
-        TrustSource::Files { ca, chain, key } => {
-            Ok(Trust::from_pem(&read(ca)?, &read(chain)?, &read(key)?)?)
-        }
-    }
-}
-
-fn read(path: &Path) -> Result<String, StartError> {
-    let text = std::fs::read_to_string(path).map_err(|source| match source.kind() {
-        io::ErrorKind::InvalidData => io::Error::new(source.kind(), NOT_PEM),
-        _ => source,
-    });
-    text.map_err(|source| StartError::File {
-        path: path.to_owned(),
-        source,
-    })
 }
 
 /// The node's record, with a placeholder for the epoch.
@@ -334,8 +344,6 @@ fn record(builder: &NodeBuilder, id: NodeId, addr: SocketAddr) -> Record {
     }
 }
 
-/// The error text for a file that is not text.
-const NOT_PEM: &str = "it is not text; certificates and keys are read as PEM, into which `openssl x509 -inform der` turns a certificate and `openssl pkey -inform der` a key";
 /// How long a start waits for the names of seeds while no seed's address is known; the lookups continue after the start.
 const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it waits for further names once one address is known, which is where the mesh may be found.

@@ -597,6 +597,15 @@ pub enum Event {
         /// A description of the violation.
         what: &'static str,
     },
+    /// A restricted peer has tried to use a role without the right to it, and was refused.
+    Forbidden {
+        /// The peer.
+        peer: NodeId,
+        /// The right that it lacks.
+        right: rolecast_membership::Right,
+        /// The role.
+        role: RoleName,
+    },
 }
 
 /// The message at which an inbox starts or resumes in a flow; the messages just before `first` were not addressed to it.

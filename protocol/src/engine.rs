@@ -30,7 +30,7 @@ use std::fmt;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 use rolecast_membership::{
-    Config as MembershipConfig, Membership, Output as MembershipOutput, Time,
+    Config as MembershipConfig, Membership, Output as MembershipOutput, Right, Time,
 };
 
 use crate::api::config::Config;
@@ -293,6 +293,11 @@ impl Engine {
                 MembershipOutput::DialSeed { addr } if self.cx.links.is_linked_at(addr) => {}
                 MembershipOutput::DialSeed { addr } => {
                     self.cx.out.push_back(Output::Dial { addr, peer: None });
+                }
+                MembershipOutput::Moved { before, daemon } => self.on_moved(now, before, daemon),
+                MembershipOutput::Refused(peer, role) => {
+                    let right = Right::Hold;
+                    self.cx.event(Event::Forbidden { peer, right, role });
                 }
                 MembershipOutput::Event(event) => {
                     self.cx.event(Event::Membership(event.clone()));

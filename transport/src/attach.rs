@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use rolecast_membership::{May, NodeId};
+use rolecast_membership::{May, NodeId, SecretId};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 
 /// What a process says.
@@ -60,6 +60,8 @@ pub struct Admission {
     pub may: May,
     /// The certificates of the authorities that the process trusts, in DER.
     pub cas: Vec<Vec<u8>>,
+    /// The mesh secrets of those authorities, the signing one first.
+    pub secrets: Vec<SecretId>,
     /// The certificate for the process's key, in DER.
     pub certificate: Vec<u8>,
     /// The daemon's address, then its seeds.
@@ -192,7 +194,11 @@ impl ToProcess {
                     let roles: Vec<&str> = roles.iter().map(AsRef::as_ref).collect();
                     ("may", roles.join(" "))
                 });
-                let optional = daemon.into_iter().chain(may);
+                let secrets = admission
+                    .secrets
+                    .iter()
+                    .map(|id| ("secret", id.to_string()));
+                let optional = daemon.into_iter().chain(may).chain(secrets);
                 encode("admitted", cas.chain(fields).chain(seeds).chain(optional))
             }
             ToProcess::Refused(why) => encode("refused", [("why", why.clone())]),
@@ -217,6 +223,11 @@ impl ToProcess {
                     .all("ca")
                     .map(|ca| HEXLOWER.decode(ca.as_bytes()).ok())
                     .collect::<Option<_>>()?,
+                secrets: (fields.all("secret"))
+                    .filter_map(|id| {
+                        Some(SecretId(u32::from_str_radix(&id, 16).ok()?.to_be_bytes()))
+                    })
+                    .collect(),
                 certificate: fields.bytes("certificate")?,
                 seeds: fields.all("seed").collect(),
                 listen: fields.one("listen")?,

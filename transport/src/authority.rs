@@ -17,13 +17,13 @@ use rcgen::{
     date_time_ymd,
 };
 use ring::{digest, hkdf};
-use rolecast_membership::{May, NodeId};
+use rolecast_membership::{May, NodeId, SecretId};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::attach::Admission;
 use crate::key::NodeKey;
 use crate::secret::MeshSecret;
-use crate::trust::{TrustError, certificates, node_id_of, private_key};
+use crate::trust::{TrustError, certificates, node_id_of};
 
 /// The CA of a mesh, or of one node.
 pub struct Authority {
@@ -43,15 +43,23 @@ impl Authority {
         ))
     }
 
+    /// The CA that signs the credentials of this secret.
+    pub(crate) fn of_credentials(secret: &MeshSecret) -> Self {
+        Authority::of_seed(&ca_seed(
+            b"rolecast credentials, version 1",
+            secret.as_bytes(),
+        ))
+    }
+
     /// The CA with which a daemon that has these certificate files vouches for its processes.
     ///
     /// # Errors
     /// A text is not what it should be.
-    pub fn vouching(ca_pem: &str, key_pem: &str) -> Result<Self, TrustError> {
+    pub(crate) fn vouching(ca_pem: &str, key: &PrivateKeyDer<'_>) -> Result<Self, TrustError> {
         let cas = certificates(ca_pem, "the CA file", TrustError::NoCa)?;
         Ok(Authority {
             daemon_cas: cas.iter().map(|ca| ca.to_vec()).collect(),
-            ..Authority::of_key(&private_key(key_pem, "the private key")?)
+            ..Authority::of_key(key)
         })
     }
 
@@ -61,19 +69,12 @@ impl Authority {
     }
 
     fn of_seed(seed: &[u8; 32]) -> Self {
-        let pair = NodeKey::from_seed(seed).pair();
-        let fingerprint = digest::digest(&digest::SHA256, pair.public_key_raw());
-        let mut params = validity(CertificateParams::default());
-        params.distinguished_name.push(
-            DnType::CommonName,
-            format!(
-                "rolecast mesh {}",
-                HEXLOWER.encode(&fingerprint.as_ref()[..8])
-            ),
-        );
-        params.serial_number = Some(SerialNumber::from(1));
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        Authority::of_pair(NodeKey::from_seed(seed).pair())
+    }
+
+    /// The CA with this key.
+    pub(crate) fn of_pair(pair: KeyPair) -> Self {
+        let params = authority_params(&pair);
         let certificate = params
             .self_signed(&pair)
             .expect("fixed parameters and an Ed25519 key always make a certificate");
@@ -82,6 +83,35 @@ impl Authority {
             certificate,
             issuer: Issuer::new(params, pair),
         }
+    }
+
+    /// The start of the fingerprint in the CA's name.
+    pub(crate) fn id(&self) -> SecretId {
+        let fingerprint = digest::digest(&digest::SHA256, self.issuer.key().public_key_raw());
+        SecretId(
+            *fingerprint
+                .as_ref()
+                .first_chunk()
+                .expect("a hash has 32 bytes"),
+        )
+    }
+
+    /// Signs the certificate of an intermediate CA, with this URI as an alternative name.
+    pub(crate) fn delegate(
+        &self,
+        key: &NodeKey,
+        uri: String,
+        until: SystemTime,
+    ) -> CertificateDer<'static> {
+        let pair = key.pair();
+        let mut params = authority_params(&pair);
+        (params.not_after, params.serial_number) = (until.into(), None);
+        params.subject_alt_names = vec![SanType::URI(uri.try_into().expect("it is ASCII"))];
+        let signed = params.signed_by(&pair, &self.issuer);
+        signed
+            .expect("fixed parameters and an Ed25519 key always make a certificate")
+            .der()
+            .clone()
     }
 
     /// The CA's own certificate, the same on every node.
@@ -160,6 +190,21 @@ impl PublicKeyData for PublicKey {
     }
 }
 
+/// The description of the CA that has this key.
+fn authority_params(pair: &KeyPair) -> CertificateParams {
+    let fingerprint = digest::digest(&digest::SHA256, pair.public_key_raw());
+    let name = format!(
+        "rolecast mesh {}",
+        HEXLOWER.encode(&fingerprint.as_ref()[..8])
+    );
+    let mut params = validity(CertificateParams::default());
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.serial_number = Some(SerialNumber::from(1));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params
+}
+
 /// The seed of the CA's key.
 fn ca_seed(salt: &[u8], secret: &[u8]) -> [u8; 32] {
     let mut seed = [0; 32];
@@ -182,17 +227,23 @@ fn validity(mut params: CertificateParams) -> CertificateParams {
 
 /// The roles to which a certificate restricts its node. A restriction that cannot be read allows nothing.
 pub(crate) fn may_of(certificate: &CertificateDer<'_>) -> May {
-    let Ok(certificate) = webpki::EndEntityCert::try_from(certificate) else {
-        return May::nothing();
-    };
-    let Some(hex) = (certificate.valid_uri_names()).find_map(|uri| uri.strip_prefix(MAY_URI))
-    else {
-        return May::ALL;
-    };
-    let text = HEXLOWER.decode(hex.as_bytes()).ok();
-    let text = text.and_then(|text| String::from_utf8(text).ok());
-    let may = text.and_then(|text| May::parse(text.split_whitespace()).ok());
-    may.unwrap_or_else(May::nothing)
+    match uri_of(certificate, MAY_URI) {
+        Some(Some(text)) => May::parse(text.split_whitespace()).unwrap_or_else(|_| May::nothing()),
+        Some(None) => May::ALL,
+        None => May::nothing(),
+    }
+}
+
+/// The text behind this prefix in an alternative name of the subject, if there is one; `None` if it cannot be read.
+#[expect(clippy::option_option, reason = "unreadable is not absent")]
+pub(crate) fn uri_of(certificate: &CertificateDer<'_>, prefix: &str) -> Option<Option<String>> {
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
+    match (certificate.valid_uri_names()).find_map(|uri| uri.strip_prefix(prefix)) {
+        Some(hex) => String::from_utf8(HEXLOWER.decode(hex.as_bytes()).ok()?)
+            .ok()
+            .map(Some),
+        None => Some(None),
+    }
 }
 
 /// A restriction is an alternative name of the subject: this, and the roles with blanks between them, in hexadecimal.

@@ -140,7 +140,7 @@ impl Transport {
         });
         let endpoint = fresh.flatten().unwrap_or_else(|| self.endpoint.clone());
         let connecting = endpoint
-            .connect_with(config, addr, tls::SERVER_NAME)
+            .connect_with(config, addr, &self.shared.trust.server_name())
             .map_err(|error| Problem::Unreachable(error.to_string()));
         let to = Remote {
             addr,
@@ -149,6 +149,11 @@ impl Transport {
         };
         let dial = dial(self.shared.clone(), connecting, to);
         self.shared.tasks.spawn(dial.in_current_span());
+    }
+
+    /// Closes a link if its credential is revoked or has expired, or if its CA is not trusted any more.
+    pub fn review(&self, link: &crate::Link) {
+        link.review(&self.shared.trust);
     }
 
     /// The executor of the transport's tasks, which the driver may use too.
@@ -261,7 +266,13 @@ async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>
     let most = shared.limits.handshakes_max;
     let handshakes = Arc::new(Semaphore::new(most));
     let guests = Arc::new(Guests::default());
+    // A process with a credential only dials.
+    let is_deaf = shared.trust.may().is_guest();
     while let Some(incoming) = endpoint.accept().await {
+        if is_deaf {
+            incoming.ignore();
+            continue;
+        }
         let Ok(permit) = handshakes.clone().try_acquire_owned() else {
             shared.tally.overloaded.up();
             incoming.refuse();
@@ -350,7 +361,16 @@ async fn dial(shared: Arc<Shared>, connecting: Result<Connecting, Problem>, to: 
         Ok(Some(announced)) => announced.start(),
         Ok(None) => tracing::debug!(%addr, "dial ended: there is another connection to that node"),
         Err(problem) => {
-            let why = problem.as_dial_error();
+            let why = match problem.as_dial_error() {
+                DialError::AnotherMesh if shared.trust.may().is_guest() => DialError::RefusedByPeer(
+                    "the credential is of another mesh or of a retired secret, or that node's release knows no credentials".to_owned(),
+                ),
+                // TLS's own words change with every second, and speak of a certificate.
+                DialError::RefusedByPeer(why) if shared.trust.may().is_guest() && why.starts_with("it has expired") => {
+                    DialError::RefusedByPeer("the credential has expired, by that node's clock".to_owned())
+                }
+                why => why,
+            };
             shared.tally.dials_failed.up();
             log_failed_dial(&shared, addr, &why);
             shared.queue.push(TransportEvent::DialFailed { addr, why });

@@ -34,14 +34,7 @@ impl NodeKey {
     /// The private key as PKCS#8 in PEM, to be kept where only this node can read it.
     #[must_use]
     pub fn to_pkcs8_pem(&self) -> String {
-        let text = BASE64.encode(&self.pkcs8);
-        let mut pem = String::from("-----BEGIN PRIVATE KEY-----\n");
-        for line in text.as_bytes().chunks(PEM_LINE) {
-            pem.extend(line.iter().map(|&byte| char::from(byte)));
-            pem.push('\n');
-        }
-        pem.push_str("-----END PRIVATE KEY-----\n");
-        pem
+        pem("PRIVATE KEY", &self.pkcs8)
     }
 
     /// Reads what [`NodeKey::to_pkcs8_pem`] or `openssl genpkey -algorithm ed25519` wrote.
@@ -85,6 +78,16 @@ impl fmt::Debug for NodeKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("NodeKey(hidden)")
     }
+}
+
+/// One block of PEM.
+pub(crate) fn pem(label: &str, der: &[u8]) -> String {
+    let mut pem = format!("-----BEGIN {label}-----\n");
+    for line in BASE64.encode(der).as_bytes().chunks(PEM_LINE) {
+        pem.extend(line.iter().map(|&byte| char::from(byte)));
+        pem.push('\n');
+    }
+    pem + "-----END " + label + "-----\n"
 }
 
 /// What precedes the 32 bytes of an Ed25519 private key in PKCS#8 (RFC 8410, section 7).

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::mem;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::Duration;
@@ -11,14 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, SendDatagramError, SendStream, VarInt};
 use rolecast_membership::{May, NodeId};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
 
-use crate::authority::may_of;
 use crate::counters::Tally;
 use crate::event::{LinkEnd, StreamKind};
 use crate::peers::Alive;
 use crate::problem::code;
 use crate::shared::{Shared, lock};
+use crate::tls;
+use crate::trust::Trust;
 use crate::writer::Writer;
 
 /// One connection to one node; cheap to clone.
@@ -32,6 +34,10 @@ struct Inner {
     peer: NodeId,
     addr: SocketAddr,
     connection: Connection,
+    may: May,
+    opened_at: UnixTime,
+    /// The generation of this node's trust against which the peer's chain was last verified.
+    verified: AtomicU64,
     send_queue: Mutex<SendQueue>,
     /// Present from the start of the link until its writer's end.
     writer: Mutex<Option<Writer>>,
@@ -121,12 +127,16 @@ impl Link {
         peer: NodeId,
         addr: SocketAddr,
         connection: Connection,
+        may: May,
     ) -> Self {
         Link(Arc::new(Inner {
             id: shared.next_link(),
             peer,
             addr,
             connection,
+            may,
+            opened_at: UnixTime::now(),
+            verified: AtomicU64::new(0),
             send_queue: Mutex::default(),
             writer: Mutex::default(),
             unflushed: shared.unflushed.clone(),
@@ -149,10 +159,29 @@ impl Link {
     /// The roles to which the peer's certificate restricts it.
     #[must_use]
     pub fn may(&self) -> May {
-        let chain = self.0.connection.peer_identity();
-        let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
-        let certificate = chain.as_ref().and_then(|chain| chain.first());
-        certificate.map_or_else(May::nothing, may_of)
+        self.0.may.clone()
+    }
+
+    /// Closes the link if the peer's credential has ended, or this node has ceased to trust its CA.
+    pub(crate) fn review(&self, trust: &Trust) {
+        let generation = trust.generation();
+        let is_stale = self.0.verified.swap(generation, Ordering::Relaxed) != generation;
+        let is_trusted = || {
+            tls::is_signed_by(
+                &chain_of(&self.0.connection),
+                &trust.material().roots,
+                self.0.opened_at,
+            )
+        };
+        if let Some(why) = trust.objection(&self.0.may) {
+            tracing::warn!(peer = %self.peer(), addr = %self.addr(), %why, "link closed");
+            self.close_now(code::REFUSED, &why, LinkEnd::ClosedHere);
+        } else if is_stale && !is_trusted() {
+            // A peer that has the current secret is back with the next handshake.
+            let why = "it was opened with a secret or a CA that is not trusted any more";
+            tracing::info!(peer = %self.peer(), addr = %self.addr(), why, "link closed");
+            self.close_now(code::REFUSED, why, LinkEnd::ClosedHere);
+        }
     }
 
     /// The peer's address.
@@ -286,6 +315,14 @@ impl Link {
         }
         why
     }
+}
+
+/// The peer's certificates, which TLS has verified.
+pub(crate) fn chain_of(connection: &Connection) -> Vec<CertificateDer<'static>> {
+    let chain = connection
+        .peer_identity()
+        .and_then(|chain| chain.downcast().ok());
+    chain.map_or_else(Vec::new, |chain| *chain)
 }
 
 impl Alive for Link {

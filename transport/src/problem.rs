@@ -12,6 +12,8 @@ pub(crate) enum Problem {
     Connection(ConnectionError),
     /// The peer broke the protocol above QUIC.
     Violation(String),
+    /// The peer's credential is revoked, has expired, or is none.
+    Refused(String),
     /// The setup took too long.
     TimedOut,
     /// Another node than the expected one answered.
@@ -44,6 +46,8 @@ pub(crate) mod code {
     pub(crate) const VIOLATION: VarInt = VarInt::from_u32(0x1_0004);
     /// The peer did not get ready in time.
     pub(crate) const TIMED_OUT: VarInt = VarInt::from_u32(0x1_0005);
+    /// The peer's credential or secret is not valid any more.
+    pub(crate) const REFUSED: VarInt = VarInt::from_u32(0x1_0008);
     /// The whole transport is closing.
     pub(crate) const CLOSING: VarInt = VarInt::from_u32(0x1_0006);
 }
@@ -53,6 +57,7 @@ impl Problem {
     pub(crate) fn to_peer(&self) -> (VarInt, String) {
         match self {
             Problem::Violation(what) => (code::VIOLATION, what.clone()),
+            Problem::Refused(why) => (code::REFUSED, why.clone()),
             Problem::NotExpected(_) => (code::NOT_EXPECTED, "another node was expected".into()),
             Problem::SameKey { same_process } => {
                 let code = if *same_process {
@@ -90,6 +95,12 @@ impl Problem {
     pub(crate) fn as_dial_error(&self) -> DialError {
         match self {
             Problem::Violation(what) => DialError::Violation(what.clone()),
+            Problem::Refused(why) => DialError::CertificateRefused(why.clone()),
+            Problem::Connection(ConnectionError::ApplicationClosed(close))
+                if close.error_code == code::REFUSED =>
+            {
+                DialError::RefusedByPeer(clean(&String::from_utf8_lossy(&close.reason)))
+            }
             Problem::TimedOut => DialError::TimedOut,
             Problem::NotExpected(found) => DialError::NotExpected { found: *found },
             Problem::SameKey { same_process: true } => DialError::Myself,
@@ -116,6 +127,7 @@ impl Problem {
     pub(crate) fn as_refusal(&self) -> Option<RefusalReason> {
         match self {
             Problem::Violation(what) => Some(RefusalReason::Violation(what.clone())),
+            Problem::Refused(why) => Some(RefusalReason::Certificate(why.clone())),
             Problem::TimedOut | Problem::Connection(ConnectionError::TimedOut) => {
                 Some(RefusalReason::TimedOut)
             }

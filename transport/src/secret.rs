@@ -5,6 +5,9 @@ use std::str::FromStr;
 
 use data_encoding::{BASE32_NOPAD, DecodeKind};
 
+use rolecast_membership::SecretId;
+
+use crate::authority::Authority;
 use crate::entropy;
 
 /// The secret that all nodes of a mesh share: every process that has it can join, and read and send everything.
@@ -45,6 +48,59 @@ pub enum ParseSecretError {
         "the last character of the mesh secret is not one that a secret ends with; was it mistyped?"
     )]
     LastCharacter,
+    /// The text has more than two secrets.
+    #[error("a secret file has one secret, or two while they are rotated; this one has {0} lines")]
+    TooMany(usize),
+}
+
+/// The content of a secret file: one secret, or two while the secret is rotated, each on a line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MeshSecrets {
+    /// The secret with which a node signs its own certificate.
+    pub signing: MeshSecret,
+    /// A second secret, which a node trusts too.
+    pub other: Option<MeshSecret>,
+}
+
+impl MeshSecrets {
+    /// The secrets, the signing one first.
+    pub fn iter(&self) -> impl Iterator<Item = &MeshSecret> {
+        std::iter::once(&self.signing).chain(&self.other)
+    }
+}
+
+impl From<MeshSecret> for MeshSecrets {
+    fn from(signing: MeshSecret) -> Self {
+        MeshSecrets {
+            signing,
+            other: None,
+        }
+    }
+}
+
+impl fmt::Display for MeshSecrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Vec::from_iter(self.iter().map(ToString::to_string)).join("\n"))
+    }
+}
+
+impl FromStr for MeshSecrets {
+    type Err = ParseSecretError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let lines: Vec<&str> = text.lines().filter(|line| !trim(line).is_empty()).collect();
+        match (text.parse::<MeshSecret>(), &lines[..]) {
+            (Err(_), [first, second]) if second.to_ascii_lowercase().contains(PREFIX) => {
+                let (signing, other) = (first.parse()?, second.parse()?);
+                let other = Some(other).filter(|other| *other != signing);
+                Ok(MeshSecrets { signing, other })
+            }
+            (Err(_), [_, _, _, ..]) if lines.iter().all(|line| line.contains(PREFIX)) => {
+                Err(ParseSecretError::TooMany(lines.len()))
+            }
+            (single, _) => single.map(MeshSecrets::from),
+        }
+    }
 }
 
 impl MeshSecret {
@@ -58,6 +114,12 @@ impl MeshSecret {
     #[must_use]
     pub const fn from_bytes(bytes: [u8; SECRET_BYTES]) -> Self {
         MeshSecret(bytes)
+    }
+
+    /// Names the secret without revealing it.
+    #[must_use]
+    pub fn id(&self) -> SecretId {
+        Authority::derive(self).id()
     }
 
     /// The bytes that keys are derived from.
@@ -194,6 +256,25 @@ mod tests {
         ] {
             assert_eq!(text.parse::<MeshSecret>(), Err(error), "{text:?}");
         }
+    }
+
+    #[test]
+    fn a_file_has_one_secret_or_two() {
+        let [a, b] = [1, 2].map(|byte| MeshSecret::from_bytes([byte; 32]));
+        let parse = |text: String| text.parse::<MeshSecrets>().map(|it| (it.signing, it.other));
+        assert_eq!(
+            parse(format!("\u{feff}{a}\r\n\r\n{b}\r\n")),
+            Ok((a.clone(), Some(b.clone())))
+        );
+        assert_eq!(parse(format!("{a}\n{a}")), Ok((a.clone(), None)));
+        assert_eq!(
+            parse(format!("{a}\nrolecast1-aa")),
+            Err(ParseSecretError::Length(2))
+        );
+        assert_eq!(
+            parse(format!("{a}\n{b}\n{a}")),
+            Err(ParseSecretError::TooMany(3))
+        );
     }
 
     #[test]

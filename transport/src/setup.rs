@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream, WriteError};
-use rolecast_membership::NodeId;
-use rustls::pki_types::CertificateDer;
+use rolecast_membership::{May, NodeId};
+use rustls::pki_types::UnixTime;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
 use crate::event::{LinkEnd, TransportEvent};
-use crate::link::Link;
+use crate::link::{Link, chain_of};
 use crate::peers::{Peers, Proposal};
 use crate::preface::{MINOR, Preface};
 use crate::problem::{Problem, code};
@@ -61,7 +61,7 @@ impl Setup {
     }
 
     async fn settle(&self, expected: Option<NodeId>) -> Result<Option<AnnouncedLink>, Problem> {
-        let peer = peer_of(&self.connection)?;
+        let (peer, may) = self.identify()?;
         if expected.is_some_and(|expected| expected != peer) {
             return Err(Problem::NotExpected(peer));
         }
@@ -75,9 +75,9 @@ impl Setup {
         if peer == self.shared.node_id {
             Err(self.meet_oneself(control).await)
         } else if decides {
-            self.decide(peer, [control, data, bulk]).await
+            self.decide(peer, may, [control, data, bulk]).await
         } else {
-            self.follow(peer, [control, data, bulk]).await
+            self.follow(peer, may, [control, data, bulk]).await
         }
     }
 
@@ -85,6 +85,7 @@ impl Setup {
     async fn decide(
         &self,
         peer: NodeId,
+        may: May,
         sends: [SendStream; 3],
     ) -> Result<Option<AnnouncedLink>, Problem> {
         let mut control = self.connection.accept_uni().await?;
@@ -93,7 +94,7 @@ impl Setup {
             attempt: theirs.attempt,
             oldest: theirs.oldest,
         };
-        let link = self.link(peer);
+        let link = self.link(peer, may);
         let ours = self.preface(Proposal::default());
         let mut peers = self.peers()?;
         let decision = peers.decide(peer, proposal, theirs.instance, link.clone());
@@ -105,13 +106,14 @@ impl Setup {
     async fn follow(
         &self,
         peer: NodeId,
+        may: May,
         mut sends: [SendStream; 3],
     ) -> Result<Option<AnnouncedLink>, Problem> {
         let proposed = Proposed::new(&self.shared, peer);
         self.preface(proposed.proposal).write(&mut sends[0]).await?;
         let mut control = self.connection.accept_uni().await?;
         let theirs = Preface::read(&mut control).await?;
-        let link = self.link(peer);
+        let link = self.link(peer, may);
         let attempt = proposed.proposal.attempt;
         let mut peers = self.peers()?;
         let replaced = peers.accepted(peer, attempt, theirs.instance, link.clone());
@@ -189,8 +191,21 @@ impl Setup {
         }
     }
 
-    fn link(&self, peer: NodeId) -> Link {
-        Link::new(&self.shared, peer, self.addr, self.connection.clone())
+    fn link(&self, peer: NodeId, may: May) -> Link {
+        Link::new(&self.shared, peer, self.addr, self.connection.clone(), may)
+    }
+
+    /// The peer's id and its restriction, from its certificates.
+    fn identify(&self) -> Result<(NodeId, May), Problem> {
+        let (chain, trust) = (chain_of(&self.connection), &self.shared.trust);
+        let none = || Problem::Violation("it shows no certificate".to_owned());
+        let peer = node_id_of(chain.first().ok_or_else(none)?).map_err(Problem::Violation)?;
+        let invalid = || Problem::Refused("its chain is not that of a valid credential".to_owned());
+        let may = trust.may_of(&chain, UnixTime::now()).ok_or_else(invalid)?;
+        match trust.objection(&may) {
+            Some(why) => Err(Problem::Refused(why)),
+            None => Ok((peer, may)),
+        }
     }
 }
 
@@ -226,17 +241,6 @@ fn close_replaced(replaced: Option<Link>) {
         tracing::info!(peer = %link.peer(), link = link.id(), "link replaced by another connection to the same node");
         link.close_replaced();
     }
-}
-
-/// The peer's id, from its certificate, which TLS has checked.
-fn peer_of(connection: &Connection) -> Result<NodeId, Problem> {
-    let chain = connection
-        .peer_identity()
-        .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let certificate = chain.as_ref().and_then(|chain| chain.first());
-    let certificate =
-        certificate.ok_or_else(|| Problem::Violation("it shows no certificate".to_owned()))?;
-    node_id_of(certificate).map_err(Problem::Violation)
 }
 
 /// Control goes first; data has QUIC's default, 0.

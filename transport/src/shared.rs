@@ -18,11 +18,13 @@ use crate::log_lines::LogLines;
 use crate::packet_sizes::PacketSizes;
 use crate::peers::Peers;
 use crate::queue::Queue;
+use crate::trust::Trust;
 use crate::writer::flush_link;
 
 /// What all tasks of one transport share.
 pub(crate) struct Shared {
     pub(crate) node_id: NodeId,
+    pub(crate) trust: Trust,
     pub(crate) instance: u64,
     pub(crate) limits: Limits,
     pub(crate) tasks: Tasks,
@@ -49,6 +51,7 @@ impl Shared {
         let node_id = config.trust.node_id();
         Shared {
             node_id,
+            trust: config.trust.clone(),
             instance: config.instance,
             limits: config.limits.clone(),
             tasks,

@@ -3,9 +3,10 @@
 //! Resumption would let a peer in without showing its certificate again, expired or not; links are long-lived, so it would save little.
 //! Certificates are checked against the machine's wall clock, since that is the clock that they are written for.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use rolecast_membership::SecretId;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::ring::cipher_suite::{
@@ -13,15 +14,15 @@ use rustls::crypto::ring::cipher_suite::{
 };
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert,
     WebPkiClientVerifier,
 };
 use rustls::sign::CertifiedKey;
 use rustls::{
-    CertificateError, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore,
-    SignatureScheme, version,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, InconsistentKeys,
+    RootCertStore, SignatureScheme, version,
 };
 
 use crate::trust::{Trust, TrustError};
@@ -38,7 +39,7 @@ pub(crate) fn client_config(trust: &Trust, alpn: &[u8]) -> Result<QuicClientConf
         .map_err(|why| why.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(NodeVerifier::new(trust)))
-        .with_client_cert_resolver(trust.presented());
+        .with_client_cert_resolver(Arc::new(trust.clone()));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
     QuicClientConfig::try_from(config).map_err(|why| why.to_string())
@@ -49,8 +50,8 @@ pub(crate) fn server_config(trust: &Trust, alpn: &[u8]) -> Result<QuicServerConf
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|why| why.to_string())?
-        .with_client_cert_verifier(client_verifier(trust)?)
-        .with_cert_resolver(trust.presented());
+        .with_client_cert_verifier(Arc::new(NodeVerifier::new(trust)))
+        .with_cert_resolver(Arc::new(trust.clone()));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -119,12 +120,11 @@ pub(crate) fn check_own_chain(trust: &Trust, now: UnixTime) -> Result<(), TrustE
         };
         TrustError::NotTrusted(words.to_owned())
     };
-    let (own, intermediates) = trust
-        .chain()
+    let material = trust.material();
+    let (own, intermediates) = (material.presented.cert)
         .split_first()
         .ok_or(TrustError::NoCertificate)?;
-    client_verifier(trust)
-        .map_err(TrustError::NotTrusted)?
+    NodeVerifier::new(trust)
         .verify_client_cert(own, intermediates, now)
         .map_err(refused)?;
     let name = ServerName::try_from(SERVER_NAME).expect("the name is a valid one");
@@ -134,11 +134,23 @@ pub(crate) fn check_own_chain(trust: &Trust, now: UnixTime) -> Result<(), TrustE
     Ok(())
 }
 
-fn client_verifier(trust: &Trust) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    WebPkiClientVerifier::builder_with_provider(trust.roots().clone(), provider())
-        .clear_root_hint_subjects()
-        .build()
-        .map_err(|why| why.to_string())
+/// Whether one of these CAs vouches for a chain at this time.
+pub(crate) fn is_signed_by(
+    chain: &[CertificateDer<'_>],
+    roots: &RootCertStore,
+    at: UnixTime,
+) -> bool {
+    let algorithms = provider().signature_verification_algorithms.all;
+    let verify = |own| {
+        let own = ParsedCertificate::try_from(own)?;
+        verify_server_cert_signed_by_trust_anchor(&own, roots, &chain[1..], at, algorithms)
+    };
+    chain.first().is_some_and(|own| verify(own).is_ok())
+}
+
+/// The server name with which a dialler asks for a certificate by this secret.
+pub(crate) fn server_name(secret: SecretId) -> String {
+    format!("s{secret}.{SERVER_NAME}")
 }
 
 /// Ring's algorithms, with the fastest cipher first: AES-128 costs about a quarter less than AES-256 per byte.
@@ -163,14 +175,14 @@ fn provider() -> Arc<CryptoProvider> {
 /// A mesh trusts the keys that a CA vouches for, at any address, and a dialler that expects a particular node compares the key's hash.
 #[derive(Debug)]
 struct NodeVerifier {
-    roots: Arc<RootCertStore>,
+    trust: Trust,
     provider: Arc<CryptoProvider>,
 }
 
 impl NodeVerifier {
     fn new(trust: &Trust) -> Self {
         NodeVerifier {
-            roots: trust.roots().clone(),
+            trust: trust.clone(),
             provider: provider(),
         }
     }
@@ -187,7 +199,7 @@ impl ServerCertVerifier for NodeVerifier {
     ) -> Result<ServerCertVerified, Error> {
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
-            &self.roots,
+            &self.trust.material().roots,
             intermediates,
             now,
             self.provider.signature_verification_algorithms.all,
@@ -222,33 +234,61 @@ impl ServerCertVerifier for NodeVerifier {
     }
 }
 
-/// The certificate that this node presents, as client and as server. It can be replaced while the node runs.
-#[derive(Debug)]
-pub(crate) struct Presented(RwLock<Arc<CertifiedKey>>);
-
-impl Presented {
-    pub(crate) fn new(key: CertifiedKey) -> Self {
-        Presented(RwLock::new(Arc::new(key)))
+/// Checks a dialling node's certificate against the CAs that are trusted at that moment.
+impl ClientCertVerifier for NodeVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
     }
 
-    pub(crate) fn replace(&self, with: &Presented) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = with.current();
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let roots = Arc::clone(&self.trust.material().roots);
+        WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&self.provider))
+            .build()
+            .map_err(|why| Error::General(why.to_string()))?
+            .verify_client_cert(end_entity, intermediates, now)
     }
 
-    fn current(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        ServerCertVerifier::verify_tls12_signature(self, message, cert, dss)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        ServerCertVerifier::verify_tls13_signature(self, message, cert, dss)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ServerCertVerifier::supported_verify_schemes(self)
     }
 }
 
-impl ResolvesServerCert for Presented {
-    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
+impl ResolvesServerCert for Trust {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let material = self.material();
+        Some(Arc::clone(match &material.alternative {
+            Some((name, key)) if hello.server_name() == Some(name) => key,
+            _ => &material.presented,
+        }))
     }
 }
 
-impl ResolvesClientCert for Presented {
+impl ResolvesClientCert for Trust {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
+        Some(Arc::clone(&self.material().presented))
     }
 
     fn has_certs(&self) -> bool {

@@ -1,32 +1,62 @@
-//! This node's credentials, and the CAs that it trusts.
+//! This node's certificate, and the CAs that it trusts.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::SystemTime;
 
 use ring::digest;
-use rolecast_membership::NodeId;
+use rolecast_membership::{CredentialId, CredentialInfo, May, NodeId, SecretId};
 use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::sign::CertifiedKey;
 
 use crate::attach::Admission;
-use crate::authority::Authority;
+use crate::authority::{Authority, may_of};
+use crate::credential::{self, Credential};
 use crate::key::NodeKey;
-use crate::secret::MeshSecret;
+use crate::secret::{MeshSecret, MeshSecrets};
 use crate::tls;
 
 /// This node's certificate and key, and the CAs that it trusts; cheap to clone.
+///
+/// Everything but the key can be replaced while the node runs.
 #[derive(Clone)]
 pub struct Trust(Arc<Inner>);
 
 struct Inner {
     node_id: NodeId,
-    /// This node's certificate, then whatever links it to a root.
-    chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    roots: Arc<RootCertStore>,
-    /// What handshakes present: `chain` and `key`, until a certificate is renewed.
-    presented: Arc<tls::Presented>,
+    material: RwLock<Arc<Material>>,
+    /// How often the material has been replaced.
+    generation: AtomicU64,
+    revoked: RwLock<BTreeSet<CredentialId>>,
+}
+
+/// What handshakes present and accept.
+pub(crate) struct Material {
+    /// This node's certificate, then whatever links it to a root.
+    pub(crate) presented: Arc<CertifiedKey>,
+    /// A certificate by the secret that does not sign, for the guests that ask for it under this server name.
+    pub(crate) alternative: Option<(String, Arc<CertifiedKey>)>,
+    /// All CAs that handshakes accept.
+    pub(crate) roots: Arc<RootCertStore>,
+    /// Those among them that sign credentials.
+    issuers: RootCertStore,
+    secrets: Vec<SecretId>,
+    source: Source,
+}
+
+#[derive(Clone)]
+enum Source {
+    Secrets(MeshSecrets),
+    /// Certificates, with the text of the CA file.
+    Files(String),
+    /// A credential, and the secret that it was made with.
+    Credential(May, SecretId),
+    Other,
 }
 
 /// Why keys or certificates cannot be used.
@@ -64,13 +94,66 @@ impl Trust {
     /// The mesh's CA follows from the secret alone, so it is the same on every node, and each node signs its own certificate with it.
     #[must_use]
     pub fn from_secret(secret: &MeshSecret, key: &NodeKey) -> Self {
-        let authority = Authority::derive(secret);
+        Trust::from_secrets(&secret.clone().into(), key)
+    }
+
+    /// Trust in every node that has one of the secrets, and in the credentials that were made with them.
+    #[must_use]
+    pub fn from_secrets(secrets: &MeshSecrets, key: &NodeKey) -> Self {
+        const READABLE: &str = "a certificate made here can be read here";
+        let meshes: Vec<Authority> = secrets.iter().map(Authority::derive).collect();
+        let (mut roots, mut issuers) = (RootCertStore::empty(), RootCertStore::empty());
+        for (secret, mesh) in secrets.iter().zip(&meshes) {
+            roots.add(mesh.certificate()).expect(READABLE);
+            issuers
+                .add(Authority::of_credentials(secret).certificate())
+                .expect(READABLE);
+        }
+        roots.extend(issuers.roots.iter().cloned());
+        let der = key.der().into();
+        let certify =
+            |mesh: &Authority| tls::certified_key(&[mesh.issue(key)], &der).expect(READABLE);
+        let material = Material {
+            alternative: (meshes.get(1))
+                .map(|it| (tls::server_name(it.id()), Arc::new(certify(it)))),
+            issuers,
+            secrets: meshes.iter().map(Authority::id).collect(),
+            source: Source::Secrets(secrets.clone()),
+            ..Material::new(certify(&meshes[0]), roots)
+        };
+        Trust::of(material, der).expect(READABLE)
+    }
+
+    /// Trust that a credential gives to a key.
+    ///
+    /// # Errors
+    /// The credential has expired, or is damaged.
+    pub fn from_credential(credential: &Credential, key: &NodeKey) -> Result<Self, TrustError> {
+        let unusable = |why| TrustError::Unusable {
+            what: "the credential",
+            why,
+        };
+        if let Ok(ago) = credential.expires().elapsed() {
+            return Err(unusable(format!(
+                "it expired {} s ago, if this machine's clock is right; have a new one made with `rolecast credential new`",
+                ago.as_secs()
+            )));
+        }
         let mut roots = RootCertStore::empty();
         roots
-            .add(authority.certificate())
-            .expect("a certificate made here can be read here");
-        Trust::assemble(vec![authority.issue(key)], key.der().into(), roots)
-            .expect("a certificate made here can be read here")
+            .add(credential.mesh_ca.clone())
+            .map_err(|why| unusable(why.to_string()))?;
+        let (chain, der) = (
+            [credential.sign(key), credential.certificate.clone()],
+            key.der().into(),
+        );
+        let may = May::of_credential(credential.info().clone());
+        let material = Material {
+            secrets: vec![credential.secret()],
+            source: Source::Credential(may, credential.secret()),
+            ..Material::new(tls::certified_key(&chain, &der)?, roots)
+        };
+        Trust::of(material, der)
     }
 
     /// Trust in every node whose certificate is signed by one of the CAs in `ca_pem`, directly or through intermediates in its chain.
@@ -90,7 +173,12 @@ impl Trust {
         roots
             .add(Authority::of_key(&key).certificate())
             .expect("a certificate made here can be read here");
-        let trust = Trust::assemble(chain, key, roots)?;
+        own_id(&chain)?;
+        let material = Material {
+            source: Source::Files(ca_pem.to_owned()),
+            ..Material::new(tls::certified_key(&chain, &key)?, roots)
+        };
+        let trust = Trust::of(material, key)?;
         match (tls::check_own_chain(&trust, now), left_out) {
             (Err(TrustError::NotTrusted(why)), Some(left_out)) => {
                 Err(TrustError::NotTrusted(format!("{why}; {left_out}")))
@@ -104,6 +192,10 @@ impl Trust {
     /// # Errors
     /// The certificates are malformed, or not for this key.
     pub fn from_admission(admission: &Admission, key: &NodeKey) -> Result<Self, TrustError> {
+        Trust::admitted(admission, key.der().into())
+    }
+
+    fn admitted(admission: &Admission, key: PrivateKeyDer<'static>) -> Result<Self, TrustError> {
         let mut roots = RootCertStore::empty();
         for ca in &admission.cas {
             roots
@@ -113,48 +205,154 @@ impl Trust {
                     why: why.to_string(),
                 })?;
         }
-        Trust::assemble(
-            vec![admission.certificate.clone().into()],
-            key.der().into(),
-            roots,
-        )
+        let presented = tls::certified_key(&[admission.certificate.clone().into()], &key)?;
+        let material = Material {
+            secrets: admission.secrets.clone(),
+            ..Material::new(presented, roots)
+        };
+        Trust::of(material, key)
     }
 
-    /// Presents a later certificate for the same key in all further handshakes; open links stay.
+    /// Uses a later admission of the same key in all further handshakes.
     ///
     /// # Errors
     /// The certificate is for another key or of another mesh; the former one stays in use.
     pub fn renew(&self, admission: &Admission) -> Result<(), TrustError> {
-        let chain = vec![admission.certificate.clone().into()];
-        let roots = RootCertStore::clone(self.roots());
-        let renewed = Trust::assemble(chain, self.key().clone_key(), roots)?;
+        let renewed = Trust::admitted(admission, self.key().clone_key())?;
         tls::check_own_chain(&renewed, UnixTime::now())?;
-        self.0.presented.replace(&renewed.0.presented);
-        Ok(())
+        // Each step of a rotation keeps one CA.
+        let (old, new) = (self.material(), renewed.material());
+        if !new
+            .roots
+            .roots
+            .iter()
+            .any(|ca| old.roots.roots.contains(ca))
+        {
+            return Err(TrustError::NotTrusted("it is of another mesh".to_owned()));
+        }
+        self.replace(&renewed).map(drop)
     }
 
-    pub(crate) fn presented(&self) -> Arc<tls::Presented> {
-        Arc::clone(&self.0.presented)
+    /// Uses the certificate and the CAs of `with` in all further handshakes; returns whether they differ.
+    ///
+    /// [`Transport::review`](crate::Transport::review) closes the links that they do not cover.
+    ///
+    /// # Errors
+    /// It is for another key, or is a credential with fewer rights; nothing has changed.
+    pub fn replace(&self, with: &Trust) -> Result<bool, TrustError> {
+        let unusable = |what, why: &str| {
+            Err(TrustError::Unusable {
+                what,
+                why: why.to_owned(),
+            })
+        };
+        if with.node_id() != self.node_id() {
+            return unusable(
+                "the private key",
+                "the key is the node's identity, so another one needs a restart",
+            );
+        }
+        if !self.may().is_within(&with.may()) {
+            return unusable(
+                "the credential",
+                "it has fewer rights than the one in use, which needs a restart",
+            );
+        }
+        let (old, new) = (self.material(), with.material());
+        if old.presented.cert == new.presented.cert && old.roots.roots == new.roots.roots {
+            return Ok(false);
+        }
+        *self
+            .0
+            .material
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = new;
+        self.0.generation.fetch_add(1, Ordering::SeqCst);
+        Ok(true)
+    }
+
+    /// Signs a certificate that ends at `until` for an attached process; `None` if this node is attached itself or has a credential.
+    #[must_use]
+    pub fn admit(
+        &self,
+        key: [u8; 32],
+        until: SystemTime,
+        may: &May,
+    ) -> Option<(NodeId, Admission)> {
+        let material = self.material();
+        match &material.source {
+            Source::Secrets(secrets) => {
+                let (id, mut admission) =
+                    Authority::derive(&secrets.signing).admit(key, until, may);
+                let other = secrets.other.iter().map(Authority::derive);
+                admission
+                    .cas
+                    .extend(other.map(|it| it.certificate().to_vec()));
+                admission.secrets.clone_from(&material.secrets);
+                Some((id, admission))
+            }
+            Source::Files(ca_pem) => Some(
+                Authority::vouching(ca_pem, self.key())
+                    .ok()?
+                    .admit(key, until, may),
+            ),
+            Source::Credential(..) | Source::Other => None,
+        }
+    }
+
+    /// Refuses these credentials, instead of those that were refused so far.
+    pub fn set_revoked(&self, revoked: BTreeSet<CredentialId>) {
+        *self
+            .0
+            .revoked
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = revoked;
+    }
+
+    /// What a peer may do, by the chain that TLS has verified at this time; `None` if it is neither a node's nor a guest's.
+    pub(crate) fn may_of(&self, chain: &[CertificateDer<'static>], at: UnixTime) -> Option<May> {
+        let material = self.material();
+        match chain {
+            [_, _, ..] if !material.issuers.is_empty() => {
+                credential::verified(chain, &material.issuers, at).map(May::of_credential)
+            }
+            _ => chain.first().map(may_of),
+        }
+    }
+
+    /// Why a peer's credential is not valid any more, if it is not.
+    pub(crate) fn objection(&self, may: &May) -> Option<String> {
+        let CredentialInfo { id, name, .. } = may.credential()?;
+        let revoked = self
+            .0
+            .revoked
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        let state = match revoked.contains(id) {
+            true => "has been revoked",
+            false if id.expires_unix_s() <= UnixTime::now().as_secs() => "has expired",
+            false => return None,
+        };
+        Some(format!("the credential {name} {state}"))
     }
 
     /// Puts the parts together; does not ask whether the roots vouch for the chain.
+    #[cfg(test)]
     pub(crate) fn assemble(
-        chain: Vec<CertificateDer<'static>>,
+        chain: &[CertificateDer<'static>],
         key: PrivateKeyDer<'static>,
         roots: RootCertStore,
     ) -> Result<Self, TrustError> {
-        let own = chain.first().ok_or(TrustError::NoCertificate)?;
-        let node_id = node_id_of(own).map_err(|why| TrustError::Unusable {
-            what: "the certificate",
-            why,
-        })?;
-        let presented = Arc::new(tls::Presented::new(tls::certified_key(&chain, &key)?));
+        Trust::of(Material::new(tls::certified_key(chain, &key)?, roots), key)
+    }
+
+    fn of(material: Material, key: PrivateKeyDer<'static>) -> Result<Self, TrustError> {
         Ok(Trust(Arc::new(Inner {
-            node_id,
-            chain,
+            node_id: own_id(&material.presented.cert)?,
             key,
-            roots: Arc::new(roots),
-            presented,
+            material: RwLock::new(Arc::new(material)),
+            generation: AtomicU64::new(0),
+            revoked: RwLock::default(),
         })))
     }
 
@@ -164,20 +362,70 @@ impl Trust {
         self.0.node_id
     }
 
-    /// This node's certificate, then whatever links it to a root.
-    pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
-        &self.0.chain
+    /// The mesh secrets that this node trusts, the signing one first.
+    #[must_use]
+    pub fn secrets(&self) -> Vec<SecretId> {
+        self.material().secrets.clone()
+    }
+
+    /// What this node's credential allows; everything, if it has none.
+    #[must_use]
+    pub fn may(&self) -> May {
+        match &self.material().source {
+            Source::Credential(may, _) => may.clone(),
+            _ => May::ALL,
+        }
+    }
+
+    /// A number that rises with every replacement.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.0.generation.load(Ordering::SeqCst)
+    }
+
+    /// The name under which this node dials. A guest names the one secret whose certificates it can verify.
+    pub(crate) fn server_name(&self) -> String {
+        match &self.material().source {
+            Source::Credential(_, secret) => tls::server_name(*secret),
+            _ => tls::SERVER_NAME.to_owned(),
+        }
+    }
+
+    pub(crate) fn material(&self) -> Arc<Material> {
+        Arc::clone(
+            &self
+                .0
+                .material
+                .read()
+                .unwrap_or_else(PoisonError::into_inner),
+        )
     }
 
     /// This node's private key.
     pub(crate) fn key(&self) -> &PrivateKeyDer<'static> {
         &self.0.key
     }
+}
 
-    /// The CAs that this node trusts.
-    pub(crate) fn roots(&self) -> &Arc<RootCertStore> {
-        &self.0.roots
+impl Material {
+    fn new(presented: CertifiedKey, roots: RootCertStore) -> Self {
+        Material {
+            presented: Arc::new(presented),
+            alternative: None,
+            roots: Arc::new(roots),
+            issuers: RootCertStore::empty(),
+            secrets: Vec::new(),
+            source: Source::Other,
+        }
     }
+}
+
+fn own_id(chain: &[CertificateDer<'static>]) -> Result<NodeId, TrustError> {
+    let own = chain.first().ok_or(TrustError::NoCertificate)?;
+    node_id_of(own).map_err(|why| TrustError::Unusable {
+        what: "the certificate",
+        why,
+    })
 }
 
 impl fmt::Debug for Trust {

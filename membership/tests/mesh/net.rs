@@ -542,6 +542,7 @@ impl Net {
 
     pub(crate) fn carry_out(&mut self, from: usize, output: Output) {
         match output {
+            Output::Moved { .. } | Output::Refused(..) => unreachable!("no node is restricted"),
             Output::Event(event) => {
                 // A driver stops a node that is superseded.
                 let superseded = matches!(*event, Event::Superseded(_));

@@ -115,6 +115,27 @@ impl Address {
         }
     }
 
+    /// Fails if this node's credential may not send here, so that waiting for a holder is of no use.
+    pub(crate) fn check_right(&self, members: &[MemberInfo]) -> Result<(), Failure> {
+        let own = members
+            .iter()
+            .find(|it| it.link == rolecast::LinkState::Myself);
+        let name = if self.place.of_service {
+            "*"
+        } else {
+            &self.name
+        };
+        match own.and_then(|own| own.credential.as_ref()) {
+            Some(credential) if !credential.rights.allow(rolecast::Right::Send, name) => {
+                Err(Failure::failed(format!(
+                    "the credential lacks the right to send to {name}, and may send to {}: have one made with --send '{name}'",
+                    credential.rights.list(rolecast::Right::Send)
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Whether one holder is preferred to another.
     pub(crate) fn has_preference(&self) -> bool {
         self.place.prefer_site.is_some()

@@ -3,6 +3,7 @@
 use clap::{ArgAction, Parser, Subcommand};
 
 use crate::bench::BenchArgs;
+use crate::credential::CredentialArgs;
 use crate::demo::{ActorArgs, DemoArgs};
 use crate::electors::ElectorsArgs;
 use crate::kept::{KeptArgs, ResultArgs};
@@ -92,7 +93,9 @@ pub(crate) enum Command {
     Reload(HostOptions),
     /// Make the key with which programs are changed from other machines
     Operator(OperatorArgs),
-    /// Make the secret of a new mesh
+    /// Make, show and revoke credentials, which let a client in with limited rights
+    Credential(CredentialArgs),
+    /// Make the secret of a new mesh, or rotate it
     Secret(SecretArgs),
     /// Measure how fast messages and requests go between processes on this machine
     Bench(BenchArgs),

@@ -84,6 +84,8 @@ impl ConfigFile {
         let certificates = &mut file.trust.certificates;
         for relative in [
             &mut file.trust.secret_file,
+            &mut file.trust.credential,
+            &mut file.http.tokens,
             &mut certificates.ca,
             &mut certificates.cert,
             &mut certificates.key,
@@ -142,6 +144,8 @@ impl ConfigFile {
             "cert" => self.trust.certificates.cert = Some(typed(key, value, TEXT)?),
             "key" => self.trust.certificates.key = Some(typed(key, value, TEXT)?),
             "secret-file" => self.trust.secret_file = Some(typed(key, value, TEXT)?),
+            "credential" => self.trust.credential = Some(typed(key, value, TEXT)?),
+            "http-tokens" => self.http.tokens = Some(typed(key, value, TEXT)?),
             "site" => self.site = Some(typed(key, value, TEXT)?),
             "host" => self.host = Some(typed(key, value, TEXT)?),
             "service" => self.service = Some(typed(key, value, TEXT)?),
@@ -254,12 +258,13 @@ const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
 pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 29] = [
+pub(crate) const KEYS: [&str; 31] = [
     "advertise",
     "attach",
     "attach-users",
     "ca",
     "cert",
+    "credential",
     "elector",
     "host",
     "http",
@@ -268,6 +273,7 @@ pub(crate) const KEYS: [&str; 29] = [
     "http-key",
     "http-public-url",
     "http-token-file",
+    "http-tokens",
     "instance",
     "key",
     "labels",
@@ -312,6 +318,8 @@ mod tests {
             advertise = "10.0.0.1:7400"
             seeds = ["10.0.0.2:7400"]
             secret-file = "mesh.secret"
+            credential = "shop.credential"
+            http-tokens = "tokens.toml"
             ca = "ca.pem"
             cert = "node.pem"
             key = "node.key"

@@ -18,6 +18,9 @@ pub(crate) struct HttpOptions {
     /// The file with the token that every request has to bring; needed where other machines reach the address
     #[arg(id = "http_token_file", long = "http-token-file", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
+    /// A TOML file with further tokens: a table for each, with `token` and the lists `send` and `hold`
+    #[arg(id = "http_tokens", long = "http-tokens", value_name = "FILE")]
+    pub(crate) tokens: Option<PathBuf>,
     /// Serve HTTPS with this certificate, in PEM
     #[arg(id = "http_cert", long = "http-cert", value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
@@ -43,6 +46,7 @@ impl HttpOptions {
         HttpOptions {
             address: self.address.or(file.address),
             token_file: self.token_file.or(file.token_file),
+            tokens: self.tokens.or(file.tokens),
             cert: certificates.0,
             key: certificates.1,
             public_url: self.public_url.or(file.public_url),
@@ -53,7 +57,7 @@ impl HttpOptions {
     /// Checks everything that can be checked before anything runs, and begins to collect metrics if HTTP is wanted.
     pub(crate) fn settings(self, expects_others: bool) -> Result<Option<Settings>, Failure> {
         let Some(address) = self.address else {
-            let file = self.token_file.or(self.cert).or(self.key);
+            let file = self.token_file.or(self.tokens).or(self.cert).or(self.key);
             return match file.is_some() || self.public_url.is_some() {
                 true => Err(Failure::usage(
                     "no address says where HTTP is served: pass --http HOST:PORT, such as 127.0.0.1:7480",
@@ -73,6 +77,12 @@ impl HttpOptions {
         let address = address_of(&address);
         check_address("--http", &address)?;
         let token = self.token_file.as_deref().map(read_token).transpose()?;
+        let tokens = self
+            .tokens
+            .as_deref()
+            .map(crate::http_tokens::read)
+            .transpose()?;
+        let tokens = tokens.unwrap_or_default();
         let public_url = self.public_url.map(|url| url.parse()).transpose();
         let public_url =
             public_url.map_err(|why| Failure::usage(format!("--http-public-url: {why}")))?;
@@ -80,6 +90,7 @@ impl HttpOptions {
         Ok(Some(Settings {
             address,
             token,
+            tokens,
             certificate,
             public_url,
             expects_others,
@@ -124,7 +135,7 @@ fn read_token(path: &Path) -> Result<String, Failure> {
 }
 
 /// A shorter token can be guessed.
-const TOKEN_BYTES_MIN: usize = 16;
+pub(crate) const TOKEN_BYTES_MIN: usize = 16;
 
 #[cfg(test)]
 mod tests {

@@ -14,6 +14,7 @@ mod claims;
 mod config_file;
 mod config_programs;
 mod config_text;
+mod credential;
 mod daemon;
 mod daemon_config;
 mod demo;
@@ -23,6 +24,7 @@ mod electors;
 mod failure;
 mod headers;
 mod http;
+mod http_tokens;
 mod human;
 mod in_one_order;
 mod in_order;
@@ -126,6 +128,7 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
         Command::Revert(args) => programs::change(&args, Action::Revert, output),
         Command::Reload(daemon) => programs::reload(&daemon, output),
         Command::Operator(args) => operator::run(args, output),
+        Command::Credential(args) => credential::run(args, output),
         Command::Secret(args) => secret::run(args, output),
         Command::Bench(args) => bench::run(args, output),
     }

@@ -127,7 +127,7 @@ fn show(members: &[MemberInfo], node: &Node, output: &Output) -> Result<(), Fail
 
 fn render(members: &[MemberInfo], node: &Node) -> String {
     let heads = [
-        "id", "address", "site", "service", "roles", "state", "link", "rtt",
+        "id", "address", "site", "service", "roles", "state", "link", "rtt", "secrets",
     ];
     let mut table = Table::with_heads(heads);
     for member in members {
@@ -169,7 +169,17 @@ fn row(member: &MemberInfo) -> Vec<Cell> {
         state,
         link,
         Cell::plain(rtt).right(),
+        or_dash(&secrets(member)),
     ]
+}
+
+/// The secrets that a member trusts, the signing one first, and the name of its credential.
+fn secrets(member: &MemberInfo) -> String {
+    let ids = Vec::from_iter(member.secrets.iter().map(ToString::to_string)).join(",");
+    match &member.credential {
+        Some(credential) => format!("{ids} (credential {})", credential.name.escape_debug()),
+        None => ids,
+    }
 }
 
 /// Members that are not reached after this long are shown as unreachable.

@@ -327,7 +327,8 @@ const EXAMPLES: &str = "Examples:
         roles = [\"db:master\"]
       (further keys: site, host, service, instance, labels, state-dir, profile,
       links-max, elector, store, store-max, http, http-token-file, http-cert,
-      http-key, http-public-url, and ca, cert, key instead of secret-file;
+      http-key, http-tokens, http-public-url, and credential or ca, cert, key
+      instead of secret-file;
       relative paths start at the file's directory)
       With programs in the file, the node starts, watches and replaces them:
         [program.resize]

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use rolecast::{Limits, Node, NodeBuilder, Profile, StartError};
-use rolecast_host::{Mesh, Signer, find_socket};
+use rolecast_host::{Mesh, find_socket};
 use serde::Deserialize;
 
 use crate::config_file::ConfigFile;
+use crate::credential::CREDENTIAL_FILE_VARIABLE;
 use crate::daemon_config::DaemonConfig;
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
@@ -29,6 +30,9 @@ pub(crate) struct NodeOptions {
     /// The file with the mesh secret, from `rolecast secret new` [env: ROLECAST_SECRET_FILE; or the secret itself: ROLECAST_SECRET]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// Instead of the secret: a file from `rolecast credential new`, with limited rights [env: ROLECAST_CREDENTIAL_FILE]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["secret_file", "ca", "cert", "key"])]
+    credential: Option<PathBuf>,
     #[command(flatten)]
     certificates: CertificateFiles,
     /// Read what neither flags nor environment set from this TOML file; its keys are named like the flags
@@ -170,12 +174,18 @@ impl NodeOptions {
     /// The socket to attach at, if neither flags nor environment name a seed or a secret.
     fn daemon_socket(&self, file: &ConfigFile, part: Part) -> Option<PathBuf> {
         let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-        let by_flags = !self.seeds.is_empty() || self.secret_file.is_some();
+        let by_flags =
+            !self.seeds.is_empty() || self.secret_file.is_some() || self.credential.is_some();
         if part == Part::Daemon
             || by_flags
-            || [SEED_VARIABLE, SECRET_VARIABLE, SECRET_FILE_VARIABLE]
-                .iter()
-                .any(is_set)
+            || [
+                SEED_VARIABLE,
+                SECRET_VARIABLE,
+                SECRET_FILE_VARIABLE,
+                CREDENTIAL_FILE_VARIABLE,
+            ]
+            .iter()
+            .any(is_set)
         {
             return None;
         }
@@ -243,7 +253,7 @@ impl NodeOptions {
         }
         let certificate = match &trust {
             Trust::Certificates { key, .. } => Some(key.clone()),
-            Trust::Secret(_) | Trust::Daemon(_) => None,
+            Trust::Secret(_) | Trust::Credential(_) | Trust::Daemon(_) => None,
         };
         // A process that may not read the key cannot lock it either.
         let key = certificate.or_else(|| Some(own.state_dir.as_ref()?.join("node.key")));
@@ -278,6 +288,7 @@ impl NodeOptions {
     ) -> Result<Trust, Failure> {
         let flags = TrustFiles {
             secret_file: self.secret_file.clone(),
+            credential: self.credential.clone(),
             certificates: self.certificates.clone(),
         };
         let trust = Trust::choose(flags.clone(), &variable, file.trust.clone())?;
@@ -314,7 +325,9 @@ impl NodeOptions {
         for seed in &seeds {
             check_seed(seed, said_in)?;
         }
-        if seeds.is_empty() && matches!(part, Part::Visitor(_)) {
+        let has_credential = self.credential.is_some()
+            || variable(CREDENTIAL_FILE_VARIABLE).is_some_and(|it| !it.is_empty());
+        if seeds.is_empty() && (has_credential || matches!(part, Part::Visitor(_))) {
             return Err(Failure::usage(format!(
                 "no seed says where the mesh is: pass --seed HOST:PORT, the address of any of its nodes, or set {SEED_VARIABLE}"
             )));
@@ -362,25 +375,16 @@ impl Settings {
 
     /// What a daemon with these settings tells the processes that attach.
     pub(crate) fn mesh(&self) -> Result<Mesh, Failure> {
-        let read = |path: &PathBuf| {
-            let unread = |error| Failure::usage(format!("cannot read {}: {error}", path.display()));
-            std::fs::read_to_string(path).map_err(unread)
-        };
-        let signer = match &self.trust {
-            Trust::Secret(source) => Signer::of_secret(&source.read()?.secret),
-            Trust::Certificates { ca, key, .. } => {
-                Signer::of_certificates(&read(ca)?, &read(key)?).map_err(Failure::usage)?
-            }
-            Trust::Daemon(_) => {
-                return Err(Failure::usage("a daemon cannot attach to another one"));
-            }
-        };
+        if matches!(self.trust, Trust::Credential(_) | Trust::Daemon(_)) {
+            return Err(Failure::usage(
+                "a daemon needs the mesh secret or a certificate of its own",
+            ));
+        }
         let profile = self
             .profile
             .to_possible_value()
             .map(|value| value.get_name().to_owned());
         Ok(Mesh {
-            signer,
             seeds: self.seeds.clone(),
             profile: profile.unwrap_or_default(),
         })

@@ -115,6 +115,9 @@ fn sentence(addr: SocketAddr, why: &DialError) -> Option<String> {
         DialError::AnotherMesh => format!(
             "the node at {addr} is of another mesh: pass the secret that its nodes have with --secret-file, or the address of a node of this mesh with --seed"
         ),
+        DialError::RefusedByPeer(why) if why.contains("credential") => {
+            format!("the node at {addr} refuses this process: {why}")
+        }
         DialError::RefusedByPeer(why) => format!(
             "the node at {addr} refuses the certificate in --cert: {why}; have the mesh's authority sign another one"
         ),

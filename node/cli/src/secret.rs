@@ -2,15 +2,16 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use rolecast::MeshSecret;
+use rolecast::{MeshSecret, MeshSecrets};
 use serde_json::json;
 
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::secret_source::{SECRET_FILE_VARIABLE, SecretSource};
 
 /// What `rolecast secret` is told.
 #[derive(Debug, Args)]
@@ -28,11 +29,110 @@ enum SecretCommand {
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
+    /// Rotation, step 1: add a new secret to the file, which nodes then trust but do not sign with
+    #[command(after_help = ROTATION)]
+    Add(FileArgs),
+    /// Rotation, step 2: sign with the second secret, and go on trusting the first
+    #[command(after_help = ROTATION)]
+    Promote(FileArgs),
+    /// Rotation, step 3: remove the secret that does not sign, which ends its credentials too
+    #[command(after_help = ROTATION)]
+    Retire(FileArgs),
+    /// Show the ids of the file's secrets, as `rolecast members` lists them
+    Show(FileArgs),
+}
+
+#[derive(Debug, Args)]
+struct FileArgs {
+    /// The secret file [env: ROLECAST_SECRET_FILE]
+    #[arg(long, alias = "secret-file", value_name = "FILE")]
+    file: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
+    let (FileArgs { file }, step): (_, fn(MeshSecrets) -> Step) = match args.command {
+        SecretCommand::New { out } => return generate(out, output),
+        SecretCommand::Add(args) => (args, add),
+        SecretCommand::Promote(args) => (args, promote),
+        SecretCommand::Retire(args) => (args, retire),
+        SecretCommand::Show(args) => (args, |secrets| Ok((secrets, ""))),
+    };
+    let named = || std::env::var_os(SECRET_FILE_VARIABLE).filter(|it| !it.is_empty());
+    let path = file.or_else(|| named().map(PathBuf::from));
+    let path = path.ok_or_else(|| Failure::usage("name the secret file with --file"))?;
+    let (before, shown) = (
+        SecretSource::File(path.clone()).read()?.secrets,
+        path.display(),
+    );
+    let (after, next) =
+        step(before.clone()).map_err(|why| Failure::usage(format!("{shown} {why}")))?;
+    if after != before {
+        replace(&path, &after)
+            .map_err(|error| Failure::failed(format!("{shown} cannot be written: {error}")))?;
+    }
+    let ids = Vec::from_iter(after.iter().map(|secret| secret.id().to_string()));
+    if output.is_json() {
+        return output
+            .object(&json!({ "event": "secrets", "file": shown.to_string(), "secrets": ids }));
+    }
+    let other = ids.get(1).map(|id| format!(", and trusts {id} too"));
+    output.line(format_args!(
+        "{shown} signs with {}{}",
+        ids[0],
+        other.unwrap_or_default()
+    ))?;
+    if !next.is_empty() {
+        let ids = ids.join(",");
+        output.note(format_args!("copy the file to every machine; when `rolecast members` shows {ids} for all nodes, {next}"));
+    }
+    Ok(())
+}
+
+/// The secrets after a step and what follows it, or what is wrong with the file.
+type Step = Result<(MeshSecrets, &'static str), &'static str>;
+
+fn add(secrets: MeshSecrets) -> Step {
+    if secrets.other.is_some() {
+        return Err("has two secrets already: go on with `rolecast secret promote` or `retire`");
+    }
+    let other = Some(MeshSecret::generate());
+    Ok((
+        MeshSecrets { other, ..secrets },
+        "run `rolecast secret promote`",
+    ))
+}
+
+fn promote(secrets: MeshSecrets) -> Step {
+    let (signing, other) = (secrets.other.ok_or(ONLY_ONE)?, Some(secrets.signing));
+    Ok((
+        MeshSecrets { signing, other },
+        "give clients new credentials and run `rolecast secret retire`",
+    ))
+}
+
+fn retire(secrets: MeshSecrets) -> Step {
+    secrets.other.ok_or(ONLY_ONE)?;
+    Ok((secrets.signing.into(), "the rotation is complete"))
+}
+
+/// Replaces a file's content in one step, and keeps its owner and its permissions.
+fn replace(path: &Path, secrets: &MeshSecrets) -> io::Result<()> {
+    let path = path.canonicalize()?;
+    let (before, mut draft) = (path.metadata()?, path.clone().into_os_string());
+    draft.push(format!(".{}.new", std::process::id()));
+    let draft = PathBuf::from(draft);
+    write_new(&draft, secrets)?;
+    let finish = || {
+        std::os::unix::fs::chown(&draft, Some(before.uid()), Some(before.gid()))?;
+        std::fs::set_permissions(&draft, before.permissions())?;
+        std::fs::File::open(&draft)?.sync_all()?;
+        std::fs::rename(&draft, &path)
+    };
+    finish().inspect_err(|_| drop(std::fs::remove_file(&draft)))
 }
 
 /// Makes a secret.
-pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
-    let SecretCommand::New { out } = args.command;
+fn generate(out: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
     let secret = MeshSecret::generate();
     match out {
         Some(path) => {
@@ -79,6 +179,13 @@ fn not_written(path: &Path, error: &io::Error) -> Failure {
 
 /// Read and written by the owner, closed to everyone else.
 const OWNER_ONLY: u32 = 0o600;
+
+const ONLY_ONE: &str = "has only one secret: a rotation begins with `rolecast secret add`";
+
+const ROTATION: &str =
+    "A rotation has three steps: add, promote, retire. Run each on one machine, copy the file
+to all others, and wait until `rolecast members` shows the change for every node.
+Nodes read the file again by themselves.";
 
 const EXAMPLES: &str = "Examples:
   rolecast secret new --out mesh.secret

@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use rolecast::{MeshSecret, ParseSecretError};
+use rolecast::{MeshSecrets, ParseSecretError};
 
 use crate::failure::Failure;
 use crate::lines::is_utf_16;
@@ -27,8 +27,8 @@ pub(crate) enum SecretSource {
 /// A secret, and what its owner should hear about it.
 #[derive(Debug)]
 pub(crate) struct FoundSecret {
-    /// The secret.
-    pub(crate) secret: MeshSecret,
+    /// The secret, or two while it is rotated.
+    pub(crate) secrets: MeshSecrets,
     /// One sentence, if something about its keeping is unwise.
     pub(crate) warning: Option<String>,
 }
@@ -65,8 +65,8 @@ impl SecretSource {
         match self {
             SecretSource::File(path) => read_file(path),
             SecretSource::Variable(text) => match text.parse() {
-                Ok(secret) => Ok(FoundSecret {
-                    secret,
+                Ok(secrets) => Ok(FoundSecret {
+                    secrets,
                     warning: None,
                 }),
                 Err(error) => Err(Failure::usage(format!(
@@ -95,12 +95,13 @@ fn read_file(path: &Path) -> Result<FoundSecret, Failure> {
             "the secret file {shown} is text in UTF-16: save it as UTF-8, for instance with `iconv -f UTF-16 -t UTF-8`"
         )));
     }
-    let secret = String::from_utf8_lossy(&bytes).parse::<MeshSecret>();
-    let secret = secret.map_err(|error| {
+    let secrets = String::from_utf8_lossy(&bytes).parse::<MeshSecrets>();
+    let secrets = secrets.map_err(|error| {
         Failure::usage(match error {
             ParseSecretError::Empty => format!(
                 "the secret file {shown} is empty; copy the mesh's secret into it, or make a new one with `rolecast secret new`"
             ),
+            _ if bytes.starts_with(b"# Rolecast credential") => format!("{shown} is a credential and not a secret; a process joins with it through --credential"),
             error => format!("the secret file {shown} holds no mesh secret: {error}"),
         })
     })?;
@@ -109,7 +110,7 @@ fn read_file(path: &Path) -> Result<FoundSecret, Failure> {
             "every user of this machine can read the secret file {shown}; run `chmod 600 {shown}`"
         )
     });
-    Ok(FoundSecret { secret, warning })
+    Ok(FoundSecret { secrets, warning })
 }
 
 /// What is in the file, as far as a secret can be long, and its permissions.

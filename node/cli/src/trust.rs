@@ -1,10 +1,11 @@
-//! How a node proves that it belongs to the mesh: with the mesh secret, or with certificates.
+//! How a node proves that it belongs to the mesh: with the mesh secret, a credential or certificates.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use rolecast::NodeBuilder;
 
+use crate::credential::{self, CREDENTIAL_FILE_VARIABLE};
 use crate::failure::Failure;
 use crate::human;
 use crate::secret_source::SecretSource;
@@ -28,6 +29,8 @@ pub(crate) struct CertificateFiles {
 pub(crate) enum Trust {
     /// It knows the mesh secret.
     Secret(SecretSource),
+    /// It has the credential in this file.
+    Credential(PathBuf),
     /// It has a certificate.
     Certificates {
         /// Whom it believes.
@@ -46,6 +49,8 @@ pub(crate) enum Trust {
 pub(crate) struct TrustFiles {
     /// The file with the mesh secret.
     pub(crate) secret_file: Option<PathBuf>,
+    /// The file with a credential.
+    pub(crate) credential: Option<PathBuf>,
     /// The files of a certificate.
     pub(crate) certificates: CertificateFiles,
 }
@@ -62,10 +67,24 @@ impl Trust {
         if flags.certificates.is_any() {
             return flags.certificates.complete("flags");
         }
+        // A credential in the environment goes over a secret there, because it allows less.
+        let named = variable(CREDENTIAL_FILE_VARIABLE)
+            .filter(|path| !path.is_empty() && flags.secret_file.is_none());
+        if let Some(file) = flags.credential.or(named.map(PathBuf::from)) {
+            return Ok(Trust::Credential(file));
+        }
         let from_flag_or_environment =
             SecretSource::from_flag_or_environment(flags.secret_file, variable)?;
         if let Some(source) = from_flag_or_environment {
             return Ok(Trust::Secret(source));
+        }
+        if let Some(file) = configured.credential {
+            return match configured.secret_file.is_some() || configured.certificates.is_any() {
+                true => Err(Failure::usage(
+                    "the configuration file names a credential and a secret or certificate: a node has one of them",
+                )),
+                false => Ok(Trust::Credential(file)),
+            };
         }
         match (configured.secret_file, configured.certificates.is_any()) {
             (Some(_), true) => Err(Failure::usage(
@@ -85,8 +104,17 @@ impl Trust {
         match self {
             Trust::Secret(source) => {
                 let found = source.read()?;
-                Ok((builder.secret(found.secret), found.warning))
+                // The node reads a file again when it changes, but a pipe can be read only once.
+                let builder = match source {
+                    SecretSource::File(path) if path.is_file() => builder.secret_file(path),
+                    _ => builder.secret(found.secrets),
+                };
+                Ok((builder, found.warning))
             }
+            Trust::Credential(path) => match credential::read(path)? {
+                _ if path.is_file() => Ok((builder.credential_file(path), None)),
+                credential => Ok((builder.credential(credential), None)),
+            },
             Trust::Daemon(socket) => Ok((builder.attach_to(socket), None)),
             Trust::Certificates { ca, cert, key } => {
                 Ok((builder.certificate_files(ca, cert, key), None))
@@ -107,6 +135,7 @@ impl Trust {
         };
         match self {
             Trust::Secret(SecretSource::File(file)) => format!(" --secret-file {}", path(file)),
+            Trust::Credential(file) => format!(" --credential {}", path(file)),
             Trust::Secret(SecretSource::Variable(_)) | Trust::Daemon(_) => String::new(),
             Trust::Certificates { ca, .. } => {
                 format!(" --ca {} --cert FILE --key FILE", path(ca))
@@ -117,7 +146,7 @@ impl Trust {
     /// What the other nodes need besides those flags.
     pub(crate) fn needed_by_others(&self) -> Option<&'static str> {
         match self {
-            Trust::Secret(SecretSource::File(_)) | Trust::Daemon(_) => None,
+            Trust::Secret(SecretSource::File(_)) | Trust::Credential(_) | Trust::Daemon(_) => None,
             Trust::Secret(SecretSource::Variable(_)) => {
                 Some("with the same secret in ROLECAST_SECRET")
             }

@@ -152,6 +152,7 @@ pub(crate) async fn find_holders(
     seeds: &[String],
     patience: Duration,
 ) -> Result<Vec<MemberInfo>, Failure> {
+    address.check_right(&view.node.members().await)?;
     let is_enough = |member: &MemberInfo| address.means(member) || address.is_started_by(member);
     let holds = |members: &[MemberInfo]| members.iter().any(is_enough);
     let members = view.settle(Instant::now() + patience, holds).await;

@@ -11,7 +11,8 @@ use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, 
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use rolecast::{
-    ElectorState, Filter, Headers, LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName,
+    CredentialId, ElectorState, Filter, Headers, LinkState, MemberInfo, MeshEvent, Node, NodeId,
+    Revocation, RoleName,
 };
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -292,6 +293,10 @@ impl Api {
                 let seats = self.node.recover_electors().await?;
                 object(&json!({ "event": "recovered", "seats": seats }))
             }
+            ["v1", "revocations", id] => {
+                query(&[])?;
+                self.revoke(id).await?
+            }
             ["v1", "programs", name, action] => {
                 query(&[])?;
                 object(&self.programs.change(name, action).await?)
@@ -435,11 +440,29 @@ impl Api {
                 let owners: Vec<Value> = owners.iter().map(describe::owner).collect();
                 object(&json!({ "owners": owners }))
             }
+            ["v1", "revocations"] => {
+                let revoked = self.node.revocations().await?;
+                object(
+                    &json!({ "revocations": Vec::from_iter(revoked.iter().map(describe::revocation)) }),
+                )
+            }
             ["v1", "programs"] => object(&self.programs.list().await?),
             ["v1", "programs", name] => object(&self.programs.one(name).await?),
             ["v1", "events"] => events(mesh_events(&self.node)),
             _ => return Err(Problem::not_found("there is nothing here")),
         })
+    }
+
+    async fn revoke(&self, id: &str) -> Result<Response<Body>, Problem> {
+        self.programs.authorize("credentials are revoked")?;
+        let id = id
+            .parse::<CredentialId>()
+            .map_err(|error| Problem::malformed(error.to_string()))?;
+        let revocation = Revocation::new(id, "");
+        let unconfirmed = self.node.revoke(revocation.clone()).await?.unconfirmed;
+        let mut answer = describe::revocation(&revocation);
+        answer["unconfirmed"] = unconfirmed.iter().map(|node| node.to_hex()).collect();
+        Ok(object(&answer))
     }
 
     /// The OpenAPI document, with the public URL as its server if there is one.
@@ -517,7 +540,7 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         [
             "v1",
             "openapi.json" | "node" | "members" | "roles" | "queues" | "electors" | "events"
-            | "owners" | "programs" | "clients",
+            | "owners" | "programs" | "clients" | "revocations",
         ]
         | ["v1", "roles" | "queues" | "programs", _] => "GET, HEAD",
         ["v1", "kept", rest @ ..] => return kept::methods(rest),
@@ -529,6 +552,7 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         | ["v1", "requests", _, "reply"]
         | ["v1", "claims", _, "renew"]
         | ["v1", "electors", "recover"]
+        | ["v1", "revocations", _]
         | ["v1", "queues", _, "jobs" | "take"]
         | ["v1", "programs", _, "start" | "stop" | "restart" | "revert"]
         | [

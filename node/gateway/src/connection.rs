@@ -148,7 +148,13 @@ impl Connection {
             _ if self.is_private => Err(Problem::no_instance()),
             // The page asks for the token itself.
             "/" => Ok(None),
-            _ => self.guard.check_token(&parts.headers).map(|()| None),
+            _ => match self.guard.limited(&parts.headers) {
+                Some(token) => token.authorize(parts).inspect_err(|problem| {
+                    tracing::warn!(client = %self.client, "refused over HTTP: {}", problem.refusal().unwrap_or("a malformed path"));
+                }),
+                None => self.guard.check_token(&parts.headers),
+            }
+            .map(|()| None),
         }
     }
 }

@@ -5,8 +5,9 @@ mod kept;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rolecast::{
-    ElectorInfo, ElectorState, Gap, Headers, LagReason, Lagged, LinkState, Liveness, LostReason,
-    MemberInfo, Message, OwnerInfo, QueueInfo, RoleName, Started,
+    CredentialInfo, ElectorInfo, ElectorState, Gap, Headers, LagReason, Lagged, LinkState,
+    Liveness, LostReason, MemberInfo, Message, OwnerInfo, QueueInfo, Revocation, Right, RoleName,
+    Started,
 };
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -48,11 +49,31 @@ pub fn member(member: &MemberInfo) -> Value {
     if let Some(daemon) = member.daemon {
         object["daemon"] = json!(daemon.to_hex());
     }
+    object["secrets"] = member.secrets.iter().map(ToString::to_string).collect();
+    if let Some(info) = &member.credential {
+        object["credential"] = credential(info);
+    }
     object["event"] = json!("member");
     object["state"] = json!(liveness(member.liveness));
     object["link"] = json!(link);
     object["rtt_ms"] = json!(rtt.map(|rtt| rtt.as_secs_f64() * 1_000.0));
     object
+}
+
+/// The public part of a credential.
+#[must_use]
+pub fn credential(info: &CredentialInfo) -> Value {
+    json!({
+        "id": info.id.to_string(), "name": info.name, "expires_unix_ms": info.id.expires_unix_s() * 1_000,
+        "send": info.rights.of(Right::Send), "hold": info.rights.of(Right::Hold),
+    })
+}
+
+/// A credential that is revoked.
+#[must_use]
+pub fn revocation(revocation: &Revocation) -> Value {
+    let Revocation { id, name, .. } = revocation;
+    json!({ "event": "revoked", "id": id.to_string(), "name": name, "expires_unix_ms": id.expires_unix_s() * 1_000 })
 }
 
 /// The name of a liveness state.

@@ -1,11 +1,15 @@
 //! Which requests are allowed: those of programs on this machine, those with the token, and those of the gateway's own page.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
 use ring::digest::{SHA256, digest};
 
 use crate::problem::Problem;
 use crate::public_url::PublicUrl;
+use crate::rights::Token;
 
 /// Tells which site a request comes from; browsers set it, and pages cannot.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -15,6 +19,8 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 pub(crate) struct Guard {
     /// The token's hash, so that the time of a comparison reveals nothing about the token.
     token: Option<[u8; 32]>,
+    /// The tokens with limited rights, by their hashes.
+    limited: Arc<BTreeMap<[u8; 32], Token>>,
     public_url: Option<PublicUrl>,
 }
 
@@ -22,8 +28,30 @@ impl Guard {
     pub(crate) fn new(token: Option<&str>, public_url: Option<PublicUrl>) -> Self {
         Guard {
             token: token.map(|token| hash(token.as_bytes())),
+            limited: Arc::default(),
             public_url,
         }
+    }
+
+    /// Accepts these tokens too, and no request without a token.
+    pub(crate) fn with_limited(self, tokens: &[Token]) -> Self {
+        let by_hash = tokens
+            .iter()
+            .map(|it| (hash(it.token.as_bytes()), it.clone()));
+        Guard {
+            limited: Arc::new(by_hash.collect()),
+            ..self
+        }
+    }
+
+    /// The token with limited rights that a request carries.
+    pub(crate) fn limited(&self, headers: &HeaderMap) -> Option<&Token> {
+        let given = bearer(headers).filter(|_| !self.limited.is_empty())?;
+        self.limited.get(&hash(given))
+    }
+
+    pub(crate) fn needs_token(&self) -> bool {
+        self.token.is_some() || !self.limited.is_empty()
     }
 
     /// Refuses cross-origin requests from browsers.
@@ -46,9 +74,7 @@ impl Guard {
         };
         // With a token, DNS rebinding gains an attacker nothing.
         let public = self.public_url.as_ref();
-        if self.token.is_none()
-            && !is_loopback(host)
-            && !public.is_some_and(|url| url.is_host(host))
+        if !self.needs_token() && !is_loopback(host) && !public.is_some_and(|url| url.is_host(host))
         {
             return refused(format!("the request is for the host {host:?}"));
         }
@@ -63,10 +89,10 @@ impl Guard {
 
     /// Refuses a request without the token, if there is one.
     pub(crate) fn check_token(&self, headers: &HeaderMap) -> Result<(), Problem> {
-        let Some(token) = self.token else {
+        if !self.needs_token() {
             return Ok(());
-        };
-        match bearer(headers).is_some_and(|given| hash(given) == token) {
+        }
+        match bearer(headers).is_some_and(|given| Some(hash(given)) == self.token) {
             true => Ok(()),
             false => Err(Problem::unauthorized()),
         }

@@ -1,7 +1,7 @@
 //! The mesh over HTTP: an API for programs in any language, a live page and metrics.
 //!
 //! [`Gateway`] serves what `docs/http.md` describes, for one [`rolecast::Node`], with nothing but the library's public interface.
-//! A request passes through these modules: `server` (listeners and their limits), `connection` and `guard` (authorization), `tenants` (which instance of a daemon's program it acts for), `api` (routing and the read-only resources), then `sending`, `submitting`, `queues` or `kept`.
+//! A request passes through these modules: `server` (listeners and their limits), `connection`, `guard` and `rights` (authorization), `tenants` (which instance of a daemon's program it acts for), `api` (routing and the read-only resources), then `sending`, `submitting`, `queues` or `kept`.
 //! State that outlives a request is kept in `readers` (roles held for event streams), `claims` (unique roles), `requests` (awaiting a reply), `jobs` (taken by workers) and `tickets` (jobs that no request waits for).
 
 mod api;
@@ -31,6 +31,7 @@ mod queues;
 mod readers;
 mod recorder;
 mod requests;
+mod rights;
 mod sending;
 mod server;
 mod socket;
@@ -43,5 +44,6 @@ pub mod units;
 pub use programs::{AskDaemon, LogRefusal};
 pub use public_url::PublicUrl;
 pub use recorder::collect_metrics;
+pub use rights::Token;
 pub use server::{Drain, Gateway, OpenError, Settings};
 pub use tenants::{Host, Tenant};

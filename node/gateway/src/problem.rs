@@ -338,6 +338,17 @@ impl From<RecoverError> for Problem {
     }
 }
 
+impl From<rolecast::RevokeError> for Problem {
+    fn from(error: rolecast::RevokeError) -> Self {
+        match error {
+            rolecast::RevokeError::Forbidden => {
+                Problem::new(StatusCode::FORBIDDEN, "not-allowed", error.to_string())
+            }
+            _ => Problem::busy(error.to_string()),
+        }
+    }
+}
+
 impl From<ReplyError> for Problem {
     fn from(error: ReplyError) -> Self {
         let (status, name) = match &error {

@@ -1,23 +1,21 @@
 //! Requests that were delivered as events and await a reply.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use rolecast::{Headers, ReplyError, Responder};
 use tokio::sync::oneshot;
 
-use crate::describe::unix_ms;
-
 /// The limit on waiting requests; more are refused.
 const REQUESTS_MAX: usize = 65_536;
 
-/// Returns an id that no earlier process has issued, so that a late reply cannot match another request.
+/// Returns a random id, so that a client with limited rights cannot guess it, and a late reply cannot match another request.
 pub(crate) fn next_id() -> u64 {
-    // This holds below a hundred ids a millisecond, and keeps ids exact in JSON.
-    static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(unix_ms() * 100));
-    NEXT.fetch_add(1, Ordering::Relaxed)
+    let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
+    let bytes = bytes.expect("an operating system without entropy can run no TLS");
+    // 53 bits are exact in JSON.
+    u64::from_le_bytes(bytes.expose()) >> 11
 }
 
 /// A reply, and the channel that reports whether it was sent.

@@ -48,6 +48,8 @@ pub struct Settings {
     pub address: String,
     /// The bearer token that requests must carry; without one, only this machine's programs may use the gateway.
     pub token: Option<String>,
+    /// Further tokens, each with its rights.
+    pub tokens: Vec<crate::Token>,
     /// The files of a certificate and its key, for HTTPS.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// The address under which a reverse proxy serves it.
@@ -115,6 +117,7 @@ impl Gateway {
         let Settings {
             address,
             token,
+            tokens,
             certificate,
             public_url,
             expects_others,
@@ -127,13 +130,14 @@ impl Gateway {
         };
         let socket = TcpListener::bind(address).await.map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
-        if token.is_none() && !address.ip().is_loopback() {
+        let guard = Guard::new(token.as_deref(), public_url.clone()).with_limited(tokens);
+        if !guard.needs_token() && !address.ip().is_loopback() {
             return Err(OpenError::NoToken { address });
         }
         let listener = Listener {
             socket,
             address,
-            guard: Guard::new(token.as_deref(), public_url.clone()),
+            guard,
             tls,
             is_private: false,
         };

@@ -68,7 +68,7 @@ impl Tenant {
 pub(crate) enum Scope {
     /// It sends, receives or names a node, which is the instance's own.
     Instance,
-    /// It changes programs, or recovers electors or a store, which an instance's token does not allow.
+    /// It changes programs, revokes a credential, or recovers electors or a store, which an instance's token does not allow.
     Operator,
     /// It is read-only.
     Anyone,
@@ -80,7 +80,7 @@ impl Scope {
         let segments: Vec<_> = segments.map_while(|part| decode(part).ok()).collect();
         match segments.iter().map(AsRef::as_ref).collect::<Vec<&str>>()[..] {
             ["v1", "programs", _, _, ..]
-            | ["v1", "electors", _, ..]
+            | ["v1", "electors" | "revocations", _, ..]
             | ["v1", "kept", "recover"] => Scope::Operator,
             ["v1", "roles" | "queues", _, _, ..]
             | [

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use nix::unistd::geteuid;
-use rolecast::{MeshSecret, Node, NodeId};
+use rolecast::{Node, NodeId};
 use rolecast_membership::May;
-use rolecast_transport::Authority;
+use rolecast_transport::Trust;
 use rolecast_transport::attach::Admission;
 
 use crate::guardian::service::find_user;
@@ -20,33 +20,10 @@ use crate::store::Run;
 /// What the daemon tells the processes that attach.
 #[derive(Debug)]
 pub struct Mesh {
-    /// What signs their certificates.
-    pub signer: Signer,
     /// The daemon's seeds.
     pub seeds: Vec<String>,
     /// The name of its profile.
     pub profile: String,
-}
-
-/// The authority that signs the certificates of attached processes.
-#[derive(Debug)]
-pub struct Signer(Authority);
-
-impl Signer {
-    /// The authority of the mesh, whose certificates every node accepts.
-    #[must_use]
-    pub fn of_secret(secret: &MeshSecret) -> Self {
-        Signer(Authority::derive(secret))
-    }
-
-    /// An authority whose certificates only the daemon with these files accepts.
-    ///
-    /// # Errors
-    /// The certificate or the key is invalid.
-    pub fn of_certificates(ca_pem: &str, key_pem: &str) -> Result<Self, String> {
-        let authority = Authority::vouching(ca_pem, key_pem);
-        authority.map(Signer).map_err(|error| error.to_string())
-    }
 }
 
 /// How a process identifies its node.
@@ -61,7 +38,8 @@ pub(crate) enum Identity {
 /// Admits processes to the mesh.
 #[derive(Debug)]
 pub(crate) struct Admissions {
-    authority: Authority,
+    /// Signs the certificates.
+    trust: Trust,
     /// The part of an admission that is the same for all processes.
     common: Admission,
     /// The users that may attach, besides those of programs.
@@ -102,10 +80,15 @@ impl Admissions {
             ..Admission::default()
         };
         Admissions {
-            authority: mesh.signer.0,
+            trust: node.trust(),
             common,
             users,
         }
+    }
+
+    /// A number that rises when the daemon's secrets or certificates change.
+    pub(crate) fn generation(&self) -> u64 {
+        self.trust.generation()
     }
 
     /// Whether a user may use the socket.
@@ -148,13 +131,16 @@ impl Admissions {
         };
         let (node, signed) = match identity {
             Identity::Key(key) => {
-                self.authority
-                    .admit(key, SystemTime::now() + CERTIFICATE_LIFETIME, &may)
+                let signed = self
+                    .trust
+                    .admit(key, SystemTime::now() + CERTIFICATE_LIFETIME, &may);
+                signed.ok_or("the daemon has neither a secret nor a certificate of its own")?
             }
             Identity::Node(node) => (node, Admission::default()),
         };
         let mut admission = Admission {
             cas: signed.cas,
+            secrets: signed.secrets,
             certificate: signed.certificate,
             is_vouched: signed.is_vouched,
             may,

@@ -123,6 +123,8 @@ struct Supervisor<R> {
     read_settings: R,
     programs: BTreeMap<String, Supervised>,
     admissions: Admissions,
+    /// The generation of the daemon's trust when certificates were last renewed.
+    trust_generation: u64,
     operators: watch::Sender<Vec<Operator>>,
     demand: Demand,
     /// The queues in which jobs waited, until the next step.
@@ -238,6 +240,7 @@ impl Daemon {
         );
         let mut supervisor = Supervisor {
             admissions: Admissions::new(&node, mesh, self.users).await,
+            trust_generation: 0,
             operators,
             demand: Demand::default(),
             backlogs: BTreeSet::new(),
@@ -549,13 +552,17 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
     }
 
     /// Sends a new certificate to the nodes that have not asked for one in time: their timers stall while the machine is suspended.
+    ///
+    /// All nodes get one when the daemon's secrets have changed.
     fn renew_certificates(&mut self) {
+        let generation = self.admissions.generation();
+        let has_changed = std::mem::replace(&mut self.trust_generation, generation) != generation;
         for attached in self.attached.values_mut() {
             let age = attached
                 .admitted_at
                 .elapsed()
                 .unwrap_or_else(|set_back| set_back.duration());
-            if age > CERTIFICATE_AGE_MAX
+            if (has_changed || age > CERTIFICATE_AGE_MAX)
                 && let Ok(Admitted { admission, .. }) =
                     self.admissions
                         .admit(&attached.peer, attached.identity, &self.programs)

@@ -37,7 +37,7 @@ mod store;
 mod tenants;
 mod versions;
 
-pub use admission::{Mesh, Signer};
+pub use admission::Mesh;
 pub use daemon::{Daemon, Event};
 pub use operator::{Operator, OperatorKey};
 pub use process::raise_file_limit;

@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{May, NodeId, Time};
+use rolecast_membership::{May, NodeId, Right, RoleName, Time};
 use rolecast_quorum::{
     Action, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, PeerMessage, Query, QueryId,
     QueryReply, Request, SEATS_MAX, Status,
@@ -343,7 +343,8 @@ impl<'a> ElectorTask<'a> {
             return;
         };
         let now = self.core.clock().now_with_sleep();
-        let may = self.core.rights_of(message.origin());
+        let from = message.origin();
+        let may = self.core.rights_of(from);
         let (payload, responder) = message.into_parts();
         let Some(responder) = responder else {
             let messages: Option<Vec<PeerMessage>> = decode(&payload).filter(|_| may.is_all());
@@ -353,7 +354,11 @@ impl<'a> ElectorTask<'a> {
             return;
         };
         // A malformed or forbidden query is refused when its responder is dropped.
-        let request = decode(&payload).filter(|request: &Request| allows(&may, &request.query));
+        let request = decode(&payload).filter(|request: &Request| {
+            let missing = missing_right(&may, &request.query);
+            missing.inspect(|(right, role)| self.core.log_refusal(from, *right, role));
+            missing.is_none() && (may.is_all() || is_its_own(from, &request.query))
+        });
         if let Some(request) = request {
             self.queries += 1;
             let id = QueryId(self.queries);
@@ -428,19 +433,34 @@ impl Leaving {
     }
 }
 
-/// Whether a process with these rights may send this query.
-fn allows(may: &May, query: &Query) -> bool {
+/// The right that a process lacks for this query, and the role.
+fn missing_right<'a>(may: &May, query: &'a Query) -> Option<(Right, &'a str)> {
+    let hold = |role: &'a RoleName| (!may.hold(role)).then_some((Right::Hold, role.as_str()));
     match query {
         Query::Execute { action, .. } => match action {
-            Action::Claim(role) | Action::Release(role) => may.hold(role),
-            Action::Append { channel, .. } => may.send_to(channel),
+            Action::Claim(role) | Action::Release(role) => hold(role),
+            Action::Append { channel, .. } => {
+                (!may.send_to(channel)).then_some((Right::Send, channel.as_str()))
+            }
         },
-        Query::Listen(listen) => listen.names().all(|role| may.hold(role)),
-        Query::Recover(_) => may.is_all(),
+        Query::Listen(listen) => listen.names().find_map(hold),
+        Query::Recover(_) => (!may.is_all()).then_some((Right::Hold, "an elector's seat")),
         Query::Register { .. }
         | Query::Renew(_)
         | Query::Owner(_)
         | Query::Owners(_)
-        | Query::Status => true,
+        | Query::Status => None,
+    }
+}
+
+/// Whether a query names no node but its sender.
+fn is_its_own(from: NodeId, query: &Query) -> bool {
+    match query {
+        Query::Register { node, .. } => *node == from,
+        Query::Renew(client) | Query::Execute { client, .. } => client.node == from,
+        Query::Listen(listen) => {
+            listen.listener.node == from && listen.client.is_none_or(|it| it.node == from)
+        }
+        Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) => true,
     }
 }

@@ -57,6 +57,9 @@ impl Detached {
     pub(super) fn retry(mut self: Box<Self>, worker: &Arc<WorkerState>) {
         if self.header.attempt < self.retries.attempts {
             let core = &worker.core;
+            if let Err(error) = core.check_sending(&worker.queue) {
+                return tracing::warn!(%error, "a failed job whose client does not wait is not retried");
+            }
             let pause = back_off(core, &self.retries.back_off, self.header.attempt);
             self.header.attempt += 1;
             let backlog = core.backlogs().of(core, &worker.queue);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName};
+use rolecast_membership::{BACKLOG_PREFIX, NodeId, Right, RoleName};
 use rolecast_protocol::{Gap, Pick};
 use rolecast_queue::{
     Demand, DispatchQuery, DispatchReply, Dispatcher, Grants, LONG_POLL_TIMEOUT, Predecessors,
@@ -157,6 +157,7 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
             // A malformed query is refused when its responder is dropped.
             if let (payload, Some(responder)) = message.into_parts()
                 && let Some(query) = decode::<DispatchQuery>(&payload)
+                && is_allowed(core, queue, from, &query)
             {
                 queries += 1;
                 responders.insert(QueryId(queries), responder);
@@ -170,6 +171,26 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
             }
         }
     }
+}
+
+/// A guest may query the dispatcher with either right, but only as a worker or as a client, respectively.
+fn is_allowed(core: &Core, queue: &RoleName, from: NodeId, query: &DispatchQuery) -> bool {
+    let may = core.rights_of(from);
+    let workers = || super::role(super::WORKER_PREFIX, queue);
+    let (right, is_allowed) = match query {
+        _ if !may.is_guest() => return true,
+        DispatchQuery::Status => return true,
+        DispatchQuery::Demand(_) | DispatchQuery::Locate(_) => {
+            (Right::Send, workers().is_ok_and(|it| may.send_to(&it)))
+        }
+        DispatchQuery::Report(..) | DispatchQuery::Release { .. } => {
+            (Right::Hold, workers().is_ok_and(|it| may.hold(&it)))
+        }
+    };
+    if !is_allowed {
+        core.log_refusal(from, right, queue.as_str());
+    }
+    is_allowed
 }
 
 /// Campaigns for the dispatcher's role and serves in it, until the worker has stopped.

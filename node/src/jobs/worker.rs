@@ -411,10 +411,22 @@ impl WorkerState {
         let (packet, Some(responder)) = message.into_parts() else {
             return;
         };
-        let Some((header, payload)) = unpack::<WorkerRequest>(&packet) else {
+        let Some((mut header, payload)) = unpack::<WorkerRequest>(&packet) else {
             return;
         };
+        let is_guest = || self.core.rights_of(from).is_guest();
         let (header, from, kept) = match header {
+            // A guest speaks in no other node's name.
+            WorkerRequest::Kept(..) if is_guest() => return,
+            WorkerRequest::Detached(_, ref mut retries)
+            | WorkerRequest::Adopt {
+                ref mut retries, ..
+            } => {
+                if is_guest() {
+                    retries.origin = from;
+                }
+                (header, from, None)
+            }
             WorkerRequest::Kept(header, origin, kept, fence) => {
                 if !self.lock().accepts_leader(fence) {
                     self.lock().on_arrived(header.is_granted);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_kept::{ConsumerId, DEFAULT_CONSUMER, KeeperStatus, Query, Reply, Trouble};
-use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName, RoleNameError};
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, Right, RoleName, RoleNameError};
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -58,6 +58,7 @@ pub(super) struct Probe {
 pub(super) fn checked_role(
     core: &Core,
     role: &Result<RoleName, RoleNameError>,
+    right: Right,
 ) -> Result<RoleName, KeptError> {
     let role = role.clone()?;
     if role.as_str().contains('*')
@@ -68,7 +69,10 @@ pub(super) fn checked_role(
             "messages are kept for one role: not for a pattern, a place, a service, a broadcast or a role of the library",
         ));
     }
-    core.check_sending(&role)?;
+    match right {
+        Right::Send => core.check_sending(&role)?,
+        Right::Hold => core.check_holding(&role).map_err(crate::NotSent::from)?,
+    }
     let name = DEFAULT_CONSUMER.to_owned();
     let consumer = ConsumerId { role, name };
     consumer.queue().map_err(KeptError::invalid)?;

@@ -105,7 +105,10 @@ impl IntoFuture for Subscribe {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let (role, name) = (checked_role(&self.core, &self.role)?, self.name);
+            let (role, name) = (
+                checked_role(&self.core, &self.role, crate::Right::Hold)?,
+                self.name,
+            );
             let consumer = ConsumerId { role, name };
             let queue = consumer.queue().map_err(KeptError::invalid)?;
             let settings = ConsumerSettings {

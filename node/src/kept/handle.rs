@@ -174,7 +174,7 @@ impl Kept {
     }
 
     pub(super) fn role(&self) -> Result<RoleName, KeptError> {
-        checked_role(&self.core, &self.role)
+        checked_role(&self.core, &self.role, crate::Right::Hold)
     }
 
     async fn count(&self, query: &Query) -> Result<u64, KeptError> {

@@ -165,7 +165,7 @@ impl<'a> IntoFuture for KeptMulticast<'a> {
             false => Kind::Plain,
         };
         Box::pin(async move {
-            let role = checked_role(core, role)?;
+            let role = checked_role(core, role, crate::Right::Send)?;
             let placed = self.draft.store(core, role.clone(), kind).await?;
             Ok(KeptReceipt::new(core, role, placed))
         })
@@ -243,7 +243,7 @@ impl KeptSubmit {
                 "a kept job has no deadline: its time to live says how long it waits",
             ));
         }
-        let queue = checked_role(&self.core, &self.queue)?;
+        let queue = checked_role(&self.core, &self.queue, crate::Right::Send)?;
         let kind = Kind::Job(self.options);
         let placed = self.draft.store(&self.core, queue.clone(), kind).await?;
         Ok(KeptTicket::new(&self.core, queue, placed))

@@ -14,6 +14,7 @@ use rolecast_kept::{
     Attempted, BYTES_MIN, Config, ConsumerId, Envelope, Keeper, KeeperStatus, Now, OpenError,
     Output, Query, QueryId, Reply, TICK, Trouble,
 };
+use rolecast_membership::{May, Right, RoleName};
 use rolecast_membership::{NodeId, Time};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -285,6 +286,9 @@ impl KeeperThread {
                 Some(query) => {
                     self.queries += 1;
                     let (id, may) = (QueryId(self.queries), self.core.rights_of(from));
+                    if let Some((right, role)) = missing_right(&query, &may) {
+                        self.core.log_refusal(from, right, role.as_str());
+                    }
                     self.responders.insert(id, responder);
                     keeper.handle_query(now, id, from, &may, query)?;
                 }
@@ -437,4 +441,20 @@ impl KeeperThread {
 pub(super) fn send_reply(responder: Responder, reply: &Reply) {
     // A client that gets no answer repeats its query.
     let _ = responder.send_reply(encode(reply));
+}
+
+/// The right that a node lacks for a query about one role, for the log; the keeper refuses the query itself.
+fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Right, &'a RoleName)> {
+    use rolecast_kept::{ConsumerId, Query};
+    match query {
+        Query::Subscribe(ConsumerId { role, .. }, _)
+        | Query::Forget(ConsumerId { role, .. })
+        | Query::Purge { role, .. }
+        | Query::Revive { role, .. }
+        | Query::Last(role, _)
+        | Query::Read(role, _)
+        | Query::Dead(role, _) => (!may.hold(role)).then_some((Right::Hold, role)),
+        Query::Outcome { role, .. } => (!may.send_to(role)).then_some((Right::Send, role)),
+        Query::Status | Query::Roles { .. } | Query::Store { .. } | Query::Recover { .. } => None,
+    }
 }

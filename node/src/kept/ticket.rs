@@ -171,7 +171,10 @@ impl KeptTicket {
                 "{shown:?} is not the ticket of a kept job, which looks like resize@17"
             )));
         };
-        Ok((checked_role(&self.core, &RoleName::new(queue))?, position))
+        Ok((
+            checked_role(&self.core, &RoleName::new(queue), crate::Right::Send)?,
+            position,
+        ))
     }
 }
 

@@ -216,7 +216,7 @@ impl Attachment {
                 }
             };
             match message {
-                ToProcess::Admitted(admission) => self.renew(&admission),
+                ToProcess::Admitted(admission) => self.renew(&admission, shared),
                 ToProcess::Refused(why) => return Err(io::Error::other(why)),
                 ToProcess::Leave(patience) => {
                     let reason = ClosedReason::Shutdown;
@@ -256,17 +256,19 @@ impl Attachment {
                 if let Some(node) = admission.daemon {
                     let _ = shared.submit(Command::Daemon { node });
                 }
-                return self.renew(&admission);
+                return self.renew(&admission, shared);
             }
         }
     }
 
-    fn renew(&self, admission: &Admission) {
+    fn renew(&self, admission: &Admission, shared: &Shared) {
         if matches!(self.request, ToDaemon::Attach { .. })
             && let Err(error) = self.trust.renew(admission)
         {
-            tracing::warn!(%error, "the daemon's certificate cannot be used: restart this program if the mesh secret has changed");
+            tracing::warn!(%error, "the daemon's certificate cannot be used: restart this program if the mesh secret was replaced without a rotation");
         }
+        // A closed node has no links to review.
+        let _ = shared.submit(Command::TrustChanged);
     }
 }
 

@@ -8,11 +8,12 @@ use std::path::PathBuf;
 
 use rolecast_membership::{May, NodeId, Profile, Service};
 use rolecast_protocol::Limits;
-use rolecast_transport::{MeshSecret, ParseSecretError};
+use rolecast_transport::{Credential, MeshSecret, MeshSecrets, ParseSecretError};
 
 #[cfg(feature = "simulation")]
 use crate::node::simulation::Environment;
 use crate::node::surroundings::Surroundings;
+use crate::node::trust::TrustSource;
 
 /// Configures and starts a node; see [`Node::builder`](crate::Node::builder).
 ///
@@ -393,38 +394,25 @@ impl IntoSeeds<OneSeed> for SocketAddr {
     }
 }
 
-/// Where a node's trust comes from.
-#[derive(Debug)]
-pub(crate) enum TrustSource {
-    None,
-    /// A certificate that the daemon has signed.
-    Attached(rolecast_transport::Trust),
-    Secret(Result<MeshSecret, ParseSecretError>),
-    Pem {
-        ca: String,
-        chain: String,
-        key: String,
-    },
-    Files {
-        ca: PathBuf,
-        chain: PathBuf,
-        key: PathBuf,
-    },
-}
-
 /// A mesh secret, or the text of one; see [`NodeBuilder::secret`].
 #[derive(Clone, Debug)]
-pub struct SecretText(Result<MeshSecret, ParseSecretError>);
+pub struct SecretText(pub(crate) Result<MeshSecrets, ParseSecretError>);
+
+impl From<MeshSecrets> for SecretText {
+    fn from(secrets: MeshSecrets) -> Self {
+        SecretText(Ok(secrets))
+    }
+}
 
 impl From<MeshSecret> for SecretText {
     fn from(secret: MeshSecret) -> Self {
-        SecretText(Ok(secret))
+        SecretText(Ok(secret.into()))
     }
 }
 
 impl From<&MeshSecret> for SecretText {
     fn from(secret: &MeshSecret) -> Self {
-        SecretText(Ok(secret.clone()))
+        SecretText(Ok(secret.clone().into()))
     }
 }
 
@@ -445,6 +433,53 @@ impl NodeBuilder {
     pub fn secret(self, secret: impl Into<SecretText>) -> Self {
         NodeBuilder {
             trust: TrustSource::Secret(secret.into().0),
+            ..self
+        }
+    }
+
+    /// As [`NodeBuilder::secret`], from a file, which the node [reads again](crate::Node::reload_trust) when it changes.
+    pub fn secret_file(self, path: impl Into<PathBuf>) -> Self {
+        NodeBuilder {
+            trust: TrustSource::SecretFile(path.into()),
+            ..self
+        }
+    }
+
+    /// Joins the mesh with a credential instead of the secret, through any of the seeds.
+    ///
+    /// The node keeps one link, to a full node, and moves to another one if that fails.
+    /// What the credential does not allow fails with [`Forbidden`](crate::Forbidden).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    /// use rolecast::{Credential, MeshSecret, Node, Rights};
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let server = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
+    /// let _orders = server.register("orders:new").await?;
+    ///
+    /// let rights = Rights::new(["orders:*"], ["shop:replies"])?;
+    /// let credential = Credential::issue(&secret, "shop", rights, Duration::from_secs(30 * 86_400))?;
+    /// let shop = Node::builder().credential(credential).listen("127.0.0.1:0").seeds(server.addr()).start().await?;
+    /// shop.wait_for("orders:new", 1).await?;
+    /// shop.channel("orders:new").anycast("17 shoes").await?;
+    /// assert!(shop.register("orders:new").await.is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn credential(self, credential: Credential) -> Self {
+        NodeBuilder {
+            trust: TrustSource::Credential(Box::new(credential)),
+            ..self
+        }
+    }
+
+    /// As [`NodeBuilder::credential`], from a file, which the node [reads again](crate::Node::reload_trust) when it changes.
+    pub fn credential_file(self, path: impl Into<PathBuf>) -> Self {
+        NodeBuilder {
+            trust: TrustSource::CredentialFile(path.into()),
             ..self
         }
     }
@@ -495,7 +530,7 @@ impl NodeBuilder {
         }
     }
 
-    /// As [`NodeBuilder::certificates`], from files, which are read by [`NodeBuilder::start`].
+    /// As [`NodeBuilder::certificates`], from files, which are read by [`NodeBuilder::start`], and [again](crate::Node::reload_trust) when they change.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

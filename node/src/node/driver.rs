@@ -15,11 +15,13 @@
 //! | `calls.rs` | pending calls and replies |
 //! | `large.rs` | chunks of large payloads, in both directions |
 //! | `links.rs` | the boundary to the transport |
+//! | `access.rs` | closing the links of secrets and credentials that have ended |
 //! | `mesh.rs` | membership events |
 //! | `observers.rs` | metrics, and the simulator's witness |
 //! | `work.rs` | how much work the program has, for its daemon |
 //! | `shutdown.rs` | the phases of a shutdown |
 
+mod access;
 mod calls;
 pub(crate) mod command;
 mod flows;
@@ -47,6 +49,7 @@ use tracing::Instrument as _;
 
 use crate::error::ClosedReason;
 use crate::messaging::role::Role;
+use crate::node::driver::access::Access;
 use crate::node::driver::calls::Calls;
 use crate::node::driver::flows::Flows;
 use crate::node::driver::inboxes::Inboxes;
@@ -76,7 +79,7 @@ pub(crate) struct Driver {
     events: Events,
     has_fixed_port: bool,
     state: Option<StateDir>,
-    /// Tasks that write the epochs of later incarnations to the state directory.
+    /// Tasks that write revocations and the epochs of later incarnations to the state directory.
     epoch_writes: JoinSet<()>,
     links: BTreeMap<LinkId, Link>,
     inboxes: Inboxes,
@@ -86,6 +89,7 @@ pub(crate) struct Driver {
     calls: Calls,
     incarnations: IncarnationWatches,
     dials: Dials,
+    access: Access,
     watchers: Vec<Arc<WatchQueue>>,
     counters: Counters,
     work: WorkCount,
@@ -155,6 +159,7 @@ impl Driver {
             calls: Calls::default(),
             incarnations: IncarnationWatches::default(),
             dials: Dials::default(),
+            access: Access::default(),
             watchers: Vec::new(),
             counters,
             work: WorkCount::default(),
@@ -223,7 +228,10 @@ impl Driver {
     fn wakes_at(&self) -> Instant {
         let engine = self.engine.poll_timeout();
         let wanted = engine.into_iter().chain(self.next_step());
-        let wanted = wanted.chain(self.incarnations.due()).min();
+        let wanted = wanted
+            .chain(self.incarnations.due())
+            .chain(self.access.review_at)
+            .min();
         self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
     }
 
@@ -310,6 +318,7 @@ impl Driver {
                 break;
             }
         }
+        self.check_access();
         self.refresh_stale_roles();
         self.notify_ended_incarnations();
         self.witnessed.saw(&self.engine, || Sight::AtRest);
@@ -408,6 +417,11 @@ impl Driver {
             // Every turn checks whether the node can stop.
             Event::Drained => {}
             Event::SmallPayloads { peer, bytes_max } => warn_of_small_payloads(peer, bytes_max),
+            Event::Forbidden { peer, right, role } => {
+                self.shared
+                    .restrictions
+                    .log_refusal(peer, right, role.as_str());
+            }
             Event::Violation { peer, what } => {
                 self.counters.violations.increment(1);
                 tracing::warn!(%peer, what, "a peer broke the protocol");

@@ -299,6 +299,10 @@ impl Core {
         self.0.restrictions.check_holding(role)
     }
 
+    pub(crate) fn log_refusal(&self, peer: NodeId, right: crate::Right, role: &str) {
+        self.0.restrictions.log_refusal(peer, right, role);
+    }
+
     pub(crate) fn is_unrestricted(&self) -> bool {
         self.0.restrictions.is_unrestricted()
     }

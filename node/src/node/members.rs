@@ -9,7 +9,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_core::Stream;
-use rolecast_membership::{Epoch, Liveness, Member, NodeId, Record, RoleName, Service};
+use rolecast_membership::{
+    CredentialInfo, Epoch, Liveness, Member, NodeId, Record, RoleName, SecretId, Service,
+};
 use rolecast_transport::DialError;
 use tokio::sync::oneshot;
 
@@ -66,6 +68,10 @@ pub struct MemberInfo {
     pub takes_service: bool,
     /// The daemon to which it is [attached](Node::attach), if it is.
     pub daemon: Option<NodeId>,
+    /// The mesh secrets that it trusts, the signing one first; empty if it has certificates or is of release `49012fe`.
+    pub secrets: Vec<SecretId>,
+    /// Its credential, if it has one instead of the secret.
+    pub credential: Option<CredentialInfo>,
     /// Whether it answers.
     pub liveness: Liveness,
     /// How this node reaches it.
@@ -106,6 +112,8 @@ impl MemberInfo {
         MemberInfo {
             takes_service: record.roles.contains_key(&service),
             daemon: record.daemon(),
+            credential: record.may().credential().cloned(),
+            secrets: record.secrets,
             id: record.identity.id,
             addr: record.identity.addr,
             epoch: record.identity.epoch,

@@ -1,69 +1,143 @@
 //! What restricted processes may do, for the parts of the library that are not in the engine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use rolecast_membership::{May, NodeId, RoleName};
+use rolecast_membership::{May, NodeId, Right, RoleName};
+use tokio::time::Instant;
 
 use crate::error::{Forbidden, NotSent};
 
 /// This node's own restriction, and those of its peers as the driver last saw them.
 #[derive(Debug)]
 pub(crate) struct Restrictions {
+    is_unrestricted: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
     own: May,
-    peers: Mutex<BTreeMap<NodeId, May>>,
+    /// Each restricted peer, and whether it has departed.
+    peers: BTreeMap<NodeId, (May, bool)>,
+    /// The peers that departed last. Their requests may still wait in an inbox, and must not count as unrestricted.
+    departed: VecDeque<NodeId>,
+    /// When the latest refusals were logged.
+    logged_at: VecDeque<Instant>,
 }
 
 impl Restrictions {
     pub(crate) fn new(own: May) -> Self {
-        let peers = Mutex::default();
-        Restrictions { own, peers }
+        Restrictions {
+            is_unrestricted: own.is_all(),
+            state: Mutex::new(State {
+                own,
+                ..State::default()
+            }),
+        }
     }
 
     /// Refuses a message that other nodes would refuse.
     #[inline]
     pub(crate) fn check_sending(&self, role: &RoleName) -> Result<(), NotSent> {
-        match self.own.is_all() || self.own.send_to(role) {
+        match self.is_unrestricted || self.state().own.send_to(role) {
             true => Ok(()),
-            false => Err(self.forbidden(role).into()),
+            false => Err(self.forbidden(Right::Send, role).into()),
         }
     }
 
     /// Refuses a registration that other nodes would ignore.
     pub(crate) fn check_holding(&self, role: &RoleName) -> Result<(), Forbidden> {
-        match self.own.hold(role) {
+        match self.is_unrestricted || self.state().own.hold(role) {
             true => Ok(()),
-            false => Err(self.forbidden(role)),
+            false => Err(self.forbidden(Right::Hold, role)),
         }
     }
 
     /// What a peer may do.
     pub(crate) fn of(&self, node: NodeId) -> May {
-        self.peers().get(&node).cloned().unwrap_or_default()
+        let known = self.state().peers.get(&node).map(|(may, _)| may.clone());
+        known.unwrap_or_default()
     }
 
     /// Whether this process may do everything.
     pub(crate) fn is_unrestricted(&self) -> bool {
-        self.own.is_all()
+        self.is_unrestricted
+    }
+
+    /// This process has another credential.
+    pub(crate) fn set_own(&self, may: May) {
+        self.state().own = may;
     }
 
     /// The driver reports what a peer may do.
     pub(crate) fn set(&self, node: NodeId, may: &May) {
         match may.is_all() {
-            true => self.peers().remove(&node),
-            false => self.peers().insert(node, may.clone()),
+            true => self.state().peers.remove(&node),
+            false => self.state().peers.insert(node, (may.clone(), false)),
         };
     }
 
-    fn forbidden(&self, role: &RoleName) -> Forbidden {
-        Forbidden {
-            role: role.to_string(),
-            may: self.own.to_string(),
+    /// A peer is neither a member nor linked.
+    pub(crate) fn on_departed(&self, node: NodeId) {
+        let state = &mut *self.state();
+        if let Some((_, has_departed @ false)) = state.peers.get_mut(&node) {
+            *has_departed = true;
+            state.departed.push_back(node);
+        }
+        if state.departed.len() > DEPARTED_MAX
+            && let Some(oldest) = state.departed.pop_front()
+            && state
+                .peers
+                .get(&oldest)
+                .is_some_and(|(_, has_departed)| *has_departed)
+        {
+            state.peers.remove(&oldest);
         }
     }
 
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, May>> {
-        // A panic while the lock is held leaves a map that is still well-formed.
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Logs that a peer was refused for want of a right; at `warn` ten times in ten seconds.
+    pub(crate) fn log_refusal(&self, peer: NodeId, right: Right, role: &str) {
+        let may = self.of(peer);
+        let credential = may.credential().map(|it| it.name.as_str());
+        let mut state = self.state();
+        state
+            .logged_at
+            .retain(|at| at.elapsed() < Duration::from_secs(10));
+        let is_logged = state.logged_at.len() < 10;
+        state.logged_at.extend(is_logged.then(Instant::now));
+        drop(state);
+        match is_logged {
+            true => {
+                tracing::warn!(%peer, credential, "refused a peer that lacks the right to {right} {role}");
+            }
+            false => {
+                tracing::debug!(%peer, credential, "refused a peer that lacks the right to {right} {role}");
+            }
+        }
+    }
+
+    fn forbidden(&self, right: Right, role: &RoleName) -> Forbidden {
+        let own = &self.state().own;
+        match own.credential() {
+            Some(credential) => Forbidden {
+                role: May::subject_of(role),
+                may: credential.rights.list(right),
+                right: Some(right),
+            },
+            None => Forbidden {
+                role: role.to_string(),
+                may: own.to_string(),
+                right: None,
+            },
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // A panic while the lock is held leaves a state that is still well-formed.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+const DEPARTED_MAX: usize = 4_096;

@@ -355,6 +355,10 @@ mod tests {
             Clock::start(None),
             crate::node::joining::JoinState::new(false, Vec::new()),
             layers,
+            crate::node::trust::OwnTrust::fixed(rolecast_transport::Trust::from_secret(
+                &crate::MeshSecret::generate(),
+                &rolecast_transport::NodeKey::generate(),
+            )),
         )
     }
 

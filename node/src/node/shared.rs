@@ -28,6 +28,7 @@ use crate::messaging::on_demand::Startable;
 use crate::messaging::role::Role;
 use crate::node::joining::JoinState;
 use crate::node::restrictions::Restrictions;
+use crate::node::trust::OwnTrust;
 use crate::runtime::clock::{Clock, deadline_in};
 use crate::runtime::watch;
 
@@ -43,6 +44,7 @@ pub(crate) struct Shared {
     lifecycle: Lifecycle,
     pub(crate) join_state: JoinState,
     pub(crate) restrictions: Restrictions,
+    pub(crate) trust: OwnTrust,
     pub(crate) startable: Startable,
     pub(crate) other_work: OtherWork,
     /// Whether the log has a warning that the program dropped a large payload unread.
@@ -129,6 +131,7 @@ impl Shared {
         clock: Clock,
         join_state: JoinState,
         layers: Layers,
+        trust: OwnTrust,
     ) -> Arc<Self> {
         let identity = record.identity;
         Arc::new(Shared {
@@ -147,6 +150,7 @@ impl Shared {
             lifecycle: Lifecycle::default(),
             join_state,
             restrictions: Restrictions::new(record.may().clone()),
+            trust,
             startable: Startable::default(),
             other_work: OtherWork::default(),
             warned_of_unread_payload: AtomicBool::new(false),

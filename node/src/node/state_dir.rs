@@ -1,4 +1,4 @@
-//! What a node remembers from one incarnation to the next: its key and its epoch, and the file of its elector.
+//! What a node remembers from one incarnation to the next: its key, its epoch, the revoked credentials, and the file of its elector.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use rolecast_membership::Epoch;
+use rolecast_membership::{Epoch, Revocation};
 use rolecast_transport::NodeKey;
 
 use crate::error::StartError;
@@ -19,6 +19,8 @@ pub(crate) struct StateDir {
     path: PathBuf,
     /// The epoch that was written last. The lock is held during a write, which serialises the writes.
     written: Arc<Mutex<Epoch>>,
+    /// The same for the version of the revocations.
+    revocations_written: Arc<Mutex<u64>>,
 }
 
 impl StateDir {
@@ -28,6 +30,7 @@ impl StateDir {
             Ok(()) => Ok(StateDir {
                 path,
                 written: Arc::default(),
+                revocations_written: Arc::default(),
             }),
             Err(error) => Err(unusable(&path, "cannot be made a directory", error)),
         }
@@ -84,6 +87,41 @@ impl StateDir {
                 outcome => outcome?,
             }
             *written = epoch;
+        }
+        Ok(())
+    }
+
+    /// The credentials that are revoked.
+    pub(crate) fn revocations(&self) -> Result<Vec<Revocation>, StartError> {
+        let path = self.path.join(REVOKED_FILE);
+        let Some(text) = read(&path)? else {
+            return Ok(Vec::new());
+        };
+        let entry = |line: &str| {
+            let (id, name) = line.split_once(' ').unwrap_or((line, ""));
+            Some(Revocation::new(id.parse().ok()?, name))
+        };
+        let lines = text.strip_prefix(REVOKED_HEADER).map(str::lines);
+        let entries = lines.and_then(|lines| lines.map(entry).collect());
+        entries.ok_or_else(|| StartError::State {
+            path,
+            problem: "is damaged; remove it, and the node learns the revocations from the others"
+                .into(),
+            source: None,
+        })
+    }
+
+    /// Stores the revoked credentials, unless a later version of the set was stored meanwhile.
+    pub(crate) fn store_revocations(&self, version: u64, entries: &[Revocation]) -> io::Result<()> {
+        let mut written = self
+            .revocations_written
+            .lock()
+            .expect("nothing panics while it writes");
+        if version > *written {
+            let lines = entries.iter().map(|it| format!("{} {}\n", it.id, it.name));
+            let text = String::from_iter(std::iter::once(REVOKED_HEADER.to_owned()).chain(lines));
+            self.write(REVOKED_FILE, &text)?;
+            *written = version;
         }
         Ok(())
     }
@@ -177,6 +215,8 @@ fn sync_directory(_: &Path) -> io::Result<()> {
 /// If the clock is behind the stored epoch, the next epoch is at most this much above it.
 const EPOCH_STEP_MS_MAX: u64 = 1_000;
 const KEY_FILE: &str = "node.key";
+const REVOKED_FILE: &str = "revoked";
+const REVOKED_HEADER: &str = "rolecast revoked 1\n";
 const EPOCH_FILE: &str = "epoch";
 
 #[cfg(test)]

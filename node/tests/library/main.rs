@@ -6,6 +6,7 @@ mod answers;
 mod cancel;
 mod cancel_others;
 mod crash;
+mod credentials;
 mod electors;
 mod evicted_large;
 mod flow;

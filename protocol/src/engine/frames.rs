@@ -100,6 +100,14 @@ impl Engine {
             repair::fetch::send_gone(&mut self.cx, node, pull, GoneReason::NotAddressed);
             return Ok(());
         }
+        if let Control::Pull(pull) = control
+            && pull.key.origin != self.cx.me.id
+            && self.record().may().is_guest()
+        {
+            // The peer would not believe the messages.
+            repair::fetch::send_gone(&mut self.cx, node, pull, GoneReason::NotKept);
+            return Ok(());
+        }
         let Engine {
             cx,
             sender,
@@ -235,15 +243,15 @@ impl Engine {
         now: Time,
         from: Origin,
         stream: StreamName,
-        head: DataHead,
+        mut head: DataHead,
         body: Body<'_>,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         if stream_of(&head).is_some_and(|right| right != stream) {
             return Err("a frame on the wrong stream");
         }
-        if !self.is_allowed(from.node, &head) {
-            return Err(FORBIDDEN);
+        if !self.admits(from.node, &mut head)? {
+            return Ok(());
         }
         match head {
             DataHead::Resume { .. } | DataHead::Relay(_) | DataHead::Later => {}
@@ -549,6 +557,9 @@ impl Engine {
             if digests.len() > DEDUP_THRESHOLD && !seen.insert(digest.key) {
                 continue;
             }
+            if !self.may_compare(node, digest.key) {
+                continue;
+            }
             let answer = self.on_flow_digest(now, Origin { node, epoch }, digest)?;
             weight += answer.as_ref().map_or(0, FlowDigest::weight);
             // The peer repeats a digest that gets no answer here.
@@ -639,5 +650,3 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::GivenUp { .. } => Some(StreamName::Data),
     }
 }
-
-const FORBIDDEN: &str = "a message for a role that its certificate does not allow";

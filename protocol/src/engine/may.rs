@@ -1,10 +1,11 @@
-//! Holding a restricted peer to the roles that it may use.
+//! Holding a restricted peer to the roles that it may use, and revoking credentials.
 //!
 //! Its own library refuses such messages, so only a process that evades the library gets this far.
 //! Which roles it holds is checked by the membership.
 
-use rolecast_membership::{May, NodeId, RoleName};
+use rolecast_membership::{May, Membership, NodeId, Revocation, Right, RoleName, SecretId, Time};
 
+use crate::api::Event;
 use crate::engine::Engine;
 use crate::wire::{DataHead, FlowKey};
 
@@ -20,25 +21,91 @@ impl Engine {
         self.cx.group.membership.may(node)
     }
 
-    /// Whether a peer may send this frame.
+    /// Publishes the secrets that this node trusts, and the restriction of a guest that has another credential.
+    pub fn set_trust(&mut self, now: Time, secrets: Vec<SecretId>, may: &May) {
+        self.change_membership(now, |it| it.set_trust(now, secrets, may));
+    }
+
+    /// Adds the revocations that this node has stored.
+    pub fn add_revocations(&mut self, now: Time, entries: Vec<Revocation>) {
+        self.change_membership(now, |it| it.add_revocations(now, entries));
+    }
+
+    /// Revokes a credential; returns the nodes that have not confirmed that yet, or `None` if there are too many revocations.
+    pub fn revoke(&mut self, now: Time, entry: &Revocation) -> Option<Vec<NodeId>> {
+        self.change_membership(now, |it| it.revoke(now, entry))
+    }
+
+    /// Forgets the revocations of credentials that expired before this time, and lists the others.
+    pub fn revocations(&mut self, expired_before_unix_s: u64) -> Vec<Revocation> {
+        let membership = &mut self.cx.group.membership;
+        membership.expire_revocations(expired_before_unix_s);
+        membership.revocations().collect()
+    }
+
+    /// A number that rises whenever a revocation is added.
+    #[must_use]
+    pub fn revocations_version(&self) -> u64 {
+        self.cx.group.membership.revocations_version()
+    }
+
+    fn change_membership<T>(&mut self, now: Time, change: impl FnOnce(&mut Membership) -> T) -> T {
+        self.cx.links.now = now;
+        let outcome = change(&mut self.cx.group.membership);
+        self.finish_step(now);
+        outcome
+    }
+
+    /// Checks a peer's frame against its restriction; returns whether to handle it.
+    ///
+    /// An honest guest forwards the messages of other senders like any holder. They cannot be told from forgeries, and are dropped.
     #[inline]
-    pub(super) fn is_allowed(&self, peer: NodeId, head: &DataHead) -> bool {
+    pub(super) fn admits(
+        &mut self,
+        peer: NodeId,
+        head: &mut DataHead,
+    ) -> Result<bool, &'static str> {
         let may = self.may(peer);
         if may.is_all() {
-            return true;
+            return Ok(true);
         }
-        // A holder forwards the messages of other senders.
-        let allows = |key: FlowKey, role: &RoleName| match key.origin == peer {
-            true => may.send_to(role),
-            false => may.hold(role),
+        let (origin, named, key) = match head {
+            DataHead::Call { role, .. } => (peer, Some(&*role), None),
+            DataHead::DestSet(set) => (set.key.origin, Some(&set.role), Some(set.key)),
+            DataHead::Batch { key, .. } | DataHead::GivenUp { key, .. } => {
+                (key.origin, None, Some(*key))
+            }
+            DataHead::Skipped { flows, .. } if may.is_guest() => {
+                flows.retain(|(key, _)| key.origin == peer);
+                return Ok(true);
+            }
+            _ => return Ok(true),
         };
-        let allows_flow = |key| self.role_of(key).is_none_or(|role| allows(key, role));
-        match head {
-            DataHead::Call { role, .. } => may.send_to(role),
-            DataHead::DestSet(set) => allows(set.key, &set.role) && allows_flow(set.key),
-            DataHead::Batch { key, .. } | DataHead::GivenUp { key, .. } => allows_flow(*key),
-            _ => true,
-        }
+        let is_forbidden = |role: &&RoleName| match origin == peer {
+            true => !may.send_to(role),
+            false => !may.hold(role),
+        };
+        let mut roles = named
+            .into_iter()
+            .chain(key.and_then(|key| self.role_of(key)));
+        let Some(role) = roles.find(is_forbidden).cloned() else {
+            return Ok(origin == peer || !may.is_guest());
+        };
+        let right = if origin == peer {
+            Right::Send
+        } else {
+            Right::Hold
+        };
+        self.cx.event(Event::Forbidden { peer, right, role });
+        Err("a message for a role that its certificate does not allow")
+    }
+
+    /// Whether a peer's digest of this flow counts. A guest's does if the flow is its own, or is known to go to a role that it may hold.
+    pub(super) fn may_compare(&self, peer: NodeId, key: FlowKey) -> bool {
+        let may = self.may(peer);
+        !may.is_guest()
+            || key.origin == peer
+            || self.role_of(key).is_some_and(|role| may.hold(role))
     }
 
     /// Whether a peer may fetch messages of this flow.

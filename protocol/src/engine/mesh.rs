@@ -198,12 +198,19 @@ impl Engine {
         self.cx.links.now = now;
         let before = self.record().daemon().filter(|before| *before != daemon);
         self.cx.group.membership.set_daemon(now, daemon);
-        for node in before.into_iter().flat_map(|before| [before, daemon]) {
+        if let Some(before) = before {
+            self.on_moved(now, before, daemon);
+        }
+        self.finish_step(now);
+    }
+
+    /// Keeps a link to this node's daemon instead of the former one.
+    pub(super) fn on_moved(&mut self, now: Time, before: NodeId, daemon: NodeId) {
+        for node in [before, daemon] {
             if let Some(identity) = self.other(node).map(|member| member.record.identity) {
                 self.cx.link_layer().keep_in_touch(now, identity, now);
             }
         }
-        self.finish_step(now);
     }
 
     /// Tells an attached node that its connection to the daemon has ended.

@@ -362,3 +362,29 @@ impl Other {
 
 const FLOW: FlowId = FlowId(1);
 const LATE: &str = "frames of an incarnation that no member knows";
+
+#[test]
+fn a_guest_speaks_in_no_other_nodes_name() {
+    use rolecast_membership::{CredentialId, CredentialInfo, May, Rights};
+    let rights = Rights::new(["*"], ["*"]).expect("they are valid");
+    let guest = CredentialInfo::new(CredentialId::new([1; 11], 1), "guest", rights);
+    let guest = May::of_credential(guest.expect("it is a name"));
+    for (may, origin, delivered) in [(May::ALL, 3, 1), (guest.clone(), 2, 1), (guest, 3, 0)] {
+        let mut linked = Linked::new(Limits::default());
+        let known = MembershipInput::PeerConnected(identity(3, 1));
+        linked.engine.cx.group.membership.handle(Time::ZERO, known);
+        linked.engine.certify(id(2), may);
+        let key = of(origin, 1);
+        let set = DestSet {
+            key,
+            ..linked.set(FLOW, Dissemination::Digest)
+        };
+        assert_eq!(linked.announce(&set), None);
+        let batch = batch_frame(key, 1, &Batch::single(Bytes::from_static(b"x"), None));
+        assert_eq!(
+            deliveries(&linked.hear(StreamKind::Data, batch)),
+            delivered,
+            "of {origin}"
+        );
+    }
+}

@@ -25,6 +25,7 @@ use crate::link::route::{Carrier, Envelope, InboundRoute, ROUTE_TIMEOUT, RelayEr
 use crate::link::send::ROUTE_AFTER;
 use crate::link::{LinkLayer, Links, Peer};
 use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame};
+use crate::wire::{Control, decode_control};
 
 /// Links that failed as part of a route, each with the time until which it is avoided.
 #[derive(Debug, Default)]
@@ -223,8 +224,29 @@ impl LinkLayer<'_> {
         };
         let routed =
             planted!(RelayDelivers).then(|| self.on_relay_at_destination(now, &head, body));
-        self.relay_to_next_hop(head, next, body.clone());
+        let body = match self.membership.may(peer).is_guest() {
+            true => self.confine(peer, &head.what, body),
+            false => Some(body.clone()),
+        };
+        if let Some(body) = body {
+            self.relay_to_next_hop(head, next, body);
+        }
         Ok(routed.flatten())
+    }
+
+    /// Strips what a guest says about other members, since the destination may be of a release that would believe it.
+    fn confine(&self, guest: NodeId, what: &Relayed, body: &Bytes) -> Option<Bytes> {
+        match what {
+            Relayed::Datagram => self.membership.confine_datagram(guest, body),
+            Relayed::Frame(frame)
+                if frame.stream_kind.stream_kind() == StreamKind::Control
+                    && matches!(decode_control(body), Some(Control::Membership(_))) =>
+            {
+                // A keep-alive takes its place in the numbering.
+                Some(Bytes::new())
+            }
+            Relayed::Frame(_) | Relayed::Failed(_) => Some(body.clone()),
+        }
     }
 
     /// Relays a frame to the next node of its route, or reports the failure to its source.

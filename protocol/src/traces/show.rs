@@ -127,6 +127,9 @@ impl Net {
             Event::SmallPayloads { peer, bytes_max } => {
                 format!("{node} hears that {} takes {bytes_max} bytes", name(*peer))
             }
+            Event::Forbidden { right, role, .. } => {
+                format!("{node} refuses a peer the right to {right} {role}")
+            }
             Event::Violation { what, .. } => format!("{node} sees {what}"),
         };
         self.lines += &line;

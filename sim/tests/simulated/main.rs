@@ -3,6 +3,7 @@
 mod attached;
 mod canaries;
 mod checker;
+mod credentials;
 mod electors;
 mod goldens;
 mod incarnations;

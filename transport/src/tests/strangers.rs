@@ -146,7 +146,7 @@ impl OwnCa {
         let ca = CertificateDer::from_pem_slice(self.pem.as_bytes());
         roots.add(ca.unwrap()).unwrap();
         let key = PrivatePkcs8KeyDer::from(signed.key.serialize_der());
-        Trust::assemble(vec![signed.certificate.der().clone()], key.into(), roots).unwrap()
+        Trust::assemble(&[signed.certificate.der().clone()], key.into(), roots).unwrap()
     }
 }
 
@@ -233,7 +233,10 @@ fn an_invalid_authority_vouches_for_no_node() {
         }
         let beside = trust(&bundle, &good.sign(|_| {}));
         // The good one, and the one with which the node vouches for its own processes.
-        assert_eq!(beside.map(|trust| trust.roots().len()).ok(), Some(2));
+        assert_eq!(
+            beside.map(|trust| trust.material().roots.len()).ok(),
+            Some(2)
+        );
     }
     let silent = CertificateDer::from_pem_slice(VERSION_1.as_bytes()).unwrap();
     assert_eq!(tls::check_authority(&silent, UnixTime::now()), Ok(()));

@@ -5,6 +5,7 @@ mod kept;
 mod pub_sub;
 mod sending;
 mod tickets;
+mod tokens;
 
 use std::process::{Child, Command, Stdio};
 

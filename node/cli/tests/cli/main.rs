@@ -1,6 +1,7 @@
 //! Tests of the `rolecast` command: the real binary in real processes.
 
 mod bench;
+mod credentials;
 mod demo;
 mod electors;
 mod ending;

@@ -48,7 +48,7 @@ impl Place {
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         mind_interrupts();
         let mut command = Command::new(env!("CARGO_BIN_EXE_rolecast"));
-        for variable in ["SEED", "SECRET", "SECRET_FILE", "LOG"] {
+        for variable in ["SEED", "SECRET", "SECRET_FILE", "CREDENTIAL_FILE", "LOG"] {
             command.env_remove(format!("ROLECAST_{variable}"));
         }
         // A daemon that runs on this machine is not the test's.

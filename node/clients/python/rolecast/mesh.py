@@ -325,6 +325,14 @@ class Mesh(BaseMesh):
         """List the unique roles that have an owner, each as from `rolecast owners --json`."""
         return self._list("owners")
 
+    def revocations(self) -> list[dict[str, Any]]:
+        """List the credentials that are revoked."""
+        return self._list("revocations")
+
+    def revoke(self, credential_id: str) -> list[str]:
+        """Revoke a credential, and give the nodes that have not confirmed that in time. It needs a token."""
+        return self._blocking.run(operations.revoke(self._endpoint, credential_id))
+
     def recover_electors(self) -> list[int]:
         """Have the electors in reach found a new group, and give their seats. It needs a token.
 

@@ -360,6 +360,14 @@ def recover_electors(endpoint: Endpoint) -> Steps[list[int]]:
     return list(endpoint.parse(answer)["seats"])
 
 
+def revoke(endpoint: Endpoint, credential_id: str) -> Steps[list[str]]:
+    """Revoke a credential, and give the nodes that have not confirmed that."""
+    if not (credential_id.isascii() and credential_id.isalnum()):
+        raise ValueError("the id of a credential has 32 hexadecimal digits")
+    answer = yield Call("POST", f"/v1/revocations/{credential_id}")
+    return list(endpoint.parse(answer)["unconfirmed"])
+
+
 def _result_of(answer: Answer) -> Result:
     attempts = int(answer.headers.get("rolecast-attempts", "1"))
     return Result(answer.body, answer.headers.get("rolecast-node", ""), attempts)

@@ -133,11 +133,13 @@ class Calls(NodeCase):
 
     def test_lists_and_the_token(self):
         with Mesh(self.node.url, token="open sesame\n") as mesh:
-            for what in ["members", "roles", "queues", "electors", "owners"]:
+            for what in ["members", "roles", "queues", "electors", "owners", "revocations"]:
                 self.node.on(f"GET /v1/{what}", document({what: [{"a": 1}]}))
                 self.assertEqual(getattr(mesh, what)(), [{"a": 1}])
             self.node.on("POST /v1/electors/recover", document({"seats": [1]}))
             self.assertEqual(mesh.recover_electors(), [1])
+            self.node.on("POST /v1/revocations/ab", document({"unconfirmed": ["f"]}))
+            self.assertEqual(mesh.revoke("ab"), ["f"])
             self.node.on("GET /v1/node", document({"node": "f"}))
             self.assertEqual(mesh.node(), {"node": "f"})
         for request in self.node.requests:

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{Description, Epoch, NodeId, RecordError, RoleName};
+use rolecast_membership::{Description, Epoch, NodeId, RecordError, Revocation, RoleName};
 use rolecast_protocol::{CallId, CallKind, Filter, InboxId, Payload, Refusal, ReplyTo, Target};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -98,6 +98,17 @@ pub(crate) enum Command {
     ProcessEnded { node: NodeId },
     /// A channel that wants direct links to the holders of a role was made or dropped.
     Direct { role: RoleName, is_added: bool },
+    /// This node's certificate or its CAs may have been replaced.
+    TrustChanged,
+    /// Revoke a credential, and report the nodes that have not confirmed that; `None` if there is no room.
+    Revoke {
+        entry: Revocation,
+        done: oneshot::Sender<Option<Vec<NodeId>>>,
+    },
+    /// List the revoked credentials.
+    Revocations {
+        done: oneshot::Sender<Vec<Revocation>>,
+    },
     /// Report the number of deliveries and of unanswered requests.
     Work { done: oneshot::Sender<WorkSample> },
     /// List the members.
@@ -196,6 +207,12 @@ impl Driver {
             Command::DaemonEnded => self.engine.on_daemon_ended(self.now),
             Command::ProcessEnded { node } => self.engine.declare_ended(self.now, node),
             Command::Direct { role, is_added } => self.engine.count_direct_channel(role, is_added),
+            Command::TrustChanged => self.on_trust_changed(),
+            Command::Revoke { entry, done } => {
+                self.revocations();
+                drop(done.send(self.engine.revoke(self.now, &entry)));
+            }
+            Command::Revocations { done } => drop(done.send(self.revocations())),
             Command::Work { done } => {
                 let _ = done.send(self.work.sample(&self.engine, &self.shared.other_work));
             }

@@ -74,7 +74,9 @@ impl Driver {
     fn on_link_up(&mut self, link: Link, peer: NodeId, addr: SocketAddr, dialled: bool) -> Input {
         tracing::debug!(%peer, %addr, dialled, "a link is up");
         let id = LinkId(link.id());
-        self.certify(peer, link.may());
+        self.engine.certify(peer, link.may());
+        self.shared.restrictions.set(peer, &link.may());
+        self.review(&link);
         self.links.insert(id, link);
         self.counters.links.set(self.links.len() as f64);
         self.notify_watchers(&MeshEvent::LinkUp(peer));
@@ -95,21 +97,20 @@ impl Driver {
         let is_restricted = !self.engine.may(peer).is_all();
         if is_restricted && self.links.values().all(|link| link.peer() != peer) {
             // From here on the peer's record says what it may do.
-            self.certify(peer, May::ALL);
+            self.engine.certify(peer, May::ALL);
+            self.note_restriction(peer);
         }
         self.counters.links.set(self.links.len() as f64);
         self.notify_watchers(&MeshEvent::LinkDown(peer));
         Input::LinkDown { link: LinkId(id) }
     }
 
-    fn certify(&mut self, peer: NodeId, may: May) {
-        self.engine.certify(peer, may);
-        self.note_restriction(peer);
-    }
-
     /// Tells the rest of the library what the engine allows a peer.
     pub(super) fn note_restriction(&self, peer: NodeId) {
-        self.shared.restrictions.set(peer, self.engine.may(peer));
+        match (self.engine.may(peer), self.engine.other(peer)) {
+            (may, None) if may.is_all() => self.shared.restrictions.on_departed(peer),
+            (may, _) => self.shared.restrictions.set(peer, may),
+        }
     }
 
     fn on_dial_failed(&mut self, addr: SocketAddr, why: DialError) -> Input {
@@ -286,7 +287,7 @@ const LEAVING: &str = "the node leaves";
 const IDLE: &str = "neither end needs the link";
 const CLOSE_VIOLATION: CloseCode = CloseCode(2);
 const CLOSE_IDLE: CloseCode = CloseCode(4);
-const CLOSE_SEVERED: CloseCode = CloseCode(3);
+pub(super) const CLOSE_SEVERED: CloseCode = CloseCode(3);
 /// No path is this slow.
 const RTT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 /// How long a node that closes waits for its socket to be gone.

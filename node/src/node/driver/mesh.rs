@@ -46,6 +46,10 @@ impl Driver {
             after: Record { identity, .. },
             ..
         }
+        | Event::Updated {
+            after: Record { identity, .. },
+            ..
+        }
         | Event::Left(identity)
         | Event::Down(identity) = &event
         {

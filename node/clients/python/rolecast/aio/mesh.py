@@ -273,6 +273,14 @@ class Mesh(BaseMesh):
         """List the unique roles that have an owner."""
         return await self._list("owners")
 
+    async def revocations(self) -> list[dict[str, Any]]:
+        """List the credentials that are revoked."""
+        return await self._list("revocations")
+
+    async def revoke(self, credential_id: str) -> list[str]:
+        """Revoke a credential; see `rolecast.Mesh.revoke`."""
+        return await self._caller.run(operations.revoke(self._endpoint, credential_id))
+
     async def recover_electors(self) -> list[int]:
         """Have the electors in reach found a new group; see `rolecast.Mesh.recover_electors`."""
         return await self._caller.run(operations.recover_electors(self._endpoint))

@@ -92,6 +92,7 @@ impl<P: Profiled> Detector for Own<P> {
     fn poll(&mut self) -> Option<Act> {
         loop {
             let act = match self.membership.poll_output()? {
+                Output::Moved { .. } | Output::Refused(..) => unreachable!("no node is restricted"),
                 Output::Datagram { to, bytes } => Act::Datagram {
                     to: place_of(to.id),
                     bytes,
