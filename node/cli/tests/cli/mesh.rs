@@ -471,7 +471,7 @@ fn members_are_listed_without_the_one_who_asks() {
     assert_eq!(
         heads,
         [
-            "id", "address", "site", "service", "roles", "state", "link", "rtt"
+            "id", "address", "site", "service", "roles", "state", "link", "rtt", "secrets"
         ]
     );
     assert!(human.contains("2 nodes, as seen by"), "{human}");
