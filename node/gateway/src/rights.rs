@@ -1,6 +1,6 @@
 //! What a token with limited rights may ask for.
 //!
-//! Jobs, requests, claims, tickets and payloads have ids that cannot be guessed, so whoever names one has been given it.
+//! Jobs, requests, claims, tickets and payloads have random ids, so a client that names one needs no further right.
 
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
