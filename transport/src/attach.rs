@@ -96,14 +96,32 @@ pub fn user_socket() -> Option<PathBuf> {
     Some(PathBuf::from(runtime).join("rolecast/host.sock"))
 }
 
+/// The directory for this user's state, as the XDG Base Directory Specification places it.
+#[must_use]
+pub fn user_state_directory() -> Option<PathBuf> {
+    let variable = |name| {
+        std::env::var_os(name)
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from)
+    };
+    let base = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+    Some(base?.join("rolecast"))
+}
+
+/// The socket of `rolecast dev` for a user without a runtime directory, as in a container.
+#[must_use]
+pub fn home_socket() -> Option<PathBuf> {
+    Some(user_state_directory()?.join("host.sock"))
+}
+
 /// The socket that the environment names, or else the first of the usual ones that exists. An empty name means none.
 #[must_use]
 pub fn find_socket() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os(SOCKET_VARIABLE) {
         return (!named.is_empty()).then(|| named.into());
     }
-    let mut usual = user_socket().into_iter().chain([SYSTEM_SOCKET.into()]);
-    usual.find(|path| path.exists())
+    let usual = [user_socket(), Some(SYSTEM_SOCKET.into()), home_socket()];
+    usual.into_iter().flatten().find(|path| path.exists())
 }
 
 /// Reads one line into `line`, which keeps what a cancelled call has read; `None` at the end of the stream.

@@ -1,10 +1,15 @@
-//! What can be said on the command line.
+//! The commands, and the first page of the help.
 
+use std::fmt::Write as _;
+
+use clap::builder::Styles;
 use clap::{ArgAction, Parser, Subcommand};
 
 use crate::bench::BenchArgs;
+use crate::completions::CompletionsArgs;
 use crate::credential::CredentialArgs;
 use crate::demo::{ActorArgs, DemoArgs};
+use crate::dev::DevArgs;
 use crate::electors::ElectorsArgs;
 use crate::kept::{KeptArgs, ResultArgs};
 use crate::listen::ListenArgs;
@@ -22,91 +27,123 @@ use crate::send::{BroadcastArgs, SendArgs};
 use crate::submit::SubmitArgs;
 use crate::work::WorkArgs;
 
-/// Talk to roles, not to processes: a mesh of nodes that find each other, say which roles they hold, and send to roles.
+/// Publish/subscribe, request/reply, leader election and job queues without a broker
 #[derive(Debug, Parser)]
-#[command(name = "rolecast", version, after_help = EXAMPLES)]
+#[command(name = "rolecast", version, help_template = grouped_help(), after_help = EXAMPLES)]
 pub(crate) struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub(crate) command: Command,
-    /// Print one JSON object a line instead of text for people
+    /// Print one JSON object per line instead of text
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Log more to the standard error (-v: what happens, -vv: details, -vvv: everything)
+    /// Log more to stderr (-v: events, -vv: details, -vvv: everything)
     #[arg(short, long, global = true, action = ArgAction::Count)]
     pub(crate) verbose: u8,
 }
 
-/// The commands.
+/// The commands, in the order of the help.
 #[derive(Debug, Subcommand)]
 // The options of all commands would take more memory than a node.
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Show what a mesh does: five processes, two senders, one of them killed, every promise checked
+    /// Start a local node that the other commands find without flags
+    Dev(DevArgs),
+    /// Run five processes, kill one, and check the delivery guarantees
     Demo(DemoArgs),
     /// One node of the demo
     #[command(hide = true)]
     DemoNode(ActorArgs),
-    /// Run a node of the mesh
-    Node(NodeArgs),
-    /// Hold a role or subscribe to a pattern, show what arrives, answer requests
+    /// Print a completion script for bash, zsh or fish
+    Completions(CompletionsArgs),
+    /// Subscribe to a role or a pattern, and optionally answer requests
     Listen(ListenArgs),
-    /// Send messages to a role: to every holder, to any one, or to one node
+    /// Publish messages to a role
     Send(SendArgs),
     /// Send messages to every node of the mesh
     Broadcast(BroadcastArgs),
-    /// Ask one holder of a role, or all of them
+    /// Send a request to a role, and print the reply
     Request(RequestArgs),
-    /// Work for a queue: a command does each job
+    /// Run a command for each job in a queue
     Work(WorkArgs),
-    /// Submit a job to a queue, and get its result
+    /// Submit a job to a queue, and print its result
     Submit(SubmitArgs),
-    /// Get the result of a kept job, by its ticket
+    /// Fetch the result of a kept job by its ticket
     Result(ResultArgs),
-    /// Show the queues: what waits, who works, what failed
+    /// List the queues with their backlog, workers and failures
     Queues(QueuesArgs),
-    /// Show, read and purge the messages that are kept on disk, and retry dead letters
+    /// List, read and purge messages on disk, and retry dead letters
     Kept(KeptArgs),
-    /// Run a command while no other node of the mesh runs one under the same role
+    /// Run a command under a distributed lock
     Lock(LockArgs),
-    /// Show who owns which unique role
+    /// List the unique roles and their owners
     Owners(OwnersArgs),
-    /// Show who is in the mesh
-    Members(MembersArgs),
-    /// Show who decides who owns a role and in which order messages come
+    /// Show the electors, the nodes that grant locks and order messages
     Electors(ElectorsArgs),
-    /// Show the programs that this machine's daemon runs
+    /// List the programs that this machine's daemon runs
     Programs(ProgramsArgs),
-    /// Show what a program prints
+    /// Print a program's output
     Logs(LogsArgs),
-    /// Start a program that was stopped
+    /// Start a stopped program
     Start(SwitchArgs),
-    /// Stop a program, once it has finished its work
+    /// Stop a program after it has finished its work
     Stop(SwitchArgs),
-    /// Replace the instances of a program, one after the other
+    /// Replace a program's instances one at a time
     Restart(ProgramArgs),
-    /// Try a new version of a program beside the old one, and swap it in
+    /// Roll out a new version of a program, and roll back if it fails
     Deploy(DeployArgs),
-    /// Go back to the version of a program before the last deploy
+    /// Roll a program back to its previous version
     Revert(ProgramArgs),
-    /// Have the daemon read its programs from the configuration file again
+    /// Reload the programs from the daemon's configuration file
     Reload(HostOptions),
-    /// Make the key with which programs are changed from other machines
-    Operator(OperatorArgs),
-    /// Make, show and revoke credentials, which let a client in with limited rights
-    Credential(CredentialArgs),
-    /// Make the secret of a new mesh, or rotate it
+    /// Run a node of the mesh
+    Node(NodeArgs),
+    /// List the members of the mesh and their roles
+    Members(MembersArgs),
+    /// Create or rotate the mesh secret
     Secret(SecretArgs),
-    /// Measure how fast messages and requests go between processes on this machine
+    /// Create, show and revoke credentials with limited rights
+    Credential(CredentialArgs),
+    /// Create the key for managing programs from other machines
+    Operator(OperatorArgs),
+    /// Measure throughput and latency on this machine
     Bench(BenchArgs),
 }
 
-const EXAMPLES: &str = "The main job in a few seconds:
-  rolecast demo
+/// The template of the first page of the help. clap itself lists all commands under one heading.
+fn grouped_help() -> String {
+    let styles = Styles::default();
+    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    let all = Command::augment_subcommands(clap::Command::new("rolecast"));
+    for command in all.get_subcommands().filter(|it| !it.is_hide_set()) {
+        let name = command.get_name();
+        if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| *first == name) {
+            let _ = writeln!(text, "\n{header}{heading}:{header:#}");
+        }
+        let about = command.get_about().cloned().unwrap_or_default();
+        let _ = writeln!(text, "  {literal}{name:<11}{literal:#}  {about}");
+    }
+    let _ = write!(
+        text,
+        "\n{header}Options:{header:#}\n{{options}}{{after-help}}"
+    );
+    text
+}
 
-A mesh in three terminals, each with
-  export ROLECAST_SECRET_FILE=mesh.secret ROLECAST_SEED=127.0.0.1:7400
-after `rolecast secret new --out mesh.secret`:
-  rolecast node --listen 127.0.0.1:7400
+/// The first command of each group, and the group's heading.
+const GROUPS: [(&str, &str); 6] = [
+    ("dev", "Getting started"),
+    ("listen", "Publish/subscribe and request/reply"),
+    ("work", "Job queues and kept messages"),
+    ("lock", "Locks and leader election"),
+    ("programs", "Supervising programs"),
+    ("node", "Operating a mesh"),
+];
+
+const EXAMPLES: &str = "Try it in three terminals:
+  rolecast dev
   rolecast listen chat
-  rolecast send chat hello";
+  rolecast send chat hello
+
+`rolecast COMMAND --help` explains a command, with examples.";

@@ -19,6 +19,8 @@ pub(crate) struct DaemonConfig {
     first: PathBuf,
     /// What `--state-dir` says, as an absolute path.
     state_dir: Option<PathBuf>,
+    /// The socket of `rolecast dev`, which takes nothing but the programs from the file.
+    development_socket: Option<PathBuf>,
 }
 
 impl DaemonConfig {
@@ -35,12 +37,34 @@ impl DaemonConfig {
             spelled,
             first,
             state_dir: state_dir.map(whole_path).transpose()?,
+            development_socket: None,
+        })
+    }
+
+    /// The daemon of `rolecast dev`.
+    pub(crate) fn for_development(
+        file: &Path,
+        state_dir: &Path,
+        socket: PathBuf,
+    ) -> Result<Self, Failure> {
+        // This names the cause if the file is missing.
+        ConfigFile::read(file)?;
+        Ok(DaemonConfig {
+            development_socket: Some(socket),
+            ..DaemonConfig::of(file, Some(state_dir))?
         })
     }
 
     pub(crate) fn read(&self) -> Result<Settings, Failure> {
         let path = resolved(&self.spelled).unwrap_or_else(|| self.spelled.clone());
         let mut file = ConfigFile::read(&path)?;
+        if self.development_socket.is_some() {
+            file = ConfigFile {
+                programs: file.programs,
+                attach: self.development_socket.clone(),
+                ..ConfigFile::default()
+            };
+        }
         for program in file.programs.values_mut() {
             program.directory = parent(&self.spelled).join(&program.directory);
             program.resolve();
@@ -58,6 +82,7 @@ impl DaemonConfig {
             users: file.attach_users,
             operators: file.operators,
             programs: file.programs,
+            stops_programs: self.development_socket.is_some(),
         })
     }
 

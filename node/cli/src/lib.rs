@@ -11,6 +11,7 @@ mod arrivals;
 mod bench;
 mod bytes_text;
 mod claims;
+mod completions;
 mod config_file;
 mod config_programs;
 mod config_text;
@@ -18,6 +19,7 @@ mod credential;
 mod daemon;
 mod daemon_config;
 mod demo;
+mod dev;
 mod duration;
 mod elector_number;
 mod electors;
@@ -105,6 +107,8 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
     match command {
         Command::Demo(args) => demo::run(args, verbose, output),
         Command::DemoNode(args) => demo::run_actor(args),
+        Command::Dev(args) => dev::run(args, output),
+        Command::Completions(args) => completions::run(&args, output),
         Command::Node(args) => node::run(args, output),
         Command::Listen(args) => listen::run(args, output),
         Command::Send(args) => send::run(args, output),

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use crate::answerer::Answerer;
 use crate::arrivals::{Arrivals, batches};
+use crate::daemon_config::DaemonConfig;
 use crate::elector_number::{ElectorNumber, watch_seat};
 use crate::failure::Failure;
 use crate::http::{HttpOptions, open};
@@ -23,13 +24,13 @@ use crate::interrupt::{Interrupt, Postponement};
 use crate::kept::StoreOptions;
 use crate::listen::take_up;
 use crate::mesh_log::{MeshLog, registrations};
-use crate::node_options::{NodeOptions, Part};
+use crate::node_options::{NodeOptions, Part, Settings};
 use crate::output::Output;
 use crate::session::{OnInterrupt, with_node};
 use crate::style::{DIM, NAME};
 use crate::subscriptions::{narrowest_first, parse_roles, warn_of_foreign_wildcards};
 use crate::trust::Trust;
-use crate::{daemon, orphans};
+use crate::{daemon, dev, orphans};
 
 /// What `rolecast node` is told.
 #[derive(Debug, Args)]
@@ -49,6 +50,14 @@ pub(crate) struct NodeArgs {
     node: NodeOptions,
 }
 
+/// A node that is ready to run, with the flags merged into its settings.
+pub(crate) struct Plan {
+    pub(crate) settings: Settings,
+    pub(crate) daemon: Option<DaemonConfig>,
+    /// The directory of `rolecast dev`, if that is the command.
+    pub(crate) development_dir: Option<PathBuf>,
+}
+
 /// What the node says of itself when it starts.
 struct Banner {
     seeds: Vec<String>,
@@ -58,6 +67,7 @@ struct Banner {
     listen: Option<String>,
     elector: Option<ElectorNumber>,
     store: Option<PathBuf>,
+    development_dir: Option<PathBuf>,
 }
 
 /// Runs the node until Ctrl-C, and shows what happens in the mesh and what its roles receive.
@@ -66,19 +76,26 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
     settings.elector = args.elector.or(settings.elector);
     settings.store = args.store.or(settings.store);
     settings.store.check(settings.elector.is_some())?;
-    let named = if args.roles.is_empty() {
-        &settings.roles
-    } else {
-        &args.roles
+    settings.http = args.http.or(settings.http);
+    if !args.roles.is_empty() {
+        settings.roles = args.roles;
+    }
+    let plan = Plan {
+        daemon: args.node.daemon(&settings)?,
+        settings,
+        development_dir: None,
     };
-    let roles = parse_roles(named)?;
+    run_plan(plan, output)
+}
+
+/// Runs a node whose settings are complete.
+pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
+    let settings = plan.settings;
+    let roles = parse_roles(&settings.roles)?;
     warn_of_foreign_wildcards(&roles, output);
     let is_own = |seed: &String| settings.listen.as_ref() == Some(seed);
     let expects_others = !settings.seeds.iter().all(is_own);
-    let http = args
-        .http
-        .or(settings.http.clone())
-        .settings(expects_others)?;
+    let http = settings.http.clone().settings(expects_others)?;
     let banner = Banner {
         seeds: settings.seeds.clone(),
         trust: settings.trust.clone(),
@@ -86,8 +103,9 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         listen: settings.listen.clone(),
         elector: settings.elector,
         store: settings.store.dir.clone(),
+        development_dir: plan.development_dir,
     };
-    let daemon = match args.node.daemon(&settings)? {
+    let daemon = match plan.daemon {
         Some(config) => {
             let mesh = settings.mesh()?;
             // The node would make the state directory with a umask that may lock the programs' users out. The daemon reports a failure.
@@ -146,7 +164,7 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         log.begin(node.members().await)?;
         follow(&roles, inboxes, events, log, programs, output).await
     })?;
-    if runs_programs && !Daemon::ends_container() {
+    if runs_programs && banner.development_dir.is_none() && !Daemon::ends_container() {
         output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` or `stop --all` ends them while a daemon runs");
     }
     Ok(())
@@ -225,6 +243,9 @@ impl Banner {
                 "elector": self.elector.map(|number| number.to_string()), "http": page, "attach": socket,
                 "store": self.store.as_ref().map(|dir| dir.to_string_lossy()),
             }));
+        }
+        if let (Some(dir), Some(page), Some(socket)) = (&self.development_dir, &page, &socket) {
+            return dev::show_banner(dir, page, socket, &join_command(addr, &self.trust), output);
         }
         let holds = match &self.roles[..] {
             [] => String::new(),

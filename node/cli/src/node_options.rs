@@ -140,6 +140,22 @@ impl NodeOptions {
         }
     }
 
+    /// The options of a node that is a mesh of its own.
+    pub(crate) fn alone(listen: String, secret_file: PathBuf, state_dir: PathBuf) -> Self {
+        NodeOptions {
+            listen: Some(listen),
+            secret_file: Some(secret_file),
+            state_dir: Some(state_dir),
+            host: host_name(),
+            ..NodeOptions::default()
+        }
+    }
+
+    /// The node that the flags describe, whatever mesh the environment names.
+    pub(crate) fn settings_from_flags(&self, output: &Output) -> Result<Settings, Failure> {
+        self.settings_with(ConfigFile::default(), Part::Daemon, |_| None, output)
+    }
+
     /// Joins flags, environment and configuration file; whatever can be checked before anything runs is checked here.
     pub(crate) fn settings(&self, part: Part, output: &Output) -> Result<Settings, Failure> {
         let file = match &self.config {
@@ -227,8 +243,7 @@ impl NodeOptions {
         let mut own = self.own_description(file, part);
         if has_socket && part == Part::Daemon && own.host.is_none() {
             // Operators name a daemon by its host.
-            let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
-            own.host = name.ok().map(|name| name.trim().to_owned());
+            own.host = host_name();
         }
         let profile = own.profile.unwrap_or(MeshProfile::Lan);
 
@@ -329,7 +344,7 @@ impl NodeOptions {
             || variable(CREDENTIAL_FILE_VARIABLE).is_some_and(|it| !it.is_empty());
         if seeds.is_empty() && (has_credential || matches!(part, Part::Visitor(_))) {
             return Err(Failure::usage(format!(
-                "no seed says where the mesh is: pass --seed HOST:PORT, the address of any of its nodes, or set {SEED_VARIABLE}"
+                "no seed says where the mesh is: pass --seed HOST:PORT, the address of any of its nodes, or set {SEED_VARIABLE}; for a first try, run `rolecast dev` in another terminal"
             )));
         }
         Ok(seeds)
@@ -418,6 +433,11 @@ impl From<MeshProfile> for Profile {
             MeshProfile::Fast => Profile::Fast,
         }
     }
+}
+
+fn host_name() -> Option<String> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    name.ok().map(|name| name.trim().to_owned())
 }
 
 fn listen_at(

@@ -50,7 +50,7 @@ mod tests {
     #[test]
     fn a_missing_subcommand_lists_no_hidden_ones() {
         let missing = said("rolecast --json");
-        assert!(missing.contains("demo, node, listen"), "{missing}");
+        assert!(missing.contains("dev, demo, completions"), "{missing}");
         assert!(!missing.contains("demo-node"), "{missing}");
         let mistyped = said("rolecast demo-nod");
         assert!(!mistyped.contains("demo-node"), "{mistyped}");

@@ -216,7 +216,7 @@ impl Daemon {
         process::ends_container()
     }
 
-    /// Runs the programs until `end` resolves or the node is closed; they go on running after that, unless it [ends a container](Self::ends_container).
+    /// Runs the programs until `end` resolves or the node is closed; they go on running after that, unless the settings say otherwise or it [ends a container](Self::ends_container).
     ///
     /// `read_settings` reads the configuration again, and `events` gets what happens.
     pub async fn run(
@@ -227,6 +227,7 @@ impl Daemon {
         events: mpsc::Sender<Event>,
         end: impl Future<Output = ()>,
     ) {
+        let stops_programs = self.settings.stops_programs || process::ends_container();
         let _lock = self.lock;
         let (inputs, mut next_input) = self.inputs;
         let (mut end, mut is_shutting_down) = (std::pin::pin!(end), false);
@@ -293,7 +294,7 @@ impl Daemon {
             tokio::select! {
                 biased;
                 () = &mut end, if !is_shutting_down => {
-                    if !process::ends_container() {
+                    if !stops_programs {
                         return;
                     }
                     is_shutting_down = true;

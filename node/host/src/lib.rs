@@ -45,10 +45,10 @@ pub use refusals::Refusals;
 pub use remote::{HOST_ROLE, Remote};
 pub use rolecast_membership::May;
 pub use rolecast_membership::START_PREFIX;
-pub use rolecast_transport::attach::find_socket;
+pub use rolecast_transport::attach::{find_socket, user_state_directory};
 pub use settings::{
     Check, Program, Replace, Resolved, Settings, Test, check_order, default_directory,
-    default_socket, signal_named,
+    default_socket, development_socket, signal_named,
 };
 pub use store::create_public;
 pub use tenants::{Tenant, Tenants};

@@ -8,7 +8,9 @@ use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use rolecast::RoleName;
 use rolecast_membership::May;
-use rolecast_transport::attach::{SYSTEM_SOCKET, user_socket};
+use rolecast_transport::attach::{
+    SOCKET_VARIABLE, SYSTEM_SOCKET, home_socket, user_socket, user_state_directory,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::operator::Operator;
@@ -26,6 +28,8 @@ pub struct Settings {
     pub directory: PathBuf,
     /// The programs, by name.
     pub programs: BTreeMap<String, Program>,
+    /// Whether the daemon stops its programs when it ends, even if they could outlive it.
+    pub stops_programs: bool,
 }
 
 /// A `[program.NAME]` of the configuration.
@@ -269,19 +273,23 @@ pub fn default_socket() -> PathBuf {
     own.unwrap_or_else(|| SYSTEM_SOCKET.into())
 }
 
+/// The socket of `rolecast dev`: a place that this user can write to, and where its commands look.
+#[must_use]
+pub fn development_socket() -> Option<PathBuf> {
+    match std::env::var_os(SOCKET_VARIABLE) {
+        Some(named) => (!named.is_empty()).then(|| named.into()),
+        None if geteuid().is_root() => Some(default_socket()),
+        None => user_socket().or_else(home_socket),
+    }
+}
+
 /// The directory of a daemon without a state directory: one for each configuration file, which is given as an absolute path.
 #[must_use]
 pub fn default_directory(config: &Path) -> PathBuf {
-    let variable = |name| {
-        std::env::var_os(name)
-            .filter(|dir| !dir.is_empty())
-            .map(PathBuf::from)
-    };
-    let own = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
-    let base = own
+    let base = user_state_directory()
         .filter(|_| !geteuid().is_root())
-        .unwrap_or_else(|| "/var/lib".into());
-    base.join("rolecast/programs")
+        .unwrap_or_else(|| "/var/lib/rolecast".into());
+    base.join("programs")
         .join(config.strip_prefix("/").unwrap_or(config))
 }
 

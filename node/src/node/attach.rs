@@ -277,7 +277,7 @@ impl Connection {
     async fn attach(socket: &Path, request: &ToDaemon) -> Result<(Self, Admission), String> {
         let stream = UnixStream::connect(socket).await.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-                "no daemon runs there; start `rolecast node --config FILE` with `attach` or a program in the file".to_owned()
+                "no daemon runs there; start `rolecast dev`, or `rolecast node --config FILE` with `attach` or a program in the file".to_owned()
             }
             _ => error.to_string(),
         })?;

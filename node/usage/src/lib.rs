@@ -34,7 +34,8 @@ pub fn parse<C: Parser>(args: impl IntoIterator<Item: Into<OsString>>) -> Result
 }
 
 /// The command with its deferred subcommands built. Each keeps its own summary, which the comment on its arguments would replace.
-fn complete<C: Parser>() -> Command {
+#[must_use]
+pub fn complete<C: Parser>() -> Command {
     let (declared, mut command) = (C::command(), C::command());
     command.build();
     command.mut_subcommands(|built| {

@@ -3,6 +3,7 @@
 mod bench;
 mod credentials;
 mod demo;
+mod dev;
 mod electors;
 mod ending;
 mod host;

@@ -62,7 +62,7 @@ class Address:
             return Unreachable(detail, type="foreign" if is_plain else "unreachable")
         return Unreachable(
             f"no node answers at {self} ({reason}), and nothing was sent; "
-            f"start one with `rolecast node --http {self.authority}`",
+            f"start one with `rolecast node --http {self.authority}`, or with `rolecast dev`",
             type="unreachable",
         )
 

@@ -1,0 +1,126 @@
+//! `rolecast dev`, the first page of the help, and completions.
+
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+
+use crate::process::{Place, Running, is_running};
+
+const DEV: [&str; 7] = [
+    "dev",
+    "--dir",
+    "dev",
+    "--listen",
+    "127.0.0.1:0",
+    "--http",
+    "127.0.0.1:0",
+];
+
+/// A command that looks for a daemon in the test's directory.
+fn command(place: &Place, args: &[&str]) -> Command {
+    let mut command = place.command(args);
+    command.env("ROLECAST_ATTACH", place.path("host.sock"));
+    command
+}
+
+#[test]
+fn commands_need_no_flags_and_kept_messages_survive_a_restart() {
+    let place = Place::new();
+    let ok = |args: &[&str]| {
+        let ended = place.run_command(command(&place, args), "");
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        ended.stdout
+    };
+    let mut dev = Running::spawn(command(&place, &DEV));
+    let banner: Vec<String> = (0..9).map(|_| dev.line()).collect();
+    assert!(banner[2].contains("http://127.0.0.1:"), "{banner:?}");
+    assert_eq!(banner[7], "  rolecast listen chat", "{banner:?}");
+    assert_eq!(ok(&["lock", "cron", "--", "echo", "mine"]), "mine\n");
+    ok(&["send", "orders", "17 shoes", "--keep", "1h"]);
+    dev.signal(Signal::SIGTERM);
+    assert_eq!(dev.wait(), Some(0));
+    place
+        .run_command(command(&place, &["members"]), "")
+        .assert_error(1, &["start `rolecast dev`"]);
+
+    let dev = Running::spawn(command(&place, &[&DEV[..], &["--json"]].concat()));
+    dev.event("started");
+    assert!(ok(&["kept", "read", "orders"]).contains("17 shoes"));
+}
+
+#[test]
+fn it_takes_only_programs_from_a_file_and_stops_them_at_its_end() {
+    let place = Place::new();
+    place.write(
+        "node.toml",
+        "seeds = ['127.0.0.1:1']\nelector = '2/3'\nstore = 'real'\nstate-dir = 'real'\nattach = 'real.sock'\n\
+         [program.nap]\ncommand = ['sleep', '600']\n",
+    );
+    let mut dev = command(
+        &place,
+        &[&DEV[..], &["--config", "node.toml", "--json"]].concat(),
+    );
+    dev.env("ROLECAST_SEED", "127.0.0.1:2")
+        .env("ROLECAST_SECRET_FILE", "missing");
+    let mut dev = Running::spawn(dev);
+    let started = dev.event("started");
+    assert_eq!(started["seeds"], serde_json::json!([]));
+    assert_eq!(started["elector"], "1/1");
+    let pid = dev.event("program-ready")["pid"].as_u64().unwrap();
+    assert!(is_running(pid));
+    assert!(!place.path("real").exists() && !place.path("real.sock").exists());
+    dev.signal(Signal::SIGTERM);
+    assert_eq!(dev.wait(), Some(0));
+    assert!(!is_running(pid));
+}
+
+#[test]
+fn it_names_its_socket_if_commands_would_not_find_it() {
+    let place = Place::new();
+    let dev = Running::spawn(place.command(&DEV));
+    let banner: Vec<String> = (0..9).map(|_| dev.line()).collect();
+    assert!(
+        banner[7].starts_with("  export ROLECAST_ATTACH="),
+        "{banner:?}"
+    );
+    assert!(banner[7].contains("dev/host.sock"), "{banner:?}");
+}
+
+#[test]
+fn the_help_groups_commands_by_task() {
+    let help = Place::new().run(&["--help"]).stdout;
+    for group in [
+        "Getting started:\n  dev ",
+        "request/reply:\n  listen ",
+        "kept messages:\n  work ",
+        "leader election:\n  lock ",
+        "programs:\n  programs ",
+        "a mesh:\n  node ",
+        "Options:\n      --json ",
+    ] {
+        assert!(help.contains(group), "{group:?} is not in {help}");
+    }
+}
+
+#[test]
+fn completions_offer_commands_and_flags_and_nothing_hidden() {
+    let place = Place::new();
+    for shell in ["zsh", "fish", "bash"] {
+        let script = place.run(&["completions", shell]);
+        assert_eq!(script.code, Some(0), "{}", script.stderr);
+        assert!(script.stdout.contains("total-order"), "{shell}");
+        assert!(!script.stdout.contains("demo-node"), "{shell}");
+        place.write("script", &script.stdout);
+    }
+    let complete = |line: &str| {
+        let mut bash = Command::new("bash");
+        bash.current_dir(place.path("")).arg("-c").arg(format!(
+            "source ./script; COMP_WORDS=({line}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
+             _rolecast rolecast \"${{COMP_WORDS[-1]}}\" \"${{COMP_WORDS[-2]}}\"; echo \"${{COMPREPLY[*]}}\""
+        ));
+        place.run_command(bash, "").stdout
+    };
+    assert_eq!(complete("rolecast de"), "dev demo deploy\n");
+    assert_eq!(complete("rolecast kept pur"), "purge\n");
+    assert_eq!(complete("rolecast send --tot"), "--total-order\n");
+}
