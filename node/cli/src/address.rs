@@ -9,21 +9,21 @@ use crate::nearest::nearest;
 
 /// Which of the holders a command means.
 #[derive(Clone, Debug, Default, Args)]
-#[command(next_help_heading = "Which holders")]
+#[command(next_help_heading = "Selecting holders")]
 pub(crate) struct PlaceOptions {
-    /// Only holders in this site
+    /// Send only to holders in this site
     #[arg(long, value_name = "SITE")]
     in_site: Option<String>,
-    /// Only holders on this host
+    /// Send only to holders on this host
     #[arg(long, value_name = "HOST")]
     on_host: Option<String>,
-    /// ROLE names a service, such as db: send to its nodes
+    /// Treat ROLE as the name of a service, such as db, and send to its nodes
     #[arg(long)]
     of_service: bool,
-    /// Only this one of the service's nodes on each host
+    /// Send only to this instance of the service on each host
     #[arg(long, value_name = "N", requires = "of_service")]
     of_instance: Option<u32>,
-    /// A holder in this site if there is one, and one elsewhere if not
+    /// Prefer a holder in this site, and fall back to any other
     #[arg(long, value_name = "SITE")]
     prefer_site: Option<String>,
 }

@@ -57,30 +57,30 @@ pub(crate) struct BenchArgs {
 enum ScenarioArgs {
     #[command(flatten)]
     Pattern(Pattern),
-    /// Measure the same over bare QUIC connections, which know nothing of meshes: how fast it could go
+    /// Run a benchmark over bare QUIC connections, as an upper bound
     Ceiling {
         #[command(subcommand)]
         pattern: Pattern,
     },
-    /// Send one large payload to all subscribers, which read it as it comes: how fast, and in how much memory
+    /// Measure the speed and memory use of streaming one large payload to all subscribers
     Stream {
         #[command(flatten)]
         group: GroupArgs,
-        /// Bytes of the payload, such as 100M or 1G
+        /// Payload size, such as 100M or 1G
         #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_bytes)]
         size: u64,
         #[command(flatten)]
         threads: ThreadArgs,
     },
-    /// Let all nodes send to all at once: how many deliveries a second
+    /// Measure throughput while every node sends to all nodes
     Mesh {
-        /// Processes
+        /// Number of processes
         #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(2..=256))]
         nodes: u32,
-        /// Bytes of each message
+        /// Message size in bytes
         #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = size(0))]
         size: u32,
-        /// Seconds
+        /// Duration in seconds
         #[arg(long, value_name = "S", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
         secs: u64,
         #[command(flatten)]
@@ -88,21 +88,21 @@ enum ScenarioArgs {
         #[command(flatten)]
         threads: ThreadArgs,
     },
-    /// Let several nodes send to all subscribers in one order, which electors agree on: how many deliveries a second, and how long each takes
+    /// Measure throughput and latency of total order with several senders
     Order(order::OrderArgs),
-    /// Submit jobs to a queue: how many a second free workers take, and how long one takes
+    /// Measure throughput and latency of a job queue
     Queue(queue::QueueArgs),
-    /// Store messages on the disks of three keepers: how many a second are confirmed, and how fast a consumer drains them
+    /// Measure how fast three keepers store messages, and how fast a consumer drains them
     Kept(kept::KeptArgs),
-    /// Fan out to few and many subscribers, in small and large messages: what a delivery costs
+    /// Measure the cost of a delivery for several subscriber counts and message sizes
     Scale {
-        /// Numbers of subscribers
+        /// Subscriber counts
         #[arg(long, value_name = "N,N", value_delimiter = ',', default_values_t = [2, 4, 8, 16, 32, 64], value_parser = clap::value_parser!(u32).range(1..=256))]
         subs: Vec<u32>,
-        /// Bytes of a message
+        /// Message sizes in bytes
         #[arg(long, value_name = "BYTES,BYTES", value_delimiter = ',', default_values_t = [64, 1_024, 65_536, 1_048_576], value_parser = size(0))]
         sizes: Vec<u32>,
-        /// Measure bare QUIC beside it: what many processes cost in any case
+        /// Also measure bare QUIC, to show the baseline cost of that many processes
         #[arg(long, value_enum, value_name = "SYSTEM")]
         against: Option<Reference>,
         #[command(flatten)]
@@ -110,24 +110,24 @@ enum ScenarioArgs {
         #[command(flatten)]
         threads: ThreadArgs,
     },
-    /// Start processes that find each other through the first: how long until all know all
+    /// Measure how long new processes with one seed take to discover each other
     Join {
-        /// Processes
+        /// Number of processes
         #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(2..=1_000))]
         nodes: u32,
-        /// Fail if it takes longer
+        /// Fail if joining takes longer than this
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         within: Option<Duration>,
         #[command(flatten)]
         threads: ThreadArgs,
     },
-    /// Draw results as SVG: hand in what other benchmarks print with --json, one result a line
+    /// Draw an SVG chart from the --json results of other benchmarks, one per line of stdin
     Plot {
-        /// What the picture shows
+        /// The chart to draw
         #[arg(value_enum)]
         chart: plot::Chart,
     },
-    /// What the processes of a benchmark are started with
+    /// Run one process of a benchmark (internal)
     #[command(hide = true)]
     Part,
 }
@@ -135,11 +135,11 @@ enum ScenarioArgs {
 /// What can be measured over bare QUIC too.
 #[derive(Debug, Subcommand)]
 enum Pattern {
-    /// Send to all subscribers as fast as they take it: how many deliveries a second
+    /// Measure multicast throughput to all subscribers
     Fanout(FanoutArgs),
-    /// Send to all subscribers at a rate: how long deliveries take
+    /// Measure multicast latency at a fixed rate
     Latency(LatencyArgs),
-    /// Send requests from one process to another: how long until the reply
+    /// Measure request/reply latency between two processes
     Reqrep(ReqrepArgs),
 }
 
@@ -147,10 +147,10 @@ enum Pattern {
 struct FanoutArgs {
     #[command(flatten)]
     group: GroupArgs,
-    /// Bytes of each message
+    /// Message size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = size(0))]
     size: u32,
-    /// Messages to send
+    /// Number of messages
     #[arg(long, value_name = "M", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
     #[command(flatten)]
@@ -161,16 +161,16 @@ struct FanoutArgs {
 struct LatencyArgs {
     #[command(flatten)]
     group: GroupArgs,
-    /// Bytes of each message, at least 8 for the time at which it was sent
+    /// Message size in bytes, at least 8 for the timestamp
     #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = size(payload::STAMP_BYTES))]
     size: u32,
-    /// Messages a second
+    /// Messages per second
     #[arg(long, value_name = "R", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     rate: u64,
-    /// Seconds
+    /// Duration in seconds
     #[arg(long, value_name = "S", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     secs: u64,
-    /// Send payloads of this size beside them, one after the other, at least 17M; such as 100M
+    /// Also send large payloads of this size, one after the other. At least 17M, such as 100M
     #[arg(long, value_name = "BYTES", value_parser = parse_transfer, conflicts_with_all = ["system", "against"])]
     beside: Option<u64>,
     #[command(flatten)]
@@ -179,16 +179,16 @@ struct LatencyArgs {
 
 #[derive(Debug, Args)]
 struct ReqrepArgs {
-    /// Bytes of each request and of its reply
+    /// Size of each request and reply in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = size(0))]
     size: u32,
-    /// Requests to send
+    /// Number of requests
     #[arg(long, value_name = "M", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    /// Requests in flight at once
+    /// Number of requests in flight
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     inflight: u32,
-    /// Ask the holders of this role in the mesh of this machine's daemon; any reply counts, and a lost request fails the run
+    /// Send the requests to this role, through this machine's daemon. Any reply counts, and a lost request fails the run
     #[arg(long, conflicts_with_all = ["system", "against", "apart"])]
     role: Option<String>,
     #[command(flatten)]
@@ -197,7 +197,7 @@ struct ReqrepArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 struct GroupArgs {
-    /// Subscriber processes
+    /// Number of subscriber processes
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     subs: u32,
     #[command(flatten)]
@@ -207,23 +207,23 @@ struct GroupArgs {
 /// What is promised to the messages.
 #[derive(Clone, Copy, Debug, Args)]
 struct PromiseArgs {
-    /// Let receivers tell each other what they have and fetch what they miss, so that all get a message or none, whatever happens to the sender (the default)
+    /// Let receivers exchange digests and fetch what they miss, so that all or none get a message if the sender dies (the default)
     #[arg(long)]
     digest: bool,
-    /// Let every receiver forward at once: the same promise, sooner after a crash, with more payloads
+    /// Let every receiver forward each message immediately. Gives the same guarantee sooner after a crash, with more traffic
     #[arg(long, conflicts_with = "digest")]
     eager: bool,
-    /// Let only the sender send: no agreement if it dies
+    /// Do not forward messages. If the sender dies, some receivers may miss one
     #[arg(long, conflicts_with_all = ["eager", "digest"])]
     best_effort: bool,
-    /// Deliver a message only when K subscribers have received it
+    /// Deliver each message only after K subscribers have received it
     #[arg(long, value_name = "K", default_value_t = 1, conflicts_with = "best_effort", value_parser = clap::value_parser!(u8).range(1..))]
     k_safe: u8,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
 struct RunArgs {
-    /// What to measure
+    /// The system to measure
     #[arg(
         long,
         value_enum,
@@ -231,13 +231,13 @@ struct RunArgs {
         conflicts_with = "against"
     )]
     system: System,
-    /// Also measure bare QUIC connections in turn, and give the median ratio to them
+    /// Alternate with runs over bare QUIC, and report the median ratio
     #[arg(long, value_enum)]
     against: Option<Reference>,
-    /// With --against: how many pairs of runs
+    /// Number of pairs of runs, with --against
     #[arg(long, value_name = "P", default_value_t = 3, requires = "against", value_parser = clap::value_parser!(u32).range(3..=100))]
     pairs: u32,
-    /// Start the subscribers in another network namespace, over a network and not over loopback: its name, this end's address and theirs, such as far,10.9.0.1,10.9.0.2
+    /// Run the subscribers in another network namespace instead of on loopback. Takes its name, the local address and the remote address, such as far,10.9.0.1,10.9.0.2
     #[arg(long, value_name = "NAMESPACE,IP,IP", value_parser = Apart::parse)]
     apart: Option<Apart>,
     #[command(flatten)]
@@ -246,7 +246,7 @@ struct RunArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 struct ThreadArgs {
-    /// Worker threads of each process; 0 keeps everything in the main thread
+    /// Worker threads per process; 0 runs everything on the main thread
     #[arg(long, value_name = "T", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=64))]
     threads: u32,
 }

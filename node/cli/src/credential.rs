@@ -34,50 +34,50 @@ pub(crate) struct CredentialArgs {
 
 #[derive(Debug, Subcommand)]
 enum CredentialCommand {
-    /// Make a credential; this needs the secret, but no running mesh
+    /// Create a credential. Needs the mesh secret, but no running mesh
     New(NewArgs),
     /// Show what a credential allows, and when it expires
     Show {
-        /// The credential's file
+        /// The credential file
         file: PathBuf,
     },
     /// Revoke a credential in the whole mesh, and close its links
     Revoke {
-        /// The credential's file, or its id
+        /// The credential file, or the credential's id
         #[arg(value_name = "FILE|ID")]
         which: String,
         #[command(flatten)]
         mesh: Box<MeshOptions>,
     },
-    /// List the credentials that are revoked
+    /// List the revoked credentials
     Revoked(Box<MeshOptions>),
 }
 
 #[derive(Debug, Args)]
 struct NewArgs {
-    /// Who it is for; the name appears in logs and in `rolecast members`
+    /// The client's name, as shown in logs and in `rolecast members`
     #[arg(long)]
     name: String,
-    /// A role, queue or pattern such as 'orders:*' that it may send to; may be repeated
+    /// Allow sending to this role, queue or pattern, such as 'orders:*'. Can be repeated
     #[arg(long, value_name = "ROLE")]
     send: Vec<String>,
-    /// A role, queue or pattern that it may hold, own, work for and consume; may be repeated
+    /// Allow holding, owning, working for and consuming this role, queue or pattern. Can be repeated
     #[arg(long, value_name = "ROLE")]
     hold: Vec<String>,
-    /// How long it is valid, at most 365d
+    /// How long the credential is valid, at most 365d
     #[arg(long = "for", value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
     valid_for: Duration,
-    /// Write it to this new file, which only its owner can read, instead of the standard output
+    /// Write to this new file, readable only by its owner, instead of stdout
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// The file with the mesh secret [env: ROLECAST_SECRET_FILE; or the secret itself: ROLECAST_SECRET]
+    /// The file with the mesh secret [env: ROLECAST_SECRET_FILE, or the secret itself in ROLECAST_SECRET]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 struct MeshOptions {
-    /// Wait this long for some node to answer
+    /// How long to wait for a node to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -290,9 +290,12 @@ fn expiry(id: CredentialId) -> String {
 }
 
 const EXAMPLES: &str = "Examples:
-  rolecast credential new --name shop --send 'orders:*' --hold shop:replies --for 30d --out shop.credential --secret-file mesh.secret
-      makes a credential, which you give to the client instead of the secret
-  rolecast send orders:new hello --credential shop.credential --seed 10.0.0.1:7400
-      uses it; so does ROLECAST_CREDENTIAL_FILE
-  rolecast credential revoke shop.credential --seed 10.0.0.1:7400 --secret-file mesh.secret
-      shuts the client out again";
+  # Create a credential to give to a client instead of the secret
+  rolecast credential new --name shop --send 'orders:*' --hold shop:replies \\
+      --for 30d --out shop.credential --secret-file mesh.secret
+  # Use it; ROLECAST_CREDENTIAL_FILE can replace the flag
+  rolecast send orders:new hello --credential shop.credential \\
+      --seed 127.0.0.1:7400
+  # Revoke it
+  rolecast credential revoke shop.credential --secret-file mesh.secret \\
+      --seed 127.0.0.1:7400";

@@ -35,13 +35,13 @@ use crate::session::{in_runtime, interrupted};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DemoArgs {
-    /// How many node processes to start
+    /// Number of node processes to start
     #[arg(long, value_name = "N", default_value = "5", value_parser = RangedU64ValueParser::<usize>::new().range(3..=16))]
     nodes: usize,
-    /// Have n2 tell this lie about what it delivered, to see that it is found
+    /// Make n2 misreport its deliveries, to test the checks
     #[arg(long, value_enum, hide = true)]
     plant: Option<Fault>,
-    /// Give up after this long
+    /// Time limit of the demo
     #[arg(long, hide = true, default_value = "15s", value_parser = parse_duration)]
     deadline: Duration,
 }
@@ -100,9 +100,10 @@ fn conclude(
     account.end(&promises)
 }
 
-const EXAMPLES: &str = "Five node processes find each other on loopback and take up roles.
-Two of them multicast to one role at once; one sends a request, to one holder and to all;
-a role moves while messages to it are in flight; one sender is killed while it sends.
-Then what the survivors delivered is compared with what was sent, promise by promise.
+const EXAMPLES: &str = "The demo starts five nodes on loopback, which find each other and register roles.
+Two nodes multicast to one role at the same time.
+One node sends a request to one holder, and another request to all holders.
+A role moves to another node while messages to it are in flight, and one sender is killed while it sends.
+The demo then compares what the survivors delivered with what was sent.
 
-Exit code 0 means that every promise was kept; otherwise the output says which was broken, and where.";
+Exit code 0 means that every guarantee held. Otherwise the output shows which one was broken, and where.";

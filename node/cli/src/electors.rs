@@ -29,10 +29,10 @@ use crate::view::View;
 pub(crate) struct ElectorsArgs {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Go on showing every change until Ctrl-C
+    /// Keep the table up to date until Ctrl-C
     #[arg(long)]
     watch: bool,
-    /// End with exit code 1 unless a majority of the electors works
+    /// Exit with code 1 unless the electors have a quorum
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     #[command(flatten)]
@@ -41,7 +41,7 @@ pub(crate) struct ElectorsArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Found a new group when the majority of the electors is gone for good; risks two owners if it is not
+    /// Form a new group after the majority of the electors is permanently lost. If they still run, a role can get two owners
     Recover {
         #[command(flatten)]
         args: RecoverArgs,
@@ -52,7 +52,7 @@ enum Action {
 
 #[derive(Debug, Args)]
 struct MeshOptions {
-    /// Wait this long for some elector
+    /// How long to wait for an elector to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -338,18 +338,20 @@ const REFRESH: Duration = Duration::from_secs(1);
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 const EXAMPLES: &str = "Examples:
-  rolecast electors --seed 10.0.0.1:7400 --secret-file mesh.secret
-      one line for every seat: who has it, whether it leads or votes, and how much it knows to be decided
-  rolecast electors --watch ...
-      the same, kept up to date, such as while they are restarted one after the other
-  rolecast electors --json ... | jq -r 'select(.event == \"electors\") | .leader'
-      one JSON object for every elector, and one with the leader and the number of seats
-  rolecast electors --check ... || page-someone
-      a health check: it fails unless a majority works
+  # List the electors, with their state and the number of committed entries
+  rolecast electors
+  # Keep the list up to date, for example during a rolling restart
+  rolecast electors --watch
+  # Print the leader's id
+  rolecast electors --json | jq -r 'select(.event == \"electors\") | .leader'
+  # A health check
+  rolecast electors --check || echo 'no quorum'
 
-An elector that `waits` does not vote yet, and one with `no-quorum` reaches no majority; the lines below the table say why.
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
 
-Electors decide who owns a role (`rolecast listen ROLE --unique`) and which position a message has (`rolecast send ROLE --total-order`).
-Any node can be one; start one to try it, or three on three machines:
-  rolecast node --elector 1/1 ...
-  rolecast node --elector 1/3 --state-dir DIR ...      and 2/3 and 3/3 on the others";
+An elector in the state `waits` does not vote yet, and one in `no-quorum` cannot reach a majority. The reason is printed below the table.
+
+Electors decide who owns a unique role (`lock`, `listen --unique`) and the order of messages (`send --total-order`).
+Any node can be an elector, and `rolecast dev` runs one.
+For production, start 1/3, 2/3 and 3/3 on three machines:
+  rolecast node --config node.toml --elector 1/3 --state-dir state";

@@ -14,7 +14,7 @@ use crate::style::DIM;
 /// The headers of what a command sends.
 #[derive(Debug, Args)]
 pub(crate) struct HeaderOptions {
-    /// Send this header beside the payload, such as region=eu-west or 'Region: eu-west'; may be repeated, for up to 32 headers with 8 KiB together
+    /// Add a header, such as region=eu-west or 'Region: eu-west'. Repeat for up to 32 headers, 8 KiB in total
     #[arg(short = 'H', long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
 }

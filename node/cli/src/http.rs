@@ -10,24 +10,24 @@ use crate::node_options::check_address;
 
 /// Flags and keys of the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
-#[command(next_help_heading = "HTTP: any language, and a page to look at")]
+#[command(next_help_heading = "HTTP API and live page")]
 pub(crate) struct HttpOptions {
-    /// Serve an API, a live page and metrics at this address, such as 127.0.0.1:7480 [default: none]
+    /// Serve the API, the live page and metrics at this address, such as 127.0.0.1:7480 [default: none]
     #[arg(id = "http", long = "http", value_name = "HOST:PORT")]
     pub(crate) address: Option<String>,
-    /// The file with the token that every request has to bring; needed where other machines reach the address
+    /// The file with the token that requests must present. Required if other machines can reach the address
     #[arg(id = "http_token_file", long = "http-token-file", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// A TOML file with further tokens: a table for each, with `token` and the lists `send` and `hold`
+    /// A TOML file of further tokens with limited rights: one table each, with `token` and the lists `send` and `hold`
     #[arg(id = "http_tokens", long = "http-tokens", value_name = "FILE")]
     pub(crate) tokens: Option<PathBuf>,
-    /// Serve HTTPS with this certificate, in PEM
+    /// Serve HTTPS with this certificate (PEM)
     #[arg(id = "http_cert", long = "http-cert", value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// The key of that certificate, in PEM
+    /// The private key of that certificate (PEM)
     #[arg(id = "http_key", long = "http-key", value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// The address under which a reverse proxy serves it, such as https://ops.example.com/mesh/; the page's form needs it there
+    /// The public URL behind a reverse proxy, such as https://ops.example.com/mesh/. The form on the live page needs it
     #[arg(id = "http_public_url", long = "http-public-url", value_name = "URL")]
     #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
     pub(crate) public_url: Option<String>,

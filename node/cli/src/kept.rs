@@ -36,10 +36,10 @@ use crate::output::Output;
 pub(crate) struct KeptArgs {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Show only this role or queue, and not the keepers
+    /// Show only this role or queue, without the keepers
     #[arg(value_name = "ROLE")]
     only: Option<String>,
-    /// Wait this long for some keeper
+    /// How long to wait for a keeper to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -48,9 +48,9 @@ pub(crate) struct KeptArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Print the stored messages of a role, without finishing them
+    /// Print the stored messages of a role, without consuming them
     Read(ReadArgs),
-    /// Print the newest message with a key, as it is
+    /// Print the payload of the newest message with a key
     Last {
         /// The role
         #[arg(value_parser = one_role)]
@@ -59,19 +59,19 @@ enum Action {
         #[arg(value_name = "KEY")]
         message_key: String,
     },
-    /// Remove a role's messages, dead letters and results, whatever its consumers have done
+    /// Delete a role's messages, dead letters and results, even if they are not consumed yet
     Purge(PurgeArgs),
     /// Print a role's dead letters with their reasons, or retry them
     Dead(DeadArgs),
-    /// Remove a consumer with its dead letters, so that no message waits for it
+    /// Delete a consumer and its dead letters, so that no message waits for it
     Forget {
         /// The role
         #[arg(value_parser = one_role)]
         role: RoleName,
-        /// The consumer, as given to --as; without that flag its name is default
+        /// The consumer's name, as given to --as. A consumer without a name is called default
         consumer: String,
     },
-    /// Make a store go on that has lost its majority of intact directories; says what may be lost
+    /// Recover a store that has lost the majority of its directories, and report what may be lost
     Recover(RecoverArgs),
 }
 
@@ -80,13 +80,13 @@ struct PurgeArgs {
     /// The role or the queue
     #[arg(value_parser = one_role)]
     role: RoleName,
-    /// Only messages that were stored at least this long ago, such as 1d
+    /// Delete only messages stored at least this long ago, such as 1d
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older: Option<Duration>,
-    /// Only messages with this header, or with NAME=PREFIX* one whose value begins so; may be repeated, and all must hold
+    /// Delete only messages with this header. NAME=PREFIX* matches a prefix. If repeated, all must match
     #[arg(long = "where", alias = "filter", value_name = "NAME=VALUE")]
     conditions: Vec<String>,
-    /// Only the message at this position; that of the ticket resize@17 is 17
+    /// Delete only the message at this position. The ticket resize@17 has position 17
     #[arg(long, value_name = "N")]
     position: Option<u64>,
 }
@@ -175,21 +175,25 @@ fn messages(count: u64) -> String {
 }
 
 const EXAMPLES: &str = "Examples:
-  rolecast kept --seed 10.0.0.1:7400 --secret-file mesh.secret
-      shows what waits for which consumer, and the state of the keepers
-      (`rolecast send orders TEXT --keep 7d` stores a message, and `rolecast listen orders --kept` takes it)
-  rolecast kept orders --json ... | jq .waiting
-      how many messages some consumer has not finished
-  rolecast kept read orders --from 17 ...
-      prints what is stored from that position on; with `send --history`, also what is finished
-  rolecast kept last prices shoes ...
-      prints the newest message that was sent with --message-key shoes
-  rolecast kept dead orders ...
-      prints the messages that a consumer has given up, and why; --again retries them
-  rolecast kept purge orders --older 1d --where region=eu ...
-      removes these messages
-  rolecast kept forget orders billing ...
-      removes a consumer that is not needed, and would hold messages back
+  # Show each consumer's backlog, and the keepers: the nodes with a store
+  rolecast kept
+  # Count the messages that at least one consumer has not finished
+  rolecast kept orders --json | jq .waiting
+  # Print the stored messages from position 17
+  rolecast kept read orders --from 17
+  # Print the newest message sent with --message-key shoes
+  rolecast kept last prices shoes
+  # List the dead letters with their reasons, then retry them
+  rolecast kept dead orders
+  rolecast kept dead orders --again
+  # Delete old messages with a header
+  rolecast kept purge orders --older 1d --where region=eu
+  # Delete an unused consumer, for which messages would pile up
+  rolecast kept forget orders billing
 
-The exit code is 1 if no majority of the keepers works.
-For a role that is named like a subcommand, write `rolecast kept -- read`.";
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+`rolecast send orders TEXT --keep 7d` stores a message, and `rolecast listen orders --kept` consumes it.
+`read` also finds consumed messages if they were sent with --history.
+If a role has the name of a subcommand, write `rolecast kept -- read`.
+The exit code is 1 if the keepers have no quorum.";

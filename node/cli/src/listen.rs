@@ -26,40 +26,40 @@ use crate::subscriptions::{narrowest_first, parse_roles, warn_of_foreign_wildcar
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, mut_arg("kept", |kept| kept.conflicts_with_all(NOT_KEPT)))]
 pub(crate) struct ListenArgs {
-    /// The roles to hold, such as db:master; a pattern such as 'orders:*' subscribes to the multicasts of every role whose name begins so; '*' shows what is broadcast
+    /// The roles to hold, such as db:master. A pattern such as 'orders:*' subscribes to the multicasts of all matching roles, and '*' shows broadcasts
     #[arg(
         value_name = "ROLE",
         required_unless_present = "own_service",
         conflicts_with = "own_service"
     )]
     roles: Vec<String>,
-    /// Hold the node's own service, which --service names, instead of a role
+    /// Receive what is sent to the service named by --service, instead of holding a role
     #[arg(long, requires = "service")]
     own_service: bool,
-    /// Show only the multicasts that have this header, or with NAME=PREFIX* one whose value begins so; may be repeated, and all must hold. Requests and messages to one holder always pass
+    /// Show only multicasts with this header. NAME=PREFIX* matches a prefix. If repeated, all must match. Requests and messages to one holder are never filtered
     #[arg(long = "where", alias = "filter", value_name = "NAME=VALUE")]
     conditions: Vec<String>,
-    /// Own the roles, as the only node that does, each as soon as its turn comes; needs electors, which `rolecast electors` shows
+    /// Become the only owner of each role (leader election), and wait while another node owns it. Needs electors: see `rolecast electors --help`
     #[arg(long, conflicts_with_all = ["own_service", "replay"])]
     unique: bool,
     #[command(flatten)]
     lease: LeaseOption,
-    /// Answer every request with this text
+    /// Reply to every request with this text
     #[arg(long, value_name = "TEXT", conflicts_with = "reply_with")]
     reply: Option<String>,
-    /// Answer every request with what `sh -c CMD` writes. The request is its input. A command that fails refuses the request, and it is ended when the sender no longer waits
+    /// Reply with the stdout of `sh -c CMD`, which reads the request from stdin. If CMD fails, the request is refused. If the caller stops waiting, CMD is stopped
     #[arg(long, value_name = "CMD")]
     reply_with: Option<String>,
-    /// Give every reply this header; may be repeated. A reply has none of the request's headers
+    /// Add a header to every reply. Can be repeated. Replies do not inherit the request's headers
     #[arg(long = "reply-header", value_name = "NAME=VALUE")]
     reply_headers: Vec<String>,
-    /// Ask every sender for its last N earlier messages, if its program keeps some; `rolecast send` does not, but electors keep what it sends with --total-order
+    /// Ask each sender to replay its last N messages, if it retains any. `rolecast send` retains none, but the electors retain those sent with --total-order
     #[arg(long, value_name = "N", default_value_t = 0)]
     replay: u32,
-    /// Write every payload of more than 64 KiB, and every file that is sent, into a file of its own in this directory, instead of showing those of up to 16 MiB
+    /// Save each file, and each payload over 64 KiB, to its own file in this directory. Without this flag, those up to 16 MiB are printed
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Print nothing but what is sent: each message as it is, and the end of a line after it; messages of more than 16 MiB are refused, or with --where of more than 1 GiB
+    /// Print only the payloads, unchanged, each followed by a newline. Refuses messages over 16 MiB, or over 1 GiB with --where
     #[arg(long, conflicts_with = "dir")]
     raw: bool,
     #[command(flatten)]
@@ -319,31 +319,34 @@ fn announce(
 }
 
 const EXAMPLES: &str = "Examples:
-  rolecast listen chat --seed 10.0.0.1:7400 --secret-file mesh.secret
-      shows what is sent to the role chat
-  rolecast listen 'orders:*' ...
-      subscribes to orders:new, orders:paid and every other such role, and says which one each message went to
-      (it gets multicasts and ordered messages, and never takes a request or an anycast from a holder)
-  rolecast listen orders:new --where 'region=eu*' ...
-      shows only what was sent with a header such as --header region=eu-west
-  rolecast listen orders --kept --as audit ...
-      prints what was sent with `rolecast send orders --keep 7d`, also while nobody listened
-      (a message counts as done once it is printed; `rolecast work --kept` waits for a command to succeed)
-  rolecast listen db:master --reply 'not today' ...
-      answers every request with the same text
-  rolecast listen upper --reply-with 'tr a-z A-Z' ...
-      answers each request with what the command makes of it
-      (the command sees ROLECAST_ROLE and ROLECAST_ORIGIN in its environment, and a header such as
-      trace-id in ROLECAST_HEADER_TRACE_ID)
-  rolecast listen db:master --unique --reply-with ./serve ...
-      is the only node that answers for db:master, or waits until the one that does is gone
-      (electors decide that, see `rolecast electors --help`; the command sees ROLECAST_FENCE, a number
-      that is larger than that of every owner before, for whatever has to refuse a former one)
-  rolecast listen --own-service --service db --instance 2 --host rack-7 ...
-      takes what is sent to the service db, with `rolecast send db --of-service`
-  rolecast listen films --dir . ...
-      writes each file that is sent with `rolecast send films --file` into this directory
-  rolecast listen jobs --raw ... | while read -r job; do resize \"$job\"; done
-      does something with every message
-  rolecast listen chat --json ... | jq -r '.payload // empty'
-      one JSON object for every message, request and gap";
+  # Print the messages sent to the role chat
+  rolecast listen chat
+  # Subscribe to orders:new, orders:paid and every other matching role
+  rolecast listen 'orders:*'
+  # Print only messages with a header such as region=eu-west
+  rolecast listen orders:new --where 'region=eu*'
+  # Consume the messages stored by `rolecast send orders --keep 7d`
+  rolecast listen orders --kept --as audit
+  # Reply to requests with a fixed text, or with the output of a command
+  rolecast listen db:master --reply 'not today'
+  rolecast listen upper --reply-with 'tr a-z A-Z'
+  # Leader election: serve db:master alone, or wait until its owner is gone
+  rolecast listen db:master --unique --reply-with ./serve
+  # Receive the messages of `rolecast send db --of-service`
+  rolecast listen --own-service --service db --instance 2 --host rack-7
+  # Save the files of `rolecast send films --file` in this directory
+  rolecast listen films --dir .
+  # Process each message in a script
+  rolecast listen jobs --raw | while read -r job; do resize \"$job\"; done
+  rolecast listen chat --json | jq -r '.payload // empty'
+
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+A pattern receives multicasts and ordered messages, but no requests or anycasts.
+With --kept, a message is acknowledged once it is printed. To acknowledge only after a command succeeds, use `rolecast work --kept`.
+
+The environment of the --reply-with command:
+  ROLECAST_ROLE      the role that the request was sent to
+  ROLECAST_ORIGIN    the node that sent the request
+  ROLECAST_HEADER_*  each header: trace-id is ROLECAST_HEADER_TRACE_ID
+  ROLECAST_FENCE     with --unique, a fencing token: it grows with each owner";

@@ -42,15 +42,15 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct LockArgs {
-    /// The role to own while the command runs
+    /// The name of the lock: a role that only one node can own at a time
     role: String,
     /// The command and its arguments, after `--`
     #[arg(value_name = "COMMAND", required = true, last = true)]
     command: Vec<OsString>,
-    /// End with exit code 75 if another node owns the role
+    /// Exit with code 75 if another node owns the role
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
-    /// Wait at most this long for the role, and then end with exit code 75, or 69 if the electors have not answered
+    /// Wait at most this long for the role. Then exit with code 75, or with 69 if the electors have not answered
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
     #[command(flatten)]
@@ -277,22 +277,24 @@ fn exit_with(status: ExitStatus) -> Result<(), Failure> {
 }
 
 const EXAMPLES: &str = "Examples:
-  rolecast lock migrate --seed 10.0.0.1:7400 --secret-file mesh.secret -- ./migrate.sh
-      waits until no other node owns migrate, runs the script, and releases the role
-  rolecast lock cron --no-wait ... -- ./nightly.sh
-      for the crontab of several machines: while one runs the job, the others skip it
-  rolecast lock backup --lease 30s ... -- sh -c 'pg_dump shop | gzip > shop.sql.gz'
-      keeps the role if it is cut off from the electors for up to half a minute
+  # Wait for the lock, run the script, and release the lock
+  rolecast lock migrate -- ./migrate.sh
+  # A cron job on several machines: while one runs it, the others skip it
+  rolecast lock cron --no-wait -- ./nightly.sh
+  # Keep the lock through a network outage of up to 30 seconds
+  rolecast lock backup --lease 30s -- sh -c 'pg_dump shop | gzip > shop.sql.gz'
 
-The command finds the fence in ROLECAST_FENCE, a number that is larger than that of every owner before.
-All its processes end before another node can own the role, also if `rolecast lock` is killed or stopped.
-SIGTERM, SIGINT and SIGHUP are passed on to the command. With --json, events go to the standard error.
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+Locks need electors: see `rolecast electors --help`.
 
-The exit code is that of the command, or
+The command gets a fencing token in ROLECAST_FENCE: a number larger than that of every earlier owner.
+All its processes are stopped before another node can own the role, even if `rolecast lock` is killed or suspended.
+SIGTERM, SIGINT and SIGHUP are forwarded to the command.
+With --json, events go to stderr.
+
+The exit code is that of the command, or:
   69   the electors did not answer (--no-wait, --wait)
   75   another node owns the role (--no-wait, --wait)
-  76   the role was lost, and the command was ended
+  76   the role was lost, and the command was stopped
   126  the command cannot be executed
-  127  the command was not found
-
-Electors decide who owns a role: see `rolecast electors --help`.";
+  127  the command was not found";

@@ -24,10 +24,10 @@ use crate::view::View;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct MembersArgs {
-    /// Go on showing every change until Ctrl-C
+    /// Keep the table up to date until Ctrl-C
     #[arg(long)]
     watch: bool,
-    /// Wait this long for some node to answer
+    /// How long to wait for a node to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -190,9 +190,11 @@ const REFRESH: Duration = Duration::from_secs(1);
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 const EXAMPLES: &str = "Examples:
-  rolecast members --seed 10.0.0.1:7400 --secret-file mesh.secret
-      one line for every node; link and rtt are as seen from this command
-  rolecast members --watch ...
-      the same, kept up to date
-  rolecast members --json ... | jq -r 'select(.event == \"member\") | .addr'
-      one JSON object for every node, and one with their number";
+  # List the nodes; the columns link and rtt are as seen from this command
+  rolecast members
+  # Keep the list up to date
+  rolecast members --watch
+  # Print the address of each node
+  rolecast members --json | jq -r 'select(.event == \"member\") | .addr'
+
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.";

@@ -36,10 +36,10 @@ use crate::{daemon, dev, orphans};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct NodeArgs {
-    /// A role to hold, or a pattern such as 'orders:*' to subscribe to; may be repeated
+    /// A role to hold, or a pattern such as 'orders:*' to subscribe to. Can be repeated
     #[arg(long = "role", value_name = "ROLE")]
     roles: Vec<String>,
-    /// Be this elector of so many, such as 2/3: they decide who owns a role and in which order messages come
+    /// Run as an elector: 2/3 is the second of three. Electors decide who owns a unique role, and the total order of messages
     #[arg(long, value_name = "SEAT/SEATS")]
     elector: Option<ElectorNumber>,
     #[command(flatten)]
@@ -327,45 +327,53 @@ fn join_command(addr: SocketAddr, trust: &Trust) -> String {
 }
 
 const EXAMPLES: &str = "Examples:
+  # Start a mesh
   rolecast secret new --out mesh.secret
-  rolecast node --listen 127.0.0.1:7400 --secret-file mesh.secret
-      starts a mesh
-  rolecast node --listen 127.0.0.1:7401 --seed 127.0.0.1:7400 --secret-file mesh.secret --role db:master
-      joins it and holds a role
-  rolecast node --elector 1/3 ...
-      is one of three nodes, best on three machines, that agree on who owns a role and on one order
-      for messages; the others are 2/3 and 3/3, a single one is 1/1, and `rolecast electors` shows them
-  rolecast node --elector 1/3 --store /var/lib/rolecast/store --store-max 10G ...
-      also keeps messages on disk, for `rolecast send --keep`; give every elector a store of its own
-  rolecast node --http 127.0.0.1:7480 ...
-      serves a live page there, and an API for programs in any language
+  export ROLECAST_SECRET_FILE=$PWD/mesh.secret
+  rolecast node --listen 127.0.0.1:7400
+  # Join it, and hold a role
+  rolecast node --listen 127.0.0.1:7401 --seed 127.0.0.1:7400 --role db:master
+  # Run the first of three electors; start 2/3 and 3/3 on other machines
+  rolecast node --elector 1/3 --state-dir state
+  # Run a single elector that also stores the messages of `send --keep`
+  rolecast node --elector 1/1 --state-dir state --store store --store-max 10G
+  # Serve the HTTP API and the live page
+  rolecast node --http 127.0.0.1:7480
+  # Read the settings from a file
   rolecast node --config node.toml
-      takes everything from a file, such as
-        listen = \"0.0.0.0:7400\"
-        advertise = \"10.0.0.1:7400\"
-        seeds = [\"10.0.0.2:7400\"]
-        secret-file = \"mesh.secret\"
-        roles = [\"db:master\"]
-      (further keys: site, host, service, instance, labels, state-dir, profile,
-      links-max, elector, store, store-max, http, http-token-file, http-cert,
-      http-key, http-tokens, http-public-url, and credential or ca, cert, key
-      instead of secret-file;
-      relative paths start at the file's directory)
-      With programs in the file, the node starts, watches and replaces them:
-        [program.resize]
-        command = [\"/opt/resize/resize\", \"--fast\"]
-        roles = [\"resize\"]
-      (further keys of a program: instances, after, check, ready-within,
-      stop-within, stop-signal, directory, env, user, replace, keep-versions,
-      start, idle-stop, may; `rolecast programs` shows them).
-      A server is checked with check = { http = \"URL\" }, tcp or command, and a
-      worker in any language finds the mesh at ROLECAST_URL with ROLECAST_TOKEN.
-      Programs, and other processes of its user or of attach-users, join the mesh
-      without seed or secret, over the socket that the key attach names.
-      The keys in operators may change them from other machines, and with
-      http-control = true so may HTTP clients that have the token.
 
-What is sent to its roles is shown; requests are refused, since nobody answers them here.";
+The node prints the messages sent to its roles, and refuses requests.
+For local development, `rolecast dev` starts a node that needs no setup.
+
+A configuration file, whose paths are relative to its directory:
+  listen = \"0.0.0.0:7400\"
+  advertise = \"10.0.0.1:7400\"
+  seeds = [\"10.0.0.2:7400\"]
+  secret-file = \"mesh.secret\"
+  roles = [\"db:master\"]
+
+  # A program that the node starts, supervises and replaces
+  [program.resize]
+  command = [\"/opt/resize/resize\", \"--fast\"]
+  roles = [\"resize\"]
+
+Other keys of the node:
+  site, host, service, instance, labels, state-dir, profile, links-max,
+  elector, store, store-max, http, http-token-file, http-tokens, http-cert,
+  http-key, http-public-url
+  credential, or ca, cert and key: alternatives to secret-file
+  attach: the socket where local processes join without a seed or secret
+  attach-users: the users who may attach, besides the node's own
+  operators: the public keys that may change programs from other machines
+  http-control: if true, HTTP clients with the token may do that too
+
+Other keys of a program:
+  instances, after, ready-within, stop-within, stop-signal, directory, env,
+  user, replace, keep-versions, start, idle-stop, may
+  check: a health check, such as { http = \"URL\" }, or tcp or command
+
+A program in any language reaches the mesh over HTTP, with ROLECAST_URL and ROLECAST_TOKEN.
+`rolecast programs` shows the state of the programs.";
 
 #[cfg(test)]
 mod tests {

@@ -24,48 +24,48 @@ use crate::trust::{CertificateFiles, Trust, TrustFiles};
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Joining the mesh")]
 pub(crate) struct NodeOptions {
-    /// Where some node of the mesh may be found; may be repeated [env: ROLECAST_SEED, with commas between several]
+    /// The address of any node of the mesh. Can be repeated [env: ROLECAST_SEED, comma-separated]
     #[arg(long = "seed", value_name = "HOST:PORT", value_delimiter = ',')]
     seeds: Vec<String>,
-    /// The file with the mesh secret, from `rolecast secret new` [env: ROLECAST_SECRET_FILE; or the secret itself: ROLECAST_SECRET]
+    /// The file with the mesh secret, from `rolecast secret new` [env: ROLECAST_SECRET_FILE, or the secret itself in ROLECAST_SECRET]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Instead of the secret: a file from `rolecast credential new`, with limited rights [env: ROLECAST_CREDENTIAL_FILE]
+    /// Join with limited rights instead of the secret, using a file from `rolecast credential new` [env: ROLECAST_CREDENTIAL_FILE]
     #[arg(long, value_name = "FILE", conflicts_with_all = ["secret_file", "ca", "cert", "key"])]
     credential: Option<PathBuf>,
     #[command(flatten)]
     certificates: CertificateFiles,
-    /// Read what neither flags nor environment set from this TOML file; its keys are named like the flags
+    /// A TOML configuration file, with keys named like the flags. Flags and environment variables override it
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Listen here; port 0 takes any free one [default: for `node` 0.0.0.0:7400, or [::]:7400 if a seed has an IPv6 address or is not known yet; otherwise a free port]
+    /// The address to listen on; port 0 picks a free port [default: a free port; for `node`, 0.0.0.0:7400, or [::]:7400 if a seed is IPv6 or does not resolve yet]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Tell the others to dial this address instead of the one listened at
+    /// The address that other nodes dial, if it differs from --listen
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// The place the node is in, such as ams
+    /// This node's site, such as ams
     #[arg(long)]
     site: Option<String>,
-    /// The machine the node runs on, such as rack-7
+    /// This node's machine, such as rack-7
     #[arg(long)]
     host: Option<String>,
-    /// The node's service, such as db
+    /// This node's service, such as db
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// The node's instance number among the nodes of its service on this machine
+    /// This node's instance number within its service on this machine
     #[arg(long, value_name = "N")]
     instance: Option<u32>,
-    /// A label that every node can see; may be repeated
+    /// A label that all nodes can see. Can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
-    /// Keep the node's key and epoch here, so that a restart is the same node
+    /// Store the node's key and epoch here, so that it keeps its identity across restarts
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
-    /// How patient failure detection is, the same for the whole mesh: lan, wan, local for nodes on one machine, or fast for a few nodes of which a crash is to be known in two seconds [default: lan]
+    /// The failure detection profile, the same on all nodes: lan, wan, local (one machine) or fast (a few nodes; detects a crash in two seconds) [default: lan]
     #[arg(long, value_enum, hide_possible_values = true)]
     profile: Option<MeshProfile>,
-    /// Close the longest idle links above this number; they open again when there is something to send [default: no limit]
+    /// Close the longest-idle links above this number. They reopen on demand [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     links_max: Option<usize>,
 }
@@ -74,13 +74,13 @@ pub(crate) struct NodeOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum MeshProfile {
-    /// Nodes in one data centre: a crash is known in seconds
+    /// Nodes in one data centre; detects a crash in seconds
     Lan,
     /// Nodes far apart
     Wan,
     /// Nodes on one machine
     Local,
-    /// A few nodes close to each other: a crash is known in two seconds
+    /// A few nodes close to each other; detects a crash in two seconds
     Fast,
 }
 

@@ -20,17 +20,17 @@ pub(crate) struct OperatorArgs {
 
 #[derive(Debug, Subcommand)]
 enum OperatorCommand {
-    /// Make an operator's key, and print its public half
+    /// Create an operator's key pair, and print the public key
     #[command(after_help = EXAMPLES)]
     New {
         /// Write the private key to this new file [default: ROLECAST_OPERATOR_KEY, or ~/.config/rolecast/operator.key]
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Print the public half of a key
+    /// Print the public key that belongs to a private key
     #[command(after_help = EXAMPLES)]
     Show {
-        /// The private key [default: ROLECAST_OPERATOR_KEY, or ~/.config/rolecast/operator.key]
+        /// The file with the private key [default: ROLECAST_OPERATOR_KEY, or ~/.config/rolecast/operator.key]
         #[arg(long, value_name = "FILE")]
         operator_key: Option<PathBuf>,
     },
@@ -112,9 +112,9 @@ fn variable(name: &str) -> Option<PathBuf> {
 }
 
 const EXAMPLES: &str = "Examples:
+  # Create a key; add its public half to `operators` in each daemon's file
   rolecast operator new
-      prints a public key for `operators = [\"..\"]` in the configuration of each daemon
+  # Deploy to another machine; the private key signs the change
   rolecast deploy resize ./resize-2 --on rack-7
-      is then signed with the private key
 
-An operator can run any file as the user of any program of those daemons.";
+An operator can run any file as the user of any program on those daemons.";

@@ -22,16 +22,16 @@ use crate::view::View;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Other machines")]
 pub(crate) struct OtherHosts {
-    /// Ask the daemon with this host name, address or beginning of its node id
+    /// Use the daemon with this host name, address or node id prefix
     #[arg(long, value_name = "HOST", group = "elsewhere")]
     on: Option<String>,
-    /// Ask the daemons of this site that have the program, one after the other, until one fails
+    /// Use each daemon in this site that has the program, in turn. Stops at the first failure
     #[arg(long, group = "elsewhere")]
     site: Option<String>,
-    /// The key that signs a change [default: ROLECAST_OPERATOR_KEY, or ~/.config/rolecast/operator.key]
+    /// The private key that signs a change [default: ROLECAST_OPERATOR_KEY, or ~/.config/rolecast/operator.key]
     #[arg(long, value_name = "FILE", requires = "elsewhere")]
     operator_key: Option<PathBuf>,
-    /// Where some node of the mesh may be found, if no daemon runs here [env: ROLECAST_SEED]
+    /// The address of any node of the mesh, if no daemon runs here [env: ROLECAST_SEED]
     #[arg(
         long = "seed",
         value_name = "HOST:PORT",
@@ -44,7 +44,7 @@ pub(crate) struct OtherHosts {
     secret_file: Option<PathBuf>,
     #[command(flatten)]
     certificates: CertificateFiles,
-    /// The mesh's profile, if no daemon runs here [default: lan]
+    /// The failure detection profile of the mesh, if no daemon runs here [default: lan]
     #[arg(long, value_enum, hide_possible_values = true, requires = "elsewhere")]
     profile: Option<MeshProfile>,
 }

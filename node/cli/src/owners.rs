@@ -20,7 +20,7 @@ use crate::table::{Cell, Table};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct OwnersArgs {
-    /// Wait this long for some elector
+    /// How long to wait for an elector to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -66,9 +66,11 @@ fn render(owners: &[OwnerInfo]) -> String {
 }
 
 const EXAMPLES: &str = "Examples:
-  rolecast owners --seed 10.0.0.1:7400 --secret-file mesh.secret
-      one line for every unique role: its owner, the fence, for how long, and how many nodes wait for it
-  rolecast owners --json ... | jq -r 'select(.role == \"cron\") | .node'
-      the owner of one role
+  # List each unique role with its owner, fencing token and waiting nodes
+  rolecast owners
+  # Print the owner of one role
+  rolecast owners --json | jq -r 'select(.role == \"cron\") | .node'
 
-Roles are owned with `rolecast lock` and `rolecast listen --unique`; `rolecast members` shows where a node runs.";
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+`rolecast lock` and `rolecast listen --unique` own roles. `rolecast members` shows where a node runs.";

@@ -21,10 +21,10 @@ use crate::style::DIM;
 pub(crate) struct LogsArgs {
     /// The program's name in the daemon's configuration
     name: String,
-    /// Go on printing until interrupted
+    /// Keep printing new lines until Ctrl-C
     #[arg(short, long)]
     follow: bool,
-    /// Begin with this many of the last lines of each instance
+    /// Start with the last N lines of each instance
     #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
     lines: usize,
     #[command(flatten)]

@@ -24,7 +24,7 @@ use crate::table::{Cell, Table};
 /// Which daemon is asked.
 #[derive(Debug, Args)]
 pub(crate) struct DaemonOptions {
-    /// The daemon's configuration file, if its socket is not at the usual place [env: ROLECAST_ATTACH names the socket]
+    /// The daemon's configuration file, if its socket is not at the default path [env: ROLECAST_ATTACH, the path of the socket]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -45,7 +45,7 @@ type Listed = (Option<String>, Vec<Status>);
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ProgramsArgs {
-    /// Keep it up to date until interrupted
+    /// Keep the table up to date until Ctrl-C
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
@@ -59,7 +59,7 @@ pub(crate) struct SwitchArgs {
     /// The program's name in the daemon's configuration
     #[arg(required_unless_present = "all")]
     name: Option<String>,
-    /// Every program: they start in the order of `after`, and stop in the reverse order
+    /// Apply to all programs. They start in the order that `after` defines, and stop in reverse
     #[arg(long, conflicts_with = "name")]
     all: bool,
     #[command(flatten)]
@@ -82,13 +82,13 @@ pub(crate) struct ProgramArgs {
 pub(crate) struct DeployArgs {
     #[command(flatten)]
     program: ProgramArgs,
-    /// The file that takes the place of the first word of the program's command; it is copied
+    /// The new executable. The daemon copies it, and uses the copy as the first word of the program's command
     #[arg(required_unless_present = "data")]
     path: Option<PathBuf>,
-    /// A directory with data, which the program finds in ROLECAST_DATA; it is not copied without --copy
+    /// A data directory, passed to the program in ROLECAST_DATA. It is copied only with --copy
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Copy the directory of --data from this machine, and keep it with the version
+    /// Copy the --data directory from this machine, and store it with the version
     #[arg(long, requires = "data")]
     copy: bool,
 }
@@ -380,24 +380,31 @@ const REFRESH: Duration = Duration::from_millis(500);
 const CLEAR: &str = "\x1b[H\x1b[2J";
 const PIDS_SHOWN: usize = 4;
 
-pub(crate) const EXAMPLES: &str =
-    "Examples, on a machine where `rolecast node --config node.toml` runs programs:
+pub(crate) const EXAMPLES: &str = "Examples:
+  # Show the state, instances and last failure of each program
   rolecast programs --watch
-      state, instances and last failure of each
+  # Follow a program's output
   rolecast logs resize --follow
-      what a program prints
+  # Deploy a new executable, or new data
   rolecast deploy resize ./resize-2
-      starts the file beside the running version, and stops that one when the other is ready;
-      a server without roles is stopped first. If the file fails, the version before runs and the exit code is 1
   rolecast deploy search --data /srv/index-2026-12-25
-      the same for data; --copy takes a copy, also to another machine
+  # Roll back to the previous version
   rolecast revert resize
-      goes back to the version before
-  rolecast stop resize; rolecast start resize; rolecast restart resize
-      each waits until it is done; a stopped program stays so when the daemon restarts
+  # Stop, start or restart a program, and wait until that is done
+  rolecast stop resize
+  rolecast start resize
+  rolecast restart resize
+  # Stop all programs, each before those that it depends on
   rolecast stop --all
-      stops every program, each before those that it starts `after`
+  # Read the configuration again, and change only the programs that differ
   rolecast reload
-      reads node.toml again, and touches only the programs that differ
-  rolecast programs --on rack-7; rolecast deploy resize ./resize-2 --site ams
-      the same on other machines; a change there needs a key from `rolecast operator new`";
+  # Manage other machines; a change needs a key from `rolecast operator new`
+  rolecast programs --on rack-7
+  rolecast deploy resize ./resize-2 --site ams
+
+The examples need a daemon with programs, such as `rolecast node --config node.toml`.
+
+A deploy starts the new version, and stops the old one when the new one is ready.
+For a server without roles, it stops the old version first.
+If the new version fails, the old one runs and the exit code is 1.
+A stopped program stays stopped when the daemon restarts.";

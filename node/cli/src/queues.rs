@@ -23,12 +23,12 @@ use crate::view::{View, find_mesh};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct QueuesArgs {
-    /// Only this queue, with its workers
+    /// Show only this queue, with its workers
     name: Option<String>,
-    /// Keep it up to date until interrupted
+    /// Keep the table up to date until Ctrl-C
     #[arg(long)]
     watch: bool,
-    /// Wait this long for the mesh
+    /// How long to wait for a node to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -160,9 +160,11 @@ const REFRESH: Duration = Duration::from_secs(1);
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 const EXAMPLES: &str = "Examples:
-  rolecast queues --seed 10.0.0.1:7400 --secret-file mesh.secret
-      a line for each queue: who works, what waits, what was done
-  rolecast queues resize --watch ...
-      one queue with each of its workers, kept up to date
-  rolecast queues --json ... | jq 'select(.waiting > 100) | .queue'
-      one JSON object for each queue";
+  # List the queues, with their workers and job counts
+  rolecast queues
+  # Watch one queue and each of its workers
+  rolecast queues resize --watch
+  # Print the queues in which more than 100 jobs wait
+  rolecast queues --json | jq 'select(.waiting > 100) | .queue'
+
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.";

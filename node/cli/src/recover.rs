@@ -13,7 +13,7 @@ use crate::output::Output;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RecoverArgs {
-    /// Do not ask for confirmation on a terminal
+    /// Skip the confirmation prompt
     #[arg(long, short)]
     yes: bool,
 }
@@ -65,10 +65,11 @@ pub(crate) async fn confirm(question: &str, output: &Output) -> Result<(), Failu
 }
 
 const EXAMPLES: &str = "Example:
+  # Form a new group from the remaining electors
   rolecast electors recover --seed 10.0.0.1:7400 --secret-file mesh.secret
-      the electors that are left found a new group; start the missing seats before or afterwards
 
-Electors with state directories need this only if most of those directories are lost, or will never be started again.
-Make sure of that first: electors that are merely cut off go on granting roles, so that a role can have two owners.
-Every role is granted again, and ordered messages that no holder has taken are lost.
-While a majority of the electors works, the command changes nothing and ends with exit code 1.";
+You can start the missing electors before or afterwards.
+Electors with state directories need this only if most of those directories are permanently lost.
+Check that first: electors that are only cut off keep granting roles, so a role could get two owners.
+Recovery grants every role again, and loses the ordered messages that no holder has received.
+If the electors have a quorum, the command changes nothing and exits with code 1.";

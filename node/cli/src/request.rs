@@ -32,17 +32,17 @@ use crate::view::{View, find_holders};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RequestArgs {
-    /// The role to ask; with a * at its end, every role whose name begins so
+    /// The role to send the request to. A trailing * matches every role with that prefix
     role: String,
-    /// The request; without it, the whole standard input is one
+    /// The request [default: all of stdin]
     message: Option<String>,
-    /// Wait this long for the answer
+    /// How long to wait for the reply
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_duration)]
     timeout: Duration,
-    /// Ask every holder instead of any one
+    /// Send the request to every holder instead of any one
     #[arg(long)]
     all: bool,
-    /// Wait this long for a holder of the role
+    /// How long to wait for a holder of the role
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -326,17 +326,19 @@ impl PendingRequest<'_> {
 }
 
 const EXAMPLES: &str = "Examples:
-  rolecast request db:master 'read 17' --seed 10.0.0.1:7400 --secret-file mesh.secret
-      asks any one holder; the standard output is its answer and nothing else
-  rolecast request thumbnails ... < photo.jpg > small.jpg
-      asks with what it reads, as it is
-  rolecast request db:master 'read 17' --header trace-id=4bf9 ...
-      adds a header; those of the reply are shown on the standard error, or with --json
-  rolecast request workers 'status' --all --timeout 500ms ...
-      asks every holder, and says who did not answer
-  rolecast request cache 'get 17' --prefer-site ams ...
-      asks a holder in ams, or one elsewhere if there is none
-  rolecast request db 'status' --of-service --all ...
-      asks every node of the service db
+  # Ask any one holder, and write its reply to stdout
+  rolecast request db:master 'read 17'
+  # Send stdin unchanged as the request
+  rolecast request thumbnails < photo.jpg > small.jpg
+  # Add a header; the reply's headers go to stderr, or into the --json output
+  rolecast request db:master 'read 17' --header trace-id=4bf9
+  # Ask every holder, and report those that did not reply
+  rolecast request workers 'status' --all --timeout 500ms
+  # Ask a holder in the site ams if possible
+  rolecast request cache 'get 17' --prefer-site ams
+  # Ask every node of the service db
+  rolecast request db 'status' --of-service --all
 
-Exit code 1 means that an answer is missing; the message says whether the request may have arrived.";
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+Exit code 1 means that a reply is missing. The error states whether the request may have arrived.";

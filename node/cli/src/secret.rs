@@ -22,23 +22,23 @@ pub(crate) struct SecretArgs {
 
 #[derive(Debug, Subcommand)]
 enum SecretCommand {
-    /// Make the secret of a new mesh
+    /// Create the secret of a new mesh
     #[command(after_help = EXAMPLES)]
     New {
-        /// Write it to this new file, which only its owner can read, instead of the standard output
+        /// Write to this new file, readable only by its owner, instead of stdout
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Rotation, step 1: add a new secret to the file, which nodes then trust but do not sign with
+    /// Rotation, step 1: add a new secret, which nodes trust but do not sign with yet
     #[command(after_help = ROTATION)]
     Add(FileArgs),
-    /// Rotation, step 2: sign with the second secret, and go on trusting the first
+    /// Rotation, step 2: sign with the new secret, and keep trusting the old one
     #[command(after_help = ROTATION)]
     Promote(FileArgs),
-    /// Rotation, step 3: remove the secret that does not sign, which ends its credentials too
+    /// Rotation, step 3: remove the secret that does not sign, which invalidates its credentials
     #[command(after_help = ROTATION)]
     Retire(FileArgs),
-    /// Show the ids of the file's secrets, as `rolecast members` lists them
+    /// Show the ids of the secrets in the file, as `rolecast members` lists them
     Show(FileArgs),
 }
 
@@ -182,13 +182,13 @@ const OWNER_ONLY: u32 = 0o600;
 
 const ONLY_ONE: &str = "has only one secret: a rotation begins with `rolecast secret add`";
 
-const ROTATION: &str =
-    "A rotation has three steps: add, promote, retire. Run each on one machine, copy the file
-to all others, and wait until `rolecast members` shows the change for every node.
-Nodes read the file again by themselves.";
+const ROTATION: &str = "A rotation has three steps: add, promote and retire.
+Run each step on one machine, and copy the file to all others.
+Before the next step, wait until `rolecast members` shows the change for every node.
+Nodes reload the file automatically.";
 
 const EXAMPLES: &str = "Examples:
   rolecast secret new --out mesh.secret
   rolecast secret new | ssh host 'umask 077; cat > mesh.secret'
 
-Everyone who has the secret can join the mesh, and read and send everything.";
+Anyone who has the secret can join the mesh, and read and send everything.";

@@ -32,35 +32,35 @@ use crate::view::{View, find_holders, find_member, find_mesh};
 #[derive(Debug, Args)]
 #[command(after_help = SEND_EXAMPLES, mut_arg("keep", |keep| keep.conflicts_with_all(NOT_KEPT)))]
 pub(crate) struct SendArgs {
-    /// The role to send to; with a * at its end, every role whose name begins so
+    /// The role to send to. A trailing * matches every role with that prefix
     role: String,
-    /// The message; without it, every line of the standard input is one
+    /// The message [default: one message for each line of stdin]
     message: Option<String>,
-    /// Send this file as one message, of whatever length, to every holder; with --keep, of up to 1 MiB
+    /// Send this file as one message to every holder. It can have any size, or up to 1 MiB with --keep
     #[arg(long, value_name = "PATH", conflicts_with_all = ["message", "anycast", "to"])]
     file: Option<PathBuf>,
-    /// Send to every holder of the role, and every subscriber of a matching pattern (the default)
+    /// Send to every holder of the role and every matching subscriber (the default)
     #[arg(long, group = "mode")]
     multicast: bool,
     /// Send each message to any one holder
     #[arg(long, group = "mode")]
     anycast: bool,
-    /// Send to this node, if it holds the role; the first digits of its id are enough
+    /// Send to this node, which must hold the role. A prefix of its id is enough
     #[arg(long, group = "mode", value_name = "NODE", value_parser = parse_prefix)]
     to: Option<String>,
-    /// Let a holder get each message as soon as it comes, even if an earlier one is missing
+    /// Deliver each message as soon as it arrives, even if an earlier one is missing
     #[arg(long, conflicts_with_all = ["anycast", "to"])]
     unordered: bool,
-    /// Deliver a message only after everything that its sender had received before
+    /// Deliver each message only after all messages that its sender had received (causal order)
     #[arg(long, conflicts_with_all = ["anycast", "to", "unordered"])]
     causal: bool,
-    /// Deliver a message only when K holders have received it, so that it survives the loss of fewer than K
+    /// Deliver each message only after K holders have received it, so that it survives K-1 failures
     #[arg(long, value_name = "K", default_value_t = 1, conflicts_with_all = ["anycast", "to"], value_parser = clap::value_parser!(u8).range(1..))]
     k_safe: u8,
-    /// Never wait for slow holders: of the lines that begin with the same word, they get only the last; the report names them, and it is no failure
+    /// Do not wait for slow holders: they get only the latest line for each first word. The receipt lists them, and the send still succeeds
     #[arg(long, conflicts_with_all = ["anycast", "to", "file", "unordered", "causal", "k_safe"])]
     keep_last: bool,
-    /// Put the messages in one order with those of all other senders: every holder, now or later, gets the same ones in the same order; needs electors, which `rolecast electors` shows, and no holder
+    /// Deliver the messages of all senders in the same order to every holder, including later ones. Needs electors, but no holder: see `rolecast electors --help`
     #[arg(long, conflicts_with_all = ["anycast", "to", "file", "unordered", "causal", "k_safe", "keep_last"])]
     total_order: bool,
     #[command(flatten)]
@@ -79,7 +79,7 @@ pub(crate) struct SendArgs {
 #[derive(Debug, Args)]
 #[command(after_help = BROADCAST_EXAMPLES)]
 pub(crate) struct BroadcastArgs {
-    /// The message; without it, every line of the standard input is one
+    /// The message [default: one message for each line of stdin]
     message: Option<String>,
     #[command(flatten)]
     headers: HeaderOptions,
@@ -92,10 +92,10 @@ pub(crate) struct BroadcastArgs {
 /// How long a sender waits.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct SendPatience {
-    /// Wait this long for a holder of the role, also when the last one goes while lines are sent; with --keep, for some keeper
+    /// How long to wait for a holder, at the start and whenever the last one leaves. With --keep, how long to wait for a keeper
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
-    /// Wait this long for room to send, and for the acknowledgements at the end; with --keep, for each message to be stored
+    /// How long to wait for buffer space, and for the final acknowledgements. With --keep, how long to wait for each message to be stored
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     timeout: Duration,
 }
@@ -574,43 +574,48 @@ const KEY_BYTES_MAX: usize = 256;
 const NODE_ID_DIGITS: usize = 64;
 
 const SEND_EXAMPLES: &str = "Examples:
-  rolecast send chat 'hello' --seed 10.0.0.1:7400 --secret-file mesh.secret
-      sends one message to every holder, and says who acknowledged it
-  rolecast send orders:new '17 shoes' --header region=eu-west ...
-      adds a header; `rolecast listen 'orders:*' --where region=eu-west` gets the message too
-  rolecast send orders '17 shoes' --keep 7d --id order-17 ...
-      stores it on disk, once for each id, until `rolecast listen orders --kept` or `work --kept` has dealt with it
-      (of lines from the standard input, the first gets the id ID, and line 17 gets ID#17)
-  tail -f app.log | rolecast send logs ...
-      sends every line, as fast as the slowest holder takes them
-  sensors | rolecast send readings --keep-last ...
-      sends every line; a slow holder gets the last line of each sensor, if that is its first word
-  rolecast send ledger 'add 5' --total-order ...
-      sends to every holder, in one order with the messages of all other senders, and says at which position
-  rolecast send films --file holiday.mp4 ...
-      sends a file of any length, without reading it into memory
-  rolecast send jobs 'resize 17' --anycast ...
-      sends to any one holder
-  rolecast send jobs 'resize 17' --anycast --prefer-site ams ...
-      sends to any one holder in ams, or elsewhere if nobody is there
-  rolecast send chat 'lunch' --in-site ams ...
-      sends to every holder in the site ams
-  rolecast send 'user-list:*' 'user 17 changed' ...
-      sends to every holder of every role whose name begins with user-list:
-  rolecast send db 'take a backup' --of-service --on-host rack-7 ...
-      sends to every node of the service db on one host
-  rolecast send chat 'psst' --to 3fa2 ...
-      sends to the one node whose id starts with 3fa2
+  # Send to every holder, and report the acknowledgements
+  rolecast send chat 'hello'
+  # Publish with a header, which listeners can filter on with --where
+  rolecast send orders:new '17 shoes' --header region=eu-west
+  # Store on disk, once per id, for `listen --kept` or `work --kept`
+  rolecast send orders '17 shoes' --keep 7d --id order-17
+  # Send each line, at the pace of the slowest holder
+  tail -f app.log | rolecast send logs
+  # Let a slow holder skip to the latest line for each first word
+  printf 'hall 19.5\\nhall 19.6\\n' | rolecast send readings --keep-last
+  # Send in total order, and print the message's position
+  rolecast send ledger 'add 5' --total-order
+  # Stream a file of any size
+  rolecast send films --file holiday.mp4
+  # Send to any one holder
+  rolecast send jobs 'resize 17' --anycast
+  # Send to any one holder, in the site ams if possible
+  rolecast send jobs 'resize 17' --anycast --prefer-site ams
+  # Send to every holder in the site ams
+  rolecast send chat 'lunch' --in-site ams
+  # Send to every role that starts with user-list:
+  rolecast send 'user-list:*' 'user 17 changed'
+  # Send to every node of the service db on one host
+  rolecast send db 'take a backup' --of-service --on-host rack-7
+  # Send to the node whose id starts with 3fa2
+  rolecast send chat 'psst' --to 3fa2
 
-Exit code 0 means that the program of every holder and subscriber has taken every message, or with --keep-last a later one instead; what it did with it is not known.
-With --total-order it means that a majority of the electors has every message, and every holder gets it.
-With --keep it means that a majority of the keepers has synced every message; an error says \"not stored\", or that it may be.";
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+Exit code 0 means that the program of every holder and subscriber has received every message. It may not have processed them.
+With --keep-last, a later line with the same first word counts instead.
+With --total-order, 0 means that a majority of the electors has every message, so every holder will get it.
+With --keep, 0 means that a majority of the keepers has synced every message. An error reports either \"not stored\" or that the message may be stored.
+With --id and lines from stdin, the first line gets the id ID, and line 17 gets ID#17.";
 
 const BROADCAST_EXAMPLES: &str = "Examples:
-  rolecast broadcast 'going down at 18:00' --seed 10.0.0.1:7400 --secret-file mesh.secret
-      sends to every node of the mesh, whatever it holds
-  rolecast listen '*' ...
-      shows what is broadcast";
+  # Print broadcasts
+  rolecast listen '*'
+  # Send to every node of the mesh, whatever roles it holds
+  rolecast broadcast 'going down at 18:00'
+
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.";
 
 #[cfg(test)]
 mod tests {

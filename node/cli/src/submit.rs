@@ -37,11 +37,11 @@ use crate::view::{View, find_mesh};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, mut_arg("keep", |keep| keep.conflicts_with_all(["job", "deadline"])))]
 pub(crate) struct SubmitArgs {
-    /// The queue
+    /// The queue to submit the job to
     queue: String,
-    /// The file that is the job; without it, the whole standard input is
+    /// The file with the job's payload [default: all of stdin]
     file: Option<PathBuf>,
-    /// The job itself, instead of a file
+    /// Use this text as the payload, instead of a file
     #[arg(
         long,
         value_name = "TEXT",
@@ -49,34 +49,34 @@ pub(crate) struct SubmitArgs {
         allow_hyphen_values = true
     )]
     text: Option<OsString>,
-    /// Let the job go before all with a smaller priority
+    /// The job's priority. Jobs with a higher priority run first
     #[arg(long, value_name = "0-255", default_value_t = 0)]
     priority: u8,
-    /// Give up if no worker has begun with the job after this long; retries may come later
+    /// Give up if no worker has started the job within this time. Retries may start later
     #[arg(long, value_name = "DURATION", conflicts_with = "job", value_parser = parse_duration)]
     deadline: Option<Duration>,
-    /// Give up after this long, also while a worker has the job; a kept job goes on, and the exit code is 75
+    /// Give up after this long, even if the job is running. A kept job continues, and the exit code is 75
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Try the job so often, if a worker fails or dies; with 1 it runs at most once [default: 3, and 1 with --no-wait unless it is kept]
+    /// Maximum number of attempts if workers fail or die. With 1, the job runs at most once [default: 3, or 1 with --no-wait and without --keep]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
-    /// The pauses after failed attempts, which double from the first to the longest, with jitter: 1s..10m [default: from 100ms, fourfold, to 1m]
+    /// The pause between attempts, such as 1s..10m. It doubles from FIRST to LONGEST, with jitter [default: 100ms, growing fourfold up to 1m]
     #[arg(long, value_name = "FIRST..LONGEST", value_parser = parse_back_off)]
     back_off: Option<Range<Duration>>,
-    /// End as soon as a worker has taken the job, without its result; the job is lost if that worker dies, and retried only with --attempts or --back-off. With --keep: end as soon as the job is on disk, and print its ticket for `rolecast result`
+    /// Exit once a worker has taken the job, without the result. The job is lost if that worker dies, and is retried only with --attempts or --back-off. With --keep, exit once the job is on disk, and print a ticket for `rolecast result`
     #[arg(long, conflicts_with = "job")]
     no_wait: bool,
-    /// Send the file as one part of the job with this key, all parts of which come to one worker
+    /// Send the payload as one part of the job with this key. All parts go to the same worker
     #[arg(long, value_name = "KEY", requires = "parts")]
     job: Option<String>,
-    /// How many parts that job has; with the last one it is complete
+    /// Number of parts that make the job complete
     #[arg(long, value_name = "N", requires = "job", value_parser = clap::value_parser!(u64).range(1..))]
     parts: Option<u64>,
-    /// The name of this part; a name counts once in its job, however often it is sent
+    /// The name of this part. A second part with the same name is skipped
     #[arg(long, value_name = "NAME", requires = "job", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     part: Option<String>,
-    /// Wait this long for the mesh
+    /// How long to wait for a node to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -373,19 +373,21 @@ fn not_begun() -> Failure {
 const NO_WORKER_AFTER: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "Examples:
-  rolecast submit resize --seed 10.0.0.1:7400 --secret-file mesh.secret < photo.jpg > small.jpg
-      waits until a worker is free, and gives its result and nothing else
-  rolecast submit resize passport.jpg --priority 9 --deadline 30s ...
-      goes before other jobs, and is not begun later than in half a minute
-  rolecast submit resize --text 'job 17' --attempts 5 --back-off 1s..10m ...
-      retries after about 1, 2, 4 and 8 seconds, at another worker if there is one
-  rolecast submit resize photo.jpg --header tenant=acme ...
-      adds a header, which the worker's command finds in ROLECAST_HEADER_TENANT
-  rolecast submit mail letter.txt --no-wait --attempts 5 ...
-      ends as soon as a worker has taken the job, and leaves the retries to the workers
-  rolecast submit resize photo.jpg --keep 1d --no-wait ...
-      stores the job on disk, so that it outlives this command and every worker, and prints a ticket for `rolecast result`
-  rolecast submit merge --job 2026-12-22 --parts 4 --part shop-17 sales.csv ...
-      one of four parts, which may come from four machines: one worker gets all, and each client its result
+  # Wait for a free worker, and write the result to stdout
+  rolecast submit resize < photo.jpg > small.jpg
+  # Run before other jobs, and give up if not started within 30 seconds
+  rolecast submit resize passport.jpg --priority 9 --deadline 30s
+  # Retry after about 1, 2, 4 and 8 seconds, on another worker if possible
+  rolecast submit resize --text 'job 17' --attempts 5 --back-off 1s..10m
+  # Add a header, which the worker's command gets in ROLECAST_HEADER_TENANT
+  rolecast submit resize photo.jpg --header tenant=acme
+  # Exit once a worker has the job, and leave the retries to the workers
+  rolecast submit mail letter.txt --no-wait --attempts 5
+  # Store the job on disk, and print a ticket for `rolecast result`
+  rolecast submit resize photo.jpg --keep 1d --no-wait
+  # Send one of four parts: one worker gets all, every client gets the result
+  rolecast submit merge --job 2026-12-22 --parts 4 --part shop-17 sales.csv
 
-Exit code 1 means that there is no result; the message says why, and how often it was tried.";
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+Exit code 1 means that there is no result. The error gives the reason and the number of attempts.";

@@ -13,7 +13,7 @@ use crate::secret_source::SecretSource;
 /// The files of a node with a certificate of the user's own CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub(crate) struct CertificateFiles {
-    /// Instead of a secret: the CA certificates that nodes of the mesh are signed by (PEM)
+    /// Use certificates instead of a secret: the CA certificates that sign the mesh's nodes (PEM)
     #[arg(long, value_name = "FILE", conflicts_with = "secret_file")]
     pub(crate) ca: Option<PathBuf>,
     /// This node's certificate and its chain (PEM)

@@ -37,24 +37,24 @@ const SHOWN_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct WorkArgs {
-    /// The queue to work for; with --kept, the role
+    /// The queue to take jobs from; with --kept, the role to consume
     queue: String,
-    /// The command that does a job, for the shell: the job comes on its standard input, and its standard output is the result
+    /// The shell command to run for each job. It reads the job from stdin and writes the result to stdout
     #[arg(long, value_name = "COMMAND")]
     with: String,
-    /// Do so many jobs at once
+    /// Number of jobs to run concurrently
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     at_once: u32,
-    /// Let all workers of the queue together begin no more jobs: 100 a second, or 30/m, 5/h, 1/10s; the lowest rate applies
+    /// Limit how many jobs all workers of the queue start together: 100 (per second), 30/m, 5/h or 1/10s. If workers differ, the lowest rate applies
     #[arg(long = "rate", value_name = "N[/PERIOD]", value_parser = parse_rate)]
     interval: Option<Duration>,
-    /// Kill a command that has had its job for this long, which is a failed attempt
+    /// Kill a command that runs longer than this, and count the attempt as failed
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     time_limit: Option<Duration>,
-    /// An exit code after which the job is not tried again; may be repeated
+    /// Do not retry a job whose command exits with this code. Can be repeated
     #[arg(long = "reject-code", value_name = "CODE", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(1..=255))]
     reject_codes: Vec<i32>,
-    /// With --kept: take only the messages with this header, or with NAME=PREFIX* one whose value begins so; may be repeated, and all must hold
+    /// With --kept, take only messages with this header. NAME=PREFIX* matches a prefix. If repeated, all must match
     #[arg(
         long = "where",
         alias = "filter",
@@ -404,20 +404,31 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
 }
 
 const EXAMPLES: &str = "Examples:
-  rolecast work resize --with 'convert - -resize 50% -' --at-once 4 --seed 10.0.0.1:7400 --secret-file mesh.secret
-      does four jobs at once; `rolecast submit resize < photo.jpg > small.jpg` has one done
-  rolecast work mail --with ./send-mail --rate 30/m ...
-      all workers of the queue together begin one job every two seconds at most
-  rolecast work resize --with ./resize --time-limit 5m --reject-code 65 ...
-      kills a command after five minutes; a job whose command exits with 65 is not retried
-  rolecast work orders --kept --as billing --attempts 5 --back-off 1s..10m --with ./bill ...
-      runs the command for each message of `rolecast send orders --keep 7d`; success is the acknowledgement,
-      and after five failures the message is a dead letter, which `rolecast kept dead orders` shows
+  # Run four jobs at a time
+  rolecast work resize --with 'convert - -resize 50% -' --at-once 4
+  # Submit a job to that worker
+  rolecast submit resize < photo.jpg > small.jpg
+  # Start at most one job every two seconds, across all workers
+  rolecast work mail --with ./send-mail --rate 30/m
+  # Kill a job after five minutes, and do not retry after exit code 65
+  rolecast work resize --with ./resize --time-limit 5m --reject-code 65
+  # Consume kept messages; exit code 0 acknowledges a message
+  rolecast work orders --kept --as billing --attempts 5 --with ./bill
+  # List the dead letters: the messages that failed five times
+  rolecast kept dead orders
 
-A command that exits with a code other than 0 has failed, and the last line of its standard error is the reason.
-The job is retried as often as its client allows; the command finds the number of the attempt in ROLECAST_ATTEMPT.
-It finds each header of the job in a variable: that of trace-id is ROLECAST_HEADER_TRACE_ID.
-Its standard error appears in the worker's own, line by line, with the job's number.
-Everything that a command has started is killed when its job ends or is cancelled, and when the worker dies.
-Of a keyed job, the command reads one part after the other, and finds the key in ROLECAST_JOB.
-A kept message or job may come twice; the command finds ROLECAST_MESSAGE_ID, ROLECAST_POSITION and ROLECAST_MESSAGE_KEY.";
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+An attempt fails if the command exits with a code other than 0. The last line of its stderr is the reason.
+A job is retried as often as its client allows, and a kept message or job may be delivered twice.
+The worker copies the command's stderr to its own, with the job's number on each line.
+All processes of a command are killed when its job ends or is cancelled, and when the worker dies.
+The parts of a job from `rolecast submit --job` arrive on stdin one after the other.
+
+The command's environment:
+  ROLECAST_ATTEMPT      the number of the attempt, from 1
+  ROLECAST_HEADER_*     each header: trace-id is ROLECAST_HEADER_TRACE_ID
+  ROLECAST_JOB          the key of a job with several parts
+  ROLECAST_MESSAGE_ID   the id of a kept message
+  ROLECAST_MESSAGE_KEY  the key of a kept message
+  ROLECAST_POSITION     the position of a kept message";

@@ -30,22 +30,22 @@ use crate::style::{DIM, HEADING};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct KeptArgs {
-    /// Bytes of each message
+    /// Message size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=KEPT_BYTES_MAX as i64))]
     size: u32,
-    /// Messages to send [default: 2,000 for each in flight, and at most 200,000]
+    /// Number of messages [default: 2,000 times --inflight, at most 200,000]
     #[arg(long, value_name = "M", value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     count: Option<u64>,
-    /// Messages that are not confirmed yet at any time
+    /// Number of unconfirmed messages in flight
     #[arg(long, value_name = "K", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     inflight: u32,
-    /// Messages that the consumer takes at once
+    /// Number of messages that the consumer takes concurrently
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     at_once: u32,
-    /// Put the stores on the disk of this directory; they are removed afterwards [default: TMPDIR, or /tmp]
+    /// Create the temporary stores in this directory [default: TMPDIR, or /tmp]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Worker threads of each process; 0 keeps everything but a keeper's disk in the main thread
+    /// Worker threads per process; 0 runs everything except a keeper's disk I/O on the main thread
     #[arg(long, value_name = "T", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=64))]
     pub(crate) threads: u32,
 }
@@ -346,9 +346,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const PROGRESS_EVERY: u64 = 512;
 
 const EXAMPLES: &str = "Examples:
+  # Store with 256 messages in flight, which share syncs; then consume them
   rolecast bench kept
-      256 messages in flight, which share their syncs; then one consumer takes them all
-  rolecast bench kept --inflight 1 --dir /var/lib
-      one message at a time, on the disk of that directory
+  # Store one message at a time, on the disk that holds /var/tmp
+  rolecast bench kept --inflight 1 --dir /var/tmp
 
-A directory in memory, as /tmp is on some systems, syncs nothing: name one on the disk that you want to measure.";
+On some systems /tmp is in memory, where a sync costs nothing. Use --dir to measure a real disk.";

@@ -22,28 +22,28 @@ use crate::style::{DIM, HEADING};
 #[derive(Clone, Copy, Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct OrderArgs {
-    /// Sending processes; the first three of them are the electors, or the first one if there are fewer
+    /// Number of sending processes. The first three are the electors, or only the first if there are fewer
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=64))]
     senders: u32,
-    /// Subscriber processes
+    /// Number of subscriber processes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=64))]
     subs: u32,
-    /// Bytes of each message, at least 16, up to 1 MiB
+    /// Message size in bytes, from 16 to 1 MiB
     #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = clap::value_parser!(u32).range(16..=1 << 20))]
     size: u32,
-    /// Seconds in which all send as fast as they can, and then as many at the rate
+    /// Duration of each phase in seconds: first at full speed, then at --rate
     #[arg(long, value_name = "S", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     secs: u64,
-    /// Messages a second of all senders together, while it is measured how long each takes
+    /// Messages per second from all senders together, in the latency phase
     #[arg(long, value_name = "R", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     rate: u64,
-    /// Also measure the same without a common order, in turn, and give the median ratios to it
+    /// Alternate with runs without total order, and report the median ratios
     #[arg(long, value_enum)]
     against: Option<Against>,
-    /// With --against: how many pairs of runs
+    /// Number of pairs of runs, with --against
     #[arg(long, value_name = "P", default_value_t = 3, requires = "against", value_parser = clap::value_parser!(u32).range(1..=100))]
     pairs: u32,
-    /// Worker threads of each process; 0 keeps everything in the main thread
+    /// Worker threads per process; 0 runs everything on the main thread
     #[arg(long, value_name = "T", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=64))]
     threads: u32,
 }
@@ -51,7 +51,7 @@ pub(crate) struct OrderArgs {
 /// What one order is measured against.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Against {
-    /// Plain multicasts, in the order of each sender
+    /// Plain multicasts, ordered per sender
     Multicast,
 }
 
@@ -346,7 +346,7 @@ fn table(measured: &Ordered) -> String {
 }
 
 const EXAMPLES: &str = "Examples:
+  # Three senders, three subscribers: full speed, then 1,000 messages a second
   rolecast bench order
-      three electors send to three subscribers, first as fast as they can, then 1,000 messages a second
-  rolecast bench order --size 1024 --against multicast
-      the same beside plain multicasts, in turns, with the ratio of each figure";
+  # Compare with plain multicasts
+  rolecast bench order --size 1024 --against multicast";

@@ -62,7 +62,7 @@ pub(crate) enum System {
     Attached,
     /// Processes behind two daemons, with direct links between them
     Direct,
-    /// Bare QUIC connections with the same settings, and nothing above them: what the machine can do at most
+    /// Bare QUIC connections with the same settings: the upper bound for this machine
     Ceiling,
 }
 

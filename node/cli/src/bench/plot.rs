@@ -16,9 +16,9 @@ use crate::output::Output;
 /// What a picture shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Chart {
-    /// How fast each scenario was beside bare QUIC, from results of --against ceiling
+    /// The speed of each scenario relative to bare QUIC, from results of --against ceiling
     Ratios,
-    /// What a delivery costs for few and many subscribers, from results of `bench scale`
+    /// The cost of a delivery by subscriber count, from results of `bench scale`
     Costs,
 }
 

@@ -18,31 +18,31 @@ use crate::style::{DIM, HEADING};
 #[derive(Clone, Copy, Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct QueueArgs {
-    /// Worker processes, which give each job back as it is
+    /// Number of worker processes, which echo each job
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     workers: u32,
-    /// Jobs that each of them takes at once
+    /// Number of jobs that each worker takes concurrently
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     at_once: u32,
-    /// Bytes of each job and of its result
+    /// Size of each job and result in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
     size: u32,
-    /// Jobs to submit; a tenth as many, one after the other, show how long each takes
+    /// Number of jobs. Another tenth of this number runs one at a time, to measure latency
     #[arg(long, value_name = "M", default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(10..))]
     count: u64,
-    /// Jobs that are not done yet at any time: those that no worker takes wait
+    /// Number of unfinished jobs at any time. Those that no worker can take wait in the queue
     #[arg(long, value_name = "K", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     inflight: u32,
-    /// Send parts of so many keyed jobs instead, each of which comes together at one worker
+    /// Send parts of this many keyed jobs instead. All parts of a job go to one worker
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     key_count: Option<u32>,
-    /// Also measure plain requests to one process, in turn, and give the median ratios to them
+    /// Alternate with runs of plain requests to one process, and report the median ratios
     #[arg(long, value_enum)]
     against: Option<Against>,
-    /// With --against: how many pairs of runs
+    /// Number of pairs of runs, with --against
     #[arg(long, value_name = "P", default_value_t = 3, requires = "against", value_parser = clap::value_parser!(u32).range(1..=100))]
     pairs: u32,
-    /// Worker threads of each process; 0 keeps everything in the main thread
+    /// Worker threads per process; 0 runs everything on the main thread
     #[arg(long, value_name = "T", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=64))]
     threads: u32,
 }
@@ -50,7 +50,7 @@ pub(crate) struct QueueArgs {
 /// What a queue is measured against.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Against {
-    /// Plain requests, which wait for nobody to be free
+    /// Plain requests, which do not wait for a free worker
     Requests,
 }
 
@@ -251,9 +251,9 @@ fn table(queued: &Queued) -> String {
 }
 
 const EXAMPLES: &str = "Examples:
+  # Compare with plain requests: 64 jobs at a time, then one at a time
   rolecast bench queue --against requests
-      64 jobs at once, and then one at a time, beside plain requests in turns
+  # Measure a long queue
   rolecast bench queue --inflight 10000
-      the same with a long queue
-  rolecast bench queue --key-count 16
-      clients send parts of 16 jobs, each of which comes together at one worker";
+  # Send parts of 16 keyed jobs
+  rolecast bench queue --key-count 16";

@@ -19,9 +19,9 @@ use crate::session::in_runtime;
 /// What a node of the demo is told at its start; the rest comes as orders.
 #[derive(Debug, Args)]
 pub(crate) struct ActorArgs {
-    /// Its number, from 1
+    /// The node's number, from 1
     number: u32,
-    /// Where the first node is
+    /// The address of the first node
     #[arg(long)]
     seed: Option<String>,
 }

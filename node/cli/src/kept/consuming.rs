@@ -22,19 +22,19 @@ use crate::style::{DIM, NAME};
 #[command(next_help_heading = "Kept messages")]
 #[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 pub(crate) struct ConsumerOptions {
-    /// Take the messages that were sent with --keep, also those from before this command began, and no others
+    /// Consume only messages sent with --keep, including those sent before this command started
     #[arg(long)]
     pub(crate) kept: bool,
-    /// The consumer's name: each consumer gets every message, and commands with the same name share its messages [default: default]
+    /// The consumer's name. Each consumer gets every message, and commands with the same name share the work [default: default]
     #[arg(long = "as", value_name = "CONSUMER", requires = "kept")]
     consumer: Option<String>,
-    /// Make a message a dead letter after so many failed attempts [at first: 3]
+    /// Make a message a dead letter after this many failed attempts. The consumer remembers the value [initially: 3]
     #[arg(long, value_name = "N", requires = "kept", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
-    /// The pauses after failed attempts, which double from the first to the longest [at first: 1s..10m]
+    /// The pause between attempts, which doubles from FIRST to LONGEST. The consumer remembers the value [initially: 1s..10m]
     #[arg(long, value_name = "FIRST..LONGEST", requires = "kept", value_parser = parse_back_off)]
     back_off: Option<Range<Duration>>,
-    /// Give the consumer one message at a time, in the order stored; one that waits for a retry holds up the rest
+    /// Deliver one message at a time, in the order stored. A message that waits for a retry blocks the rest
     #[arg(long, requires = "kept")]
     in_order: bool,
     /// Undo an earlier --in-order, which the consumer remembers

@@ -17,13 +17,13 @@ pub(super) struct ReadArgs {
     /// The role or the queue
     #[arg(value_parser = one_role)]
     role: RoleName,
-    /// Begin at this position
+    /// Start at this position
     #[arg(long, value_name = "N", default_value_t = 1)]
     from: u64,
-    /// Print at most so many
+    /// Print at most this many messages
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// Print nothing but each payload as it is, and the end of a line after it
+    /// Print only the payloads, unchanged, each followed by a newline
     #[arg(long)]
     raw: bool,
 }
@@ -33,13 +33,13 @@ pub(super) struct DeadArgs {
     /// The role or the queue
     #[arg(value_parser = one_role)]
     role: RoleName,
-    /// Deliver them again, each with all its attempts, instead of printing them
+    /// Retry the dead letters with a fresh set of attempts, instead of printing them
     #[arg(long)]
     again: bool,
-    /// Only those of this consumer
+    /// Select only the dead letters of this consumer
     #[arg(long = "as", value_name = "CONSUMER")]
     consumer: Option<String>,
-    /// Only the message at this position
+    /// Select only the message at this position
     #[arg(long, value_name = "N")]
     position: Option<u64>,
 }

@@ -16,10 +16,10 @@ use crate::recover::confirm;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct RecoverArgs {
-    /// Only say what would be kept and what may be lost
+    /// Only report what would be kept and what may be lost
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation on a terminal
+    /// Skip the confirmation prompt
     #[arg(long, short)]
     yes: bool,
 }
@@ -104,11 +104,11 @@ fn consequences(recovery: &StoreRecovery) -> String {
 const NEVER: Duration = Duration::from_secs(50 * 365 * 86_400);
 
 const EXAMPLES: &str = "Examples:
-  rolecast kept recover --dry-run --seed 10.0.0.1:7400 --secret-file mesh.secret
-      says which copy would be kept, and what may be lost
-  rolecast kept recover ...
-      goes on from that copy; it asks first only on a terminal
+  # Show which copy would be kept, and what may be lost
+  rolecast kept recover --dry-run --config node.toml
+  # Recover from that copy; only on a terminal does it ask for confirmation
+  rolecast kept recover --config node.toml
 
-This is needed only when `rolecast kept` says so: one lost disk of three is refilled without it.
-Put back every directory that still exists, and start a keeper in every seat, if only with an empty directory.
-While the store works and every message is intact, the command changes nothing and ends with exit code 1.";
+Run this only if `rolecast kept` asks for it: one lost disk of three is refilled automatically.
+First put back every directory that still exists, and start every keeper, with an empty directory if necessary.
+If the store works and every message is intact, the command changes nothing and exits with code 1.";

@@ -30,16 +30,16 @@ use crate::tally::rate;
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Keeping on disk")]
 pub(crate) struct KeepOptions {
-    /// Store it on the keepers' disks until a consumer has dealt with it, for at most this time to live, such as 7d; needs `rolecast node --elector 1/1 --store DIR`
+    /// Store the message on disk until it is consumed, for at most this time to live, such as 7d. Needs a keeper: `rolecast dev`, or a node with --elector and --store
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) keep: Option<Duration>,
-    /// Store it once, however often it is sent with this id within 24 hours
+    /// Deduplicate by this id: repeats within 24 hours are stored only once
     #[arg(long, value_name = "ID", requires = "keep", value_parser = parse_name)]
     pub(super) id: Option<String>,
-    /// Give it this key; `rolecast kept last ROLE KEY` finds the newest message of a key
+    /// The message's key. `rolecast kept last ROLE KEY` prints the newest message with a key
     #[arg(long, value_name = "KEY", requires = "keep", value_parser = parse_name)]
     pub(super) message_key: Option<String>,
-    /// Deliver it no earlier than after this time, which counts towards its time to live
+    /// Delay delivery by this long. The delay counts towards the time to live
     #[arg(long, value_name = "DURATION", requires = "keep", value_parser = parse_duration)]
     pub(super) delay: Option<Duration>,
 }
@@ -49,10 +49,10 @@ pub(crate) struct KeepOptions {
 pub(crate) struct SendOptions {
     #[command(flatten)]
     pub(crate) common: KeepOptions,
-    /// Keep it for its whole time to live, so that `rolecast kept read` finds it after its consumers have finished with it
+    /// Keep the message for its whole time to live, so that `rolecast kept read` finds it after it is consumed
     #[arg(long, requires = "keep")]
     history: bool,
-    /// Wait until every consumer has finished with it, for at most this long if a duration is given; fails if it expires, is purged or becomes a dead letter
+    /// Wait until every consumer has finished the message, optionally with a timeout. Fails if the message expires, is purged or becomes a dead letter
     #[arg(long, value_name = "DURATION", requires = "keep", require_equals = true, value_parser = parse_duration)]
     #[expect(
         clippy::option_option,

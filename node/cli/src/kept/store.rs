@@ -11,10 +11,10 @@ use crate::failure::Failure;
 /// Where a node keeps messages, from flags or from the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub(crate) struct StoreOptions {
-    /// Keep messages on disk in this directory; needs --elector, and every elector needs a store of its own
+    /// Store kept messages in this directory. Needs --elector, and every elector needs its own store
     #[arg(long = "store", value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// Limit the store's files to this size, such as 500M or 10G; at the limit, senders are refused and consumers go on [default: 4G]
+    /// The maximum size of the store, such as 500M or 10G. A full store refuses new messages, and consumers keep working [default: 4G]
     #[arg(long = "store-max", value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) bytes_max: Option<u64>,
 }

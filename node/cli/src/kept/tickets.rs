@@ -22,16 +22,16 @@ use crate::style::{DIM, NAME};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ResultArgs {
-    /// The ticket that `rolecast submit --keep DURATION --no-wait` has printed, such as resize@17
+    /// The ticket printed by `rolecast submit --keep DURATION --no-wait`, such as resize@17
     #[arg(value_parser = parse_ticket)]
     ticket: String,
-    /// End at once, with exit code 75, if the job is not finished
+    /// Exit immediately with code 75 if the job is not finished
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
-    /// End with exit code 75 if the job is not finished after this long; the job goes on
+    /// Exit with code 75 if the job is not finished after this long. The job continues
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Wait this long for some keeper
+    /// How long to wait for a keeper to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
@@ -194,11 +194,15 @@ const STORED_WITHIN: Duration = Duration::from_secs(10);
 const TOLD_AFTER: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "Examples:
-  ticket=$(rolecast submit resize photo.jpg --keep 1d --no-wait --seed 10.0.0.1:7400 --secret-file mesh.secret)
-  rolecast result \"$ticket\" ... > small.jpg
-      waits for the result; any machine can fetch it, any number of times, until the job's time to live ends
-  rolecast result resize@17 --no-wait ...
-      prints the result if the job is done, and otherwise ends with exit code 75
+  # Submit a job, and wait for its result later
+  ticket=$(rolecast submit resize photo.jpg --keep 1d --no-wait)
+  rolecast result \"$ticket\" > small.jpg
+  # Print the result if the job is done, or exit with code 75
+  rolecast result resize@17 --no-wait
+  # Cancel that job
+  rolecast kept purge resize --position 17
 
-Exit code 1 means that there is no result: the job is a dead letter, has expired or was purged, or the keepers do not answer.
-`rolecast kept purge resize --position 17` cancels the job.";
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+Any machine can fetch a result, any number of times, until the job's time to live ends.
+Exit code 1 means that there is no result: the job is a dead letter, has expired or was purged, or the keepers do not answer.";
