@@ -1,0 +1,120 @@
+# Prometheus alert rules for Rolecast. docs/production.md explains each alert.
+#
+# The rules expect the scrape job to be named "rolecast".
+# Every node reports the electors, keepers and queues of the whole mesh.
+# The rules aggregate those metrics, so that one fault raises one alert.
+groups:
+  - name: rolecast
+    rules:
+      - alert: RolecastNoElectorLeader
+        expr: max by (job) (rolecast_electors_leader) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The electors have no leader, so locks and ordered messages fail.
+
+      - alert: RolecastNoKeeperLeader
+        expr: max by (job) (rolecast_keepers_leader) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The keepers have no leader, so kept messages are neither stored nor delivered.
+
+      - alert: RolecastNodeDown
+        expr: up{job="rolecast"} == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus cannot scrape {{ $labels.instance }}.
+
+      - alert: RolecastElectorDown
+        expr: max by (job, seat) (rolecast_elector_state) == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Elector {{ $labels.seat }} does not vote.
+
+      - alert: RolecastKeeperDown
+        expr: max by (job, seat) (rolecast_keeper_state) == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Keeper {{ $labels.seat }} does not work.
+
+      # The room depends on both store-max and the free disk space.
+      - alert: RolecastStoreAlmostFull
+        expr: |
+          max by (job, seat) (
+            rolecast_keeper_room_bytes / (rolecast_keeper_room_bytes + rolecast_keeper_disk_bytes)
+          ) < 0.2
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The store of keeper {{ $labels.seat }} is more than 80 % full.
+
+      - alert: RolecastKeeperMissesMessages
+        expr: max by (job, seat) (rolecast_keeper_missing) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Keeper {{ $labels.seat }} has no intact copy of some messages.
+
+      - alert: RolecastDeadLetters
+        expr: max by (job, role) (rolecast_kept_dead) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The role {{ $labels.role }} has dead letters.
+
+      # The delay of a delayed message counts towards its age.
+      - alert: RolecastKeptBacklog
+        expr: max by (job, role) (rolecast_kept_oldest_seconds) > 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A kept message for {{ $labels.role }} has waited for more than an hour.
+
+      - alert: RolecastQueueBacklog
+        expr: max by (job, queue) (rolecast_queue_oldest_seconds) > 300
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A job in the queue {{ $labels.queue }} has waited for more than five minutes.
+
+      - alert: RolecastProgramFailing
+        expr: increase(rolecast_program_restarts_total[15m]) > 3
+        labels:
+          severity: warning
+        annotations:
+          summary: The program {{ $labels.program }} on {{ $labels.instance }} keeps failing.
+
+      - alert: RolecastMessagesLost
+        expr: increase(rolecast_gaps_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A receiver on {{ $labels.instance }} has missed messages.
+
+      - alert: RolecastSlowReceiver
+        expr: rate(rolecast_window_full_total[5m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Senders on {{ $labels.instance }} keep waiting for a slow receiver.
+
+      - alert: RolecastProtocolViolation
+        expr: increase(rolecast_violations_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A peer of {{ $labels.instance }} has violated the protocol.
