@@ -43,6 +43,8 @@ fn visible(command: &clap::Command) -> clap::Command {
     let subcommands = command.get_subcommands().filter(|it| !it.is_hide_set());
     clap::Command::new(leak(command.get_name()))
         .about(command.get_about().cloned().unwrap_or_default())
+        .version(env!("CARGO_PKG_VERSION"))
+        .disable_version_flag(true)
         .disable_help_flag(true)
         .disable_help_subcommand(true)
         .args(args.map(without_rules))
@@ -79,4 +81,5 @@ fn leak(name: &str) -> &'static str {
 const EXAMPLES: &str = "Examples:
   echo 'source <(rolecast completions bash)' >> ~/.bashrc
   echo 'source <(rolecast completions zsh)' >> ~/.zshrc      # after compinit
+  mkdir -p ~/.config/fish/completions
   rolecast completions fish > ~/.config/fish/completions/rolecast.fish";

@@ -102,7 +102,9 @@ impl HttpOptions {
 pub(crate) async fn open(settings: &Settings) -> Result<Gateway, Failure> {
     let opened = Gateway::open(settings).await;
     opened.map_err(|error| match error {
-        OpenError::Listen { .. } => Failure::failed(error.to_string()),
+        OpenError::Listen { .. } => {
+            Failure::failed(format!("{error}; choose another address with --http"))
+        }
         _ => Failure::usage(error.to_string()),
     })
 }

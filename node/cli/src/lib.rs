@@ -93,10 +93,7 @@ pub fn main() -> ExitCode {
         Err((failure, output)) => return output.fail(&failure),
     };
     let output = Output::new(cli.json);
-    log::init(
-        cli.verbose,
-        matches!(cli.command, Command::Lock(_) | Command::Work(_)),
-    );
+    log::init(cli.verbose, &cli.command);
     match run(cli.command, cli.verbose, &output) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output.fail(&failure),

@@ -279,9 +279,9 @@ fn exit_with(status: ExitStatus) -> Result<(), Failure> {
 const EXAMPLES: &str = "Examples:
   # Wait for the lock, run the script, and release the lock
   rolecast lock migrate -- ./migrate.sh
-  # A cron job on several machines: while one runs it, the others skip it
-  rolecast lock cron --no-wait -- ./nightly.sh
-  # Keep the lock through a network outage of up to 30 seconds
+  # Skip the command if it is running elsewhere (this prevents overlap, not repeats)
+  rolecast lock cleanup --no-wait -- ./cleanup.sh
+  # Keep the lock through a network outage of almost 30 seconds
   rolecast lock backup --lease 30s -- sh -c 'pg_dump shop | gzip > shop.sql.gz'
 
 The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.

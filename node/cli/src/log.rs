@@ -7,12 +7,11 @@ use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
+use crate::args::Command;
 use crate::output::Output;
 
 /// Starts to log: warnings, and more for every `-v`; [`LOG_VARIABLE`] says it in detail.
-///
-/// A command that `shares_stderr` with the user's program is not held up when that fills the pipe.
-pub(crate) fn init(verbose: u8, shares_stderr: bool) {
+pub(crate) fn init(verbose: u8, command: &Command) {
     let said = std::env::var(LOG_VARIABLE).unwrap_or_default();
     let said = Some(said).filter(|said| !said.trim().is_empty());
     let said = said.and_then(|said| match EnvFilter::try_new(&said) {
@@ -25,7 +24,16 @@ pub(crate) fn init(verbose: u8, shares_stderr: bool) {
             None
         }
     });
-    let filter = said.unwrap_or_else(|| EnvFilter::new(filter(verbose)));
+    let filter = said.unwrap_or_else(|| match command {
+        // These make their own stores, so an empty one is no sign of a wrong path.
+        Command::Dev(_) | Command::Bench(_) => EnvFilter::new(format!(
+            "{},rolecast::kept::first_start=off",
+            filter(verbose)
+        )),
+        _ => EnvFilter::new(filter(verbose)),
+    });
+    // These must not be held up when the user's program fills the pipe.
+    let shares_stderr = matches!(command, Command::Lock(_) | Command::Work(_));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(match shares_stderr {

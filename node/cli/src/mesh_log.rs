@@ -124,7 +124,7 @@ impl<'a> MeshLog<'a> {
         if !taken.is_empty() {
             parts.push(registrations(
                 &taken,
-                "took up",
+                "registered",
                 "subscribed to",
                 Style::new(),
             ));

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt as _;
@@ -12,6 +13,7 @@ use rolecast_host::{Daemon, Event, create_public, raise_file_limit};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use crate::answerer::Answerer;
 use crate::arrivals::{Arrivals, batches};
@@ -182,8 +184,12 @@ async fn serve(
     let (serving, drain) = gateway.serve(node);
     let draining = async {
         end.wait().await;
-        if let Some(daemon) = daemon {
-            // In a container it stops its programs first. A panic has been printed.
+        // In a container, and for `rolecast dev`, it stops its programs first.
+        if let Some(mut daemon) = daemon
+            && timeout(STOPS_WITHIN, &mut daemon).await.is_err()
+        {
+            output.note("waiting for the programs to stop; a second Ctrl-C does not stop them");
+            // A panic has been printed.
             let _ = daemon.await;
         }
         if let jobs @ 1.. = drain.begin() {
@@ -325,6 +331,9 @@ fn join_command(addr: SocketAddr, trust: &Trust) -> String {
     let trust = trust.flags_of_others();
     format!("rolecast node --seed {seed}{listen}{trust}")
 }
+
+/// If programs take longer to stop, the node says that it is waiting for them.
+const STOPS_WITHIN: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "Examples:
   # Start a mesh

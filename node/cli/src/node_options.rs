@@ -344,7 +344,7 @@ impl NodeOptions {
             || variable(CREDENTIAL_FILE_VARIABLE).is_some_and(|it| !it.is_empty());
         if seeds.is_empty() && (has_credential || matches!(part, Part::Visitor(_))) {
             return Err(Failure::usage(format!(
-                "no seed says where the mesh is: pass --seed HOST:PORT, the address of any of its nodes, or set {SEED_VARIABLE}; for a first try, run `rolecast dev` in another terminal"
+                "no daemon was found on this machine, and no seed says where the mesh is: pass --seed HOST:PORT, the address of any of its nodes, or set {SEED_VARIABLE}; for a first try, run `rolecast dev` in another terminal"
             )));
         }
         Ok(seeds)

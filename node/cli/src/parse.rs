@@ -28,19 +28,19 @@ mod tests {
         for (line, sentence) in [
             (
                 "rolecast node --lisen a:1",
-                "unexpected argument '--lisen' found; a similar argument exists: '--listen'; `rolecast node --help` tells more",
+                "unexpected argument '--lisen' found; a similar argument exists: '--listen'; see `rolecast node --help`",
             ),
             (
                 "rolecast send",
-                "the following required arguments were not provided: <ROLE>; `rolecast send --help` tells more",
+                "the following required arguments were not provided: <ROLE>; see `rolecast send --help`",
             ),
             (
                 "rolecast -v bench --json fanout --subs 0",
-                "invalid value '0' for '--subs <N>': 0 is not in 1..=256; `rolecast bench fanout --help` tells more",
+                "invalid value '0' for '--subs <N>': 0 is not in 1..=256; see `rolecast bench fanout --help`",
             ),
             (
                 "rolecast frobnicate",
-                "unrecognized subcommand 'frobnicate'; `rolecast --help` tells more",
+                "unrecognized subcommand 'frobnicate'; see `rolecast --help`",
             ),
         ] {
             assert_eq!(said(line), sentence, "{line}");

@@ -186,7 +186,7 @@ pub(crate) fn change(args: &ProgramArgs, action: Action, output: &Output) -> Res
         Action::Stop => format!("waiting until {name} has finished its work"),
         Action::Restart => format!("replacing the instances of {name}, one after the other"),
         Action::Deploy { .. } | Action::DeployCopy { .. } | Action::Revert => {
-            format!("trying the version; if it fails, {name} keeps the one that it has")
+            format!("trying that version; if it fails, {name} keeps running the current one")
         }
     });
     ask_for_change(&args.daemon, &Request::Change(name.clone(), action), output)

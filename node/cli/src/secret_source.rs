@@ -56,7 +56,7 @@ impl SecretSource {
     /// What is said when nothing names a secret.
     pub(crate) fn missing() -> Failure {
         Failure::usage(format!(
-            "the mesh secret is missing: pass --secret-file FILE or set {SECRET_FILE_VARIABLE} (`rolecast secret new --out FILE` makes one for a new mesh)"
+            "the mesh secret is missing: pass --secret-file FILE or set {SECRET_FILE_VARIABLE} (`rolecast secret new --out FILE` makes one for a new mesh; for a first try, run `rolecast dev` in another terminal)"
         ))
     }
 

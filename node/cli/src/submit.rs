@@ -297,7 +297,7 @@ async fn await_result(
                 if ticket.status() == rolecast::TicketState::Waits && !is_retrying(node, queue).await {
                     let queue = (human::payload(queue.as_bytes()), human::shell_word(queue));
                     output.warn(why.unwrap_or_else(|| format!(
-                        "the job waits until a worker of {} is free; `rolecast work {} --with COMMAND` is one",
+                        "the job waits until a worker of {} is free; to start a worker, run `rolecast work {} --with COMMAND`",
                         queue.0, queue.1
                     )));
                 }

@@ -62,7 +62,7 @@ pub struct TotalOrder {
 }
 
 impl TotalOrder {
-    /// Sends to every current and future holder, in the role's total order.
+    /// Sends to every holder, in the role's total order.
     ///
     /// Resolves when a majority of the electors has the message: then every holder that stays up gets it.
     /// Messages that are sent while others are in flight are batched, so concurrent sends are much faster than sequential ones.

@@ -130,6 +130,7 @@ impl OpenStore {
         }
         if keeper.is_new() {
             tracing::warn!(
+                target: "rolecast::kept::first_start",
                 store = %self.path.display(),
                 "the store is empty, as on a first start; if it should hold messages, stop this node and check the path and its mount"
             );

@@ -107,6 +107,6 @@ fn sentence(text: &str, command: &str) -> String {
             parts.push(tip.replace(" tip: ", "; "));
         }
     }
-    parts.push(format!("`{command} --help` tells more"));
+    parts.push(format!("see `{command} --help`"));
     parts.join("; ")
 }

@@ -1,5 +1,6 @@
 //! `rolecast dev`, the first page of the help, and completions.
 
+use std::os::unix::net::UnixListener;
 use std::process::Command;
 
 use nix::sys::signal::Signal;
@@ -34,11 +35,17 @@ fn commands_need_no_flags_and_kept_messages_survive_a_restart() {
     let mut dev = Running::spawn(command(&place, &DEV));
     let banner: Vec<String> = (0..9).map(|_| dev.line()).collect();
     assert!(banner[2].contains("http://127.0.0.1:"), "{banner:?}");
-    assert_eq!(banner[7], "  rolecast listen chat", "{banner:?}");
+    assert!(
+        banner[7].starts_with("  export ROLECAST_URL="),
+        "{banner:?}"
+    );
+    assert_eq!(banner[8], "  rolecast listen chat", "{banner:?}");
+    place.run(&DEV).assert_error(2, &["is already running"]);
     assert_eq!(ok(&["lock", "cron", "--", "echo", "mine"]), "mine\n");
     ok(&["send", "orders", "17 shoes", "--keep", "1h"]);
     dev.signal(Signal::SIGTERM);
     assert_eq!(dev.wait(), Some(0));
+    assert!(!place.path("host.sock").exists());
     place
         .run_command(command(&place, &["members"]), "")
         .assert_error(1, &["start `rolecast dev`"]);
@@ -75,9 +82,10 @@ fn it_takes_only_programs_from_a_file_and_stops_them_at_its_end() {
 }
 
 #[test]
-fn it_names_its_socket_if_commands_would_not_find_it() {
+fn beside_another_daemon_it_names_a_socket_of_its_own() {
     let place = Place::new();
-    let dev = Running::spawn(place.command(&DEV));
+    let _other = UnixListener::bind(place.path("host.sock")).unwrap();
+    let dev = Running::spawn(command(&place, &DEV));
     let banner: Vec<String> = (0..9).map(|_| dev.line()).collect();
     assert!(
         banner[7].starts_with("  export ROLECAST_ATTACH="),

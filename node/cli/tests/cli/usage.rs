@@ -132,18 +132,18 @@ fn what_cannot_be_done_is_said_before_a_mesh_is_joined() {
 fn a_usage_error_points_to_the_help_of_its_command() {
     let place = Place::new();
     let refuse = |args: &[&str], parts: &[&str]| place.run(args).assert_error(2, parts);
-    let help = "`rolecast bench fanout --help` tells more";
+    let help = "see `rolecast bench fanout --help`";
     refuse(&["bench", "fanout", "--subs", "0"], &["--subs", help]);
-    let help = "`rolecast request --help` tells more";
+    let help = "see `rolecast request --help`";
     refuse(&["request", "chat", "hi", "--timeout", "soon"], &[help]);
-    refuse(&["frobnicate"], &["`rolecast --help` tells more"]);
+    refuse(&["frobnicate"], &["see `rolecast --help`"]);
 }
 
 #[test]
 fn a_missing_subcommand_is_none_that_is_hidden() {
     let place = Place::new();
     for (args, shown, hidden) in [
-        (&["--json"][..], "demo, node, listen", "demo-node"),
+        (&["--json"][..], "dev, demo, completions", "demo-node"),
         (&["bench", "--json"], "fanout, latency", "part"),
     ] {
         let ended = place.run(args);

@@ -23,19 +23,19 @@ fn a_complaint_becomes_one_sentence() {
     for (line, sentence) in [
         (
             "rolecast-sim run --sed 1",
-            "unexpected argument '--sed' found; a similar argument exists: '--seed'; `rolecast-sim run --help` tells more",
+            "unexpected argument '--sed' found; a similar argument exists: '--seed'; see `rolecast-sim run --help`",
         ),
         (
             "rolecast-sim replay",
-            "the following required arguments were not provided: <LINE>; `rolecast-sim replay --help` tells more",
+            "the following required arguments were not provided: <LINE>; see `rolecast-sim replay --help`",
         ),
         (
             "rolecast-sim run --seed x",
-            "invalid value 'x' for '--seed <SEED>': invalid digit found in string; `rolecast-sim run --help` tells more",
+            "invalid value 'x' for '--seed <SEED>': invalid digit found in string; see `rolecast-sim run --help`",
         ),
         (
             "rolecast-sim hashe",
-            "unrecognized subcommand 'hashe'; `rolecast-sim --help` tells more",
+            "unrecognized subcommand 'hashe'; see `rolecast-sim --help`",
         ),
     ] {
         let parsed = rolecast_usage::parse::<Cli>(line.split(' '));
