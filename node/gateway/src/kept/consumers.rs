@@ -98,9 +98,15 @@ impl Settings {
             _ => Some(headers::filter(query)?),
         };
         let is_in_order = query.text("in_order").map(|_| query.flag("in_order"));
+        let attempts = query.number("attempts")?;
+        if attempts == Some(0) {
+            return Err(Problem::malformed(
+                "attempts=0: a message gets at least one attempt",
+            ));
+        }
         Ok(Settings {
             filter,
-            attempts: query.number("attempts")?,
+            attempts,
             back_off: query.parsed("back_off", parse_back_off)?,
             is_in_order: is_in_order.transpose()?,
         })

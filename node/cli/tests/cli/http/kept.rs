@@ -273,6 +273,7 @@ fn what_cannot_be_kept_is_refused_as_not_stored() {
         ("queues/a/jobs?id=1", "keep=7d"),
         ("queues/a/jobs?keep=1d&key=k", "message_key"),
         ("queues/a/take?attempts=5", "as=NAME"),
+        ("queues/a/take?as=b&attempts=0", "at least one"),
         ("kept/a/purge", "into the URL"),
     ] {
         let refused = post(path);
