@@ -150,6 +150,26 @@ def test_a_full_disk_and_a_deleted_socket_double_no_instance(machine):
     assert machine.ready("app") == second == machine.processes("sleep\x00600")
 
 
+def test_a_read_only_store_is_refused_and_does_not_count_as_damaged(machine):
+    machine.configure('elector = "1/1"\nstore = "kept"\n')
+    machine.start()
+    machine.ok("send", "orders", "17 shoes", "--keep", "1h", "--wait", "60s")
+    machine.daemon.terminate()
+    machine.daemon.wait(60)
+    store = machine.path / "kept"
+    segment = min(file for file in store.iterdir() if file.name != "store")
+    for path in [store, segment]:
+        subprocess.run(["mount", "-o", "bind,ro", path, path], check=True)
+        try:
+            ended = machine.run("node", "--config", "node.toml")
+        finally:
+            subprocess.run(["umount", path], check=True)
+        assert ended.returncode != 0 and "Read-only file system" in ended.stderr, ended
+        assert "damaged" not in ended.stderr, ended
+    machine.start()
+    assert "17 shoes" in machine.ok("kept", "read", "orders", "--wait", "60s")
+
+
 def test_idle_connections_leave_files_for_supervision(machine):
     port = free_port()
     machine.configure(f'http = "127.0.0.1:{port}"\n{SLEEPS}')

@@ -34,10 +34,11 @@ impl Anchor {
         let mut anchors = [None, None];
         for (index, anchor) in anchors.iter_mut().enumerate() {
             let mut block = vec![0; BLOCK_BYTES];
-            match disk.read(FILE, (index * BLOCK_BYTES) as u64, &mut block) {
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error)?,
-                Err(_) => continue,
-                Ok(()) => {}
+            if disk
+                .read(FILE, (index * BLOCK_BYTES) as u64, &mut block)
+                .is_err()
+            {
+                continue;
             }
             let (contents, checksum) = block.split_at(BLOCK_BYTES - 4);
             if checksum == crc32fast::hash(contents).to_le_bytes() {

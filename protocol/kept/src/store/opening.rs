@@ -44,6 +44,9 @@ impl Store {
             store.create()?;
             return Ok(store);
         }
+        for (name, _) in files.iter().filter(|(name, _)| is_own_file(name)) {
+            check_access(&mut *disk, name)?;
+        }
         let found = Anchor::read(&mut *disk)?;
         let guess = logs.iter().max_by_key(|(_, bytes)| *bytes);
         let guess = match guess.filter(|(_, bytes)| *bytes > 0 && bytes % 8 == 0) {
@@ -78,7 +81,7 @@ impl Store {
     pub(crate) fn start_over(&mut self, salt: u64) -> io::Result<()> {
         let disk = &mut self.journal.segments.disk;
         let files = disk.list()?.into_iter().map(|(name, _)| name);
-        let own = files.filter(|name| name == anchor::FILE || Segments::parse_name(name).is_some());
+        let own = files.filter(|name| is_own_file(name));
         disk.set_aside(&own.collect::<Vec<_>>())?;
         disk.sync_directory()?;
         self.anchor = new_anchor(salt, self.bytes_max);
@@ -374,5 +377,21 @@ fn new_anchor(salt: u64, bytes_max: u64) -> Anchor {
         segment_bytes: 1 << large.min(bytes_max / 64).max(4_096).ilog2(),
         checkpoint: 0..0,
         replay_from: 0,
+    }
+}
+
+fn is_own_file(name: &str) -> bool {
+    name == anchor::FILE || Segments::parse_name(name).is_some()
+}
+
+/// Fails if a file's mount or permissions keep it from being opened. Every other error of a read counts as damage.
+fn check_access(disk: &mut dyn Disk, name: &str) -> io::Result<()> {
+    use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+    match disk.read(name, 0, &mut []) {
+        Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {
+            let why = format!("its file {name} cannot be opened for writing: {error}");
+            Err(io::Error::new(error.kind(), why))
+        }
+        _ => Ok(()),
     }
 }
