@@ -27,9 +27,10 @@ use crate::timing::CLOSE_AFTER_FINISH;
 pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared) -> Problem {
     let connection = link.connection();
     let limits = &shared.limits;
-    let sink = Sink {
+    let mut sink = Sink {
         link: link.id(),
         queue: &shared.queue,
+        chunks: [const { Bytes::new() }; CHUNKS],
     };
     let mut control = StreamReader::new(
         StreamKind::Control,
@@ -51,12 +52,12 @@ pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared)
     let mut accept = pin!(connection.accept_uni());
     let end = poll_fn(|cx| {
         // A datagram that says farewell must not overtake the last acknowledgements.
-        let control = control.poll(cx, &sink, accept.as_mut())?;
+        let control = control.poll(cx, &mut sink, accept.as_mut())?;
         sink.poll_datagrams(cx, connection, datagrams.as_mut());
-        let data_end = data.poll(cx, &sink, accept.as_mut())?;
+        let data_end = data.poll(cx, &mut sink, accept.as_mut())?;
         let bulk_end = match data.source {
             Source::Awaited => Poll::Pending,
-            _ => bulk.poll(cx, &sink, accept.as_mut())?,
+            _ => bulk.poll(cx, &mut sink, accept.as_mut())?,
         };
         // Frames that arrived before the connection was lost may be in any stream, so all are read to the end.
         Poll::Ready(Ok(ready!(control)
@@ -83,7 +84,6 @@ struct StreamReader {
     stream_kind: StreamKind,
     source: Source,
     deframer: Deframer,
-    chunks: Box<[Bytes; CHUNKS]>,
     /// Frames that are not in the queue yet.
     frames: Vec<TransportEvent>,
 }
@@ -104,7 +104,6 @@ impl StreamReader {
             stream_kind,
             source,
             deframer: Deframer::new(frame_bytes_max),
-            chunks: Box::new([const { Bytes::new() }; CHUNKS]),
             frames: Vec::new(),
         }
     }
@@ -113,7 +112,7 @@ impl StreamReader {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        sink: &Sink<'_>,
+        sink: &mut Sink<'_>,
         accept: Pin<&mut AcceptUni<'_>>,
     ) -> Poll<Result<Option<ConnectionError>, Problem>> {
         if let Source::Awaited = self.source {
@@ -138,11 +137,15 @@ impl StreamReader {
         Poll::Pending
     }
 
-    fn poll_chunks(&mut self, cx: &mut Context<'_>, sink: &Sink<'_>) -> Poll<Result<(), Problem>> {
+    fn poll_chunks(
+        &mut self,
+        cx: &mut Context<'_>,
+        sink: &mut Sink<'_>,
+    ) -> Poll<Result<(), Problem>> {
         let Source::Open(stream) = &mut self.source else {
             return Poll::Ready(Ok(()));
         };
-        let read = ready!(pin!(stream.read_chunks(&mut self.chunks[..])).poll(cx));
+        let read = ready!(pin!(stream.read_chunks(&mut sink.chunks)).poll(cx));
         match read {
             Ok(Some(count)) => self.deframe(count, sink)?,
             Ok(None) if self.deframer.is_between_frames() => self.source = Source::Ended(None),
@@ -153,17 +156,16 @@ impl StreamReader {
         Poll::Ready(Ok(()))
     }
 
-    fn deframe(&mut self, count: usize, sink: &Sink<'_>) -> Result<(), Problem> {
+    fn deframe(&mut self, count: usize, sink: &mut Sink<'_>) -> Result<(), Problem> {
         let StreamReader {
             stream_kind,
             deframer,
-            chunks,
             frames,
             ..
         } = self;
         let (id, stream_kind) = (sink.link, *stream_kind);
         let mut total = 0;
-        for chunk in &mut chunks[..count] {
+        for chunk in &mut sink.chunks[..count] {
             deframer
                 .push(std::mem::take(chunk), |bytes| {
                     total += frame_cost(&bytes);
@@ -186,6 +188,8 @@ impl StreamReader {
 struct Sink<'a> {
     link: u64,
     queue: &'a Queue,
+    /// The buffer for one read, which the link's streams share.
+    chunks: [Bytes; CHUNKS],
 }
 
 impl Sink<'_> {
