@@ -73,6 +73,9 @@ pub(crate) async fn submit(
         () = interrupt.grace() => return Err(Failure::failed("interrupted: the job may be stored")),
     };
     let ticket = stored.map_err(|error| Failure::failed(storing_problem(&error)))?;
+    if ticket.is_duplicate() {
+        output.note("a job with this id was stored before, so no second job was added");
+    }
     if !waits {
         return match output.is_json() {
             true => output.object(&json!({

@@ -260,7 +260,11 @@ fn history_is_read_by_position_or_key_and_purged() {
 #[test]
 fn a_kept_job_outlives_its_client_and_its_result_is_fetched_by_ticket() {
     let store = Store::new();
-    let ticket = store.ok("submit upper --keep 1h --no-wait", "shoes").stdout;
+    let [first, repeat] =
+        [(); 2].map(|()| store.ok("submit upper --keep 1h --no-wait --id 17", "shoes"));
+    let is_marked = [&first, &repeat].map(|it| it.stderr.contains("stored before"));
+    assert_eq!((is_marked, &first.stdout), ([false, true], &repeat.stdout));
+    let ticket = first.stdout;
     let result = format!("result {}", ticket.trim_end());
     store
         .run(&format!("{result} --no-wait"), "")
