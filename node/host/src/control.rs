@@ -2,11 +2,13 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
+use tokio::time::timeout;
 
 /// A request to the daemon. One that changes something is answered when the change is complete or has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,6 +165,22 @@ impl std::fmt::Display for Exit {
 /// # Errors
 /// The daemon cannot be reached, or the request failed.
 pub async fn ask(socket: &Path, request: &Request) -> Response {
+    // A change has no time limit, so it is sent only to a daemon that has just answered.
+    let programs = timeout(RESPONSE_TIMEOUT, exchange(socket, &Request::Programs)).await;
+    let programs = programs.map_err(|_| {
+        format!(
+            "the daemon at {} has not answered for {} s, and nothing was changed: check whether its process is suspended or its machine is overloaded",
+            socket.display(),
+            RESPONSE_TIMEOUT.as_secs()
+        )
+    })?;
+    match request {
+        Request::Programs => programs,
+        change => exchange(socket, change).await,
+    }
+}
+
+async fn exchange(socket: &Path, request: &Request) -> Response {
     let stream = UnixStream::connect(socket).await.map_err(|error| {
         let socket = socket.display();
         match error.kind() {
@@ -187,4 +205,5 @@ pub async fn ask(socket: &Path, request: &Request) -> Response {
     }
 }
 
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 64 << 20;

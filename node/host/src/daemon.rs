@@ -405,7 +405,9 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
             matches!(program.state(), State::Ready | State::Idle | State::Stopped)
                 && program.runs().all(|run| !run.is_stopping)
         };
-        if self.programs.values().all(is_steady) {
+        if self.programs.is_empty() && self.attached.is_empty() {
+            TICK_EMPTY
+        } else if self.programs.values().all(is_steady) {
             TICK_STEADY
         } else {
             TICK_BUSY
@@ -831,6 +833,8 @@ async fn check(node: Node, probe: Probe, inputs: mpsc::Sender<Input>) {
 const TICK_BUSY: Duration = Duration::from_millis(50);
 /// The tick otherwise, for checks, logs, and processes that are not this one's children.
 const TICK_STEADY: Duration = Duration::from_millis(250);
+/// The tick while there is no program to watch, and no certificate to renew.
+const TICK_EMPTY: Duration = Duration::from_secs(60);
 const INPUTS_MAX: usize = 64;
 /// A node asks for a certificate every hour.
 const CERTIFICATE_AGE_MAX: Duration = Duration::from_secs(2 * 3_600);

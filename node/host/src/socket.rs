@@ -190,4 +190,5 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 /// A peer that sends no first message, or reads nothing, for this long is disconnected.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-const REBIND_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the socket is looked for. Each look wakes an idle daemon.
+const REBIND_INTERVAL: Duration = Duration::from_secs(3);

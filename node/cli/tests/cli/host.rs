@@ -488,6 +488,44 @@ fn what_is_wrong_with_a_program_in_the_file_is_named_before_anything_starts() {
 }
 
 #[test]
+fn commands_give_up_on_a_suspended_daemon_and_change_nothing() {
+    let mut machine = Machine::new();
+    machine.start("[program.app]\ncommand = ['sleep', '600']\n");
+    let pids = machine.await_ready("app");
+    let daemon = machine.daemon.as_ref().unwrap();
+    daemon.stop();
+    let mut listing = Running::spawn(machine.command(&["programs"]));
+    let stop = machine.run(&["stop", "app"]);
+    assert_eq!((stop.code, listing.wait()), (Some(1), Some(1)));
+    assert!(stop.stderr.contains("has not answered"), "{stop:?}");
+    daemon.signal(Signal::SIGCONT);
+    assert_eq!(machine.await_ready("app"), pids);
+}
+
+#[test]
+fn an_idle_daemon_without_programs_rarely_wakes_up() {
+    let mut machine = Machine::new();
+    let pid = machine.start("").pid();
+    let wake_ups = || -> u64 {
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+        let status = threads.filter_map(|it| fs::read_to_string(it.path().join("status")).ok());
+        let status: String = status.collect();
+        let counts = status
+            .lines()
+            .filter_map(|it| it.strip_prefix("voluntary_ctxt_switches:"));
+        counts
+            .map(|count| count.trim().parse::<u64>().unwrap())
+            .sum()
+    };
+    // The first periods may include some of the start.
+    eventually("it wakes fewer than eight times a second", || {
+        let before = wake_ups();
+        thread::sleep(Duration::from_secs(3));
+        (before..before + 24).contains(&wake_ups())
+    });
+}
+
+#[test]
 fn the_secret_stays_with_the_daemon() {
     let mut machine = Machine::new();
     machine.configure("[program.env]\ncommand = ['sh', '-c', 'env; exec sleep 600']\n");
