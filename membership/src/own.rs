@@ -127,6 +127,24 @@ impl Membership {
         true
     }
 
+    /// Publishes whether this node is ready for calls to a role that it holds, if that has changed.
+    pub fn set_ready(&mut self, now: Time, role: &RoleName, is_ready: bool) {
+        // The subscriber of a pattern gets no calls.
+        if role.is_pattern() || self.registry.own().is_ready(role) == is_ready {
+            return;
+        }
+        let mut record = self.registry.own().clone();
+        record.version += 1;
+        match is_ready {
+            true => record.unready.remove(role),
+            false => record.unready.insert(role.clone()),
+        };
+        // If the record would be too large, the previous one stays.
+        if record.check().is_ok() {
+            self.publish(now, record);
+        }
+    }
+
     /// Publishes which members this node cannot reach directly, if that has changed; the first [`UNREACHABLE_MAX`] of them count.
     pub fn set_unreachable(&mut self, now: Time, mut unreachable: BTreeSet<NodeId>) {
         while unreachable.len() > UNREACHABLE_MAX {

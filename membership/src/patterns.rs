@@ -70,6 +70,7 @@ impl Record {
         }
         self.roles.remove(dropped);
         self.replays.remove(dropped);
+        self.unready.remove(dropped);
         self.inherited.append(&mut before);
         let roles = &self.roles;
         self.inherited

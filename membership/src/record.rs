@@ -221,6 +221,9 @@ pub struct Record {
     /// The mesh secrets that the node trusts, the signing one first; empty if it has certificates, or does not say.
     #[serde(skip)]
     pub secrets: Vec<SecretId>,
+    /// The roles whose programs are not ready, so that calls should go to other holders.
+    #[serde(skip)]
+    pub unready: BTreeSet<RoleName>,
 }
 
 /// What the record of an attached process adds.
@@ -253,6 +256,7 @@ impl Record {
             inherited: BTreeMap::new(),
             is_watching: false,
             secrets: Vec::new(),
+            unready: BTreeSet::new(),
         }
     }
 
@@ -288,6 +292,19 @@ impl Record {
         role.place().registration(self, held)
     }
 
+    /// Whether the node is ready for calls to a role that it holds. For a pattern, one ready role that matches is enough.
+    #[must_use]
+    pub fn is_ready(&self, role: &RoleName) -> bool {
+        if self.unready.is_empty() {
+            return true;
+        }
+        let is_ready = |held: &RoleName| !self.unready.contains(held);
+        match role.is_pattern() {
+            true => (self.roles.keys()).any(|held| role.matches(held) && is_ready(held)),
+            false => is_ready(&role.base()),
+        }
+    }
+
     /// Checks every limit.
     ///
     /// # Errors
@@ -305,7 +322,7 @@ impl Record {
             return Err(RecordError::Narrowed);
         }
         let roles = self.roles.len().max(self.replays.len());
-        let roles = roles.max(self.inherited.len());
+        let roles = roles.max(self.inherited.len()).max(self.unready.len());
         if roles > ROLES_MAX {
             return Err(RecordError::TooManyRoles { roles });
         }
@@ -336,10 +353,14 @@ impl Record {
         let attached = self.attached.as_deref();
         let access = (&self.secrets, self.may().credential());
         let encoded = match Subscriptions::split(self) {
-            split if !access.0.is_empty() || access.1.is_some() => {
+            split if !access.0.is_empty() || access.1.is_some() || !self.unready.is_empty() => {
                 let (plain, rest) =
                     split.unwrap_or_else(|| (self.clone(), Subscriptions::default()));
-                postcard::to_stdvec(&(plain, attached, rest, self.is_watching, access))
+                let fields = (plain, attached, rest, self.is_watching, access);
+                match self.unready.is_empty() {
+                    true => postcard::to_stdvec(&fields),
+                    false => postcard::to_stdvec(&(fields, &self.unready)),
+                }
             }
             Some((plain, rest)) if self.is_watching => {
                 postcard::to_stdvec(&(plain, attached, rest, true))
@@ -378,21 +399,23 @@ impl Record {
         };
         if let Ok((subscriptions, rest)) = postcard::take_from_bytes(rest) {
             record.is_watching = rest.first() == Some(&1);
-            record.decode_access(rest.get(1..).unwrap_or_default());
+            if let Some(rest) = rest.get(1..).and_then(|rest| record.decode_access(rest)) {
+                record.unready = postcard::from_bytes(rest).unwrap_or_default();
+            }
             Subscriptions::add_to(subscriptions, &mut record);
         }
         record.check_parts().is_ok().then_some(record)
     }
 
-    /// Reads the secrets and the credential. A guest whose credential cannot be read may do nothing.
-    fn decode_access(&mut self, bytes: &[u8]) {
+    /// Reads the secrets and the credential, and returns what follows. A guest whose credential cannot be read may do nothing.
+    fn decode_access<'a>(&mut self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         type Access = (Vec<SecretId>, Option<CredentialInfo>);
-        if let Ok(((secrets, credential), _)) = postcard::take_from_bytes::<Access>(bytes) {
-            self.secrets = secrets.into_iter().take(2).collect();
-            if let Some((attached, credential)) = self.attached.as_mut().zip(credential) {
-                attached.may = May::of_credential(credential);
-            }
+        let ((secrets, credential), rest) = postcard::take_from_bytes::<Access>(bytes).ok()?;
+        self.secrets = secrets.into_iter().take(2).collect();
+        if let Some((attached, credential)) = self.attached.as_mut().zip(credential) {
+            attached.may = May::of_credential(credential);
         }
+        Some(rest)
     }
 }
 
@@ -495,6 +518,7 @@ mod tests {
                 (roles, replays, placed, unreachable),
             )| Record {
                 secrets: Vec::new(),
+                unready: BTreeSet::new(),
                 is_watching: false,
                 identity,
                 version,
@@ -571,6 +595,13 @@ mod tests {
             let watching = Record { is_watching: true, ..record.clone() };
             prop_assert!(watching.encode().starts_with(&record.encode()));
             prop_assert_eq!(Record::decode(&watching.encode()), Some(watching));
+        }
+
+        #[test]
+        fn unready_roles_follow_all_that_earlier_versions_read(record in record()) {
+            let unready = Record { unready: record.roles.keys().cloned().collect(), ..record.clone() };
+            prop_assert!(unready.encode().starts_with(&record.encode()));
+            prop_assert_eq!(Record::decode(&unready.encode()), Some(unready));
         }
 
         #[test]

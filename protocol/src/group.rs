@@ -170,6 +170,15 @@ impl Group {
         self.live_epoch(member.node) == Some(member.epoch)
     }
 
+    /// Whether a holder, which may be this node, is ready for calls to a role.
+    pub(crate) fn is_ready(&self, node: NodeId, role: &RoleName) -> bool {
+        let own = self.membership.record();
+        match node == own.identity.id {
+            true => own.is_ready(role),
+            false => (self.membership.member(node)).is_some_and(|it| it.record.is_ready(role)),
+        }
+    }
+
     /// The epoch in which another node is a member.
     pub(crate) fn live_epoch(&self, node: NodeId) -> Option<Epoch> {
         let known = self.membership.member(node)?;

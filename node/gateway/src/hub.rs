@@ -1,5 +1,6 @@
 //! One held role, or one claim, and the connections that read it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ pub(crate) struct Hub {
     changes: watch::Sender<u64>,
     /// How many readers are connected. It changes under the backlog's lock.
     readers: watch::Sender<usize>,
+    /// What senders were last told about the inbox.
+    is_ready: AtomicBool,
     greeting: Bytes,
 }
 
@@ -48,6 +51,7 @@ impl Hub {
             backlog: Mutex::new(Backlog::new(number)),
             changes: watch::Sender::new(0),
             readers: watch::Sender::new(0),
+            is_ready: AtomicBool::new(true),
             greeting,
         })
     }
@@ -116,6 +120,8 @@ impl Hub {
     }
 
     /// Takes the next item, but only while a reader is connected or `takes_ahead` says so: taking a message acknowledges it to its sender. Cancel safe.
+    ///
+    /// While no reader is connected, the inbox is marked as not ready, so that requests go to other holders.
     pub(crate) async fn next_item(
         &self,
         inbox: &mut Inbox,
@@ -124,6 +130,9 @@ impl Hub {
         let mut readers = self.readers.subscribe();
         loop {
             let has_reader = *readers.borrow_and_update() > 0;
+            if self.is_ready.swap(has_reader, Ordering::Relaxed) != has_reader {
+                inbox.set_ready(has_reader);
+            }
             let takes = has_reader || takes_ahead();
             if !takes && inbox.unread_bytes() > UNREAD_BYTES_MAX {
                 return Next::Backpressure;

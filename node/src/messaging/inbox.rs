@@ -219,6 +219,19 @@ impl Inbox {
         batches.sum()
     }
 
+    /// Tells senders whether this holder is ready for requests and anycasts, like a readiness probe. An inbox starts out ready.
+    ///
+    /// Senders choose a holder that is not ready only if they can reach no ready one, or if the message names this node or has a sticky key.
+    /// Multicasts arrive either way, and the inbox keeps what it has.
+    /// The change spreads by gossip, like a change of roles. It has no effect on the inbox of a pattern or of broadcasts.
+    pub fn set_ready(&self, is_ready: bool) {
+        if self.held && self.role != RoleName::everyone() {
+            let inbox = self.id;
+            // A closed node gets no calls.
+            let _ = self.shared.submit(Command::SetReady { inbox, is_ready });
+        }
+    }
+
     /// Gives the role up.
     ///
     /// What was delivered before may still be taken; then the inbox ends, with [`InboxItem::Closed`].

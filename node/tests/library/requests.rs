@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rolecast::{
-    Limits, MeshSecret, NoAnswer, NotSent, Pick, Refusal, ReplyError, SendError, Unknown,
+    Channel, Limits, MeshSecret, NoAnswer, NotSent, Pick, Refusal, ReplyError, SendError, Unknown,
 };
 
 use crate::mesh::{answer, mesh, mesh_of, message, register_on, within};
@@ -27,6 +27,41 @@ async fn a_request_is_answered_by_one_holder_each_in_its_turn() {
             *by_node.entry(reply.node).or_insert(0) += 1;
         }
         assert_eq!(by_node.values().copied().collect::<Vec<_>>(), [10, 10, 10]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_holder_that_is_not_ready_is_the_last_resort() {
+    within(async {
+        let mesh = mesh(3).await;
+        mesh[1].describe().site("ams").await.unwrap();
+        let [one, two] = [mesh[1].id(), mesh[2].id()];
+        let mut inboxes = register_on(&mesh, &[1, 2], "db:a").await;
+        let chosen = async |channel: &Channel| {
+            let mut nodes = BTreeSet::new();
+            for _ in 0..6 {
+                nodes.insert(channel.anycast("x").await.unwrap().node);
+            }
+            nodes
+        };
+        let db = mesh[0].channel("db:a");
+        let near = db.clone().prefer_site("ams");
+        assert_eq!(chosen(&near).await, [one].into());
+
+        inboxes[0].set_ready(false);
+        // A record spreads whole, so the later role shows that the change has arrived.
+        let _first = register_on(&mesh, &[1], "first").await;
+        let (pattern, own) = (mesh[0].channel("db:*"), mesh[1].channel("db:a"));
+        for channel in [&db, &near, &pattern, &own] {
+            assert_eq!(chosen(channel).await, [two].into());
+        }
+        assert_eq!(chosen(&db.clone().in_site("ams")).await, [one].into());
+
+        inboxes[0].unregister().await.unwrap();
+        let _again = mesh[1].register("db:a").await.unwrap();
+        let _second = register_on(&mesh, &[1], "second").await;
+        assert_eq!(chosen(&db).await, [one, two].into());
     })
     .await;
 }

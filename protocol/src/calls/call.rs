@@ -68,7 +68,7 @@ impl Calls {
         Ok(call)
     }
 
-    /// Chooses a holder that was not tried yet. Linked holders are preferred, unless the target or a sticky key determines the holder.
+    /// Chooses a holder that was not tried yet. Holders that are linked and ready are preferred, unless the target or a sticky key determines the holder.
     fn choose_holder(
         &mut self,
         cx: &mut Context,
@@ -92,8 +92,11 @@ impl Calls {
             Target::Near { role, first, pick } => {
                 let near = Target::Any(first.clone(), pick.clone());
                 let near = self.choose_holder(cx, &near, tried);
-                // A holder that is stopping is the last resort.
-                let near = near.filter(|&(node, epoch)| !cx.links.is_stopping(node, epoch));
+                // A holder that is stopping or not ready is the last resort.
+                let near = near.filter(|&(node, epoch)| {
+                    !cx.links.is_stopping(node, epoch)
+                        && (matches!(pick, Pick::Sticky(_)) || cx.group.is_ready(node, role))
+                });
                 let anywhere = || Target::Any(role.clone(), pick.clone());
                 return near.or_else(|| self.choose_holder(cx, &anywhere(), tried));
             }
@@ -112,7 +115,11 @@ impl Calls {
             let well = linked
                 .clone()
                 .filter(|(node, _)| !membership.is_suspect(*node));
-            let chosen = self.choose(now, role, pick, well);
+            let ready = well
+                .clone()
+                .filter(|(node, _)| cx.group.is_ready(*node, role));
+            let chosen = self.choose(now, role, pick, ready);
+            let chosen = chosen.or_else(|| self.choose(now, role, pick, well));
             if let Some(chosen) = chosen.or_else(|| self.choose(now, role, pick, linked)) {
                 return Some(chosen);
             }
@@ -555,13 +562,16 @@ fn report_reply(
     cx.event(answered);
 }
 
-/// The role to name in a call to `node`. For a pattern, this is a random matching role that the node holds.
+/// The role to name in a call to `node`. For a pattern, this is a random matching role that the node holds, a ready one if possible.
 fn role_at(cx: &mut Context, node: NodeId, role: &RoleName) -> RoleName {
     if !role.is_pattern() {
         return role.clone();
     }
     let mut held = cx.group.roles_matching(role);
     held.retain(|role| cx.group.holders_of(role).iter().any(|h| h.node == node));
+    if cx.group.is_ready(node, role) {
+        held.retain(|role| cx.group.is_ready(node, role));
+    }
     if held.is_empty() {
         return role.clone();
     }

@@ -73,6 +73,13 @@ impl Engine {
         Ok(inbox)
     }
 
+    /// Publishes whether the program behind this inbox is ready for calls. Senders prefer holders that are.
+    pub fn set_ready(&mut self, now: Time, inbox: InboxId, is_ready: bool) {
+        if let Some(role) = self.cx.group.inboxes.get(&inbox).map(|it| it.role.clone()) {
+            self.change_membership(now, |it| it.set_ready(now, &role, is_ready));
+        }
+    }
+
     /// Drops the role of this inbox; nothing is delivered to it from here on.
     ///
     /// What it has not taken is lost, unless another inbox of this node keeps the flow: then it counts as taken.

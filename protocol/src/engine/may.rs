@@ -49,7 +49,11 @@ impl Engine {
         self.cx.group.membership.revocations_version()
     }
 
-    fn change_membership<T>(&mut self, now: Time, change: impl FnOnce(&mut Membership) -> T) -> T {
+    pub(super) fn change_membership<T>(
+        &mut self,
+        now: Time,
+        change: impl FnOnce(&mut Membership) -> T,
+    ) -> T {
         self.cx.links.now = now;
         let outcome = change(&mut self.cx.group.membership);
         self.finish_step(now);

@@ -34,6 +34,8 @@ pub(crate) enum Command {
         inbox: InboxId,
         done: Option<oneshot::Sender<()>>,
     },
+    /// Publish whether the program behind this inbox is ready for calls.
+    SetReady { inbox: InboxId, is_ready: bool },
     /// Open the inbox for broadcasts; the answer is `None` if it is in use.
     Broadcasts {
         done: oneshot::Sender<Option<Inbox>>,
@@ -179,6 +181,9 @@ impl Driver {
                 done,
             } => self.register(role, replay, filter, done),
             Command::Unregister { inbox, done } => self.unregister(inbox, done),
+            Command::SetReady { inbox, is_ready } => {
+                self.engine.set_ready(self.now, inbox, is_ready);
+            }
             Command::Broadcasts { done } => self.take_broadcasts(done),
             Command::Follow { role, done } => {
                 self.refresh_holders(&role);

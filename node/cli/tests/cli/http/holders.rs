@@ -139,6 +139,33 @@ fn a_multicast_between_two_readers_goes_to_the_second() {
 }
 
 #[test]
+fn requests_go_to_other_holders_while_a_role_has_no_reader() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let _other = place.start_listener(&served.addr(), &["price", "--reply", "17"]);
+    let reader = served.read("price", None);
+    let holders = || {
+        served.json("v1/roles/price")["holders"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
+    eventually("both hold the role", || holders() == 2);
+    drop(reader);
+    served.await_readers(0);
+    for _ in 0..4 {
+        assert_eq!(served.post("v1/roles/price/requests?timeout=5s", "?"), "17");
+    }
+    assert_eq!(holders(), 2);
+
+    let back = served.read("price", None);
+    for _ in 0..4 {
+        served.post("v1/roles/price/messages?to=one", "for one");
+    }
+    assert_eq!(back.next("message").1["payload"], "for one");
+}
+
+#[test]
 fn a_role_without_a_reader_holds_no_sender_back_and_reports_its_losses() {
     let place = Place::new();
     let served = Served::start(&place, &[]);
