@@ -117,7 +117,7 @@ pub enum RoleNameError {
     },
     /// The name contains `*`, the wildcard of patterns.
     #[error(
-        "a role name cannot contain '*': alone it means every node, and at the end of an address every role whose name begins so"
+        "a role name cannot contain '*': alone it means every node, and at the end of an address every role with that prefix"
     )]
     Star,
     /// A role was scoped to a site, host or service whose name is longer than that of any node.

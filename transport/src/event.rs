@@ -150,7 +150,9 @@ pub enum DialError {
     #[error("no route leads there: {0}")]
     NoRoute(String),
     /// The node there is of another mesh: its secret, or the authority of its certificate, is not this node's.
-    #[error("it is of another mesh: its secret, or the authority of its certificate, is another")]
+    #[error(
+        "it is of another mesh: it has a different secret or CA, or one of the two nodes has missed a rotation"
+    )]
     AnotherMesh,
     /// The node there does not accept this node's certificate, for instance because it has expired.
     #[error("it refused this node's certificate: {0}")]

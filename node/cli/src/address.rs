@@ -1,4 +1,4 @@
-//! To whom a command sends: a role, every role whose name begins so, or a service; everywhere or in one place.
+//! To whom a command sends: a role, every role with a prefix, or a service; everywhere or in one place.
 
 use clap::Args;
 use rolecast::{Channel, MemberInfo, Node, RoleName};

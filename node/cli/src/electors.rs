@@ -86,7 +86,7 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
         }
         electors.show(output)?;
         match args.check && electors.leader().is_none() {
-            true => Err(Failure::failed("no majority of the electors works")),
+            true => Err(Failure::failed("no majority of the electors is working")),
             false => Ok(()),
         }
     })
@@ -130,7 +130,7 @@ async fn watch(
     loop {
         if in_place {
             let text = electors.render();
-            output.text(&format!("{CLEAR}{text}{DIM}Ctrl-C ends{DIM:#}\n"))?;
+            output.text(&format!("{CLEAR}{text}{DIM}Ctrl-C to exit{DIM:#}\n"))?;
         } else if shown.as_ref().is_none_or(|shown| electors.differ(shown)) {
             if shown.is_some() && !output.is_json() {
                 output.line("")?;
@@ -292,11 +292,11 @@ impl Electors {
         };
         let claims = human::number_of(informed.claims, "claim");
         let channels = human::number_of(informed.channels, "channel");
-        let holds = format!("{claims} to unique roles, {channels} in one order");
+        let holds = format!("{claims} to unique roles, {channels} in total order");
         match self.leader() {
             Some(leader) => format!("{DIM}elector {} leads; {holds}{DIM:#}", leader.seat),
             None => format!(
-                "{WARNING}no elector leads, so that nothing is decided{}{WARNING:#}{DIM}; {holds}{DIM:#}",
+                "{WARNING}no elector leads, so locks and total order are unavailable{}{WARNING:#}{DIM}; {holds}{DIM:#}",
                 self.advice()
             ),
         }

@@ -78,7 +78,7 @@ async fn watch(node: &Node, mut view: View<'_>, output: &Output) -> Result<(), F
         let changed = shown.as_ref().is_none_or(|shown| differ(shown, &members));
         if in_place {
             let text = render(&members, node);
-            output.text(&format!("{CLEAR}{text}{DIM}Ctrl-C ends{DIM:#}\n"))?;
+            output.text(&format!("{CLEAR}{text}{DIM}Ctrl-C to exit{DIM:#}\n"))?;
         } else if changed {
             if shown.is_some() && !output.is_json() {
                 output.line("")?;

@@ -46,7 +46,7 @@ fn open(path: &Path) -> io::Result<File> {
 
 fn in_use(path: &Path) -> Failure {
     Failure::usage(format!(
-        "another process uses the key in {}, and would be stopped: each node needs one of its own, and so does a command beside it",
+        "another process uses the key in {}: stop it, or give this one its own state directory or key",
         path.display()
     ))
 }

@@ -52,7 +52,7 @@ fn render(owners: &[OwnerInfo]) -> String {
     if owners.is_empty() {
         return format!("{DIM}no unique role has an owner{DIM:#}\n");
     }
-    let mut table = Table::with_heads(["role", "owner", "fence", "for", "waiting"]);
+    let mut table = Table::with_heads(["role", "owner", "fence", "held for", "waiting"]);
     for owner in owners {
         table.row(vec![
             Cell::styled(owner.role.to_string(), NAME),

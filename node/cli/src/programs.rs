@@ -148,7 +148,7 @@ async fn watch(
         let listed = list().await?;
         if in_place {
             let tables: String = listed.iter().map(render_listed).collect();
-            output.text(&format!("{CLEAR}{tables}{DIM}Ctrl-C ends{DIM:#}\n"))?;
+            output.text(&format!("{CLEAR}{tables}{DIM}Ctrl-C to exit{DIM:#}\n"))?;
         } else if shown.as_ref() != Some(&listed) {
             listed.iter().try_for_each(|listed| show(listed, output))?;
         }

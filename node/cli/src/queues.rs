@@ -59,7 +59,7 @@ pub(crate) fn run(args: QueuesArgs, output: &Output) -> Result<(), Failure> {
             let queues = look(node, args.name.as_deref()).await?;
             if in_place {
                 output.text(&format!(
-                    "{CLEAR}{}{DIM}Ctrl-C ends{DIM:#}\n",
+                    "{CLEAR}{}{DIM}Ctrl-C to exit{DIM:#}\n",
                     render(&queues, args.name.is_some())
                 ))?;
             } else {
@@ -79,7 +79,7 @@ async fn look(node: &Node, name: Option<&str>) -> Result<Vec<QueueInfo>, Failure
         queues.retain(|queue| queue.name == name);
         if queues.is_empty() {
             return Err(Failure::failed(format!(
-                "no node works for the queue {name}, and no job waits; `rolecast work {} --with COMMAND` is a worker",
+                "the queue {name} has no worker and no waiting job; `rolecast work {} --with COMMAND` starts a worker, and `rolecast kept` lists the jobs on disk",
                 human::shell_word(name)
             )));
         }
@@ -99,11 +99,12 @@ fn show(queues: &[QueueInfo], with_workers: bool, output: &Output) -> Result<(),
 
 fn render(queues: &[QueueInfo], with_workers: bool) -> String {
     if queues.is_empty() {
-        return format!("{DIM}no node works for a queue{DIM:#}\n");
+        return format!(
+            "{DIM}no queue has a worker or a waiting job; `rolecast kept` lists the jobs on disk{DIM:#}\n"
+        );
     }
     let heads = [
-        "queue", "workers", "waiting", "oldest", "retrying", "running", "done", "failed",
-        "a second",
+        "queue", "workers", "waiting", "oldest", "retrying", "running", "done", "failed", "jobs/s",
     ];
     let mut table = Table::with_heads(heads);
     for queue in queues {

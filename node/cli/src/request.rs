@@ -162,7 +162,7 @@ impl PendingRequest<'_> {
     /// The command stops waiting for an answer, though the request may have been delivered.
     fn left(&self) -> Result<Failure, Failure> {
         let failure = Failure::failed(
-            "interrupted before an answer came: the holder may have acted on the request or not",
+            "interrupted before an answer came: the holder may have acted on the request",
         );
         self.show_no_reply(None, &failure, true)?;
         Ok(failure)
@@ -202,7 +202,7 @@ impl PendingRequest<'_> {
     fn problem(&self, error: &SendError) -> String {
         match error {
             SendError::Unknown(Unknown::TimedOut) => format!(
-                "no answer came within {}, and the holder may have acted on the request or not; --timeout waits longer",
+                "no answer came within {}, and the holder may have acted on the request; raise --timeout to wait longer",
                 show_duration(self.timeout)
             ),
             SendError::Refused { .. } => match self.address.listener() {

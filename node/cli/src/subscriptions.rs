@@ -20,7 +20,7 @@ fn refusal(name: &str, error: &RoleNameError) -> Failure {
     let prefix = name.split('*').next().filter(|prefix| !prefix.is_empty());
     Failure::usage(match (error, prefix) {
         (RoleNameError::Star, Some(prefix)) => format!(
-            "a subscription has one '*', at its end: {} gets every role whose name begins so, and --where chooses among the messages by their headers",
+            "a subscription has one '*', at its end: {} gets every role with that prefix, and --where chooses among the messages by their headers",
             human::shell_word(&format!("{prefix}*"))
         ),
         (RoleNameError::Star, None) => {
@@ -39,7 +39,7 @@ pub(crate) fn warn_of_foreign_wildcards(roles: &[RoleName], output: &Output) {
         let instead = match prefix {
             "" => PREFIX_NEEDED.to_owned(),
             _ => format!(
-                "{} subscribes to every role whose name begins so",
+                "{} subscribes to every role with that prefix",
                 human::shell_word(&format!("{prefix}*"))
             ),
         };

@@ -157,7 +157,7 @@ async fn work(
         }))?;
     } else {
         output.note(format_args!(
-            "works for {description}; Ctrl-C finishes the jobs that it has, and ends"
+            "waiting for jobs from {description}; Ctrl-C finishes the running jobs and exits"
         ));
     }
     let (lines, mut shown) = show_in_thread(args, output).map_err(no_thread)?;

@@ -420,9 +420,7 @@ impl Api {
                 let queues = self.node.queues().await;
                 let queue = queues.iter().find(|queue| queue.name == name.as_str());
                 let missing = || {
-                    Problem::not_found(format!(
-                        "no node works for the queue {name}, and no job waits"
-                    ))
+                    Problem::not_found(format!("the queue {name} has no worker and no waiting job"))
                 };
                 object(&describe::queue(queue.ok_or_else(missing)?))
             }

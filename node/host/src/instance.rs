@@ -173,7 +173,7 @@ impl Instance {
         }
         let is_guarded = runs(self.run.guardian);
         if self.exit_reason.is_none() && !runs(self.run.process) {
-            let how = "it ended, and only the daemon that started it could have known how";
+            let how = "it ended with an unknown status, because it was started before the daemon restarted";
             self.on_main_exited(now, program, how.to_owned(), processes);
         } else if self.run.guardian.is_some() && !is_guarded && !self.run.is_stopping {
             // Its output has no reader.

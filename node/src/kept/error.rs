@@ -31,7 +31,7 @@ pub enum KeptError {
     },
     /// Nothing was stored: a keeper is at its limit, or its disk is full.
     #[error(
-        "the store is full: let consumers catch up, purge messages, or give the keepers more space (`--store-max`)"
+        "the store is full: let consumers catch up, purge messages, free space on the keepers' disks, or raise `--store-max`"
     )]
     Full,
     /// Nothing was done: the store has too many roles, or a role too many consumers or keys.

@@ -292,7 +292,7 @@ impl fmt::Display for Trouble {
                 let noun = if seats.len() == 1 { "seat" } else { "seats" };
                 write!(
                     f,
-                    "waiting for a keeper in {noun} {}: every elector needs a store, and the same number of seats",
+                    "waiting for a keeper in {noun} {}: every elector must be running, with a store and the same number of seats",
                     list.join(", ")
                 )
             }

@@ -147,7 +147,7 @@ pub(crate) async fn listen(
         }))?;
     } else {
         output.note(format_args!(
-            "prints the messages of {} {DIM}(Ctrl-C ends){DIM:#}",
+            "printing the messages of {} {DIM}(Ctrl-C to exit){DIM:#}",
             consumer.description
         ));
     }

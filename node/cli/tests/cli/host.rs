@@ -391,7 +391,7 @@ fn programs_that_misbehave_are_explained_and_harm_no_other() {
     for (name, why) in [
         ("missing", "./missing does not exist"),
         ("plain", "./plain is not executable"),
-        ("windows", "line ends of Windows"),
+        ("windows", "Windows (CRLF) line endings"),
         ("forks", "must stay in the foreground"),
         ("stranger", "there is no user no-such-user"),
     ] {

@@ -142,7 +142,7 @@ class Missed(Event):
 
 @dataclass(frozen=True)
 class Skipped(Event):
-    """This program was too slow, or away for too long, and the node dropped events for it."""
+    """Events may be missing: this program was too slow or disconnected, or the node restarted."""
 
     events: int | None = None
     """How many, or None if nobody knows."""
@@ -188,7 +188,7 @@ class NoQuorum(Event):
 
 @dataclass(frozen=True)
 class Closed(Event):
-    """The node ended the stream; the client opens it again."""
+    """The node closed the stream, and the client reconnects."""
 
     reason: str = ""
 

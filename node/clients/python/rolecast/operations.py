@@ -322,7 +322,7 @@ def tell(path: str, body: Body, timeout: float, what: str) -> Steps[bool]:
         yield call
     except RolecastError as error:
         if error.status in _GONE or error.is_temporary:
-            logger.warning("%s is of no use any more: %s", what, error)
+            logger.warning("%s was discarded: %s", what, error)
             return False
         raise
     return True

@@ -394,14 +394,14 @@ impl Service {
         }
         match error.kind() {
             io::ErrorKind::NotFound if exists => format!(
-                "{file} cannot be started, because the interpreter in its first line does not exist; line ends of Windows have that effect too"
+                "{file} cannot be started, because the interpreter in its first line does not exist; check also for Windows (CRLF) line endings"
             ),
             io::ErrorKind::NotFound if file.contains('/') => format!("{file} does not exist"),
             io::ErrorKind::NotFound if is_here => format!(
                 "{file} is looked up in PATH, and is not there: for the file in {directory}, write \"./{file}\""
             ),
             io::ErrorKind::NotFound if file.contains(' ') => format!(
-                "there is no program `{file}`: write the file and each argument as a text of its own, or use [\"sh\", \"-c\", \"..\"]"
+                "there is no program `{file}`: write the file and each argument as a separate string, or use [\"sh\", \"-c\", \"..\"]"
             ),
             io::ErrorKind::NotFound => match self.env.get("PATH") {
                 Some(path) => format!("{file} is not in the PATH that `env` sets, {path}"),

@@ -138,7 +138,7 @@ impl Driver {
             }
             Delivery::Gap(gap) => {
                 self.counters.gaps.increment(1);
-                tracing::warn!(?gap, "messages are lost to an inbox");
+                tracing::warn!(?gap, "an inbox has missed messages");
             }
             // Large payloads are counted elsewhere.
             Delivery::Large { .. }
