@@ -112,7 +112,11 @@ fn promote(secrets: MeshSecrets) -> Step {
 
 fn retire(secrets: MeshSecrets) -> Step {
     secrets.other.ok_or(ONLY_ONE)?;
-    Ok((secrets.signing.into(), "the rotation is complete"))
+    // The file does not record which of its secrets is the newer one.
+    Ok((
+        secrets.signing.into(),
+        "they trust only that secret. If you skipped `rolecast secret promote`, that is still the OLD secret, and the rotation is cancelled",
+    ))
 }
 
 /// Replaces a file's content in one step, and keeps its owner and its permissions.

@@ -178,3 +178,12 @@ fn a_rotation_under_load_restarts_nothing_and_loses_nothing() {
     )));
     former.assert_error(1, &["retired secret"]);
 }
+
+#[test]
+fn retiring_without_promoting_is_not_reported_as_a_rotation() {
+    let place = Place::new();
+    let [before, _, after] =
+        ["show", "add", "retire"].map(|step| place.run(&["secret", step, "--file", "mesh.secret"]));
+    assert_eq!(after.stdout, before.stdout);
+    assert!(after.stderr.contains("still the OLD secret"), "{after:?}");
+}
