@@ -73,7 +73,8 @@ pub(crate) async fn submit(
         () = interrupt.grace() => return Err(Failure::failed("interrupted: the job may be stored")),
     };
     let ticket = stored.map_err(|error| Failure::failed(storing_problem(&error)))?;
-    if ticket.is_duplicate() {
+    // Cron mails all output, and a cron job that every machine submits is mostly a duplicate.
+    if ticket.is_duplicate() && (waits || output.is_terminal()) {
         output.note("a job with this id was stored before, so no second job was added");
     }
     if !waits {

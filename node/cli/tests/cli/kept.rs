@@ -262,8 +262,8 @@ fn a_kept_job_outlives_its_client_and_its_result_is_fetched_by_ticket() {
     let store = Store::new();
     let [first, repeat] =
         [(); 2].map(|()| store.ok("submit upper --keep 1h --no-wait --id 17", "shoes"));
-    let is_marked = [&first, &repeat].map(|it| it.stderr.contains("stored before"));
-    assert_eq!((is_marked, &first.stdout), ([false, true], &repeat.stdout));
+    assert_eq!(first.stdout, repeat.stdout);
+    assert!(!repeat.stderr.contains("stored before"), "{repeat:?}");
     let ticket = first.stdout;
     let result = format!("result {}", ticket.trim_end());
     store
@@ -274,6 +274,8 @@ fn a_kept_job_outlives_its_client_and_its_result_is_fetched_by_ticket() {
     for _ in 0..2 {
         assert_eq!(store.ok(&result, "").stdout, "SHOES\n");
     }
+    let awaited = store.ok("submit upper --keep 1h --id 17", "shoes");
+    assert!(awaited.stderr.contains("stored before"), "{awaited:?}");
     assert_eq!(
         store.ok("submit upper --keep 1h --text socks", "").stdout,
         "SOCKS\n"
