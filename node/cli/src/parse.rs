@@ -11,9 +11,29 @@ use crate::output::Output;
 pub(crate) fn command_line() -> Result<Cli, (Failure, Output)> {
     rolecast_usage::parse(std::env::args_os()).map_err(|complaint| {
         let json = std::env::args_os().any(|word| word == "--json");
-        (Failure::usage(complaint), Output::new(json))
+        (Failure::usage(with_our_name(complaint)), Output::new(json))
     })
 }
+
+/// Names our command if the user typed that of NATS or supervisorctl, since a similar spelling is no help then.
+fn with_our_name(complaint: String) -> String {
+    let hint = OTHER_NAMES.iter().find_map(|(theirs, ours)| {
+        let unknown = format!("unrecognized subcommand '{theirs}'");
+        let is_meant = complaint.starts_with(&unknown) && complaint.ends_with("`rolecast --help`");
+        is_meant.then(|| format!("{unknown}; did you mean `rolecast {ours}`?"))
+    });
+    hint.unwrap_or(complaint)
+}
+
+const OTHER_NAMES: [(&str, &str); 7] = [
+    ("pub", "send"),
+    ("publish", "send"),
+    ("sub", "listen"),
+    ("subscribe", "listen"),
+    ("reply", "listen --reply"),
+    ("status", "programs"),
+    ("tail", "logs"),
+];
 
 #[cfg(test)]
 mod tests {
@@ -45,6 +65,16 @@ mod tests {
         ] {
             assert_eq!(said(line), sentence, "{line}");
         }
+    }
+
+    #[test]
+    fn the_command_of_another_system_leads_to_ours() {
+        assert_eq!(
+            with_our_name(said("rolecast sub news")),
+            "unrecognized subcommand 'sub'; did you mean `rolecast listen`?"
+        );
+        let nested = said("rolecast secret status");
+        assert_eq!(with_our_name(nested.clone()), nested);
     }
 
     #[test]
