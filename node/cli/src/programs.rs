@@ -239,6 +239,9 @@ fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> R
     let show_change = |listed: &Listed| match listed.1.is_empty() {
         true => {
             output.note("no program has changed");
+            if *request == Request::Reload {
+                output.note("to apply keys other than programs, `attach-users` and `operators`, restart the daemon");
+            }
             Ok(())
         }
         false => show(listed, output),

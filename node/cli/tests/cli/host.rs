@@ -488,6 +488,22 @@ fn what_is_wrong_with_a_program_in_the_file_is_named_before_anything_starts() {
 }
 
 #[test]
+fn a_restart_whose_rollback_fails_says_that_the_program_is_down() {
+    let mut machine = Machine::new();
+    machine.start("[program.app]\ncommand = ['sh', '-c', 'test ! -e broken && exec sleep 600']\n");
+    machine.await_ready("app");
+    let unchanged = machine.run(&["reload"]);
+    assert!(
+        unchanged.stderr.contains("restart the daemon"),
+        "{unchanged:?}"
+    );
+    machine.place.write("broken", "");
+    machine
+        .run(&["restart", "app"])
+        .assert_error(1, &["app is not ready", "The rollback failed too"]);
+}
+
+#[test]
 fn commands_give_up_on_a_suspended_daemon_and_change_nothing() {
     let mut machine = Machine::new();
     machine.start("[program.app]\ncommand = ['sleep', '600']\n");

@@ -19,7 +19,7 @@ pub(super) struct Change {
     pub(super) previous: DesiredState,
     cause: Cause,
     began: Instant,
-    /// Set when it has failed; the command is answered when the rollback is complete.
+    /// Why the new process failed, if it did; the command is answered when the rollback is complete.
     failure: Option<String>,
     /// `None` if the daemon has found the configuration changed when it started.
     reply: Option<oneshot::Sender<Response>>,
@@ -257,16 +257,15 @@ impl Supervised {
         let name = &self.name;
         let rolls_back = change.previous != self.desired && change.can_roll_back();
         let failure = match change.failure.take() {
-            Some(failure) => format!("{failure}; but that fails too: {why}"),
+            Some(failure) => format!(
+                "{name} is not ready, and the daemon keeps trying. The new process failed: {failure}. The rollback failed too: {why}"
+            ),
             None if rolls_back => {
                 let tried = std::mem::replace(&mut self.desired, change.previous.clone());
                 if change.cause == Cause::Configuration {
                     self.rejected = Some(tried.program);
                 }
-                let version = self.desired.release.current().number;
-                change.failure = Some(format!(
-                    "{name} stays as it was, at version {version}, because the new process failed: {why}"
-                ));
+                change.failure = Some(why.to_owned());
                 self.change = Some(change);
                 return;
             }
@@ -282,10 +281,13 @@ impl Supervised {
             return change.finish(cx, Err(save_error));
         }
         self.prune_versions();
-        let response = change
-            .failure
-            .take()
-            .map_or_else(|| Ok(vec![self.status()]), Err);
+        let (name, version) = (&self.name, self.desired.release.current().number);
+        let response = match change.failure.take() {
+            None => Ok(vec![self.status()]),
+            Some(why) => Err(format!(
+                "{name} stays as it was, at version {version}, because the new process failed: {why}"
+            )),
+        };
         change.finish(cx, response);
     }
 }
