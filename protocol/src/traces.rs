@@ -60,6 +60,11 @@ fn sessions() {
 }
 
 #[test]
+fn unready() {
+    check("unready");
+}
+
+#[test]
 fn silent_dials() {
     check("silent-dials");
 }

@@ -221,7 +221,7 @@ impl Inbox {
 
     /// Tells senders whether this holder is ready for requests and anycasts, like a readiness probe. An inbox starts out ready.
     ///
-    /// Senders choose a holder that is not ready only if they can reach no ready one, or if the message names this node or has a sticky key.
+    /// Senders choose a holder that is not ready only if all others are unready or suspected of having failed, or if the message names this node or has a sticky key.
     /// Multicasts arrive either way, and the inbox keeps what it has.
     /// The change spreads by gossip, like a change of roles. It has no effect on the inbox of a pattern or of broadcasts.
     pub fn set_ready(&self, is_ready: bool) {

@@ -109,17 +109,22 @@ impl Calls {
         let goes_on = untried
             .clone()
             .filter(|&(node, epoch)| !peers.is_stopping(node, epoch));
-        if !matches!(pick, Pick::Sticky(_)) {
+        let is_sticky = matches!(pick, Pick::Sticky(_));
+        // A ready holder whose link is just being opened is better than a linked one that is not ready.
+        let is_ready = |node| cx.group.is_ready(node, role);
+        let wants_ready = !is_sticky
+            && goes_on.clone().any(|(node, _)| !is_ready(node))
+            && goes_on
+                .clone()
+                .any(|(node, _)| is_ready(node) && !membership.is_suspect(node));
+        let goes_on = goes_on.filter(|(node, _)| !wants_ready || is_ready(*node));
+        if !is_sticky {
             let reachable = |node: NodeId| node == me || peers.is_linked(node);
             let linked = goes_on.clone().filter(|(node, _)| reachable(*node));
             let well = linked
                 .clone()
                 .filter(|(node, _)| !membership.is_suspect(*node));
-            let ready = well
-                .clone()
-                .filter(|(node, _)| cx.group.is_ready(*node, role));
-            let chosen = self.choose(now, role, pick, ready);
-            let chosen = chosen.or_else(|| self.choose(now, role, pick, well));
+            let chosen = self.choose(now, role, pick, well);
             if let Some(chosen) = chosen.or_else(|| self.choose(now, role, pick, linked)) {
                 return Some(chosen);
             }

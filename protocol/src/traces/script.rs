@@ -125,6 +125,13 @@ impl Net {
         match words.text(0) {
             "hold" => self.hold(words),
             "drop" => self.drop_role(words),
+            "unready" => {
+                let inbox = self.inboxes[&(words.node(1), words.text(2).to_owned())];
+                self.act(words.node(1), |engine, now| {
+                    engine.set_ready(now, inbox, false)
+                });
+                self.drain(words.node(1));
+            }
             "retire" => {
                 self.act(words.node(1), Engine::drain);
                 self.drain(words.node(1));
