@@ -128,7 +128,7 @@ impl Net {
             "unready" => {
                 let inbox = self.inboxes[&(words.node(1), words.text(2).to_owned())];
                 self.act(words.node(1), |engine, now| {
-                    engine.set_ready(now, inbox, false)
+                    engine.set_ready(now, inbox, false);
                 });
                 self.drain(words.node(1));
             }
