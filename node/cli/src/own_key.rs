@@ -82,7 +82,7 @@ mod tests {
         assert!(
             refused
                 .to_string()
-                .contains("each node needs one of its own")
+                .contains("give this one its own state directory or key")
         );
         drop(first);
         assert!(
