@@ -17,6 +17,7 @@
 //! | `state.rs`, `state/` | the replicated state machine: an index of the messages, and each consumer's progress |
 //! | `store.rs`, `store/` | the log and its checkpoints in files, and how space is reused |
 //! | `disk.rs` | what the store needs of a directory |
+//! | `simulated.rs` | such a directory in memory, with faults, for simulators |
 
 pub mod canary;
 mod command;
@@ -25,6 +26,8 @@ mod keeper;
 mod message;
 mod peer;
 mod query;
+#[cfg(feature = "simulation")]
+pub mod simulated;
 mod state;
 mod store;
 

@@ -13,7 +13,7 @@ use rolecast_kept::{
 };
 use rolecast_membership::{May, NodeId, Time};
 
-use crate::disk::SimDisk;
+use rolecast_kept::simulated::SimDisk;
 
 /// The node from which all queries come.
 pub(crate) const CLIENT: NodeId = NodeId::from_bytes([7; 32]);

@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use rolecast_kept::simulated::Image;
 use rolecast_kept::{Message, Reply, Trouble};
 
 use crate::cluster::{Cluster, Event};
-use crate::disk::Image;
 use crate::script::{PLAIN, consumer, store_query};
 use crate::sweep;
 

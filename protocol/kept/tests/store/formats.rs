@@ -6,12 +6,12 @@ use std::fs;
 use std::path::Path;
 
 use rand::RngExt as _;
+use rolecast_kept::simulated::Image;
 use rolecast_kept::{
     Config, Envelope, Keeper, Message, OpenError, Outcome, Properties, Query, Reply, Stored,
 };
 
 use crate::cluster::{Cluster, Input};
-use crate::disk::Image;
 use crate::script::{PLAIN, consumer, role, store_query};
 use crate::sweep;
 

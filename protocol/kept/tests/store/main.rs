@@ -4,7 +4,7 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `disk.rs`, `cluster.rs` | the simulated machines |
+//! | `cluster.rs` | the simulated machines |
 //! | `script.rs` | steps for tests that follow a script |
 //! | `plain.rs` | a store's life without faults |
 //! | `world.rs`, `world/` | random clients and faults, and the ledger that checks what clients see |
@@ -16,7 +16,6 @@
 mod canaries;
 mod cluster;
 mod directed;
-mod disk;
 mod formats;
 mod plain;
 mod recovery;

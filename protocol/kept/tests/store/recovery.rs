@@ -1,9 +1,9 @@
 //! Damage to a majority stops a store and never empties it. An operator then recovers it, also to restore a backup or to change the number of seats.
 
+use rolecast_kept::simulated::Image;
 use rolecast_kept::{Query, Recovery, Reply, Trouble};
 
 use crate::cluster::Cluster;
-use crate::disk::Image;
 use crate::script::consumer;
 
 const BYTES_MAX: u64 = 1 << 20;

@@ -1,6 +1,7 @@
 //! Steps for tests that say what happens, one thing after the other.
 
 use bytes::Bytes;
+use rolecast_kept::simulated::Image;
 use rolecast_kept::{
     Attempted, BatchBuilder, ConsumerId, ConsumerSettings, Delivery, Found, Kind, Message,
     Properties, Query, Reply, RoleStatus, Stored, Trouble, Verdict,
@@ -8,7 +9,6 @@ use rolecast_kept::{
 use rolecast_membership::RoleName;
 
 use crate::cluster::{CLIENT, Cluster, Event, Input};
-use crate::disk::Image;
 
 pub(crate) const PLAIN: Properties<'static> = Properties {
     origin: CLIENT,

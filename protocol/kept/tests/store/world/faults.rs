@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt as _;
+use rolecast_kept::simulated::Image;
 
 use super::{Timer, World};
 use crate::cluster::{Cluster, DELAY_MS_MAX};
-use crate::disk::Image;
 
 /// While a disk may have gone back in time, faults end after this long, and pause for so long.
 const STORM_MS: u64 = 5_000;

@@ -3,47 +3,58 @@
 //! Each file has a cache and a durable copy. A power cut keeps any subset of the sectors and of the changes of names that were not synced.
 //! A sync that fails leaves its sectors in the cache and never writes them, as Linux does.
 
-#![expect(clippy::disallowed_types, reason = "the test and its keeper share it")]
+#![expect(
+    clippy::disallowed_types,
+    reason = "a simulator and its keeper share the disk"
+)]
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::{fmt, io};
 
 use rand::rngs::ChaCha8Rng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use rolecast_kept::Disk;
+
+use crate::disk::Disk;
 
 const SECTOR: usize = 512;
 
 /// The names and the contents of files.
-pub(crate) type Image = BTreeMap<String, Vec<u8>>;
+pub type Image = BTreeMap<String, Vec<u8>>;
 
 /// A handle to a directory.
 #[derive(Clone)]
-pub(crate) struct SimDisk(Arc<Mutex<Directory>>);
+pub struct SimDisk(Arc<Mutex<Directory>>);
 
-pub(crate) struct Directory {
+/// The files behind a [`SimDisk`], and the faults that can happen to them.
+pub struct Directory {
     rng: ChaCha8Rng,
     files: BTreeMap<u64, File>,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
     unsynced_names: Vec<NameChange>,
     /// How many more changes succeed. All later ones fail.
-    pub(crate) fails_after: Option<u32>,
+    pub fails_after: Option<u32>,
     /// The size of the file system.
-    pub(crate) capacity: u64,
-    pub(crate) counts: Counts,
+    pub capacity: u64,
+    /// Whether an overwrite needs free space, as on btrfs.
+    pub is_copy_on_write: bool,
+    /// What was done to it.
+    pub counts: Counts,
 }
 
 /// What was done to a directory.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Counts {
+pub struct Counts {
     /// The segments that were recycled or deleted.
-    pub(crate) freed: u64,
-    pub(crate) set_aside: u64,
-    pub(crate) refused: u64,
-    pub(crate) failed_syncs: u64,
+    pub freed: u64,
+    /// How often a damaged store was moved aside.
+    pub set_aside: u64,
+    /// The files that did not fit.
+    pub refused: u64,
+    /// The syncs that have failed.
+    pub failed_syncs: u64,
 }
 
 #[derive(Default)]
@@ -61,7 +72,8 @@ struct NameChange {
 }
 
 impl SimDisk {
-    pub(crate) fn new(seed: u64) -> Self {
+    /// An empty directory, whose faults follow from the seed.
+    pub fn new(seed: u64) -> Self {
         SimDisk(Arc::new(Mutex::new(Directory {
             rng: ChaCha8Rng::seed_from_u64(seed),
             files: BTreeMap::new(),
@@ -70,29 +82,39 @@ impl SimDisk {
             unsynced_names: Vec::new(),
             fails_after: None,
             capacity: u64::MAX,
+            is_copy_on_write: false,
             counts: Counts::default(),
         })))
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Directory> {
+    /// The directory itself.
+    pub fn lock(&self) -> MutexGuard<'_, Directory> {
         self.0.lock().expect("one thread uses it")
+    }
+}
+
+impl fmt::Debug for SimDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SimDisk").finish_non_exhaustive()
     }
 }
 
 /// Faults.
 impl Directory {
-    pub(crate) fn bytes(&self) -> u64 {
+    /// The size of all files.
+    pub fn bytes(&self) -> u64 {
         let lengths = self.names.values().map(|it| self.files[it].cache.len());
         lengths.sum::<usize>() as u64
     }
 
     /// What a backup reads.
-    pub(crate) fn image(&self) -> Image {
+    pub fn image(&self) -> Image {
         let file = |(name, inode): (&String, _)| (name.clone(), self.files[inode].cache.clone());
         self.names.iter().map(file).collect()
     }
 
-    pub(crate) fn restore(&mut self, image: Image) {
+    /// Replaces all files.
+    pub fn restore(&mut self, image: Image) {
         (self.files, self.names, self.unsynced_names) = Default::default();
         for (inode, (name, cache)) in (0..).zip(image) {
             let file = self.files.entry(inode).or_default();
@@ -102,13 +124,14 @@ impl Directory {
         self.durable_names = self.names.clone();
     }
 
-    pub(crate) fn cut_power(&mut self) {
+    /// Loses a random share of what was not synced.
+    pub fn cut_power(&mut self) {
         let share = [0.0, 0.5, 0.9, 1.0][self.rng.random_range(0..4)];
         self.cut_power_keeping(share);
     }
 
     /// Keeps about this share of what was not synced.
-    pub(crate) fn cut_power_keeping(&mut self, share: f64) {
+    pub fn cut_power_keeping(&mut self, share: f64) {
         for change in std::mem::take(&mut self.unsynced_names) {
             if self.rng.random_bool(share) {
                 change.apply(&mut self.durable_names);
@@ -122,7 +145,7 @@ impl Directory {
     }
 
     /// Flips one bit of a byte that is not zero, so that it mostly matters.
-    pub(crate) fn flip_bit(&mut self) {
+    pub fn flip_bit(&mut self) {
         let Some(inode) = self.names.values().choose(&mut self.rng) else {
             return;
         };
@@ -136,7 +159,7 @@ impl Directory {
     }
 
     /// Deletes or truncates one file.
-    pub(crate) fn lose_file(&mut self) {
+    pub fn lose_file(&mut self) {
         let mut image = self.image();
         let Some(name) = image.keys().choose(&mut self.rng).cloned() else {
             return;
@@ -249,6 +272,9 @@ impl Disk for SimDisk {
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut all = self.lock();
         all.begin_change()?;
+        if all.is_copy_on_write && all.bytes() >= all.capacity {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let (file, start) = (all.file(name)?, offset as usize);
         let end = start + bytes.len();
         if end > file.cache.len() {
