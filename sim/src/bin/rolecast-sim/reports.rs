@@ -226,7 +226,7 @@ pub(crate) fn bench(args: &BenchArgs) -> io::Result<ExitCode> {
             jobs: 2,
             budget: None,
         };
-        sweep.run(|_| {})
+        sweep.run(|_, _| {})
     });
     let (mut runs, mut events, mut seconds) = (0, 0, 0.0);
     for summary in summaries {

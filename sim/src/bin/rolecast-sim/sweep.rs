@@ -12,7 +12,7 @@ use rolecast_sim::{Family, Level, NODES_MAX, TraceHash, regressions, run};
 
 use crate::output::Progress;
 use crate::{args, code, memory, output};
-use runner::{Summary, Sweep};
+use runner::{Source, Summary, Sweep};
 
 #[derive(Args)]
 pub(crate) struct SweepArgs {
@@ -22,7 +22,7 @@ pub(crate) struct SweepArgs {
     /// How many threads run seeds; one for each core if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
-    /// Begin no further seed after so much real time, such as 60s or 5m; those that once failed are run in any case.
+    /// End after about so much real time, such as 60s or 5m. The seeds that once failed get at most a quarter of it.
     #[arg(long, value_parser = args::parse_budget)]
     budget: Option<Duration>,
     #[command(flatten)]
@@ -76,24 +76,27 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
         nodes: args.of.nodes,
         level: args.of.level,
         jobs,
-        budget: args.budget,
+        // The rest is for the seeds that run again, which one thread does.
+        budget: (args.budget).map(|all| all.mul_f64(AGAIN as f64 / (AGAIN as f64 + jobs as f64))),
     };
     let mut again: Vec<(u64, TraceHash)> = Vec::new();
     let first = sweep.first.len() as u64;
     let asked = (sweep.seeds.end - sweep.seeds.start) + first;
     let mut progress = Progress::new(io::stderr().is_terminal(), asked, "seeds");
-    let mut runs = 0;
-    let mut summary = sweep.run(|outcome| {
+    let mut drawn_runs: u64 = 0;
+    let mut summary = sweep.run(|source, outcome| {
         if let Some(violation) = &outcome.violation {
             // Printed at once, so that a user who stops the sweep before its summary still sees the failure.
             progress.clear();
             anstream::eprintln!("seed {} broke a promise: {violation}", outcome.seed);
         }
         progress.note(outcome.violation.is_some());
-        if runs >= first && (runs - first).is_multiple_of(AGAIN) {
-            again.push((outcome.seed, outcome.hash));
+        if source == Source::Drawn {
+            if drawn_runs.is_multiple_of(AGAIN) {
+                again.push((outcome.seed, outcome.hash));
+            }
+            drawn_runs += 1;
         }
-        runs += 1;
     });
     progress.clear();
     compare(&mut summary, &again, &args.of)?;

@@ -131,18 +131,18 @@ fn outcomes_come_in_order_whatever_the_threads_do() {
         budget: None,
     };
     let mut seen = Vec::new();
-    let summary = sweep.run(|outcome| seen.push((outcome.seed, outcome.hash)));
+    let summary = sweep.run(|_, outcome| seen.push((outcome.seed, outcome.hash)));
     assert_eq!(summary.runs, 13);
     let seeds: Vec<u64> = seen.iter().map(|&(seed, _)| seed).collect();
     assert_eq!(seeds, [3].into_iter().chain(10..22).collect::<Vec<_>>());
     let alone = Sweep { jobs: 1, ..sweep };
     let mut again = Vec::new();
-    alone.run(|outcome| again.push((outcome.seed, outcome.hash)));
+    alone.run(|_, outcome| again.push((outcome.seed, outcome.hash)));
     assert_eq!(seen, again);
 }
 
 #[test]
-fn a_spent_budget_leaves_only_what_goes_first() {
+fn a_spent_budget_skips_the_stored_seeds_and_draws_one() {
     let budget = Some(Duration::ZERO);
     let sweep = Sweep {
         seeds: 0..1_000,
@@ -153,5 +153,10 @@ fn a_spent_budget_leaves_only_what_goes_first() {
         jobs: 2,
         budget,
     };
-    assert_eq!(sweep.run(|_| {}).runs, 1);
+    let mut seen = Vec::new();
+    sweep.run(|source, outcome| seen.push((source, outcome.seed)));
+    assert_eq!(
+        seen,
+        [(crate::sweep::runner::Source::Drawn, sweep.seeds.start)]
+    );
 }

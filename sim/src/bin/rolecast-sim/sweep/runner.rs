@@ -18,7 +18,7 @@ use rolecast_sim::{Outcome, run};
 pub(crate) struct Sweep {
     /// The seeds; the end is not among them.
     pub(crate) seeds: Range<u64>,
-    /// Scenarios to run before all seeds, whatever the budget.
+    /// Scenarios to run before all seeds, for a part of the budget.
     pub(crate) first: Vec<Scenario>,
     /// The family of every run; drawn from the seed if not given.
     pub(crate) family: Option<&'static Family>,
@@ -28,8 +28,15 @@ pub(crate) struct Sweep {
     pub(crate) level: Level,
     /// How many threads run seeds.
     pub(crate) jobs: usize,
-    /// No seed is begun after so much real time.
+    /// No seed but the first is begun after so much real time.
     pub(crate) budget: Option<Duration>,
+}
+
+/// Where the scenario of a run comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    Stored,
+    Drawn,
 }
 
 /// What came of a sweep.
@@ -100,33 +107,37 @@ pub(crate) struct Effect {
 }
 
 impl Sweep {
-    /// Runs the seeds; `on_outcome` sees every outcome in the order of the seeds.
-    pub(crate) fn run(&self, mut on_outcome: impl FnMut(&Outcome)) -> Summary {
+    /// Runs the stored scenarios and then the seeds; `on_outcome` sees every outcome in that order.
+    pub(crate) fn run(&self, mut on_outcome: impl FnMut(Source, &Outcome)) -> Summary {
         let start = Instant::now();
-        let first = self.first.len();
-        let rest = self.seeds.end.saturating_sub(self.seeds.start);
-        let count = first.saturating_add(usize::try_from(rest).unwrap_or(usize::MAX));
+        let drawn = self.seeds.end.saturating_sub(self.seeds.start);
         let mut summary = Summary {
-            asked: count as u64,
+            asked: drawn.saturating_add(self.first.len() as u64),
             ..Summary::default()
         };
-        let late = |index: usize| {
-            index >= first && self.budget.is_some_and(|budget| start.elapsed() >= budget)
-        };
-        let scenario = |index: usize| match index.checked_sub(first) {
-            None => self.at_level(self.first[index].clone()),
-            Some(offset) => self.scenario(self.seeds.start + offset as u64),
-        };
-        pool::in_order(
-            self.jobs,
-            count,
-            late,
-            |index| run(&scenario(index)),
-            |index, outcome| {
-                summary.add(&outcome, || scenario(index));
-                on_outcome(&outcome);
-            },
-        );
+        for source in [Source::Stored, Source::Drawn] {
+            let (count, budget) = match source {
+                Source::Stored => (self.first.len(), self.budget.map(|all| all / STORED_SHARE)),
+                Source::Drawn => (usize::try_from(drawn).unwrap_or(usize::MAX), self.budget),
+            };
+            let scenario = |index: usize| match source {
+                Source::Stored => self.at_level(self.first[index].clone()),
+                Source::Drawn => self.scenario(self.seeds.start + index as u64),
+            };
+            pool::in_order(
+                self.jobs,
+                count,
+                |index| {
+                    let is_first_seed = source == Source::Drawn && index == 0;
+                    !is_first_seed && budget.is_some_and(|budget| start.elapsed() >= budget)
+                },
+                |index| run(&scenario(index)),
+                |index, outcome| {
+                    summary.add(&outcome, || scenario(index));
+                    on_outcome(source, &outcome);
+                },
+            );
+        }
         summary.finish(self.level, start.elapsed());
         summary
     }
@@ -213,5 +224,7 @@ impl Summary {
     }
 }
 
+/// The stored scenarios get one of so many parts of a budget.
+const STORED_SHARE: u32 = 4;
 /// How often a kind of fault must be drawn before its lack of effect fails the sweep.
 const DRAWS_ENOUGH: u64 = 20;
