@@ -1,5 +1,6 @@
 //! The listeners, their connection limits, and draining.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
 use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -38,6 +40,9 @@ const FLUSH_DELAY: Duration = Duration::from_millis(200);
 const INSTANCE_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a refused client has to read the response.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many refused connections stay open at once, and how much longer the oldest one stays when another arrives.
+const REFUSALS_MAX: usize = 16;
+const CROWDED_REFUSAL_TIMEOUT: Duration = Duration::from_millis(1);
 /// How often the readers' backlogs are trimmed to their shared limit.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -246,11 +251,12 @@ impl Gateway {
 impl Listener {
     async fn accept(&self, shared: &Drain, connections: usize) {
         let slots = Arc::new(Semaphore::new(connections));
+        let mut refusals = Refusals::default();
         loop {
             match self.socket.accept().await {
                 Ok((stream, client)) => match Arc::clone(&slots).try_acquire_owned() {
                     Ok(slot) => self.spawn_connection(stream, client, shared, slot),
-                    Err(_) => drop(tokio::spawn(refuse(stream))),
+                    Err(_) => refusals.add(stream).await,
                 },
                 // There are too many open files, or the client has gone already.
                 Err(_) => sleep(Duration::from_millis(50)).await,
@@ -358,6 +364,26 @@ impl Drain {
     }
 }
 
+/// The connections that are being refused, oldest first. Each holds a descriptor until its client has read the response.
+#[derive(Default)]
+struct Refusals(VecDeque<JoinHandle<()>>);
+
+impl Refusals {
+    /// Refuses a connection. At the limit, it first closes the oldest one.
+    async fn add(&mut self, stream: TcpStream) {
+        self.0.retain(|refusal| !refusal.is_finished());
+        if self.0.len() >= REFUSALS_MAX
+            && let Some(mut oldest) = self.0.pop_front()
+            && timeout(CROWDED_REFUSAL_TIMEOUT, &mut oldest).await.is_err()
+        {
+            oldest.abort();
+            // Its descriptor is free once the task has ended.
+            let _ = oldest.await;
+        }
+        self.0.push_back(tokio::spawn(refuse(stream)));
+    }
+}
+
 /// Responds with 503 to a connection beyond the limit.
 async fn refuse(mut stream: TcpStream) {
     let text = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\ntoo many connections are open at once\n";
@@ -389,4 +415,32 @@ fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor, OpenError> {
         .with_single_cert(chain, private);
     let config = config.map_err(|error| failed(certificate, error.to_string()))?;
     Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_clients_that_are_refused_hold_few_descriptors_and_get_their_response() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut refusals = Refusals::default();
+        let mut clients = Vec::new();
+        for _ in 0..4 * REFUSALS_MAX {
+            clients.push(TcpStream::connect(address).await.unwrap());
+            refusals.add(listener.accept().await.unwrap().0).await;
+            let tasks = tokio::runtime::Handle::current()
+                .metrics()
+                .num_alive_tasks();
+            assert!(tasks <= REFUSALS_MAX, "{tasks} connections are open");
+        }
+        for mut client in clients {
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert!(response.starts_with("HTTP/1.1 503"), "{response:?}");
+        }
+    }
 }
