@@ -440,7 +440,12 @@ fn missing_right<'a>(may: &May, query: &'a Query) -> Option<(Right, &'a str)> {
         Query::Execute { action, .. } => match action {
             Action::Claim(role) | Action::Release(role) => hold(role),
             Action::Append { channel, .. } => {
-                (!may.send_to(channel)).then_some((Right::Send, channel.as_str()))
+                // Every process may ask the seats, which is no right to order messages under their names.
+                let is_internal = channel
+                    .as_str()
+                    .starts_with(rolecast_membership::INTERNAL_PREFIX);
+                let may_append = may.is_all() || may.send_to(channel) && !is_internal;
+                (!may_append).then_some((Right::Send, channel.as_str()))
             }
         },
         Query::Listen(listen) => listen.names().find_map(hold),

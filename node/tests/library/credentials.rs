@@ -505,7 +505,24 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
             number: 1,
             action: Action::Claim(role(name)),
         };
+        let append = |name| {
+            let mut batch = rolecast_quorum::BatchBuilder::default();
+            batch.push(b"order");
+            Query::Execute {
+                client: Client {
+                    number: 1,
+                    node: guest.id(),
+                },
+                number: 1,
+                action: Action::Append {
+                    channel: role(name),
+                    batch: batch.finish(guest.epoch()),
+                },
+            }
+        };
         for (query, is_answered) in [
+            (append("orders:new"), true),
+            (append("rolecast:elector:x"), false),
             (claim(&guest, "shop:leader"), true),
             (claim(&guest, "orders:leader"), false),
             (claim(&keeper, "shop:leader"), false),
