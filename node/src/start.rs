@@ -282,19 +282,33 @@ async fn open_store(
     let Some(path) = builder.store.take() else {
         return Ok(None);
     };
-    let problem = match elector {
-        _ if surroundings.are_simulated() => "a simulated node has no store",
-        None => {
-            "only an elector keeps messages: make this node one, such as 1/1 on a single machine"
-        }
-        Some(number) => {
-            let (bytes_max, seed) = (builder.store_bytes_max, surroundings.engine_seed());
-            let open = move || OpenStore::open(path, number, bytes_max, seed);
-            return beside_the_runtime(open).await.map(Some);
-        }
+    let refuse = |path, problem: &str| {
+        let problem = problem.to_owned();
+        Err(StartError::Store { path, problem })
     };
-    let problem = problem.to_owned();
-    Err(StartError::Store { path, problem })
+    let Some(SeatNumber { seat, seats }) = elector else {
+        return refuse(
+            path,
+            "only an elector keeps messages: make this node one, such as 1/1 on a single machine",
+        );
+    };
+    let config = rolecast_kept::Config {
+        seat,
+        seats,
+        bytes_max: builder.store_bytes_max,
+        seed: surroundings.engine_seed(),
+    };
+    let wall_ms = Clock::start(surroundings.clock()).wall_ms();
+    #[cfg(feature = "simulation")]
+    if let Some(disk) = &surroundings.disk {
+        let disk = disk.store(&path, config.seed);
+        return OpenStore::simulated(path, disk, config, wall_ms).map(Some);
+    }
+    if surroundings.are_simulated() {
+        return refuse(path, "this simulated node has no disk");
+    }
+    let open = move || OpenStore::open(path, config, wall_ms);
+    beside_the_runtime(open).await.map(Some)
 }
 
 /// Adjusts the transport's limits to the engine's.

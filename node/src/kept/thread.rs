@@ -1,17 +1,20 @@
 //! A keeper's thread. It alone touches the store, so a disk that stalls holds up neither the node nor its elector.
 //!
 //! Whatever arrives during one sync shares the next.
+//! On a simulated disk, a task of the node takes the thread's place.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
+#[cfg(feature = "simulation")]
+use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
-    Attempted, BYTES_MIN, Config, ConsumerId, Envelope, Keeper, KeeperStatus, Now, OpenError,
+    Attempted, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Keeper, KeeperStatus, Now, OpenError,
     Output, Query, QueryId, Reply, TICK, Trouble,
 };
 use rolecast_membership::{May, Right, RoleName};
@@ -20,10 +23,8 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::directory::{Directory, Lock};
 use crate::Responder;
-use crate::electors::SeatNumber;
 use crate::error::StartError;
 use crate::node::layer::Core;
-use crate::runtime::clock::wall_clock_ms;
 use crate::runtime::{decode, encode};
 
 /// The bytes of messages and queries that may wait for the thread, and the overhead of each.
@@ -35,6 +36,11 @@ const TURN_BYTES: usize = 8 << 20;
 const REOPEN_AFTER: Duration = Duration::from_secs(2);
 /// A trouble is logged once it has lasted this long.
 const LOGGED_AFTER: Duration = Duration::from_secs(5);
+/// How often a keeper without room says so.
+const FULL_LOGGED_EVERY: Duration = Duration::from_secs(600);
+/// How long a sync takes on a simulated disk.
+#[cfg(feature = "simulation")]
+const SIMULATED_SYNC: Duration = Duration::from_millis(1);
 const UNSEATED: &str = "waiting for this node's elector to get its seat";
 
 /// A store that was opened and verified, before its node runs.
@@ -42,7 +48,18 @@ pub(crate) struct OpenStore {
     pub(super) config: Config,
     path: PathBuf,
     keeper: Option<Keeper>,
-    _lock: Lock,
+    /// Set if the disk was too full to open the store. The node runs without its keeper until there is room.
+    start_error: Option<io::Error>,
+    medium: Medium,
+}
+
+/// Where a store lies.
+enum Medium {
+    Files {
+        _lock: Lock,
+    },
+    #[cfg(feature = "simulation")]
+    Simulated(SimDisk),
 }
 
 /// What the thread is told.
@@ -70,58 +87,73 @@ pub(super) enum Event {
 #[derive(Clone)]
 pub(super) struct Inputs {
     sender: mpsc::Sender<Input>,
+    /// Wakes the task that takes the thread's place in a simulation.
+    #[cfg(feature = "simulation")]
+    arrived: Arc<tokio::sync::Notify>,
     waiting_bytes: Arc<AtomicUsize>,
 }
 
 impl OpenStore {
     /// Blocks until the whole store is read.
-    pub(crate) fn open(
-        path: PathBuf,
-        number: SeatNumber,
-        bytes_max: u64,
-        seed: u64,
-    ) -> Result<Self, StartError> {
-        let unusable = |problem: String| StartError::Store {
-            path: path.clone(),
-            problem,
-        };
-        if bytes_max < BYTES_MIN {
-            return Err(unusable(format!(
-                "a store needs at least 4 MiB, and the limit is {bytes_max} bytes"
-            )));
-        }
+    pub(crate) fn open(path: PathBuf, config: Config, wall_ms: u64) -> Result<Self, StartError> {
+        check_limit(&path, &config)?;
         let lock = Directory::lock(&path).map_err(|error| {
-            unusable(match error.kind() {
+            let problem = match error.kind() {
                 io::ErrorKind::WouldBlock => {
                     "another keeper uses it: give each one a directory of its own".to_owned()
                 }
                 io::ErrorKind::AlreadyExists => "it is not a directory".to_owned(),
                 _ => error.to_string(),
-            })
+            };
+            unusable(&path, problem)
         })?;
-        let SeatNumber { seat, seats } = number;
-        let mut store = OpenStore {
-            config: Config {
-                seat,
-                seats,
-                bytes_max,
-                seed,
-            },
-            path: path.clone(),
-            keeper: None,
-            _lock: lock,
-        };
-        store
-            .reopen(Time::ZERO)
-            .map_err(|error| unusable(error.to_string()))?;
-        Ok(store)
+        Self::load(path, Medium::Files { _lock: lock }, config, wall_ms)
     }
 
-    fn reopen(&mut self, time: Time) -> Result<(), OpenError> {
-        let wall_ms = wall_clock_ms();
+    /// Opens a store on a simulated disk.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn simulated(
+        path: PathBuf,
+        disk: SimDisk,
+        config: Config,
+        wall_ms: u64,
+    ) -> Result<Self, StartError> {
+        check_limit(&path, &config)?;
+        Self::load(path, Medium::Simulated(disk), config, wall_ms)
+    }
+
+    fn load(
+        path: PathBuf,
+        medium: Medium,
+        config: Config,
+        wall_ms: u64,
+    ) -> Result<Self, StartError> {
+        let mut store = OpenStore {
+            config,
+            path,
+            keeper: None,
+            start_error: None,
+            medium,
+        };
+        let time = Time::ZERO;
+        match store.reopen(Now { time, wall_ms }) {
+            Ok(()) => Ok(store),
+            Err(OpenError::Io(error)) if is_full(&error) => {
+                store.start_error = Some(error);
+                Ok(store)
+            }
+            Err(error) => Err(unusable(&store.path, error.to_string())),
+        }
+    }
+
+    fn reopen(&mut self, now: Now) -> Result<(), OpenError> {
         self.config.seed = self.config.seed.wrapping_add(1);
-        let disk = Box::new(Directory::new(self.path.clone()));
-        let keeper = Keeper::open(Now { time, wall_ms }, self.config, disk)?;
+        let disk: Box<dyn Disk> = match &self.medium {
+            Medium::Files { .. } => Box::new(Directory::new(self.path.clone())),
+            #[cfg(feature = "simulation")]
+            Medium::Simulated(disk) => Box::new(disk.clone()),
+        };
+        let keeper = Keeper::open(now, self.config, disk)?;
         if let Some(damage) = keeper.damage() {
             tracing::error!(
                 store = %self.path.display(), damage,
@@ -140,6 +172,25 @@ impl OpenStore {
     }
 }
 
+fn check_limit(path: &Path, config: &Config) -> Result<(), StartError> {
+    let bytes_max = config.bytes_max;
+    if bytes_max < BYTES_MIN {
+        let problem = format!("a store needs at least 4 MiB, and the limit is {bytes_max} bytes");
+        return Err(unusable(path, problem));
+    }
+    Ok(())
+}
+
+fn is_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
+fn unusable(path: &Path, problem: String) -> StartError {
+    let path = path.to_owned();
+    StartError::Store { path, problem }
+}
+
 impl Inputs {
     /// Sends what a peer or a client has sent; returns it if too much is waiting.
     pub(super) fn offer(&self, input: Input) -> Option<Input> {
@@ -155,6 +206,8 @@ impl Inputs {
             .fetch_add(input.bytes(), Ordering::Relaxed);
         // The thread ends only with its node.
         let _ = self.sender.send(input);
+        #[cfg(feature = "simulation")]
+        self.arrived.notify_one();
     }
 }
 
@@ -183,13 +236,29 @@ pub(super) fn spawn(
         responders: BTreeMap::new(),
         queries: 0,
         is_seated: false,
+        is_stopping: false,
         failure: None,
         reopen_at: None,
         published_at: Time::ZERO,
+        full_logged_at: None,
         trouble: None,
         events,
     };
+    if let Some(error) = thread.store.start_error.take() {
+        thread.fail(&error);
+    }
     thread.publish();
+    let inputs = Inputs {
+        sender,
+        #[cfg(feature = "simulation")]
+        arrived: Arc::default(),
+        waiting_bytes,
+    };
+    #[cfg(feature = "simulation")]
+    if matches!(thread.store.medium, Medium::Simulated(_)) {
+        core.spawn(thread.run_simulated(Arc::clone(&inputs.arrived)));
+        return Ok(inputs);
+    }
     let (span, log) = (
         tracing::Span::current(),
         tracing::dispatcher::get_default(Clone::clone),
@@ -198,10 +267,7 @@ pub(super) fn spawn(
     std::thread::Builder::new()
         .name("rolecast-store".to_owned())
         .spawn(run)?;
-    Ok(Inputs {
-        sender,
-        waiting_bytes,
-    })
+    Ok(inputs)
 }
 
 /// Its fields are dropped in order, so the directory is free when the task sees the end of `events`.
@@ -213,10 +279,12 @@ struct KeeperThread {
     responders: BTreeMap<QueryId, Responder>,
     queries: u64,
     is_seated: bool,
+    is_stopping: bool,
     /// Why there is no keeper.
     failure: Option<String>,
     reopen_at: Option<Time>,
     published_at: Time,
+    full_logged_at: Option<Time>,
     /// The current trouble, since when it has lasted, and whether it was logged.
     trouble: Option<(Trouble, Time, bool)>,
     events: UnboundedSender<Event>,
@@ -224,39 +292,77 @@ struct KeeperThread {
 
 impl KeeperThread {
     fn run(mut self) {
-        let mut goes_on = true;
-        while goes_on {
-            let keeper = self.store.keeper.as_ref().filter(|_| self.is_seated);
-            let wait = keeper.map_or(TICK, |it| it.poll_timeout().since(self.now().time));
-            let mut next = match self.inputs.recv_timeout(wait) {
+        while !self.is_stopping {
+            let first = match self.inputs.recv_timeout(self.idle_time()) {
                 Err(mpsc::RecvTimeoutError::Disconnected) => Some(Input::Stop),
                 first => first.ok(),
             };
-            let mut bytes = 0;
-            while let Some(input) = next.take() {
-                bytes += input.bytes();
-                goes_on &= !matches!(input, Input::Stop);
-                if let Err(error) = self.handle(input) {
-                    self.fail(&error);
-                }
-                next = (bytes < TURN_BYTES)
-                    .then(|| self.inputs.try_recv().ok())
-                    .flatten();
+            self.begin_turn(first);
+            self.end_turn();
+        }
+    }
+
+    /// Takes the same turns as a task of a simulated process. Each sync takes time, so a crash can come before it.
+    #[cfg(feature = "simulation")]
+    async fn run_simulated(mut self, arrived: Arc<tokio::sync::Notify>) {
+        while !self.is_stopping {
+            if self.waiting_bytes.load(Ordering::Relaxed) == 0 {
+                // The turn is due after a timeout too.
+                let _ = tokio::time::timeout(self.idle_time(), arrived.notified()).await;
             }
-            self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            if let Err(error) = self.turn() {
+            let first = match self.inputs.try_recv() {
+                Err(mpsc::TryRecvError::Disconnected) => Some(Input::Stop),
+                first => first.ok(),
+            };
+            self.begin_turn(first);
+            tokio::time::sleep(SIMULATED_SYNC).await;
+            self.end_turn();
+        }
+    }
+
+    /// How long it may wait for an input.
+    fn idle_time(&self) -> Duration {
+        let keeper = self.store.keeper.as_ref().filter(|_| self.is_seated);
+        keeper.map_or(TICK, |keeper| keeper.poll_timeout().since(self.now().time))
+    }
+
+    /// Handles the inputs that have arrived, and sends what need not wait for the sync.
+    fn begin_turn(&mut self, mut next: Option<Input>) {
+        let mut bytes = 0;
+        while let Some(input) = next.take() {
+            bytes += input.bytes();
+            self.is_stopping |= matches!(input, Input::Stop);
+            if let Err(error) = self.handle(input) {
                 self.fail(&error);
             }
-            if self.now().time.since(self.published_at) >= TICK / 4 {
-                self.publish();
+            if bytes < TURN_BYTES {
+                next = self.inputs.try_recv().ok();
             }
+        }
+        self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if let Err(error) = self.advance() {
+            self.fail(&error);
+        }
+        self.carry_out();
+    }
+
+    /// Syncs, and sends the rest.
+    fn end_turn(&mut self) {
+        if let Some(keeper) = self.store.keeper.as_mut().filter(|_| self.is_seated)
+            && let Err(error) = keeper.flush()
+        {
+            self.fail(&error);
+        }
+        self.carry_out();
+        if self.now().time.since(self.published_at) >= TICK / 4 {
+            self.publish();
         }
     }
 
     fn now(&self) -> Now {
         Now {
             time: self.core.clock().now_with_sleep(),
-            wall_ms: wall_clock_ms(),
+            wall_ms: self.core.clock().wall_ms(),
         }
     }
 
@@ -305,22 +411,19 @@ impl KeeperThread {
         Ok(())
     }
 
-    fn turn(&mut self) -> io::Result<()> {
+    fn advance(&mut self) -> io::Result<()> {
         let now = self.now();
         if self.reopen_at.take_if(|at| *at <= now.time).is_some() {
-            self.store.reopen(now.time).map_err(|error| match error {
+            self.store.reopen(now).map_err(|error| match error {
                 OpenError::Io(error) => error,
                 other => io::Error::other(other),
             })?;
+            self.failure = None;
+            tracing::info!(store = %self.store.path.display(), "the store can be written again");
         }
         if let Some(keeper) = self.store.keeper.as_mut().filter(|_| self.is_seated) {
             keeper.advance(now)?;
         }
-        self.carry_out();
-        if let Some(keeper) = self.store.keeper.as_mut().filter(|_| self.is_seated) {
-            keeper.flush()?;
-        }
-        self.carry_out();
         Ok(())
     }
 
@@ -354,13 +457,10 @@ impl KeeperThread {
 
     /// Drops the keeper. Only a store whose disk is full is opened again: after any other error, the disk may not hold what it shows.
     fn fail(&mut self, error: &io::Error) {
-        let is_full = matches!(
-            error.kind(),
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-        );
+        let is_full = is_full(error);
         let failure = match is_full {
             true => format!(
-                "keeper {} cannot write its store: {error}",
+                "keeper {} cannot write its store: {error}; it resumes by itself when its disk has room",
                 self.store.config.seat
             ),
             false => format!(
@@ -416,6 +516,16 @@ impl KeeperThread {
         let (was_leader, missed) = before.map_or((false, 0), |it| (it.is_leader, it.missing));
         if status.is_leader && !was_leader {
             tracing::info!(seat = status.seat, "this node leads the keepers");
+        }
+        let is_full = self.store.keeper.is_some() && status.room_bytes == 0;
+        let is_logged = |at: Time| now.since(at) < FULL_LOGGED_EVERY;
+        if is_full && !self.full_logged_at.is_some_and(is_logged) {
+            self.full_logged_at = Some(now);
+            tracing::warn!(
+                seat = status.seat,
+                store = %self.store.path.display(),
+                "this keeper is full: free space on its disk, let consumers catch up, or raise `--store-max`"
+            );
         }
         if status.missing > 0 && missed == 0 {
             tracing::warn!(

@@ -305,7 +305,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Makes an elector keep its state directory on this disk: for simulators.
+    /// Puts an elector's state directory and its store on this disk: for simulators.
     #[cfg(feature = "simulation")]
     pub fn disk(mut self, disk: crate::node::simulation::Disk) -> Self {
         self.surroundings.disk = Some(disk);

@@ -6,10 +6,18 @@
 //!
 //! This is for simulators such as `rolecast-sim`; programs are tested with `rolecast_sim::check` and need nothing of this.
 
+#[cfg(feature = "simulation")]
+use std::collections::BTreeMap;
 use std::fmt;
+#[cfg(feature = "simulation")]
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+#[cfg(feature = "simulation")]
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+#[cfg(feature = "simulation")]
+use rolecast_kept::simulated::SimDisk;
 #[cfg(feature = "simulation")]
 use rolecast_membership::NodeId;
 use rolecast_membership::{Epoch, RoleName, Time};
@@ -59,29 +67,57 @@ impl fmt::Debug for Environment {
     }
 }
 
-/// What electors have stored, by the paths of their state directories; clones share it.
+/// The state directories of electors and the stores of keepers, by their paths; clones share them.
 #[cfg(feature = "simulation")]
 #[derive(Clone, Debug, Default)]
-pub struct Disk(Arc<std::sync::Mutex<std::collections::BTreeMap<std::path::PathBuf, String>>>);
+pub struct Disk {
+    files: Arc<Mutex<Files>>,
+    /// The machine whose stores this handle sees.
+    machine: usize,
+}
+
+#[cfg(feature = "simulation")]
+#[derive(Debug, Default)]
+struct Files {
+    electors: BTreeMap<PathBuf, String>,
+    stores: BTreeMap<(usize, PathBuf), SimDisk>,
+}
 
 #[cfg(feature = "simulation")]
 impl Disk {
     /// What the elector with this state directory has stored.
     #[must_use]
-    pub fn read(&self, directory: &std::path::Path) -> Option<String> {
-        let files = self.0.lock();
-        let files = files.unwrap_or_else(std::sync::PoisonError::into_inner);
-        files.get(directory).cloned()
+    pub fn read(&self, directory: &Path) -> Option<String> {
+        self.files().electors.get(directory).cloned()
     }
 
     /// Replaces it; `None` empties the directory.
-    pub fn write(&self, directory: &std::path::Path, text: Option<String>) {
-        let files = self.0.lock();
-        let mut files = files.unwrap_or_else(std::sync::PoisonError::into_inner);
+    pub fn write(&self, directory: &Path, text: Option<String>) {
+        let electors = &mut self.files().electors;
         match text {
-            Some(text) => files.insert(directory.to_owned(), text),
-            None => files.remove(directory),
+            Some(text) => electors.insert(directory.to_owned(), text),
+            None => electors.remove(directory),
         };
+    }
+
+    /// The handle for one machine. Keepers on different machines may use the same path for their stores.
+    #[must_use]
+    pub fn of_machine(&self, machine: usize) -> Self {
+        let files = Arc::clone(&self.files);
+        Disk { files, machine }
+    }
+
+    /// The store with this path. If there is none, it is an empty one whose faults follow from the seed.
+    #[must_use]
+    pub fn store(&self, directory: &Path, seed: u64) -> SimDisk {
+        let stores = &mut self.files().stores;
+        let store = stores.entry((self.machine, directory.to_owned()));
+        store.or_insert_with(|| SimDisk::new(seed)).clone()
+    }
+
+    fn files(&self) -> MutexGuard<'_, Files> {
+        // The maps are well-formed at every point.
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -21,6 +21,10 @@ pub trait OwnClock: Send + Sync {
     ///
     /// The code that sets the clock has to wake the node's tasks.
     fn was_set(&self) -> bool;
+    /// Milliseconds since 1970 by the machine's wall clock.
+    fn wall_ms(&self) -> u64 {
+        wall_clock_ms()
+    }
 }
 
 /// Turns the runtime's clock into the engine's.
@@ -74,6 +78,11 @@ impl Clock {
 
     pub(crate) fn now(&self) -> Time {
         self.time(Instant::now())
+    }
+
+    /// Milliseconds since 1970 by the wall clock, which may be wrong and may jump.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        (self.own.as_ref()).map_or_else(wall_clock_ms, |own| own.0.wall_ms())
     }
 
     pub(crate) fn time(&self, instant: Instant) -> Time {

@@ -179,6 +179,7 @@ impl Sim {
     /// Describes a node at the next place: with the mesh's secret, an address, and all other places as seeds.
     ///
     /// Whatever else the program says about its nodes may be added before [`NodeBuilder::start`].
+    /// A [store](NodeBuilder::store) lies on the place's simulated disk, where the next process at that place finds it.
     pub fn builder(&self) -> NodeBuilder {
         let slot = {
             let mut state = self.state();
@@ -415,7 +416,7 @@ impl Sim {
             .secret(&self.0.secret)
             .listen(next.addr)
             .seeds(seeds.into_iter().filter(|seed| *seed != next.addr))
-            .disk(self.0.disk.clone())
+            .disk(self.0.disk.of_machine(place))
             .environment(next.environment(&self.0.network, Some(witness)))
     }
 

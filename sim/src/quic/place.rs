@@ -103,7 +103,7 @@ impl Place {
         let clock = Epoch(EPOCH_START.saturating_add_signed(shown_ms));
         let past_clock = clock <= self.last_epoch;
         self.last_epoch = clock.max(Epoch(self.last_epoch.0 + 1));
-        let process = Process::default();
+        let process = Process::starting_at(WALL_START_MS.saturating_add_signed(shown_ms));
         if self.clock != Clock::default() {
             process.set_clock(self.clock, network.started().into_std());
         }
@@ -159,6 +159,8 @@ pub(crate) fn bytes(seed: u64, purpose: Purpose, place: u64) -> [u8; 32] {
 
 /// The epoch that a node's wall clock gives at the start of a run.
 const EPOCH_START: u64 = 10_000_000;
+/// What a correct wall clock shows at the start of a run, in milliseconds since 1970.
+const WALL_START_MS: u64 = 1_800_000_000_000;
 
 /// The process at each place; cheap to clone.
 #[derive(Clone)]

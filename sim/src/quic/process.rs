@@ -29,6 +29,8 @@ struct Inner {
     set: AtomicU64,
     /// Whether it was set since the driver asked.
     news: AtomicBool,
+    /// A moment of the runtime's clock, and the wall clock's milliseconds since 1970 at that moment.
+    wall: Option<(tokio::time::Instant, u64)>,
 }
 
 /// A clock that does not run as the runtime's does.
@@ -47,6 +49,14 @@ struct Tasks {
 }
 
 impl Process {
+    /// A process whose wall clock shows these milliseconds since 1970 at this moment.
+    pub(crate) fn starting_at(wall_ms: u64) -> Self {
+        Process(Arc::new(Inner {
+            wall: Some((tokio::time::Instant::now(), wall_ms)),
+            ..Inner::default()
+        }))
+    }
+
     /// Starts a task of this process.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let number = {
@@ -187,6 +197,11 @@ impl OwnClock for Process {
 
     fn was_set(&self) -> bool {
         self.0.news.swap(false, Ordering::Relaxed)
+    }
+
+    fn wall_ms(&self) -> u64 {
+        let wall = self.0.wall;
+        wall.map_or(0, |(at, ms)| ms + at.elapsed().as_millis() as u64)
     }
 }
 

@@ -7,6 +7,7 @@ mod credentials;
 mod electors;
 mod goldens;
 mod incarnations;
+mod kept;
 mod partitions;
 mod patterns;
 mod planted;
