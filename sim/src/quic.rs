@@ -6,7 +6,7 @@
 //!
 //! Begin with `run`, which plays a scenario.
 //! `network`, `rule` and `strays` are the UDP network and its faults; `place`, `process` and `panics` start, pause and kill nodes and notice their panics.
-//! `program`, `electorate` and `workforce` are the programs on the nodes.
+//! `program`, `electorate`, `workforce` and `store` are the programs on the nodes.
 //! `witness`, `watch`, `journal` and `traffic` observe them for the checker.
 
 mod electorate;
@@ -18,19 +18,21 @@ mod process;
 mod program;
 mod rule;
 mod run;
+mod store;
 mod strays;
 mod traffic;
 mod watch;
 mod witness;
 mod workforce;
 
+use std::borrow::Cow;
 use std::io::Write;
 
 use tokio::runtime::{Builder, Runtime};
 
 use crate::check::{Broken, Violation};
 use crate::run::Outcome;
-use crate::scenario::Scenario;
+use crate::scenario::{Level, Scenario};
 use run::World;
 
 pub(crate) use network::{Network, Shape};
@@ -46,7 +48,7 @@ pub(crate) fn run(
     record: bool,
     filmed: bool,
 ) -> Outcome {
-    let scenario = &*electorate::spread(scenario);
+    let scenario = &*as_run(scenario);
     run_world(|| World::new(scenario, sink, record, filmed))
 }
 
@@ -57,8 +59,16 @@ pub(crate) fn run_qlog(
     sink: Option<Box<dyn Write + Send>>,
     dir: &std::path::Path,
 ) -> Outcome {
-    let scenario = &*electorate::spread(scenario);
+    let scenario = &*as_run(scenario);
     run_world(|| World::new(scenario, sink, false, false).with_qlog(dir))
+}
+
+/// The scenario as its level runs it.
+fn as_run(scenario: &Scenario) -> Cow<'_, Scenario> {
+    match scenario.level {
+        Level::Kept => Cow::Owned(store::within_places(scenario)),
+        _ => electorate::spread(scenario),
+    }
 }
 
 fn run_world<'a>(world: impl FnOnce() -> World<'a>) -> Outcome {

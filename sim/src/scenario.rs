@@ -80,6 +80,8 @@ pub enum Level {
     Electors,
     /// The same, with workers and clients of a queue.
     Queues,
+    /// The same, with keepers on simulated disks, and senders and consumers of kept messages.
+    Kept,
 }
 
 /// How the network behaves when nothing is broken.
@@ -209,6 +211,7 @@ impl Level {
             Level::Quic => "quic",
             Level::Electors => "electors",
             Level::Queues => "queues",
+            Level::Kept => "kept",
         }
     }
 }

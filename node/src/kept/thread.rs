@@ -316,6 +316,9 @@ impl KeeperThread {
             };
             self.begin_turn(first);
             tokio::time::sleep(SIMULATED_SYNC).await;
+            while matches!(&self.store.medium, Medium::Simulated(disk) if disk.lock().is_stalled) {
+                tokio::time::sleep(TICK).await;
+            }
             self.end_turn();
         }
     }

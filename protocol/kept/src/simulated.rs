@@ -40,8 +40,23 @@ pub struct Directory {
     pub capacity: u64,
     /// Whether an overwrite needs free space, as on btrfs.
     pub is_copy_on_write: bool,
+    /// The error with which a share of all operations fails, without any effect.
+    pub scarcity: Option<Scarcity>,
+    /// Whether syncs hang. Only the driver of a simulated node looks at this.
+    pub is_stalled: bool,
+    /// The size of the damaged stores that were moved aside.
+    set_aside_bytes: u64,
     /// What was done to it.
     pub counts: Counts,
+}
+
+/// A lack of descriptors, memory or space.
+#[derive(Clone, Copy, Debug)]
+pub struct Scarcity {
+    /// The number of the error, such as 24 for `EMFILE`.
+    pub errno: i32,
+    /// The share of the operations that fail.
+    pub percent: u32,
 }
 
 /// What was done to a directory.
@@ -83,6 +98,9 @@ impl SimDisk {
             fails_after: None,
             capacity: u64::MAX,
             is_copy_on_write: false,
+            scarcity: None,
+            is_stalled: false,
+            set_aside_bytes: 0,
             counts: Counts::default(),
         })))
     }
@@ -174,7 +192,22 @@ impl Directory {
 }
 
 impl Directory {
+    fn begin_operation(&mut self) -> io::Result<()> {
+        match self.scarcity {
+            Some(Scarcity { errno, percent }) if self.rng.random_ratio(percent, 100) => {
+                Err(io::Error::from_raw_os_error(errno))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The free space of the file system.
+    fn free_bytes(&self) -> u64 {
+        (self.capacity).saturating_sub(self.bytes() + self.set_aside_bytes)
+    }
+
     fn begin_change(&mut self) -> io::Result<()> {
+        self.begin_operation()?;
         match &mut self.fails_after {
             Some(0) => return Err(io::Error::other("an injected fault")),
             Some(left) => *left -= 1,
@@ -230,7 +263,8 @@ impl File {
 
 impl Disk for SimDisk {
     fn list(&mut self) -> io::Result<Vec<(String, u64)>> {
-        let all = self.lock();
+        let mut all = self.lock();
+        all.begin_operation()?;
         let file =
             |(name, inode): (&String, _)| (name.clone(), all.files[inode].cache.len() as u64);
         Ok(all.names.iter().map(file).collect())
@@ -249,7 +283,7 @@ impl Disk for SimDisk {
             all.change_name(None, Some((name, inode)));
         }
         *all.file(name)? = File::default();
-        let free = all.capacity.saturating_sub(all.bytes());
+        let free = all.free_bytes();
         let mut length = bytes.min(free) as usize;
         if result.is_err() {
             length = all.rng.random_range(0..=length);
@@ -264,6 +298,7 @@ impl Disk for SimDisk {
 
     fn read(&mut self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let (mut all, offset) = (self.lock(), offset as usize);
+        all.begin_operation()?;
         let bytes = all.file(name)?.cache.get(offset..offset + buffer.len());
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -272,7 +307,7 @@ impl Disk for SimDisk {
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut all = self.lock();
         all.begin_change()?;
-        if all.is_copy_on_write && all.bytes() >= all.capacity {
+        if all.is_copy_on_write && all.free_bytes() == 0 {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let (file, start) = (all.file(name)?, offset as usize);
@@ -323,6 +358,7 @@ impl Disk for SimDisk {
         all.counts.set_aside += 1;
         for name in names {
             all.begin_change()?;
+            all.set_aside_bytes += all.file(name)?.cache.len() as u64;
             all.change_name(Some(name), None);
         }
         Ok(())
@@ -340,7 +376,6 @@ impl Disk for SimDisk {
     }
 
     fn free_bytes(&mut self) -> u64 {
-        let all = self.lock();
-        all.capacity.saturating_sub(all.bytes())
+        self.lock().free_bytes()
     }
 }

@@ -646,6 +646,12 @@ pub enum Broken {
         /// Which one, and what became of it.
         what: String,
     },
+    /// A kept message was lost, mixed up or held up, or a guest exceeded its rights.
+    #[error("kept: {what}")]
+    Kept {
+        /// Which one, and what became of it.
+        what: String,
+    },
     /// Two processes owned a role, or a later owner had no larger fence.
     #[error("one owner: {what}")]
     Owners {

@@ -31,6 +31,8 @@ pub(crate) struct Place {
     last_epoch: Epoch,
     /// By how much the wall clock is ahead.
     wall_us: i64,
+    /// By how much its date is wrong on top of that. Epochs do not follow it.
+    date_error_ms: i64,
     /// How the clock runs by which deadlines are kept.
     clock: Clock,
 }
@@ -71,6 +73,22 @@ impl Place {
         ahead_us.is_some()
     }
 
+    /// Sets the date wrong by so much, or right again.
+    pub(crate) fn set_date_error(&mut self, error_ms: i64) {
+        self.date_error_ms = error_ms;
+    }
+
+    /// What the wall clock shows, in milliseconds since 1970.
+    pub(crate) fn wall_ms(&self, now: Time) -> u64 {
+        WALL_START_MS.saturating_add_signed(self.shown_ms(now) + self.date_error_ms)
+    }
+
+    /// The milliseconds since the start of the run, with the clock's jumps.
+    fn shown_ms(&self, now: Time) -> i64 {
+        let now_us = i64::try_from(now.as_micros()).unwrap_or(i64::MAX);
+        now_us.saturating_add(self.wall_us) / 1_000
+    }
+
     /// The clock runs faster by `ppm` microseconds a second.
     pub(crate) fn hasten(&mut self, now: Time, ppm: i32) {
         self.clock.hasten(now, ppm);
@@ -98,12 +116,11 @@ impl Place {
             incarnation: self.incarnations,
         };
         self.incarnations += 1;
-        let now_us = i64::try_from(network.now().as_micros()).unwrap_or(i64::MAX);
-        let shown_ms = now_us.saturating_add(self.wall_us) / 1_000;
+        let shown_ms = self.shown_ms(network.now());
         let clock = Epoch(EPOCH_START.saturating_add_signed(shown_ms));
         let past_clock = clock <= self.last_epoch;
         self.last_epoch = clock.max(Epoch(self.last_epoch.0 + 1));
-        let process = Process::starting_at(WALL_START_MS.saturating_add_signed(shown_ms));
+        let process = Process::starting_at(self.wall_ms(network.now()));
         if self.clock != Clock::default() {
             process.set_clock(self.clock, network.started().into_std());
         }

@@ -30,7 +30,7 @@ struct Inner {
     /// Whether it was set since the driver asked.
     news: AtomicBool,
     /// A moment of the runtime's clock, and the wall clock's milliseconds since 1970 at that moment.
-    wall: Option<(tokio::time::Instant, u64)>,
+    wall: Mutex<Option<(tokio::time::Instant, u64)>>,
 }
 
 /// A clock that does not run as the runtime's does.
@@ -51,10 +51,18 @@ struct Tasks {
 impl Process {
     /// A process whose wall clock shows these milliseconds since 1970 at this moment.
     pub(crate) fn starting_at(wall_ms: u64) -> Self {
-        Process(Arc::new(Inner {
-            wall: Some((tokio::time::Instant::now(), wall_ms)),
-            ..Inner::default()
-        }))
+        let process = Process::default();
+        process.set_wall_clock(wall_ms);
+        process
+    }
+
+    /// Its wall clock shows these milliseconds since 1970 at this moment.
+    pub(crate) fn set_wall_clock(&self, wall_ms: u64) {
+        *self.wall() = Some((tokio::time::Instant::now(), wall_ms));
+    }
+
+    fn wall(&self) -> MutexGuard<'_, Option<(tokio::time::Instant, u64)>> {
+        self.0.wall.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a task of this process.
@@ -200,7 +208,7 @@ impl OwnClock for Process {
     }
 
     fn wall_ms(&self) -> u64 {
-        let wall = self.0.wall;
+        let wall = *self.wall();
         wall.map_or(0, |(at, ms)| ms + at.elapsed().as_millis() as u64)
     }
 }

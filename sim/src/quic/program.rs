@@ -116,6 +116,9 @@ impl Program {
                 unanswered: Vec::new(),
             }),
         }));
+        if !watch.has_model() {
+            return program;
+        }
         program.spawn(|this| async move {
             if let Some(inbox) = this.0.node.broadcasts().await {
                 let (held, dropped) = oneshot::channel();

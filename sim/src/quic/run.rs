@@ -3,6 +3,7 @@
 mod breaking;
 pub(super) mod operator;
 mod rest;
+mod storekeeper;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -10,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rolecast::simulation::Witness;
 use rolecast::{Limits, MeshSecret, Node};
 use rolecast_membership::{RoleName, Time};
 
@@ -20,6 +22,7 @@ use super::place::{Mesh, Running, Seat, Start, bytes};
 use super::process::Process;
 use super::program::{Host, Program};
 use super::rule::{Imposed, RuleId, rules_of};
+use super::store::Store;
 use super::watch::Watch;
 use super::witness::ProcessWitness;
 use super::workforce::Workforce;
@@ -84,6 +87,8 @@ pub(crate) struct World<'a> {
     electorate: Option<Electorate>,
     /// If the nodes are workers and clients of a queue, what is known of their jobs.
     workforce: Option<Workforce>,
+    /// If some nodes are keepers, what is known of their messages.
+    store: Option<Store>,
     #[cfg(feature = "qlog")]
     qlog: Option<rolecast::simulation::Qlog>,
 }
@@ -112,6 +117,7 @@ impl<'a> World<'a> {
             schedule: Schedule::default(),
             electorate: has_electors.then(|| Electorate::new(&watch, scenario)),
             workforce: (scenario.level == Level::Queues).then(|| Workforce::new(&watch, scenario)),
+            store: (scenario.level == Level::Kept).then(|| Store::new(&watch, scenario)),
             watch,
             network,
             secret: MeshSecret::from_bytes(bytes(scenario.seed, Purpose::Key, u64::MAX)),
@@ -186,12 +192,14 @@ impl<'a> World<'a> {
     }
 
     async fn play(&mut self) -> Result<(), Violation> {
+        self.start_guest();
         while !self.done
             && let Some((at, happening)) = self.schedule.take_next()
         {
             tokio::time::sleep_until(self.network.started() + at.since(Time::ZERO)).await;
             self.step(happening).await?;
         }
+        self.try_the_store().await?;
         self.make_mistakes().await
     }
 
@@ -297,7 +305,11 @@ impl<'a> World<'a> {
             }
         }
         let id = witness.process();
-        let environment = start.environment(&self.network, Some(Box::new(witness)));
+        let witness = self
+            .watch
+            .has_model()
+            .then(|| Box::new(witness) as Box<dyn Witness>);
+        let environment = start.environment(&self.network, witness);
         #[cfg(feature = "qlog")]
         let environment = rolecast::simulation::Environment {
             qlog: self.qlog.clone(),
@@ -325,6 +337,10 @@ impl<'a> World<'a> {
             Some(workforce) => workforce.seat(slot, builder).limits(Limits::default()),
             None => builder,
         };
+        let builder = match &self.store {
+            Some(store) => store.seat(slot, builder).limits(Limits::default()),
+            None => builder,
+        };
         let started = builder.start().await;
         let node = started.map_err(|why| {
             let what = format!("a node did not start: {why}");
@@ -337,6 +353,9 @@ impl<'a> World<'a> {
         }
         if let Some(workforce) = &self.workforce {
             workforce.start(id, slot, &node, &start.process);
+        }
+        if let Some(store) = &self.store {
+            store.start(start.name, &node, &start.process);
         }
         let host = Host {
             id,

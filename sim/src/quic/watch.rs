@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use super::network::Network;
 use super::traffic::Traffic;
 use crate::check::{
-    Bounds, Broken, Observation, ProcessId, Recorded, ReferenceModel, Violation, check_usage,
+    Bounds, Broken, Name, Observation, ProcessId, Recorded, ReferenceModel, Violation, check_usage,
     left_over,
 };
 use crate::report::film::Passage;
@@ -31,6 +31,8 @@ struct Inner {
     network: Network,
     seen: Mutex<Seen>,
     broken: Notify,
+    /// Whether the reference model follows the engines. It knows neither guests nor clocks that jump by hours.
+    has_model: bool,
 }
 
 struct Seen {
@@ -140,6 +142,7 @@ impl Watch {
                 left_over: BTreeMap::new(),
             }),
             broken: Notify::new(),
+            has_model: scenario.level != Level::Kept,
         }))
     }
 
@@ -162,7 +165,8 @@ impl Watch {
     pub(crate) fn observe(&self, process: ProcessId, observation: Observation) {
         let now = self.0.network.now();
         let mut seen = self.seen();
-        if seen.violation.is_some() || seen.ended.get(process.0 as usize) == Some(&true) {
+        let has_ended = seen.ended.get(process.0 as usize) == Some(&true);
+        if !self.0.has_model || seen.violation.is_some() || has_ended {
             return;
         }
         if matches!(observation, Observation::Crashed | Observation::Left { .. }) {
@@ -288,11 +292,21 @@ impl Watch {
 
     /// Reports a broken promise that the reference model does not check.
     pub(crate) fn complain(&self, process: ProcessId, broken: Broken) {
+        let node = self.seen().model.name(process);
+        self.blame(node, broken);
+    }
+
+    /// The same, for a process with this name.
+    pub(crate) fn blame(&self, node: Name, broken: Broken) {
         let at = self.0.network.now();
         let mut seen = self.seen();
-        let node = seen.model.name(process);
         seen.violation.get_or_insert(Violation { at, node, broken });
         self.0.broken.notify_one();
+    }
+
+    /// Whether the reference model follows the engines.
+    pub(crate) fn has_model(&self) -> bool {
+        self.0.has_model
     }
 
     /// Queries the reference model.

@@ -106,7 +106,12 @@ impl Probe {
             self,
             DialsCrossed | Backlog | Probe::LargeFull | Probe::Quarantined
         );
-        level == Level::Engine || !(of_frames || of_engines)
+        match level {
+            Level::Engine => true,
+            // No model follows the engines there.
+            Level::Kept => false,
+            _ => !(of_frames || of_engines),
+        }
     }
 }
 

@@ -46,9 +46,15 @@ pub(crate) fn parse_family(text: &str) -> Result<&'static Family, String> {
 
 /// A level by its name.
 pub(crate) fn parse_level(text: &str) -> Result<Level, String> {
-    let all = [Level::Engine, Level::Quic, Level::Electors, Level::Queues];
+    let all = [
+        Level::Engine,
+        Level::Quic,
+        Level::Electors,
+        Level::Queues,
+        Level::Kept,
+    ];
     let named = all.into_iter().find(|level| level.name() == text);
-    named.ok_or_else(|| "the levels are engine, quic, electors and queues".to_string())
+    named.ok_or_else(|| "the levels are engine, quic, electors, queues and kept".to_string())
 }
 
 /// A bug by its name.

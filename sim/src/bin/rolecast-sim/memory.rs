@@ -59,7 +59,7 @@ pub(crate) fn check(level: Level, nodes: u16, at_once: usize) -> Result<(), Exit
 fn pair_bytes(level: Level) -> u64 {
     match level {
         Level::Engine => 3_300,
-        Level::Quic | Level::Electors | Level::Queues => 110_000,
+        Level::Quic | Level::Electors | Level::Queues | Level::Kept => 110_000,
     }
 }
 

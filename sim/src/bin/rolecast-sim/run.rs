@@ -23,7 +23,7 @@ pub(crate) struct RunArgs {
     /// How many nodes the mesh has; drawn from the seed if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u16>,
-    /// What is run: `engine`, engines over simulated links; `quic`, whole nodes over simulated sockets; or `electors` and `queues`, whole nodes that use these.
+    /// What is run: `engine`, engines over simulated links; `quic`, whole nodes over simulated sockets; or `electors`, `queues` and `kept`, whole nodes that use these.
     #[arg(long, value_parser = args::parse_level, default_value = "engine")]
     level: Level,
     #[command(flatten)]

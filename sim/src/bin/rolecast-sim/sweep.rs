@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_sim::{Family, Level, NODES_MAX, TraceHash, regressions, run};
+use rolecast_sim::{Family, Level, NODES_MAX, Scenario, TraceHash, regressions, run};
 
 use crate::output::Progress;
 use crate::{args, code, memory, output};
@@ -41,7 +41,7 @@ pub(crate) struct Of {
     /// How many nodes each mesh has; drawn from the seeds if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u16>,
-    /// What is run: `engine`, engines over simulated links; `quic`, whole nodes over simulated sockets; or `electors` and `queues`, whole nodes that use these.
+    /// What is run: `engine`, engines over simulated links; `quic`, whole nodes over simulated sockets; or `electors`, `queues` and `kept`, whole nodes that use these.
     #[arg(long, value_parser = args::parse_level, default_value = "engine")]
     level: Level,
 }
@@ -71,7 +71,11 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
     let sweep = Sweep {
         seeds: args.seeds.clone(),
         // A regression failed with the family and the size that its seed drew.
-        first: if drawn { regressions() } else { Vec::new() },
+        first: if drawn {
+            stored_for(args.of.level)
+        } else {
+            Vec::new()
+        },
         family: args.of.scenario,
         nodes: args.of.nodes,
         level: args.of.level,
@@ -108,6 +112,13 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
         output::human_sweep(&mut out, &summary)?;
     }
     Ok(code(summary.runs > 0 && summary.held()))
+}
+
+/// The stored scenarios. A run with keepers takes seconds, so that level has only its own.
+fn stored_for(level: Level) -> Vec<Scenario> {
+    let mut stored = regressions();
+    stored.retain(|scenario| level != Level::Kept || scenario.level == level);
+    stored
 }
 
 /// Runs seeds again in fresh processes, and notes those that gave another run there.

@@ -43,6 +43,7 @@ impl World<'_> {
                 let ahead = self.mesh.seats()[usize::from(*node)]
                     .place
                     .jump(now, *by_us);
+                self.show_wall_clock(*node);
                 // A clock that goes back shows only when the next process of this place asks what time it is.
                 ahead && self.clock_changed(*node)
             }
@@ -68,8 +69,18 @@ impl World<'_> {
         self.clock_changed(node)
     }
 
+    /// Gives the place's wall clock to the process at that place, if there is one.
+    pub(super) fn show_wall_clock(&self, node: Slot) {
+        if let Some(Running { program, .. }) = self.mesh.current(node) {
+            let wall_ms = self.mesh.seats()[usize::from(node)]
+                .place
+                .wall_ms(self.network.now());
+            program.process().set_wall_clock(wall_ms);
+        }
+    }
+
     /// Gives the place's clock to the process at that place, if there is one.
-    fn clock_changed(&self, node: Slot) -> bool {
+    pub(super) fn clock_changed(&self, node: Slot) -> bool {
         let Some(Running { program, .. }) = self.mesh.current(node) else {
             return false;
         };
@@ -88,7 +99,8 @@ impl World<'_> {
         };
         let (one, other) = (one.program.node(), other.program.node().id());
         sever(one, other);
-        self.watch.is_linked(one.id(), other)
+        // Without a model, nothing knows which links are up.
+        !self.watch.has_model() || self.watch.is_linked(one.id(), other)
     }
 
     fn schedule_restart(&mut self, node: Slot, restart: Option<Restart>) {

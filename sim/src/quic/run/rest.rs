@@ -15,10 +15,11 @@ impl World<'_> {
             let lacks = lacks.filter(|_| self.scenario.core.is_none());
             lacks.map(|what| self.violation(Name::default(), Broken::Livelock { what }))
         };
-        // Electors and workers are never at rest.
+        // Electors, workers and keepers are never at rest.
         let unrest = match (&self.electorate, &self.workforce) {
             (Some(electorate), _) => livelock(electorate.lacks(self.healed_at)),
             (_, Some(workforce)) => livelock(workforce.lacks().await),
+            _ if self.store.is_some() => None,
             _ => self.unrest().await,
         };
         let now = self.network.now();

@@ -1,0 +1,342 @@
+//! What senders, workers and readers of kept messages have seen, and the promises that it has to fit.
+//!
+//! Each message has a number, which is the beginning of its payload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast::KeptError;
+use rolecast_membership::Time;
+
+use super::VAULT;
+use crate::check::Name;
+
+/// What a sender asks for.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::quic) struct Order {
+    pub(super) role: &'static str,
+    pub(super) time_to_live: Duration,
+    pub(super) has_id: bool,
+    pub(super) bytes: usize,
+}
+
+/// One attempt at a worker.
+#[derive(Debug)]
+pub(super) struct Run {
+    pub(super) role: &'static str,
+    pub(super) consumer: &'static str,
+    pub(super) is_in_order: bool,
+    pub(super) position: u64,
+    pub(super) attempt: u32,
+}
+
+#[derive(Default)]
+pub(in crate::quic) struct Ledger {
+    messages: Vec<Sent>,
+    /// The number of the message at each position of each role.
+    numbers: BTreeMap<(&'static str, u64), usize>,
+    consumers: BTreeSet<(&'static str, &'static str)>,
+    /// How far the clocks have jumped, in all.
+    jumps: Duration,
+    /// Whether no fault can explain why an in-order consumer runs two messages.
+    pub(in crate::quic) is_calm: bool,
+    /// The position that the in-order consumer has begun since it was calm, and has not ended.
+    running: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Sent {
+    sender: Name,
+    order: Order,
+    sent_at: Time,
+    /// How often it was sent, and how often its sender was told that it was not stored.
+    attempts: u32,
+    refusals: u32,
+    position: Option<u64>,
+    is_confirmed: bool,
+    /// The consumers that existed when it was sent, and have not finished it.
+    owed_to: BTreeSet<&'static str>,
+    /// The last attempt with which each consumer has finished it.
+    finished: BTreeMap<&'static str, u32>,
+    /// Whether its sender was told that all consumers have finished it.
+    is_taken: bool,
+    /// Whether a restore may have undone what became of it, and whether even that it was stored.
+    may_repeat: bool,
+    may_be_lost: bool,
+}
+
+impl Ledger {
+    pub(super) fn new(jumps: Duration) -> Self {
+        Ledger {
+            jumps,
+            ..Ledger::default()
+        }
+    }
+
+    pub(super) fn on_subscribed(&mut self, role: &'static str, consumer: &'static str) {
+        self.consumers.insert((role, consumer));
+    }
+
+    /// Returns the message's number.
+    pub(super) fn on_sending(&mut self, sender: Name, order: Order, now: Time) -> usize {
+        let consumers = self
+            .consumers
+            .iter()
+            .filter(|(role, _)| *role == order.role);
+        self.messages.push(Sent {
+            sender,
+            order,
+            sent_at: now,
+            attempts: 0,
+            refusals: 0,
+            position: None,
+            is_confirmed: false,
+            owed_to: consumers.map(|(_, consumer)| *consumer).collect(),
+            finished: BTreeMap::new(),
+            is_taken: false,
+            may_repeat: false,
+            may_be_lost: false,
+        });
+        self.messages.len() - 1
+    }
+
+    pub(super) fn on_attempt(&mut self, number: usize) {
+        self.messages[number].attempts += 1;
+    }
+
+    pub(super) fn on_error(&mut self, number: usize, error: &KeptError) -> Result<(), String> {
+        let sent = &mut self.messages[number];
+        sent.refusals += u32::from(!error.may_be_stored());
+        if sent.refusals == sent.attempts && sent.position.is_some() {
+            return Err(format!(
+                "message {number} has appeared, and its sender is told: {error}"
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_confirmed(&mut self, number: usize, position: u64) -> Result<(), String> {
+        self.messages[number].is_confirmed = true;
+        self.place(number, position)
+    }
+
+    /// A message was seen at a position.
+    fn place(&mut self, number: usize, position: u64) -> Result<(), String> {
+        let sent = &mut self.messages[number];
+        let role = sent.order.role;
+        let known = *self.numbers.entry((role, position)).or_insert(number);
+        if known != number {
+            return Err(format!(
+                "the messages {known} and {number} are both at {role}@{position}"
+            ));
+        }
+        if sent.refusals == sent.attempts {
+            return Err(format!(
+                "message {number} was not stored, and is at {role}@{position}"
+            ));
+        }
+        match sent.position.replace(position) {
+            Some(before) if before == position || sent.may_be_lost => Ok(()),
+            Some(before) => Err(format!(
+                "message {number} is at {role}@{before} and at {position}"
+            )),
+            None => self.check_order(number),
+        }
+    }
+
+    /// A sender's messages have rising positions, unless it has repeated them or has given up waiting.
+    fn check_order(&self, number: usize) -> Result<(), String> {
+        let own = &self.messages[number];
+        let is_plain = |sent: &Sent| !sent.order.has_id && sent.is_confirmed && !sent.may_be_lost;
+        for (other, sent) in self.messages.iter().enumerate() {
+            let is_comparable = sent.sender == own.sender && sent.order.role == own.order.role;
+            if is_comparable
+                && is_plain(sent)
+                && is_plain(own)
+                && (other < number) != (sent.position < own.position)
+            {
+                return Err(format!(
+                    "the messages {other} and {number} of one sender have changed places"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a payload that was delivered or read, and returns its number.
+    pub(in crate::quic) fn on_seen(
+        &mut self,
+        role: &str,
+        position: u64,
+        bytes: &[u8],
+    ) -> Result<usize, String> {
+        let number = number_in(bytes).filter(|number| {
+            let sent = self.messages.get(*number);
+            sent.is_some_and(|sent| {
+                sent.order.role == role && payload(*number, sent.order.bytes).as_bytes() == bytes
+            })
+        });
+        let number =
+            number.ok_or_else(|| format!("no sender has sent what is at {role}@{position}"))?;
+        self.place(number, position).map(|()| number)
+    }
+
+    pub(super) fn on_delivered(&mut self, run: &Run, bytes: &[u8]) -> Result<(), String> {
+        let number = self.on_seen(run.role, run.position, bytes)?;
+        let sent = &self.messages[number];
+        // The attempt of a former leader may arrive late.
+        let is_later = (sent.finished.get(run.consumer)).is_some_and(|last| run.attempt > *last);
+        if sent.is_taken && is_later && !sent.may_repeat && sent.owed_to.contains(run.consumer) {
+            return Err(format!(
+                "message {number} is offered again after its ack was committed: {run:?}"
+            ));
+        }
+        if !run.is_in_order {
+            return Ok(());
+        }
+        if self.is_calm
+            && let Some(other) = self.running.replace(run.position)
+        {
+            return Err(format!(
+                "an in-order consumer runs {other} and {} at once",
+                run.position
+            ));
+        }
+        let skipped = self.messages.iter().position(|earlier| {
+            let is_earlier = earlier
+                .position
+                .is_some_and(|position| position < run.position);
+            is_earlier && earlier.must_stay() && earlier.is_open_for(run.consumer)
+        });
+        match skipped {
+            Some(skipped) => Err(format!(
+                "an in-order consumer has skipped message {skipped}: {run:?}"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn on_ended(&mut self, run: &Run, number: usize, is_finished: bool) {
+        self.running
+            .take_if(|position| run.is_in_order && *position == run.position);
+        if let Some(sent) = self.messages.get_mut(number).filter(|_| is_finished) {
+            let last = sent.finished.entry(run.consumer).or_default();
+            *last = run.attempt.max(*last);
+        }
+    }
+
+    /// A sender learns what became of its message; a job has a result.
+    pub(super) fn on_outcome(
+        &mut self,
+        number: usize,
+        end: &Result<Option<Bytes>, KeptError>,
+        now: Time,
+    ) -> Result<(), String> {
+        let sent = &mut self.messages[number];
+        let age = now.since(sent.sent_at);
+        // Clocks drift, and a leader reads those of the others late.
+        let is_old = 2 * age + self.jumps >= sent.order.time_to_live;
+        let is_true = match end {
+            Ok(Some(result)) if *result != number.to_string() => false,
+            Ok(_) => {
+                sent.is_taken = true;
+                sent.may_be_lost
+                    || sent
+                        .owed_to
+                        .iter()
+                        .all(|consumer| sent.finished.contains_key(consumer))
+            }
+            Err(KeptError::Dead { .. }) => is_rejected(number),
+            Err(KeptError::Expired) => is_old,
+            Err(KeptError::Forgotten) => is_old || sent.may_be_lost,
+            Err(KeptError::Purged) => sent.may_be_lost,
+            Err(_) => true,
+        };
+        if !is_true {
+            return Err(format!(
+                "message {number} ends with {end:?} after {age:?}: {sent:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The clocks of all nodes have jumped ahead.
+    pub(in crate::quic) fn on_jump(&mut self, by: Duration) {
+        self.jumps += by;
+    }
+
+    /// How many messages were sent, or begun.
+    pub(in crate::quic) fn count(&self) -> usize {
+        self.messages.len()
+    }
+
+    /// Whether all messages from this number on are confirmed.
+    pub(in crate::quic) fn are_confirmed_from(&self, first: usize) -> bool {
+        self.messages[first..].iter().all(|sent| sent.is_confirmed)
+    }
+
+    /// The messages that a backup has to hold, if it is taken at this moment.
+    pub(in crate::quic) fn confirmed(&self) -> BTreeSet<usize> {
+        let numbers = 0..self.messages.len();
+        numbers
+            .filter(|number| self.messages[*number].is_confirmed)
+            .collect()
+    }
+
+    /// The store goes back to a copy that has these messages. A consumer that is missing there has no claim to them.
+    pub(in crate::quic) fn on_restore(&mut self, kept: &BTreeSet<usize>) {
+        for (number, sent) in self.messages.iter_mut().enumerate() {
+            sent.may_repeat = true;
+            sent.may_be_lost |= !kept.contains(&number);
+        }
+    }
+
+    /// A confirmed message that a consumer has yet to finish.
+    pub(in crate::quic) fn unfinished(&self) -> Option<String> {
+        self.messages.iter().enumerate().find_map(|(number, sent)| {
+            let mut owed_to = sent.owed_to.iter().filter(|_| sent.must_stay());
+            let consumer = owed_to.find(|consumer| sent.is_open_for(consumer))?;
+            Some(format!(
+                "{consumer} does not get message {number}: {sent:?}"
+            ))
+        })
+    }
+
+    /// Checks that these are all the messages of the role without consumers.
+    pub(in crate::quic) fn check_vault(&self, read: &BTreeSet<usize>) -> Result<(), String> {
+        for (number, sent) in self.messages.iter().enumerate() {
+            if sent.order.role == VAULT && sent.must_stay() && !read.contains(&number) {
+                return Err(format!(
+                    "message {number} was confirmed, and is gone: {sent:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Sent {
+    /// Whether only its consumers may make it go.
+    fn must_stay(&self) -> bool {
+        self.is_confirmed && !self.may_be_lost && self.order.time_to_live == super::LASTING
+    }
+
+    fn is_open_for(&self, consumer: &str) -> bool {
+        self.owed_to.contains(consumer) && !self.finished.contains_key(consumer)
+    }
+}
+
+pub(super) fn payload(number: usize, bytes: usize) -> String {
+    number.to_string() + &" ".repeat(bytes)
+}
+
+pub(super) fn number_in(payload: &[u8]) -> Option<usize> {
+    let digits = payload.split(|byte| *byte == b' ').next()?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
+/// Whether workers make this message a dead letter.
+pub(super) fn is_rejected(number: usize) -> bool {
+    number % 23 == 5
+}
