@@ -30,6 +30,8 @@ use crate::scenario::plan::{Breakage, Slot};
 pub(super) const ORDERS: &str = "orders";
 pub(super) const JOBS: &str = "jobs";
 pub(super) const VAULT: &str = "vault";
+/// The roles that senders draw from.
+const ROLES: [&str; 6] = [ORDERS, ORDERS, ORDERS, JOBS, JOBS, VAULT];
 const BILLING: &str = "billing";
 /// It gets its messages in order, and is created after the first backup.
 const AUDIT: &str = "audit";
@@ -198,7 +200,7 @@ impl Store {
             }
             for _ in 0..stream.between(1, 3) {
                 let order = Order {
-                    role: *stream.pick(&[ORDERS, ORDERS, ORDERS, JOBS, JOBS, VAULT]),
+                    role: ROLES[stream.index(ROLES.len())],
                     time_to_live: if stream.percent(10) { BRIEF } else { LASTING },
                     has_id: stream.percent(40),
                     bytes: stream.magnitude(10, 12_000) as usize,
