@@ -52,6 +52,7 @@ pub use keyed::{KeyedJob, Part, Parts};
 pub use outcome::{JobError, JobResult};
 pub use submit::{Queue, Submit};
 pub use ticket::{Ticket, TicketState};
+pub(crate) use worker::Gate;
 pub use worker::{StartWorker, Worker};
 
 impl Core {

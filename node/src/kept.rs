@@ -9,17 +9,22 @@
 //! | `sending.rs` | the API that stores messages and jobs |
 //! | `ticket.rs` | the API that waits for what becomes of them |
 //! | `consumer.rs` | the API of consumers and their workers |
-//! | `handle.rs` | the API that reads, purges and revives a role's messages |
+//! | `admission.rs` | a worker's check-ins with the leader |
+//! | `handle.rs` | the API that reads, purges, revives and limits a role's messages |
 //! | `info.rs` | the API that lists roles and keepers, and recovers a store |
+//! | `backup.rs` | the API that copies a store |
 //! | `error.rs` | the error of all of these |
 //! | `batching.rs` | the task that sends this node's messages, a batch at a time |
 //! | `client.rs` | how a query finds the leader |
 //! | `keeping.rs` | a keeper's task, between the mesh and its thread |
 //! | `thread.rs` | that thread, which alone touches the disk |
+//! | `notices.rs` | what that thread logs for operators |
 //! | `pulse.rs` | whether that thread has stalled |
 //! | `directory.rs` | its files |
 //! | `delivering.rs` | the leader's task for one consumer |
 
+mod admission;
+mod backup;
 mod batching;
 mod client;
 mod consumer;
@@ -29,6 +34,7 @@ mod error;
 mod handle;
 mod info;
 mod keeping;
+mod notices;
 mod pulse;
 mod sending;
 mod thread;
@@ -37,7 +43,9 @@ mod ticket;
 use rolecast_kept::KeeperStatus;
 use rolecast_membership::{KEEPER_PREFIX, RoleName};
 
-pub use self::consumer::{StartKeptWorker, Subscribe};
+pub use self::admission::Admission;
+pub use self::backup::{BackupStore, StoreBackup};
+pub use self::consumer::{KeptStart, StartKeptWorker, Subscribe};
 pub use self::error::KeptError;
 pub use self::handle::{
     DeadLetter, DeadLetters, Kept, KeptMessage, KeptMessages, Purge, SendAgain,

@@ -90,10 +90,13 @@ pub use jobs::{
     Job, JobError, JobResult, KeptJob, KeyedJob, Part, Parts, Queue, QueueInfo, StartWorker,
     Submit, Ticket, TicketState, Worker, WorkerInfo,
 };
+#[doc(hidden)]
+pub use kept::Admission;
 pub use kept::{
-    ConsumerInfo, DeadLetter, DeadLetters, KEPT_BYTES_MAX, KeeperInfo, Kept, KeptChannel,
-    KeptError, KeptInfo, KeptMessage, KeptMessages, KeptMulticast, KeptReceipt, KeptSubmit,
-    KeptTicket, Purge, SendAgain, StartKeptWorker, StoreRecovery, Subscribe,
+    BackupStore, ConsumerInfo, DeadLetter, DeadLetters, KEPT_BYTES_MAX, KeeperInfo, Kept,
+    KeptChannel, KeptError, KeptInfo, KeptMessage, KeptMessages, KeptMulticast, KeptReceipt,
+    KeptStart, KeptSubmit, KeptTicket, Purge, SendAgain, StartKeptWorker, StoreBackup,
+    StoreRecovery, Subscribe,
 };
 pub use messaging::calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
 pub use messaging::calls::request_all::{Answer, Answers, RequestAll};

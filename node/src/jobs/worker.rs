@@ -75,7 +75,7 @@ impl Node {
 pub struct StartWorker<'a> {
     pub(crate) node: &'a Node,
     pub(crate) queue: Result<RoleName, RoleNameError>,
-    config: WorkerConfig,
+    pub(crate) config: WorkerConfig,
 }
 
 impl StartWorker<'_> {
@@ -196,6 +196,26 @@ impl Worker {
     pub fn stop(&self) {
         self.state.stop();
     }
+
+    pub(crate) fn gate(&self) -> Gate {
+        Gate(Arc::clone(&self.state))
+    }
+}
+
+/// Keeps jobs from a worker, whatever its program does.
+pub(crate) struct Gate(Arc<WorkerState>);
+
+impl Gate {
+    pub(crate) fn set_open(&self, is_open: bool) {
+        if std::mem::replace(&mut self.0.lock().is_gated, !is_open) == is_open {
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Resolves when the worker has stopped. Cancel safe.
+    pub(crate) async fn stopped(&self) {
+        self.0.stopped().await;
+    }
 }
 
 impl Drop for Worker {
@@ -212,11 +232,13 @@ impl fmt::Debug for Worker {
 
 /// A worker's settings.
 #[derive(Clone, Copy, Debug)]
-struct WorkerConfig {
+pub(crate) struct WorkerConfig {
     at_once: u32,
     /// The minimum time between the starts of two jobs of the queue.
     interval: Option<Duration>,
     time_limit: Option<Duration>,
+    /// Whether it begins with a closed [`Gate`].
+    pub(crate) is_gated: bool,
 }
 
 impl Default for WorkerConfig {
@@ -225,6 +247,7 @@ impl Default for WorkerConfig {
             at_once: 1,
             interval: None,
             time_limit: None,
+            is_gated: false,
         }
     }
 }
@@ -253,6 +276,7 @@ pub(super) struct Inner {
     waiting: VecDeque<ReadyJob>,
     polling: Polling,
     is_stopped: bool,
+    is_gated: bool,
     /// The expiry times of slots that are reserved for the next job of the same client.
     pub(super) reserved: VecDeque<Instant>,
     /// The next report, except for the number of free slots.
@@ -318,6 +342,7 @@ impl WorkerState {
             keyed: KeyedJobs::new(core.limits()),
             inner: Mutex::new(Inner {
                 at_once: config.at_once,
+                is_gated: config.is_gated,
                 // A worker starts on the assumption that the program wants jobs.
                 polling: Polling::Stopped(Instant::now()),
                 details: ReportDetails {
@@ -637,10 +662,10 @@ impl Inner {
     /// The number of free slots.
     fn free(&self, now: Instant) -> u32 {
         let taken = self.report.running + self.waiting.len() as u32;
-        match self.is_stopped || !self.wants_jobs(now) {
-            true => 0,
-            false => self.at_once.saturating_sub(taken),
+        if self.is_stopped || self.is_gated || !self.wants_jobs(now) {
+            return 0;
         }
+        self.at_once.saturating_sub(taken)
     }
 }
 

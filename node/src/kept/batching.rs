@@ -3,12 +3,12 @@
 //! One numbered batch is in flight, and the messages that come meanwhile form the next one. So they are stored in the order in which they were sent.
 //! A batch whose outcome is unknown is repeated unchanged, and the keepers store it once.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{BatchBuilder, Message, Query, Reply, Stored, sender_id};
+use rolecast_kept::{BatchBuilder, Limit, Message, Query, Reply, Stored, sender_id};
 use rolecast_membership::RoleName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -25,6 +25,8 @@ const WAITING_BYTES: usize = 16 << 20;
 const MESSAGE_BYTES: usize = 256;
 /// How long a batch is repeated while the store is full: space that was just freed takes a moment to be usable.
 const FULL_FOR: Duration = Duration::from_millis(600);
+/// How often a node logs that its ids evict others.
+const EVICTIONS_LOGGED_EVERY: Duration = Duration::from_secs(600);
 
 /// This node's messages that wait to be stored.
 pub(super) struct Unsent {
@@ -39,11 +41,13 @@ pub(super) struct Unsent {
 pub(super) struct Placed {
     pub(super) position: u64,
     pub(super) is_duplicate: bool,
+    pub(super) has_evicted_id: bool,
 }
 
 struct Outgoing {
     role: RoleName,
     message: Message,
+    replaces: bool,
     began: Instant,
     deadline: Instant,
     /// `None` once its sender has an answer.
@@ -66,6 +70,7 @@ pub(super) async fn store(
     core: &Core,
     role: RoleName,
     message: Message,
+    replaces: bool,
     deadline: Instant,
 ) -> Result<Placed, KeptError> {
     let (unsent, began) = (&core.keepers().unsent, Instant::now());
@@ -91,6 +96,7 @@ pub(super) async fn store(
     let outgoing = Outgoing {
         role,
         message,
+        replaces,
         began,
         deadline,
         done: Some(done),
@@ -131,6 +137,7 @@ async fn run(core: Core, receiver: mpsc::UnboundedReceiver<Outgoing>) {
         receiver,
         waiting: VecDeque::new(),
         refused_at: None,
+        eviction_logged_at: None,
     };
     tokio::select! {
         biased;
@@ -147,6 +154,7 @@ struct Batcher {
     waiting: VecDeque<Outgoing>,
     /// When a message last failed because the store was full.
     refused_at: Option<Instant>,
+    eviction_logged_at: Option<Instant>,
 }
 
 impl Batcher {
@@ -165,7 +173,8 @@ impl Batcher {
 
     fn next_batch(&mut self) -> Vec<Outgoing> {
         self.receive();
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch: Vec<Outgoing> = Vec::new();
+        let mut bytes = 0;
         while batch.len() < BatchBuilder::MESSAGES_MAX
             && let Some(mut next) = self.waiting.pop_front()
         {
@@ -175,7 +184,10 @@ impl Batcher {
                 continue;
             }
             bytes += next.message.as_bytes().len() + next.role.as_str().len();
-            if bytes > BatchBuilder::BYTES_MAX && !batch.is_empty() {
+            let is_apart = |first: &Outgoing| {
+                bytes > BatchBuilder::BYTES_MAX || first.replaces != next.replaces
+            };
+            if batch.first().is_some_and(is_apart) {
                 self.waiting.push_front(next);
                 break;
             }
@@ -193,6 +205,7 @@ impl Batcher {
     /// Repeats a batch until each of its senders has an answer.
     async fn send(&mut self, mut batch: Vec<Outgoing>) {
         let (mut attempts, mut query, mut full_until) = (Attempts::new(), Bytes::new(), None);
+        attempts.needs_upgrade = batch.iter().any(|outgoing| outgoing.replaces);
         let mut error = crowded();
         loop {
             if !attempts.is_unknown {
@@ -211,7 +224,7 @@ impl Batcher {
                 return;
             };
             error = match attempts.next(&self.core, &query, deadline).await {
-                Ok(Reply::Stored(outcomes)) => return answer(batch, outcomes),
+                Ok(Reply::Stored(outcomes)) => return self.answer(batch, outcomes),
                 Ok(Reply::FullWithRepeats(known)) => {
                     answer_repeats(&mut batch, known);
                     KeptError::Full
@@ -261,11 +274,70 @@ impl Batcher {
             builder.push(&outgoing.role, &outgoing.message);
         }
         self.number += 1;
-        encode(&Query::Store {
-            sender: self.sender,
-            number: self.number,
-            batch: builder.finish(),
+        let replaces = batch.iter().any(|outgoing| outgoing.replaces);
+        let sender = self.sender;
+        let number = self.number;
+        let batch = builder.finish();
+        encode(&if replaces {
+            Query::Replace {
+                sender,
+                number,
+                batch,
+            }
+        } else {
+            Query::Store {
+                sender,
+                number,
+                batch,
+            }
         })
+    }
+
+    fn answer(&mut self, batch: Vec<Outgoing>, outcomes: Vec<Stored>) {
+        let mut full_roles = BTreeSet::new();
+        for (outgoing, outcome) in batch
+            .into_iter()
+            .zip(outcomes.into_iter().flat_map(each_of))
+        {
+            let role = outgoing.role;
+            if outcome.is_ok_and(|placed| placed.has_evicted_id) {
+                self.log_eviction(&role);
+            }
+            let result = outcome.map_err(|limit| match limit {
+                Limit::Bytes => {
+                    full_roles.insert(role.clone());
+                    KeptError::RoleFull { role }
+                }
+                other => KeptError::Limit {
+                    reason: other.to_string(),
+                },
+            });
+            if let Some(done) = outgoing.done {
+                // The sender may have gone.
+                let _ = done.send(result);
+            }
+        }
+        if full_roles.is_empty() {
+            return;
+        }
+        // The role may have room again for a later message, which would leave a hole in its sender's order.
+        self.receive();
+        self.waiting.retain_mut(|next| {
+            let role = next.role.clone();
+            !full_roles.contains(&role)
+                || next.is_awaited_after(next.deadline, &KeptError::RoleFull { role })
+        });
+    }
+
+    fn log_eviction(&mut self, role: &RoleName) {
+        if (self.eviction_logged_at).is_none_or(|at| at.elapsed() >= EVICTIONS_LOGGED_EVERY) {
+            self.eviction_logged_at = Some(Instant::now());
+            tracing::warn!(
+                target: "rolecast::kept::ids",
+                %role,
+                "the keepers hold 100,000 ids, and forget this role's oldest ones before 24 hours are over: a message that is sent again with such an id is stored twice"
+            );
+        }
     }
 }
 
@@ -290,38 +362,27 @@ fn answer_repeats(batch: &mut [Outgoing], known: Vec<Option<u64>>) {
             let _ = done.send(Ok(Placed {
                 position,
                 is_duplicate: true,
+                has_evicted_id: false,
             }));
         }
     }
 }
 
-fn answer(batch: Vec<Outgoing>, outcomes: Vec<Stored>) {
-    let mut senders = batch.into_iter().map(|outgoing| outgoing.done);
-    let mut send = |result: Result<Placed, KeptError>| {
-        // The sender may have gone.
-        senders
-            .next()
-            .map(|done| done.map(|done| done.send(result)))
+/// The outcome of each message that an outcome stands for.
+fn each_of(outcome: Stored) -> impl Iterator<Item = Result<Placed, Limit>> {
+    let is_duplicate = matches!(outcome, Stored::Duplicate(_));
+    let has_evicted_id = matches!(outcome, Stored::Evicting(_));
+    let (positions, limit) = match outcome {
+        Stored::At(positions) | Stored::Evicting(positions) => (positions, None),
+        Stored::Duplicate(position) => (position..position.saturating_add(1), None),
+        Stored::Refused(limit) => (0..0, Some(limit)),
     };
-    let placed = |position, is_duplicate| {
+    let placed = positions.map(move |position| {
         Ok(Placed {
             position,
             is_duplicate,
+            has_evicted_id,
         })
-    };
-    for outcome in outcomes {
-        match outcome {
-            Stored::At(mut positions) => {
-                while positions
-                    .next()
-                    .and_then(|at| send(placed(at, false)))
-                    .is_some()
-                {}
-            }
-            Stored::Duplicate(position) => drop(send(placed(position, true))),
-            Stored::Refused(limit) => drop(send(Err(KeptError::Limit {
-                reason: limit.to_string(),
-            }))),
-        }
-    }
+    });
+    placed.chain(limit.map(Err))
 }

@@ -18,8 +18,8 @@ use crate::DEFAULT_TIMEOUT;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
+use crate::runtime::encode;
 use crate::runtime::future_set::FutureSet;
-use crate::runtime::{decode, encode};
 
 /// The timeout of a first attempt. It doubles with each one that gets no reply, for slow links and disks.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(1_500);
@@ -45,6 +45,8 @@ pub(super) struct Attempts {
     pub(super) is_unknown: bool,
     /// How long a keeper may hold the query.
     pub(super) wait: Duration,
+    /// Whether the keepers of earlier releases refuse the query, because they do not know it.
+    pub(super) needs_upgrade: bool,
 }
 
 /// One seat's answer to a query for its status.
@@ -79,6 +81,16 @@ pub(super) fn checked_role(
     Ok(consumer.role)
 }
 
+/// Checks that this process may do what concerns the whole store.
+pub(super) fn check_operator(core: &Core, action: &str) -> Result<(), KeptError> {
+    if core.is_unrestricted() {
+        return Ok(());
+    }
+    Err(KeptError::invalid(format!(
+        "only a process with the mesh secret and without restrictions may {action}"
+    )))
+}
+
 /// Makes a query that changes nothing.
 pub(super) async fn read(core: &Core, query: &Query) -> Result<Reply, KeptError> {
     let reply = Attempts::new()
@@ -98,9 +110,13 @@ pub(super) async fn change(
 ) -> Result<Reply, KeptError> {
     let mut attempts = Attempts::new();
     let reply = attempts.until(core, query, deadline_in(timeout)).await;
-    reply.map_err(|error| match attempts.is_unknown {
-        true => error.into_unknown(),
-        false => error,
+    reply.map_err(|error| {
+        // An upgrade is never undone, so no earlier attempt has got past it either.
+        if attempts.is_unknown && error != KeptError::NeedsUpgrade {
+            error.into_unknown()
+        } else {
+            error
+        }
     })
 }
 
@@ -110,6 +126,7 @@ impl Attempts {
             unanswered: 0,
             is_unknown: false,
             wait: Duration::ZERO,
+            needs_upgrade: false,
         }
     }
 
@@ -120,6 +137,7 @@ impl Attempts {
         query: &Query,
         deadline: Instant,
     ) -> Result<Reply, KeptError> {
+        self.needs_upgrade = !query.is_in_first_format();
         let query = encode(query);
         loop {
             match self.next(core, &query, deadline).await {
@@ -146,6 +164,8 @@ impl Attempts {
         ));
         let error = match ask(core, seat, query.clone(), within).await {
             Ok(Reply::Elsewhere(_)) => KeptError::unavailable(Trouble::Electing),
+            // This node has checked its rights itself.
+            Ok(Reply::Refused) if self.needs_upgrade => return Err(KeptError::NeedsUpgrade),
             Ok(reply) => match into_result(reply) {
                 Err(error) if is_transient(&error) => error,
                 answered => return answered,
@@ -174,6 +194,7 @@ pub(super) fn into_result(reply: Reply) -> Result<Reply, KeptError> {
             reason: "the keepers' leader has changed".to_owned(),
         },
         Reply::Full => KeptError::Full,
+        Reply::NeedsUpgrade => KeptError::NeedsUpgrade,
         Reply::Refused => KeptError::invalid("the keepers do not allow this process to do that"),
         Reply::Limit(limit) => KeptError::Limit {
             reason: limit.to_string(),
@@ -195,7 +216,7 @@ pub(super) async fn ask(
         .timeout(within)
         .await
     {
-        Ok(reply) => decode(&reply.payload).ok_or_else(KeptError::unexpected),
+        Ok(reply) => Reply::decode(&reply.payload).ok_or_else(KeptError::unexpected),
         Err(SendError::NotSent(error @ (NotSent::Closed(_) | NotSent::TooLarge { .. }))) => {
             Err(error.into())
         }

@@ -3,22 +3,53 @@
 use std::fmt;
 use std::future::IntoFuture;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use rolecast_kept::{ConsumerId, ConsumerSettings, Query};
+use rolecast_kept::{ConsumerId, ConsumerSettings, Start};
 use rolecast_membership::{RoleName, RoleNameError};
 use rolecast_protocol::{Filter, HeaderError};
 use rolecast_queue::BackOff;
 
-use super::KeptError;
-use super::client::{self, checked_role};
+use super::client::checked_role;
+use super::{Admission, KeptError};
 use crate::node::layer::{BoxFuture, Core};
 use crate::{DEFAULT_TIMEOUT, StartWorker, Worker};
+
+/// The first message of a consumer that is [created](Subscribe::start_at) or [rewound](crate::Kept::rewind).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeptStart {
+    /// The oldest one that is still stored.
+    #[default]
+    Oldest,
+    /// The one at this position, or the next one after it.
+    Position(u64),
+    /// The first one that was stored at this time or later, by the keepers' clocks. A time to come counts as [`New`](Self::New).
+    Time(SystemTime),
+    /// The next one that is stored.
+    New,
+}
+
+impl From<KeptStart> for Start {
+    fn from(start: KeptStart) -> Start {
+        match start {
+            KeptStart::Oldest => Start::Position(0),
+            KeptStart::Position(position) => Start::Position(position),
+            KeptStart::Time(time) => {
+                let since_1970 = time
+                    .duration_since(SystemTime::UNIX_EPOCH)
+                    .unwrap_or_default();
+                Start::Time(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX))
+            }
+            KeptStart::New => Start::New,
+        }
+    }
+}
 
 /// A consumer to be created or changed, to be awaited; see [`Kept::consumer`](crate::Kept::consumer).
 ///
 /// It resolves to the name of the queue whose [workers](crate::Node::worker) get the consumer's messages.
-/// A setting that is not given stays as it was.
+/// A setting that is not given stays as it was, and one that is given applies at once, also to the workers that are running.
 /// Dropped before it resolved, the consumer may or may not be changed.
 #[must_use = "nothing happens before this is awaited"]
 pub struct Subscribe {
@@ -27,6 +58,7 @@ pub struct Subscribe {
     name: String,
     filter: Option<Result<Filter, HeaderError>>,
     settings: ConsumerSettings,
+    start: KeptStart,
     timeout: Duration,
 }
 
@@ -72,6 +104,12 @@ macro_rules! consumer_setters {
             self
         }
 
+        /// Sets the first message of the consumer, if it has to be created. One that exists goes on where it was; see [`Kept::rewind`](crate::Kept::rewind).
+        pub fn start_at(mut self, start: KeptStart) -> Self {
+            self.subscribe().start = start;
+            self
+        }
+
         /// Sets how long to wait for the keepers, in place of [`DEFAULT_TIMEOUT`].
         pub fn timeout(mut self, timeout: Duration) -> Self {
             self.subscribe().timeout = timeout;
@@ -88,11 +126,34 @@ impl Subscribe {
             name,
             filter: None,
             settings: ConsumerSettings::default(),
+            start: KeptStart::Oldest,
             timeout: DEFAULT_TIMEOUT,
         }
     }
 
     consumer_setters!();
+
+    /// For a caller that runs the consumer's worker itself.
+    #[doc(hidden)]
+    pub fn into_admission(self) -> Result<Admission, KeptError> {
+        let consumer = ConsumerId {
+            role: checked_role(&self.core, &self.role, crate::Right::Hold)?,
+            name: self.name,
+        };
+        Ok(Admission {
+            core: self.core,
+            queue: consumer.queue().map_err(KeptError::invalid)?,
+            consumer,
+            settings: ConsumerSettings {
+                conditions: self.filter.transpose()?.as_ref().map(conditions_of),
+                ..self.settings
+            },
+            start: self.start,
+            timeout: self.timeout,
+            era: None,
+            is_waiting: false,
+        })
+    }
 
     fn subscribe(&mut self) -> &mut Subscribe {
         self
@@ -105,19 +166,9 @@ impl IntoFuture for Subscribe {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let (role, name) = (
-                checked_role(&self.core, &self.role, crate::Right::Hold)?,
-                self.name,
-            );
-            let consumer = ConsumerId { role, name };
-            let queue = consumer.queue().map_err(KeptError::invalid)?;
-            let settings = ConsumerSettings {
-                conditions: self.filter.transpose()?.as_ref().map(conditions_of),
-                ..self.settings
-            };
-            let query = Query::Subscribe(consumer, settings);
-            client::change(&self.core, &query, self.timeout).await?;
-            Ok(queue)
+            let admission = self.into_admission()?;
+            admission.subscribe().await?;
+            Ok(admission.queue)
         })
     }
 }
@@ -136,6 +187,11 @@ impl<'a> StartWorker<'a> {
     ///
     /// Each consumer gets every message at least once, and its workers compete for them.
     /// A consumer is created with the messages that are still stored, and stays until it is [forgotten](crate::Kept::forget).
+    /// While the worker runs, it creates its consumer again after a [restore](crate::Node::recover_store).
+    ///
+    /// A consumer has one filter. A worker that asks for another one than a live worker logs a warning, and gets no jobs until those workers have gone.
+    /// Meanwhile the messages that match either filter stay stored.
+    ///
     /// The workers of the [default consumer](crate::DEFAULT_CONSUMER) are those of the queue with the role's name.
     pub fn kept_as(self, consumer: impl Into<String>) -> StartKeptWorker<'a> {
         StartKeptWorker {
@@ -171,6 +227,12 @@ impl StartKeptWorker<'_> {
         self
     }
 
+    /// See [`StartWorker::rate_per`].
+    pub fn rate_per(mut self, jobs: u32, period: Duration) -> Self {
+        self.worker = self.worker.rate_per(jobs, period);
+        self
+    }
+
     /// See [`StartWorker::time_limit`].
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.worker = self.worker.time_limit(limit);
@@ -188,8 +250,14 @@ impl<'a> IntoFuture for StartKeptWorker<'a> {
 
     fn into_future(mut self) -> Self::IntoFuture {
         Box::pin(async move {
-            self.worker.queue = Ok(self.subscribe.await?);
-            Ok(self.worker.await?)
+            let mut admission = self.subscribe.into_admission()?;
+            let has_local_rival = admission.has_local_worker().await;
+            self.worker.config.is_gated = !admission.request(has_local_rival).await?;
+            self.worker.queue = Ok(admission.queue.clone());
+            let worker = self.worker.await?;
+            let core = admission.core.clone();
+            core.spawn(admission.maintain(worker.gate()));
+            Ok(worker)
         })
     }
 }

@@ -3,17 +3,17 @@
 //! It asks for none while there is no worker, and otherwise for a few more than the workers are getting through.
 //! Each message that it holds has a counted attempt, which a change of leaders would skip.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rolecast_kept::{Attempted, ConsumerId, Delivery, Kind, Verdict};
-use rolecast_membership::RoleName;
+use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::FailedWorkers;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::message_id;
 use super::thread::{Input, Inputs};
@@ -43,7 +43,7 @@ struct Feed {
     id: ConsumerId,
     queue: RoleName,
     inputs: Inputs,
-    workers: usize,
+    workers: BTreeSet<NodeId>,
     attempts: JoinSet<(Attempted, FailedWorkers)>,
     /// Dropping one recalls the message at that position, unless a worker has it.
     recalls: BTreeMap<u64, oneshot::Sender<()>>,
@@ -75,7 +75,7 @@ pub(super) async fn run(
         id,
         queue,
         inputs,
-        workers: 0,
+        workers: BTreeSet::new(),
         attempts: JoinSet::new(),
         recalls: BTreeMap::new(),
         failed: BTreeMap::new(),
@@ -84,6 +84,9 @@ pub(super) async fn run(
         wanted: 0,
         last_offered: Instant::now(),
     };
+    // The workers that are there come at once, and nothing marks the last one.
+    let mut all_known = std::pin::pin!(sleep(AHEAD));
+    let mut is_reported = false;
     loop {
         feed.adjust();
         let may_grow = feed.attempts.len() >= feed.wanted.max(1)
@@ -91,10 +94,11 @@ pub(super) async fn run(
         let check_at = deadline_in(if may_grow { AHEAD } else { CHECK_INTERVAL });
         tokio::select! {
             biased;
-            Some(change) = workers.next() => match change {
-                HolderChange::Came(_) => feed.workers += 1,
-                HolderChange::Went(_) => feed.workers = feed.workers.saturating_sub(1),
-            },
+            Some(change) = workers.next() => feed.on_worker_change(change),
+            () = &mut all_known, if !is_reported => {
+                is_reported = true;
+                feed.report_workers();
+            }
             command = commands.recv() => match command {
                 Some(FeedCommand::Deliver(all)) => all.into_iter().for_each(|it| feed.offer(it)),
                 Some(FeedCommand::Recall(position)) => drop(feed.recalls.remove(&position)),
@@ -112,6 +116,18 @@ pub(super) async fn run(
 }
 
 impl Feed {
+    fn on_worker_change(&mut self, change: HolderChange) {
+        match change {
+            HolderChange::Came(node) => self.workers.insert(node),
+            HolderChange::Went(node) => self.workers.remove(&node),
+        };
+        self.report_workers();
+    }
+
+    fn report_workers(&self) {
+        (self.inputs).send(Input::Workers(self.id.clone(), self.workers.clone()));
+    }
+
     /// Tells the keeper how many messages are wanted, if that has changed by much.
     fn adjust(&mut self) {
         let (current, before, since) = &mut self.ended;
@@ -124,8 +140,11 @@ impl Feed {
             (*current, *since) = (0, Instant::now());
         }
         let demand = 2 * self.running.load(Ordering::Relaxed) + *current.max(before);
-        let wanted = match self.workers > 0 || self.core.is_startable(&self.queue) {
-            true => demand.clamp(WANTED_MIN.max(2 * self.workers).min(WANTED_MAX), WANTED_MAX),
+        let wanted = match !self.workers.is_empty() || self.core.is_startable(&self.queue) {
+            true => demand.clamp(
+                WANTED_MIN.max(2 * self.workers.len()).min(WANTED_MAX),
+                WANTED_MAX,
+            ),
             false => 0,
         };
         if wanted == 0 {

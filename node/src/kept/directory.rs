@@ -5,13 +5,21 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use rolecast_kept::Disk;
+use rolecast_kept::{Disk, is_scarcity, lacks_descriptors};
 
-/// The most files that stay open.
+/// The most files that stay open, and the fewest that do when descriptors are scarce.
 const OPEN_MAX: usize = 32;
+const OPEN_MIN: usize = 4;
+/// The descriptors that are held only to be given up when the process has no others.
+const SPARES: usize = 8;
+/// The beginning of the name of a folder with a damaged store.
+const DAMAGED: &str = "damaged-";
 
 pub(super) struct Directory {
     path: PathBuf,
+    /// The directory itself.
+    handle: File,
+    spares: Vec<File>,
     /// The open files, each with the number of its last use.
     open: BTreeMap<String, (File, u64)>,
     uses: u64,
@@ -24,12 +32,16 @@ pub(super) struct Lock {
 }
 
 impl Directory {
-    pub(super) fn new(path: PathBuf) -> Self {
-        Directory {
+    pub(super) fn open(path: PathBuf) -> io::Result<Self> {
+        let mut directory = Directory {
+            handle: open_directory(&path)?,
             path,
+            spares: Vec::new(),
             open: BTreeMap::new(),
             uses: 0,
-        }
+        };
+        directory.refill_spares();
+        Ok(directory)
     }
 
     /// Makes the directory if need be, durably, and locks it.
@@ -41,7 +53,7 @@ impl Directory {
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
         builder.recursive(true).create(&path)?;
         for parent in missing.into_iter().filter_map(Path::parent) {
-            sync_directory(parent)?;
+            open_directory(parent)?.sync_all()?;
         }
         Ok(Lock {
             #[cfg(unix)]
@@ -53,17 +65,50 @@ impl Directory {
         })
     }
 
+    fn refill_spares(&mut self) {
+        while self.spares.len() < SPARES
+            && let Ok(spare) = self.handle.try_clone()
+        {
+            self.spares.push(spare);
+        }
+    }
+
+    /// Runs an operation that needs a descriptor. While there is none, it gives up one of its own and tries again.
+    fn with_descriptor<T>(&mut self, operation: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
+        loop {
+            match operation(&self.path) {
+                Err(error) if lacks_descriptors(&error) && self.release_descriptor() => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns false if none can be spared.
+    fn release_descriptor(&mut self) -> bool {
+        if self.open.len() <= OPEN_MIN {
+            return self.spares.pop().is_some();
+        }
+        self.close_oldest();
+        true
+    }
+
+    /// A file that was written is synced before several others are used.
+    fn close_oldest(&mut self) {
+        let oldest = self.open.values().map(|(_, used)| *used).min();
+        self.open.retain(|_, (_, used)| Some(*used) != oldest);
+    }
+
     fn file(&mut self, name: &str) -> io::Result<&File> {
         if !self.open.contains_key(name) {
-            let file = OpenOptions::new()
-                .read(true)
-                .write(true)
-                .open(self.path.join(name))?;
-            // A file that was written is synced before many others are used.
-            let oldest = self.open.values().map(|(_, used)| *used).min();
             if self.open.len() >= OPEN_MAX {
-                self.open.retain(|_, (_, used)| Some(*used) != oldest);
+                self.close_oldest();
             }
+            let file = self.with_descriptor(|path| {
+                OpenOptions::new()
+                    .read(true)
+                    .write(true)
+                    .open(path.join(name))
+            })?;
             self.open.insert(name.to_owned(), (file, 0));
         }
         self.uses += 1;
@@ -76,14 +121,16 @@ impl Directory {
 impl Disk for Directory {
     fn list(&mut self) -> io::Result<Vec<(String, u64)>> {
         let mut files = Vec::new();
-        for entry in fs::read_dir(&self.path)? {
+        for entry in self.with_descriptor(|path| fs::read_dir(path))? {
             let entry = entry?;
-            // The directory may be shared with files that come and go.
-            if let (Ok(name), Ok(metadata)) =
-                (entry.file_name().into_string(), fs::metadata(entry.path()))
-                && metadata.is_file()
-            {
-                files.push((name, metadata.len()));
+            let Ok(name) = entry.file_name().into_string() else {
+                continue;
+            };
+            match fs::metadata(entry.path()) {
+                Ok(metadata) if metadata.is_file() => files.push((name, metadata.len())),
+                Err(error) if is_scarcity(&error) => return Err(error),
+                // The directory may be shared with files that come and go.
+                _ => {}
             }
         }
         files.sort();
@@ -96,15 +143,15 @@ impl Disk for Directory {
         let mut options = OpenOptions::new();
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let mut file = options
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(self.path.join(name))?;
+        options.write(true).create(true).truncate(true);
+        let mut file = self.with_descriptor(|path| options.open(path.join(name)))?;
         for offset in (0..bytes).step_by(ZEROS.len()) {
             file.write_all(&ZEROS[..(bytes - offset).min(ZEROS.len() as u64) as usize])?;
         }
-        file.sync_all()
+        file.sync_all()?;
+        drop(file);
+        self.refill_spares();
+        Ok(())
     }
 
     fn read(&mut self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
@@ -132,7 +179,7 @@ impl Disk for Directory {
 
     fn set_aside(&mut self, names: &[String]) -> io::Result<()> {
         self.open.clear();
-        let mut folders = (1_u32..).map(|number| self.path.join(format!("damaged-{number}")));
+        let mut folders = (1_u32..).map(|number| self.path.join(format!("{DAMAGED}{number}")));
         let folder = folders.find(|it| !it.exists()).expect("there is no end");
         fs::create_dir(&folder)?;
         for name in names {
@@ -140,18 +187,44 @@ impl Disk for Directory {
         }
         tracing::warn!(
             folder = %folder.display(),
-            "the damaged store was moved aside, and the other keepers fill a new one; delete that folder when they have"
+            "the damaged store was moved aside, and the other keepers fill a new one; delete that folder when they have, or it is deleted when the disk is full"
         );
-        sync_directory(&folder)
+        self.with_descriptor(|_| open_directory(&folder))?
+            .sync_all()
+    }
+
+    fn discard_set_aside(&mut self) -> io::Result<bool> {
+        let mut has_discarded = false;
+        for entry in self.with_descriptor(|path| fs::read_dir(path))? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let number = name.to_str().and_then(|name| name.strip_prefix(DAMAGED));
+            let folder = entry.path();
+            // One that cannot be deleted leaves the disk as full as it is.
+            if number.is_some_and(|number| number.parse::<u32>().is_ok())
+                && self
+                    .with_descriptor(|_| fs::remove_dir_all(&folder))
+                    .is_ok()
+            {
+                tracing::warn!(
+                    folder = %folder.display(),
+                    "the disk is full, so the damaged store that was moved aside is deleted"
+                );
+                has_discarded = true;
+            }
+        }
+        Ok(has_discarded)
     }
 
     fn sync_directory(&mut self) -> io::Result<()> {
-        sync_directory(&self.path)
+        self.handle.sync_all()
     }
 
     #[cfg(unix)]
     #[allow(clippy::unnecessary_cast, reason = "the types depend on the system")]
     fn free_bytes(&mut self) -> u64 {
+        // The store asks with every tick.
+        self.refill_spares();
         let usage = nix::sys::statvfs::statvfs(&self.path);
         usage.map_or(u64::MAX, |usage| {
             (usage.blocks_available() as u64).saturating_mul(usage.fragment_size() as u64)
@@ -165,8 +238,8 @@ impl Disk for Directory {
 }
 
 #[cfg(unix)]
-fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
+fn open_directory(path: &Path) -> io::Result<File> {
+    File::open(path)
 }
 
 #[cfg(unix)]
@@ -181,7 +254,7 @@ fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
 
 /// Other systems cannot sync a directory, so no store opens there.
 #[cfg(not(unix))]
-fn sync_directory(_: &Path) -> io::Result<()> {
+fn open_directory(_: &Path) -> io::Result<File> {
     Err(io::ErrorKind::Unsupported.into())
 }
 

@@ -1,6 +1,6 @@
 //! The error of every operation on kept messages.
 
-use rolecast_membership::RoleNameError;
+use rolecast_membership::{RoleName, RoleNameError};
 use rolecast_protocol::HeaderError;
 
 use crate::error::{NotSent, RegisterError};
@@ -29,11 +29,31 @@ pub enum KeptError {
         /// What they wait for.
         reason: String,
     },
-    /// Nothing was stored: a keeper is at its limit, or its disk is full.
+    /// Nothing was stored: a keeper is at its limit, or no majority of the keepers has room on its disks.
     #[error(
         "the store is full: let consumers catch up, purge messages, free space on the keepers' disks, or raise `--store-max`"
     )]
     Full,
+    /// Nothing was stored: the role is at its [limit](crate::Kept::limit).
+    #[error(
+        "{role} is at its limit: let its consumers catch up, purge messages, or raise it with `rolecast kept limit`"
+    )]
+    #[non_exhaustive]
+    RoleFull {
+        /// The role.
+        role: RoleName,
+    },
+    /// Nothing was done: some keeper runs a release that lacks this feature.
+    #[error(
+        "the keepers cannot do that yet: upgrade all of them, and let all run at the same time"
+    )]
+    NeedsUpgrade,
+    /// A [backup](crate::Node::backup_store) could not be written.
+    #[error("{reason}")]
+    Backup {
+        /// What went wrong.
+        reason: String,
+    },
     /// Nothing was done: the store has too many roles, or a role too many consumers or keys.
     #[error("{reason}")]
     Limit {
@@ -49,7 +69,7 @@ pub enum KeptError {
     /// The message's time to live ended before it was taken.
     #[error("it expired before it was taken")]
     Expired,
-    /// The message was purged before it was taken.
+    /// The message was purged or [replaced](crate::KeptMulticast::replace) before it was taken.
     #[error("it was purged before it was taken")]
     Purged,
     /// A consumer has given the message up, and it is a dead letter.

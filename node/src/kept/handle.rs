@@ -1,4 +1,4 @@
-//! [`Kept`]: reading, purging and reviving the messages that a role has on disk.
+//! [`Kept`]: reading, purging, reviving and limiting the messages that a role has on disk.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,7 +14,7 @@ use rolecast_protocol::{Filter, HeaderError};
 use super::client::{self, checked_role};
 use super::consumer::conditions_of;
 use super::sending::checked_name;
-use super::{KeptError, Subscribe, message_id};
+use super::{KeptError, KeptStart, Subscribe, message_id};
 use crate::node::layer::{BoxFuture, Core, header_getter};
 use crate::{DEFAULT_TIMEOUT, Headers, Node};
 
@@ -171,6 +171,44 @@ impl Kept {
         let consumer = ConsumerId { role, name };
         consumer.queue().map_err(KeptError::invalid)?;
         Ok(self.count(&Query::Forget(consumer)).await? > 0)
+    }
+
+    /// Makes the stored messages from a start on wait for a consumer again, its dead letters too; returns how many, or `None` if there is no such consumer.
+    ///
+    /// A message that all consumers have finished is stored only if it was sent with [`history`](crate::KeptChannel::history), or is the newest of its key.
+    /// Dropped before it resolved, the consumer may or may not be rewound.
+    ///
+    /// # Errors
+    /// A name is invalid, or the keepers do not answer.
+    pub async fn rewind(
+        &self,
+        consumer: impl Into<String>,
+        from: KeptStart,
+    ) -> Result<Option<u64>, KeptError> {
+        let consumer = ConsumerId {
+            role: self.role()?,
+            name: consumer.into(),
+        };
+        consumer.queue().map_err(KeptError::invalid)?;
+        let query = Query::Rewind(consumer, from.into());
+        match client::change(&self.core, &query, DEFAULT_TIMEOUT).await? {
+            Reply::Count(count) => Ok(Some(count)),
+            Reply::NoConsumer => Ok(None),
+            _ => Err(KeptError::unexpected()),
+        }
+    }
+
+    /// Limits the role's [bytes](crate::KeptInfo::bytes), or lifts its limit. While it has that many, its sends fail with [`KeptError::RoleFull`], and other roles go on.
+    ///
+    /// No stored message is removed.
+    /// Dropped before it resolved, the limit may or may not be changed.
+    ///
+    /// # Errors
+    /// The role is invalid, this process is restricted, or the keepers do not answer.
+    pub async fn limit(&self, bytes_max: Option<u64>) -> Result<(), KeptError> {
+        client::check_operator(&self.core, "limit a role")?;
+        self.count(&Query::Limit(self.role()?, bytes_max)).await?;
+        Ok(())
     }
 
     pub(super) fn role(&self) -> Result<RoleName, KeptError> {

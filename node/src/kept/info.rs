@@ -32,8 +32,12 @@ pub struct KeptInfo {
     pub waiting: u64,
     /// The dead letters of all consumers.
     pub dead: u64,
+    /// The sum of [`ConsumerInfo::expired`] over its consumers.
+    pub expired: u64,
     /// The size of the messages and results, with their headers.
     pub bytes: u64,
+    /// Its [limit](Kept::limit) for that.
+    pub bytes_max: Option<u64>,
     /// The age of the oldest waiting message.
     pub oldest: Option<Duration>,
     /// The position of the next message.
@@ -54,6 +58,8 @@ pub struct ConsumerInfo {
     pub waiting: u64,
     /// Its dead letters.
     pub dead: u64,
+    /// How many messages have expired while they waited for it, since it was created.
+    pub expired: u64,
     /// The age of the oldest waiting message.
     pub oldest: Option<Duration>,
     /// Which messages it takes.
@@ -98,7 +104,7 @@ pub struct KeeperInfo {
 pub struct StoreRecovery {
     /// The seat whose copy is kept.
     pub seat: u8,
-    /// Whether the store had stopped. If not, only unreadable messages are given up.
+    /// Whether the store had stopped. If not, no readable message is lost.
     pub was_stopped: bool,
     /// The messages in that copy.
     pub messages: u64,
@@ -111,7 +117,7 @@ pub struct StoreRecovery {
 }
 
 impl Kept {
-    /// What the role has on disk; `None` if it has neither messages nor consumers.
+    /// What the role has on disk; `None` if it has no messages, no consumers and no limit.
     ///
     /// Cancel safe.
     ///
@@ -157,7 +163,9 @@ impl Node {
     /// Makes a store go on that has stopped because no majority of its directories is intact, or because the number of seats has changed.
     ///
     /// Every seat needs a running keeper, if only with an empty directory. The best copy is kept, and the others start from it.
-    /// While the store works, this only gives up the messages of which no keeper has an intact copy.
+    /// While the store works, this gives up the messages of which no keeper has an intact copy.
+    ///
+    /// In both cases it begins a new era, so call it after every restore: positions jump ahead, running workers create their consumers again, and finished messages stay five more minutes for those.
     /// Dropped before it resolved, the store may or may not be recovered.
     ///
     /// # Errors
@@ -245,7 +253,9 @@ impl KeptInfo {
             messages: status.messages,
             waiting: status.waiting,
             dead: (status.consumers.iter()).fold(0, |sum, it| it.dead.saturating_add(sum)),
+            expired: (status.consumers.iter()).fold(0, |sum, one| one.expired.saturating_add(sum)),
             bytes: status.bytes,
+            bytes_max: status.bytes_max,
             oldest: status.oldest_ms.map(Duration::from_millis),
             next_position: status.next_position,
             keys: status.keys,
@@ -268,6 +278,7 @@ impl ConsumerInfo {
             name: status.name,
             waiting: status.waiting,
             dead: status.dead,
+            expired: status.expired,
             oldest: status.oldest_ms.map(Duration::from_millis),
             filter: filter.unwrap_or_default(),
             attempts: status.settings.attempts,

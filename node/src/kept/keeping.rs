@@ -155,7 +155,7 @@ impl KeeperTask {
                     task.abort();
                 }
             }
-            Event::Consumer(Output::Send(..) | Output::Reply(..)) => {}
+            Event::Consumer(Output::Send(..) | Output::Reply(..) | Output::Expired(_)) => {}
             Event::Failed => {
                 self.feeds.clear();
                 self.feed_tasks.abort_all();

@@ -102,6 +102,7 @@ struct MessageDraft {
     headers: Draft,
     id: Option<String>,
     key: Option<String>,
+    replaces: bool,
     time_to_live: Duration,
     delay: Duration,
     timeout: Duration,
@@ -114,7 +115,7 @@ macro_rules! draft_setters {
 
         /// Sets the id, of up to 256 bytes. A role stores one message for each id, so sending again is safe.
         ///
-        /// The keepers remember an id for 24 hours, and at most the last 100,000 of all roles.
+        /// The keepers remember an id for 24 hours, and at most 100,000 ids. Beyond that, the role with the most ids loses its oldest, and [`has_evicted_id`](crate::KeptReceipt::has_evicted_id) tells its sender.
         pub fn id(mut self, id: impl Into<String>) -> Self {
             self.draft.id = Some(id.into());
             self
@@ -123,6 +124,12 @@ macro_rules! draft_setters {
         /// Sets the key, of up to 256 bytes. The newest message of each key stays for its whole time to live, and [`Kept::last`](crate::Kept::last) finds it.
         pub fn key(mut self, key: impl Into<String>) -> Self {
             self.draft.key = Some(key.into());
+            self
+        }
+
+        /// Removes the earlier messages with its [key](Self::key), whether or not the consumers have finished with them. A role that serves as a key-value store then holds one value for each key.
+        pub fn replace(mut self) -> Self {
+            self.draft.replaces = true;
             self
         }
 
@@ -274,6 +281,7 @@ impl MessageDraft {
             headers,
             id: None,
             key: None,
+            replaces: false,
             time_to_live,
             delay: Duration::ZERO,
             timeout: DEFAULT_TIMEOUT,
@@ -282,8 +290,9 @@ impl MessageDraft {
 
     async fn store(self, core: &Core, role: RoleName, kind: Kind) -> Result<Placed, KeptError> {
         let (message, deadline) = (self.encode(core, kind)?, deadline_in(self.timeout));
+        let replaces = self.replaces;
         drop(self);
-        store(core, role, message, deadline).await
+        store(core, role, message, replaces, deadline).await
     }
 
     fn encode(&self, core: &Core, kind: Kind) -> Result<Message, KeptError> {
@@ -300,6 +309,11 @@ impl MessageDraft {
                     "the message would expire before it is due: its time to live has to be longer than its delay"
                 }
             }));
+        }
+        if self.replaces && self.key.is_none() {
+            return Err(KeptError::invalid(
+                "a message replaces the earlier ones with its key, and this one has no key",
+            ));
         }
         let properties = Properties {
             origin: core.id(),

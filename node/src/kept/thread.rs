@@ -3,7 +3,7 @@
 //! Whatever arrives during one sync shares the next.
 //! On a simulated disk, a task of the node takes the thread's place.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,29 +15,26 @@ use bytes::Bytes;
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
     Attempted, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Keeper, KeeperStatus, Now, OpenError,
-    Output, Query, QueryId, Reply, TICK, Trouble,
+    Output, Query, QueryId, Reply, TICK, Trouble, is_scarcity,
 };
 use rolecast_membership::{May, Right, RoleName};
 use rolecast_membership::{NodeId, Time};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::directory::{Directory, Lock};
+use super::notices::Notices;
 use crate::Responder;
 use crate::error::StartError;
 use crate::node::layer::Core;
-use crate::runtime::{decode, encode};
+use crate::runtime::decode;
 
 /// The bytes of messages and queries that may wait for the thread, and the overhead of each.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 const INPUT_BYTES: usize = 512;
 /// How much one turn handles.
 const TURN_BYTES: usize = 8 << 20;
-/// The pause before a store on a full disk is opened again.
+/// The pause before a store that lacked space, memory or descriptors is opened again.
 const REOPEN_AFTER: Duration = Duration::from_secs(2);
-/// A trouble is logged once it has lasted this long.
-const LOGGED_AFTER: Duration = Duration::from_secs(5);
-/// How often a keeper without room says so.
-const FULL_LOGGED_EVERY: Duration = Duration::from_secs(600);
 /// How long a sync takes on a simulated disk.
 #[cfg(feature = "simulation")]
 const SIMULATED_SYNC: Duration = Duration::from_millis(1);
@@ -48,7 +45,7 @@ pub(crate) struct OpenStore {
     pub(super) config: Config,
     path: PathBuf,
     keeper: Option<Keeper>,
-    /// Set if the disk was too full to open the store. The node runs without its keeper until there is room.
+    /// Set if space, memory or descriptors were too scarce to open the store. The node runs without its keeper until that is over.
     start_error: Option<io::Error>,
     medium: Medium,
 }
@@ -67,6 +64,7 @@ pub(super) enum Input {
     /// Encoded messages of another keeper.
     Packet(Bytes),
     Query(NodeId, Bytes, Responder),
+    Workers(ConsumerId, BTreeSet<NodeId>),
     Want(ConsumerId, usize),
     Settle(ConsumerId, Vec<Attempted>),
     /// Whether this node has the seat.
@@ -138,7 +136,7 @@ impl OpenStore {
         let time = Time::ZERO;
         match store.reopen(Now { time, wall_ms }) {
             Ok(()) => Ok(store),
-            Err(OpenError::Io(error)) if is_full(&error) => {
+            Err(OpenError::Io(error)) if is_scarcity(&error) => {
                 store.start_error = Some(error);
                 Ok(store)
             }
@@ -149,7 +147,7 @@ impl OpenStore {
     fn reopen(&mut self, now: Now) -> Result<(), OpenError> {
         self.config.seed = self.config.seed.wrapping_add(1);
         let disk: Box<dyn Disk> = match &self.medium {
-            Medium::Files { .. } => Box::new(Directory::new(self.path.clone())),
+            Medium::Files { .. } => Box::new(Directory::open(self.path.clone())?),
             #[cfg(feature = "simulation")]
             Medium::Simulated(disk) => Box::new(disk.clone()),
         };
@@ -179,11 +177,6 @@ fn check_limit(path: &Path, config: &Config) -> Result<(), StartError> {
         return Err(unusable(path, problem));
     }
     Ok(())
-}
-
-fn is_full(error: &io::Error) -> bool {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
 fn unusable(path: &Path, problem: String) -> StartError {
@@ -240,8 +233,7 @@ pub(super) fn spawn(
         failure: None,
         reopen_at: None,
         published_at: Time::ZERO,
-        full_logged_at: None,
-        trouble: None,
+        notices: Notices::default(),
         events,
     };
     if let Some(error) = thread.store.start_error.take() {
@@ -284,9 +276,7 @@ struct KeeperThread {
     failure: Option<String>,
     reopen_at: Option<Time>,
     published_at: Time,
-    full_logged_at: Option<Time>,
-    /// The current trouble, since when it has lasted, and whether it was logged.
-    trouble: Option<(Trouble, Time, bool)>,
+    notices: Notices,
     events: UnboundedSender<Event>,
 }
 
@@ -404,6 +394,7 @@ impl KeeperThread {
                 }
                 None => send_reply(responder, &Reply::Refused),
             },
+            Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
             Input::Want(consumer, count) => keeper.want(&consumer, count),
             Input::Settle(consumer, all) => {
                 all.into_iter().for_each(|it| keeper.settle(&consumer, it));
@@ -422,7 +413,7 @@ impl KeeperThread {
                 other => io::Error::other(other),
             })?;
             self.failure = None;
-            tracing::info!(store = %self.store.path.display(), "the store can be written again");
+            tracing::info!(store = %self.store.path.display(), "the store can be used again");
         }
         if let Some(keeper) = self.store.keeper.as_mut().filter(|_| self.is_seated) {
             keeper.advance(now)?;
@@ -450,6 +441,7 @@ impl KeeperThread {
                         send_reply(responder, &reply);
                     }
                 }
+                Output::Expired(expiry) => self.notices.on_expiry(expiry),
                 other => tell(Event::Consumer(other)),
             }
         }
@@ -458,24 +450,31 @@ impl KeeperThread {
         }
     }
 
-    /// Drops the keeper. Only a store whose disk is full is opened again: after any other error, the disk may not hold what it shows.
+    /// Drops the keeper. The store is opened again only after a lack of space, memory or descriptors: after any other error, the disk may not hold what it shows.
     fn fail(&mut self, error: &io::Error) {
-        let is_full = is_full(error);
-        let failure = match is_full {
-            true => format!(
-                "keeper {} cannot write its store: {error}; it resumes by itself when its disk has room",
-                self.store.config.seat
-            ),
-            false => format!(
-                "keeper {} has stopped, because its store has failed: {error}; check the disk and restart the node",
-                self.store.config.seat
-            ),
+        let seat = self.store.config.seat;
+        let is_passing = is_scarcity(error);
+        let failure = if !is_passing {
+            format!(
+                "keeper {seat} has stopped, because its store has failed: {error}; check the disk and restart the node"
+            )
+        } else if matches!(
+            error.kind(),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+        ) {
+            format!(
+                "keeper {seat} cannot write its store: {error}; it resumes by itself when its disk has room"
+            )
+        } else {
+            format!(
+                "keeper {seat} cannot use its store: {error}; it resumes by itself when that is over"
+            )
         };
         if self.failure.as_ref() != Some(&failure) {
             tracing::error!(store = %self.store.path.display(), "{failure}");
         }
         (self.store.keeper, self.failure) = (None, Some(failure));
-        self.reopen_at = is_full.then(|| self.now().time + REOPEN_AFTER);
+        self.reopen_at = is_passing.then(|| self.now().time + REOPEN_AFTER);
         for responder in std::mem::take(&mut self.responders).into_values() {
             send_reply(responder, &Reply::Unknown);
         }
@@ -513,55 +512,31 @@ impl KeeperThread {
 
     /// Shows the keeper's state to its node, and logs what an operator should know.
     fn publish(&mut self) {
-        let (status, now) = (self.status(), self.now().time);
-        self.published_at = now;
-        let before = self.core.keepers().own().replace(status.clone());
-        let (was_leader, missed) = before.map_or((false, 0), |it| (it.is_leader, it.missing));
-        if status.is_leader && !was_leader {
-            tracing::info!(seat = status.seat, "this node leads the keepers");
+        let status = self.status();
+        self.published_at = self.now().time;
+        if self.store.keeper.is_some() {
+            (self.notices).on_status(&status, &self.store.path, self.published_at);
         }
-        let is_full = self.store.keeper.is_some() && status.room_bytes == 0;
-        let is_logged = |at: Time| now.since(at) < FULL_LOGGED_EVERY;
-        if is_full && !self.full_logged_at.is_some_and(is_logged) {
-            self.full_logged_at = Some(now);
-            tracing::warn!(
-                seat = status.seat,
-                store = %self.store.path.display(),
-                "this keeper is full: free space on its disk, let consumers catch up, or raise `--store-max`"
-            );
-        }
-        if status.missing > 0 && missed == 0 {
-            tracing::warn!(
-                messages = status.missing,
-                "the store lacks intact copies of some messages, and asks the other keepers for them"
-            );
-        }
-        if let Some((_, _, true)) = self
-            .trouble
-            .take_if(|(it, ..)| Some(&*it) != status.trouble.as_ref())
-            && status.trouble.is_none()
-        {
-            tracing::info!(seat = status.seat, "this keeper works again");
-        }
-        if let Some(trouble) = status.trouble.filter(|_| self.store.keeper.is_some()) {
-            let (trouble, since, is_logged) = self.trouble.get_or_insert((trouble, now, false));
-            if now.since(*since) >= LOGGED_AFTER && !std::mem::replace(is_logged, true) {
-                tracing::warn!(seat = status.seat, "this keeper does not work: {trouble}");
-            }
-        }
+        *self.core.keepers().own() = Some(status);
     }
 }
 
 pub(super) fn send_reply(responder: Responder, reply: &Reply) {
     // A client that gets no answer repeats its query.
-    let _ = responder.send_reply(encode(reply));
+    let _ = responder.send_reply(reply.encode());
 }
 
 /// The right that a node lacks for a query about one role, for the log; the keeper refuses the query itself.
 fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Right, &'a RoleName)> {
-    use rolecast_kept::{ConsumerId, Query};
+    use rolecast_kept::{CheckIn, ConsumerId, Query};
     match query {
         Query::Subscribe(ConsumerId { role, .. }, _)
+        | Query::SubscribeFrom(ConsumerId { role, .. }, ..)
+        | Query::CheckIn(CheckIn {
+            consumer: ConsumerId { role, .. },
+            ..
+        })
+        | Query::Rewind(ConsumerId { role, .. }, _)
         | Query::Forget(ConsumerId { role, .. })
         | Query::Purge { role, .. }
         | Query::Revive { role, .. }
@@ -569,6 +544,12 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         | Query::Read(role, _)
         | Query::Dead(role, _) => (!may.hold(role)).then_some((Right::Hold, role)),
         Query::Outcome { role, .. } => (!may.send_to(role)).then_some((Right::Send, role)),
-        Query::Status | Query::Roles { .. } | Query::Store { .. } | Query::Recover { .. } => None,
+        Query::Status
+        | Query::Roles { .. }
+        | Query::Store { .. }
+        | Query::Replace { .. }
+        | Query::Limit(..)
+        | Query::Backup(_)
+        | Query::Recover { .. } => None,
     }
 }

@@ -42,6 +42,14 @@ impl KeptReceipt {
         self.placed.is_duplicate
     }
 
+    /// Whether the keepers have forgotten an earlier [id](crate::KeptMulticast::id) of the role before its time, to make room for this one.
+    ///
+    /// A message that is sent again with such an id is stored twice.
+    #[must_use]
+    pub fn has_evicted_id(&self) -> bool {
+        self.placed.has_evicted_id
+    }
+
     /// Waits until there is a consumer, and every consumer has finished with the message. It waits through any outage of the keepers.
     ///
     /// Cancel safe.
@@ -103,6 +111,12 @@ impl KeptTicket {
     #[must_use]
     pub fn is_duplicate(&self) -> bool {
         self.placed.is_some_and(|placed| placed.is_duplicate)
+    }
+
+    /// See [`KeptReceipt::has_evicted_id`].
+    #[must_use]
+    pub fn has_evicted_id(&self) -> bool {
+        self.placed.is_some_and(|placed| placed.has_evicted_id)
     }
 
     /// Waits for the job's result. Once the keepers have answered, it waits through any outage of theirs.

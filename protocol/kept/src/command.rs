@@ -11,6 +11,19 @@ use serde::{Deserialize, Serialize};
 /// The consumer of kept jobs, and of workers that name none.
 pub const DEFAULT_CONSUMER: &str = "default";
 
+/// The rules by which entries are applied, and the entries that may occur.
+///
+/// A store begins in format 1, and changes with [`Command::Upgrade`] once all its keepers know format 2.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Format {
+    #[default]
+    V1,
+    V2,
+}
+
+/// Conditions on headers, as names and values.
+pub(crate) type Conditions = Vec<(String, String)>;
+
 /// Names a durable subscription to a role.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ConsumerId {
@@ -81,15 +94,33 @@ pub(crate) fn filter_of(conditions: &[(String, String)]) -> Option<Filter> {
     })
 }
 
-/// The store's own time, and the wall clock at that moment.
-///
+/// Whether two filters have the same conditions, in any order.
+pub(crate) fn is_same_filter(one: &[(String, String)], other: &[(String, String)]) -> bool {
+    one.iter().all(|condition| other.contains(condition))
+        && other.iter().all(|condition| one.contains(condition))
+}
+
 /// Which leader has proposed an entry, and when by the store's clock and by the keepers' wall clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stamp {
     /// A random number for each leadership.
     pub(crate) leader: u32,
     pub(crate) now_ms: u64,
+    /// With [`Stamp::DOUBTFUL`], the last reading that was believed.
     pub(crate) wall_ms: u64,
+}
+
+impl Stamp {
+    /// Set in `wall_ms` while the wall clocks show an earlier time than they once did. It puts the stamp far ahead, so the next leader adds no time, whatever its release.
+    pub(crate) const DOUBTFUL: u64 = 1 << 62;
+
+    pub(crate) fn is_doubtful(self) -> bool {
+        self.wall_ms & Self::DOUBTFUL != 0
+    }
+
+    pub(crate) fn believed_wall_ms(self) -> u64 {
+        self.wall_ms & !Self::DOUBTFUL
+    }
 }
 
 /// A change to the state. Variants and fields are a format on disk: only append variants.
@@ -117,6 +148,44 @@ pub(crate) enum Command {
         positions: Range<u64>,
     },
     Forget(ConsumerId),
+    /// Begins format 2. The variants below occur only after it.
+    Upgrade,
+    /// As `Store`, and each message removes the earlier ones with its key.
+    Replace {
+        sender: u64,
+        number: u64,
+    },
+    /// As `Subscribe`. A consumer that it creates gets no message below `first_position`.
+    Configure {
+        consumer: ConsumerId,
+        settings: ConsumerSettings,
+        first_position: u64,
+        /// Whether the filter that it replaces stays in reserve.
+        reserves_filter: bool,
+    },
+    /// Keeps the messages that match a filter for a while, because a worker waits to use it.
+    Reserve(ConsumerId, Conditions),
+    /// Makes the stored messages from a position on wait again.
+    Rewind(ConsumerId, u64),
+    Limit(RoleName, Option<u64>),
+    /// Begins an era in a store that works, since it may have been restored.
+    Renew {
+        nonce: u64,
+        wall_ms: u64,
+    },
+    /// Removes the finished messages that were held since the era began.
+    EndHold,
+}
+
+impl Command {
+    /// Whether it names no position, so that it can be applied after a gap in the log.
+    pub(crate) fn only_adds(&self) -> bool {
+        use Command::{Configure, Limit, Replace, Store, Subscribe, Upgrade};
+        matches!(
+            self,
+            Store { .. } | Replace { .. } | Subscribe(..) | Configure { .. } | Limit(..) | Upgrade
+        )
+    }
 }
 
 /// The end of one attempt.

@@ -32,9 +32,47 @@ pub trait Disk: Send {
     /// Moves damaged files to where an operator finds them.
     fn set_aside(&mut self, names: &[String]) -> io::Result<()>;
 
+    /// Deletes what was set aside, to make room; returns whether there was anything.
+    fn discard_set_aside(&mut self) -> io::Result<bool>;
+
     /// Makes the names of all files durable.
     fn sync_directory(&mut self) -> io::Result<()>;
 
     /// The free space of the file system.
     fn free_bytes(&mut self) -> u64;
+}
+
+/// Whether a failed read says that the data is gone: its file is missing or short, or the device or the file system has found it bad.
+///
+/// Any other error, such as a lack of descriptors, says nothing about the data.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    const EIO: i32 = 5;
+    /// `EBADMSG` and `EUCLEAN`, with which ext4 and XFS report a failed checksum.
+    const BAD_CHECKSUM: [i32; 2] = [74, 117];
+    let is_bad = |code| code == EIO || cfg!(target_os = "linux") && BAD_CHECKSUM.contains(&code);
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
+    ) || error.raw_os_error().is_some_and(is_bad)
+}
+
+/// Whether the file system, or the user's quota on it, has no room.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
+/// Whether an operation has failed for lack of space, memory or descriptors, so that the store can be opened again later.
+#[must_use]
+pub fn is_scarcity(error: &io::Error) -> bool {
+    use io::ErrorKind::{OutOfMemory, WouldBlock};
+    is_full(error) || lacks_descriptors(error) || matches!(error.kind(), OutOfMemory | WouldBlock)
+}
+
+/// Whether the process or the system has too many open files.
+#[must_use]
+pub fn lacks_descriptors(error: &io::Error) -> bool {
+    const ENFILE: i32 = 23;
+    const EMFILE: i32 = 24;
+    matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }

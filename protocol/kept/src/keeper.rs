@@ -9,13 +9,17 @@
 //! So a keeper whose disk hangs sends no heartbeats, and is replaced.
 //! After any error the keeper has to be dropped: what its disk holds is unknown.
 
+mod admission;
+mod clock;
 pub(crate) mod feed;
 mod joining;
 mod leading;
 mod reading;
-mod transfer;
+mod rights;
+mod space;
+pub(crate) mod transfer;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hasher as _;
 use std::io;
 use std::time::Duration;
@@ -34,8 +38,8 @@ use self::transfer::Transfers;
 use crate::canary::planted;
 use crate::command::ConsumerId;
 use crate::disk::Disk;
-use crate::peer::{Body, Envelope, Peer, Peers, Relay, Report};
-use crate::query::{KeeperStatus, Query, Reply, Trouble};
+use crate::peer::{Body, Envelope, Peer, Peers, Relay, Report, format_of};
+use crate::query::{Expiry, KeeperStatus, Query, Reply, Trouble};
 use crate::state::Effect;
 use crate::store::{Group, OpenError, Store};
 
@@ -45,6 +49,8 @@ pub const TICK: Duration = Duration::from_millis(250);
 const ISOLATED_TICKS: u8 = 8;
 /// Messages that the others have not committed after this long may use this keeper's reserve.
 const NEEDED_AFTER: Duration = Duration::from_secs(2);
+
+const NO_ROOM: &str = "it has no room to catch up with the other keepers: free space on its disk, or raise `--store-max`";
 
 /// What a keeper is started with.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +85,7 @@ pub enum Output {
     Send(u8, Envelope),
     /// Answer a query. Each gets one reply.
     Reply(QueryId, Reply),
-    /// Watch for this consumer's workers, and call [`Keeper::want`].
+    /// Watch for this consumer's workers, and call [`Keeper::set_workers`] and [`Keeper::want`].
     Feed(ConsumerId),
     /// Offer these messages to the consumer's workers, and call [`Keeper::settle`] for each.
     Deliver(ConsumerId, Vec<Delivery>),
@@ -87,6 +93,8 @@ pub enum Output {
     Recall(ConsumerId, u64),
     /// Cancel this consumer's attempts, and stop watching: it was removed, or this keeper no longer leads.
     Retire(ConsumerId),
+    /// Tell the operator.
+    Expired(Expiry),
 }
 
 enum Phase {
@@ -222,11 +230,12 @@ impl Keeper {
         self.now = now;
         let is_serving = self.is_serving();
         let reply = match query {
-            _ if !leading::is_allowed(&query, from, may) => Reply::Refused,
+            _ if !rights::is_allowed(&query, from, may) => Reply::Refused,
             Query::Status => Reply::Status(self.status()),
+            Query::Backup(want) if is_serving => self.serve_backup(&want),
             query if is_serving => {
                 let lead = self.lead().expect("it serves");
-                return lead.handle_query(id, may, query);
+                return lead.handle_query(id, from, may, query);
             }
             Query::Recover { is_dry_run } if !self.has_majority() => self.recover(is_dry_run)?,
             _ => match (self.trouble(), &self.phase) {
@@ -244,6 +253,13 @@ impl Keeper {
     pub fn want(&mut self, consumer: &ConsumerId, count: usize) {
         if let Some(mut lead) = self.lead() {
             lead.want(consumer, count);
+        }
+    }
+
+    /// Reports the nodes that have a worker for a consumer.
+    pub fn set_workers(&mut self, consumer: &ConsumerId, nodes: BTreeSet<NodeId>) {
+        if let Some(mut lead) = self.lead() {
+            lead.set_workers(consumer, nodes);
         }
     }
 
@@ -294,8 +310,19 @@ impl Keeper {
     fn tick(&mut self) -> io::Result<()> {
         self.peers.tick();
         self.store.tick();
+        let is_unfit = self.should_leave_the_lead();
+        let leading = self.leading.as_mut();
+        let has_refused = leading.is_some_and(|leading| std::mem::take(&mut leading.has_refused));
+        if is_unfit && has_refused {
+            self.follow_replica();
+            self.vote();
+        }
         if let Phase::Voting(replica) = &mut self.phase {
-            replica.tick(self.rng.random());
+            if is_unfit {
+                replica.tick_without_campaign(self.rng.random());
+            } else {
+                replica.tick(self.rng.random());
+            }
             self.isolated_ticks = match replica.reaches_quorum() {
                 true => 0,
                 false => self.isolated_ticks.saturating_add(1),
@@ -327,6 +354,10 @@ impl Keeper {
     fn accepts(&mut self, envelope: &Envelope) -> bool {
         let (seat, incarnation) = (envelope.seat, Some(envelope.incarnation));
         let is_for_this = envelope.to == Some(self.incarnation);
+        // A keeper that was downgraded would skip the entries that it does not know.
+        if format_of(envelope.incarnation) < self.store.format() {
+            return false;
+        }
         if matches!(envelope.body, Body::Fenced) {
             if is_for_this && !matches!(self.phase, Phase::Comparing(_)) {
                 self.compare_again();
@@ -495,7 +526,7 @@ impl Keeper {
             rng: &mut self.rng,
             outputs: &mut self.outputs,
             now: self.now,
-            seat: self.config.seat,
+            config: self.config,
             is_repair_exhausted: is_exhausted,
         })
     }
@@ -510,6 +541,9 @@ impl Keeper {
 
     fn trouble(&self) -> Option<Trouble> {
         match &self.phase {
+            Phase::Comparing(_) | Phase::Behind if self.transfers.lacks_room() => {
+                Some(Trouble::Stopped(NO_ROOM.to_owned()))
+            }
             Phase::Comparing(comparing) => Some(comparing.trouble.clone()),
             Phase::Behind => Some(Trouble::CatchingUp),
             Phase::Voting(_) if self.is_serving() => None,
@@ -543,20 +577,12 @@ impl Keeper {
     }
 
     fn envelope(&self, seat: u8, body: Body) -> Envelope {
-        let log_bytes_max = match self.phase {
-            Phase::Voting(_) => self
-                .store
-                .log_bytes()
-                .saturating_add(self.store.room_bytes()),
-            // A keeper that is behind holds no sender up.
-            Phase::Comparing(_) | Phase::Behind => u64::MAX,
-        };
         Envelope {
             seat: self.config.seat,
             incarnation: self.incarnation,
             to: self.peers.get(seat).incarnation,
             is_comparing: matches!(self.phase, Phase::Comparing(_)),
-            log_bytes_max,
+            log_bytes_max: self.log_bytes_max(),
             body,
         }
     }

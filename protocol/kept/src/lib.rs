@@ -7,11 +7,17 @@
 //! | --- | --- |
 //! | `message.rs` | a message as it travels and as it lies on disk, and batches of them |
 //! | `query.rs` | the queries of clients, and their replies |
+//! | `supplement.rs` | how replies stay readable for earlier clients |
 //! | `keeper.rs` | one keeper, and the order of its writes and its outputs |
 //! | `keeper/leading.rs`, `keeper/reading.rs` | the leader's answers to queries that change something, and to those that do not |
+//! | `keeper/rights.rs` | which queries a node may make |
+//! | `keeper/clock.rs` | the store's time, and how it outlasts a leader |
+//! | `keeper/space.rs` | whose lack of room stops the sends |
+//! | `keeper/admission.rs` | which workers may take a consumer's messages |
 //! | `keeper/feed.rs` | which message a consumer gets next |
 //! | `keeper/joining.rs` | when a keeper may vote: founding, restarts, lost disks and recovery |
 //! | `keeper/transfer.rs` | how it fetches entries, the state and single messages from another one |
+//! | `backup.rs` | a copy that is fetched in the same way |
 //! | `peer.rs` | the messages between keepers |
 //! | `command.rs` | the entries of the log |
 //! | `state.rs`, `state/` | the replicated state machine: an index of the messages, and each consumer's progress |
@@ -19,6 +25,7 @@
 //! | `disk.rs` | what the store needs of a directory |
 //! | `simulated.rs` | such a directory in memory, with faults, for simulators |
 
+mod backup;
 pub mod canary;
 mod command;
 mod disk;
@@ -30,9 +37,11 @@ mod query;
 pub mod simulated;
 mod state;
 mod store;
+mod supplement;
 
+pub use backup::{Backup, BackupError, BackupProgress};
 pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER};
-pub use disk::Disk;
+pub use disk::{Disk, is_scarcity, lacks_descriptors};
 pub use keeper::feed::{Attempted, Delivery, Verdict};
 pub use keeper::{Config, Keeper, Now, Output, QueryId, TICK};
 pub use message::{
@@ -41,8 +50,8 @@ pub use message::{
 };
 pub use peer::Envelope;
 pub use query::{
-    ConsumerStatus, DeadLetter, Found, KeeperStatus, Limit, Outcome, Page, Query, Recovery, Reply,
-    RoleStatus, Stored, Trouble,
+    CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, KeeperStatus, Limit, Outcome, Page, Query,
+    Recovery, Reply, RoleStatus, Start, Stored, Trouble,
 };
 pub use state::{ID_WINDOW, IDS_MAX};
 pub use store::{BYTES_MIN, OpenError};

@@ -5,6 +5,7 @@ use rolecast_membership::Time;
 use rolecast_quorum::{LogIndex, SEATS_MAX, StateMachine, Terms};
 use serde::{Deserialize, Serialize};
 
+use crate::command::Format;
 use crate::message::Message;
 use crate::state::SlotId;
 use crate::state::pieces::Piece;
@@ -13,16 +14,19 @@ use crate::store::{Group, Marks};
 /// A keeper that is silent for this many ticks is unreachable.
 const SILENT_TICKS: u16 = 6;
 
+/// The upper half of the incarnation of a keeper that knows format 2. An envelope has no other place for that, since release `59d13e95` would misread it.
+const KNOWS_FORMAT_2: u64 = 0x524b_7632;
+
 /// A message from one keeper to another. Any may be lost, delayed, repeated or reordered.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Envelope {
     pub(crate) seat: u8,
-    /// A random number that the sender draws whenever it begins to compare its store with the others.
+    /// A random number that the sender draws whenever it begins to compare its store with the others; see [`incarnation_of`].
     pub(crate) incarnation: u64,
     /// The receiver's, as far as the sender knows. What is meant for another incarnation is ignored.
     pub(crate) to: Option<u64>,
     pub(crate) is_comparing: bool,
-    /// The size of the log up to which the sender has room for new messages.
+    /// The size of the log up to which the sender has room for new messages; see `keeper/space.rs`.
     pub(crate) log_bytes_max: u64,
     pub(crate) body: Body,
 }
@@ -128,6 +132,20 @@ pub(crate) enum Part {
     Nothing,
 }
 
+/// An incarnation that shows which format this release knows.
+pub(crate) fn incarnation_of(random: u32) -> u64 {
+    KNOWS_FORMAT_2 << 32 | u64::from(random)
+}
+
+/// The latest format that the keeper with this incarnation knows.
+pub(crate) fn format_of(incarnation: u64) -> Format {
+    if incarnation >> 32 == KNOWS_FORMAT_2 {
+        Format::V2
+    } else {
+        Format::V1
+    }
+}
+
 impl Report {
     /// Whether its directory has ever taken part in an election, or holds anything.
     pub(crate) fn is_used(&self) -> bool {
@@ -184,6 +202,19 @@ impl Peers {
     pub(crate) fn wall_clocks(&self, now: Time) -> impl Iterator<Item = u64> {
         let readings = self.0.iter().filter_map(|peer| peer.wall_clock);
         readings.map(move |(ms, at)| ms.saturating_add(now.since(at).as_millis() as u64))
+    }
+
+    /// The latest format that all keepers are known to know.
+    pub(crate) fn common_format(&self, seats: u8) -> Format {
+        let incarnations = self
+            .reports()
+            .filter_map(|(seat, _)| self.get(seat).incarnation);
+        let later = incarnations.filter(|incarnation| format_of(*incarnation) == Format::V2);
+        if later.count() + 1 >= usize::from(seats) {
+            Format::V2
+        } else {
+            Format::V1
+        }
     }
 
     /// The reachable keepers, with their seats.

@@ -11,6 +11,8 @@ use crate::command::{ConsumerId, ConsumerSettings};
 use crate::message::Message;
 
 /// A client's query. Only the leader answers, except where a variant says otherwise.
+///
+/// Only append variants: a keeper replies with [`Reply::Refused`] to one that it does not know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// Any keeper replies with [`Reply::Status`].
@@ -74,14 +76,73 @@ pub enum Query {
         /// Only roles that sort after this one.
         after: Option<RoleName>,
     },
-    /// Makes a stopped store go on with what is left. The keeper with the best copy replies with [`Reply::Recovery`], and the others name it.
+    /// Makes a stopped store go on with what is left, and begins an era in one that works. The keeper with the best copy replies with [`Reply::Recovery`], and the others name it.
     Recover {
         /// Whether to change nothing.
         is_dry_run: bool,
     },
+    /// As `Store`, and each message removes the earlier ones with its key.
+    Replace {
+        /// See [`sender_id`](crate::sender_id).
+        sender: u64,
+        /// The number of the batch, in one sequence with those of `Store`.
+        number: u64,
+        /// See [`BatchBuilder`](crate::BatchBuilder).
+        batch: Bytes,
+    },
+    /// As `Subscribe`, with the start of a consumer that it creates.
+    SubscribeFrom(ConsumerId, ConsumerSettings, Start),
+    /// A worker starts, or is still there; the reply is [`Reply::Admitted`] or [`Reply::Wait`].
+    CheckIn(CheckIn),
+    /// Makes stored messages wait for a consumer again; the reply is [`Reply::Count`] or [`Reply::NoConsumer`].
+    Rewind(ConsumerId, Start),
+    /// Sets or lifts a role's limit in bytes; the reply is [`Reply::Count`].
+    Limit(RoleName, Option<u64>),
+    /// The next step of a [`Backup`](crate::Backup); the reply is [`Reply::Backup`].
+    Backup(Bytes),
 }
 
-/// A keeper's reply.
+impl Query {
+    /// Whether the keepers of release `59d13e95` know it.
+    #[must_use]
+    pub fn is_in_first_format(&self) -> bool {
+        use Query::{Backup, CheckIn, Limit, Replace, Rewind, SubscribeFrom};
+        !matches!(
+            self,
+            Replace { .. } | SubscribeFrom(..) | CheckIn(_) | Rewind(..) | Limit(..) | Backup(_)
+        )
+    }
+}
+
+/// The first message of a consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Start {
+    /// The one at this position, or the next one after it.
+    Position(u64),
+    /// The first one that was stored at this time or later, in milliseconds since 1970.
+    Time(u64),
+    /// The next one that is stored.
+    New,
+}
+
+/// What a worker asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckIn {
+    /// Its consumer.
+    pub consumer: ConsumerId,
+    /// The settings that it has given.
+    pub settings: ConsumerSettings,
+    /// Where the consumer starts if it has to be created.
+    pub start: Start,
+    /// The era in which the worker was last admitted, if it ever was.
+    pub era: Option<u64>,
+    /// Whether it gets no jobs at the moment.
+    pub is_waiting: bool,
+    /// Whether its own node has a worker with another filter, as a gateway may.
+    pub has_local_rival: bool,
+}
+
+/// A keeper's reply; see [`Reply::encode`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Nothing was done: the keeper in this seat may be able to answer.
@@ -116,6 +177,16 @@ pub enum Reply {
     Recovery(Recovery),
     /// As `Full`, but some messages of the batch were stored before with their ids: the position of each, in order.
     FullWithRepeats(Vec<Option<u64>>),
+    /// Nothing was done: the query needs format 2, and some keeper does not know that.
+    NeedsUpgrade,
+    /// The worker may take jobs. This is the store's era.
+    Admitted(u64),
+    /// The worker has to wait for those with another filter to go. Its messages stay stored.
+    Wait,
+    /// Nothing was done.
+    NoConsumer,
+    /// A part of a [`Backup`](crate::Backup).
+    Backup(Bytes),
 }
 
 /// What became of one message of a batch, or of several in a row.
@@ -127,6 +198,8 @@ pub enum Stored {
     Duplicate(u64),
     /// It was not stored.
     Refused(Limit),
+    /// As `At`, and the id of each has evicted an id of its role before its time.
+    Evicting(Range<u64>),
 }
 
 /// A table that is full.
@@ -141,6 +214,14 @@ pub enum Limit {
     /// See the text.
     #[error("a role has at most 100,000 keys: purge some, or let them expire")]
     Keys,
+    /// See the text.
+    #[error("the role is at its limit in bytes")]
+    Bytes,
+    /// See the text.
+    #[error(
+        "workers with eight other filters already wait for this consumer: give each filter a consumer of its own"
+    )]
+    Filters,
 }
 
 /// Part of a list.
@@ -219,6 +300,9 @@ pub struct RoleStatus {
     pub keys: u64,
     /// The consumers, by name.
     pub consumers: Vec<ConsumerStatus>,
+    /// Its limit for `bytes`. It travels in the supplement of the reply.
+    #[serde(skip)]
+    pub bytes_max: Option<u64>,
 }
 
 /// One consumer's progress.
@@ -234,6 +318,20 @@ pub struct ConsumerStatus {
     pub oldest_ms: Option<u64>,
     /// Its settings.
     pub settings: ConsumerSettings,
+    /// How many messages have expired while they waited for it. It travels in the supplement of the reply.
+    #[serde(skip)]
+    pub expired: u64,
+}
+
+/// Messages that have expired before they were processed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Expiry {
+    /// Their role.
+    pub role: RoleName,
+    /// The consumer for which they waited; `None` if the role had none.
+    pub consumer: Option<String>,
+    /// Their number.
+    pub count: u64,
 }
 
 /// One keeper's own state.
@@ -280,7 +378,7 @@ pub enum Trouble {
     Busy,
     /// It is fetching an intact copy of the message.
     Unreadable,
-    /// Its driver has stopped it, for this reason.
+    /// Anything else, in words.
     Stopped(String),
 }
 

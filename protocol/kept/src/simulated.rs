@@ -42,6 +42,8 @@ pub struct Directory {
     pub is_copy_on_write: bool,
     /// The error with which a share of all operations fails, without any effect.
     pub scarcity: Option<Scarcity>,
+    /// The file of which every read fails with `EIO`.
+    pub unreadable_file: Option<String>,
     /// Whether syncs hang. Only the driver of a simulated node looks at this.
     pub is_stalled: bool,
     /// The size of the damaged stores that were moved aside.
@@ -99,6 +101,7 @@ impl SimDisk {
             capacity: u64::MAX,
             is_copy_on_write: false,
             scarcity: None,
+            unreadable_file: None,
             is_stalled: false,
             set_aside_bytes: 0,
             counts: Counts::default(),
@@ -299,6 +302,9 @@ impl Disk for SimDisk {
     fn read(&mut self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let (mut all, offset) = (self.lock(), offset as usize);
         all.begin_operation()?;
+        if all.unreadable_file.as_deref() == Some(name) {
+            return Err(io::Error::from_raw_os_error(5));
+        }
         let bytes = all.file(name)?.cache.get(offset..offset + buffer.len());
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -362,6 +368,12 @@ impl Disk for SimDisk {
             all.change_name(Some(name), None);
         }
         Ok(())
+    }
+
+    fn discard_set_aside(&mut self) -> io::Result<bool> {
+        let mut all = self.lock();
+        all.begin_operation()?;
+        Ok(std::mem::take(&mut all.set_aside_bytes) > 0)
     }
 
     fn sync_directory(&mut self) -> io::Result<()> {

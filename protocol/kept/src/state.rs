@@ -6,12 +6,15 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `role.rs` | one role's messages and consumers |
-//! | `slots.rs`, `ranges.rs` | its index, and sets of positions |
+//! | `consumer.rs` | one consumer's settings and progress |
+//! | `slots.rs`, `keys.rs`, `ranges.rs` | a role's indexes, and sets of positions |
 //! | `repeats.rs` | deduplication |
 //! | `pieces.rs` | the state in pieces, for checkpoints and for other keepers |
 
+pub(crate) mod consumer;
+mod keys;
 pub(crate) mod pieces;
-mod ranges;
+pub(crate) mod ranges;
 mod repeats;
 pub(crate) mod role;
 pub(crate) mod slots;
@@ -22,15 +25,20 @@ use std::ops::Range;
 use rolecast_membership::RoleName;
 use serde::{Deserialize, Serialize};
 
+use self::consumer::{Consumer, RESERVED_MS};
 pub use self::repeats::{ID_WINDOW, IDS_MAX};
-use self::repeats::{KnownId, LastBatch, Repeats};
-use self::role::{Consumer, End, Role, Table};
+use self::repeats::{KnownId, LastBatch, Repeats, SHARED};
+use self::role::{Earlier, End, Role, Table};
 use self::slots::Slot;
-use crate::command::{self, Command, ConsumerId, Next, Settled, Stamp};
+use crate::command::{
+    self, Command, Conditions, ConsumerId, ConsumerSettings, Format, Next, Settled, Stamp,
+};
 use crate::message::{self, Item, Kind};
-use crate::query::{Limit, Stored};
+use crate::query::{Expiry, Limit, Stored};
 
 const ROLES_MAX: usize = 10_000;
+/// How long finished messages stay after a recovery, for the consumers that their workers create again.
+const HOLD_MS: u64 = 5 * 60 * 1_000;
 const LEADERS_MAX: usize = 64;
 /// The most messages that one entry removes, so that a keeper stays responsive.
 pub(crate) const REMOVED_MAX: usize = 50_000;
@@ -38,6 +46,8 @@ pub(crate) const REMOVED_MAX: usize = 50_000;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub(crate) head: Head,
+    pub(crate) format: Format,
+    pub(crate) era: Era,
     pub(crate) roles: BTreeMap<RoleName, Role>,
     repeats: Repeats,
 }
@@ -52,6 +62,26 @@ pub(crate) struct Head {
     last_forgotten: u64,
     /// The last leaders, each after the `log_bytes` before its first entry.
     leaders: Vec<(u64, u32)>,
+}
+
+/// What the last recovery has begun. Format 1 has only the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Era {
+    /// Tells the eras of one group of keepers apart.
+    pub(crate) nonce: u64,
+    /// All messages of this era lie at this position or above, and all others below.
+    pub(crate) first_position: u64,
+    pub(crate) hold: Hold,
+}
+
+/// Whether finished messages stay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Hold {
+    #[default]
+    Over,
+    /// The time begins with the next entry, since the store may have been down for long.
+    Beginning,
+    Until(u64),
 }
 
 /// Names a message or a result.
@@ -69,6 +99,8 @@ pub(crate) enum Effect {
     /// The sender has moved on to a later batch.
     Outdated,
     Count(u64),
+    /// How many messages and results were removed, and who had not finished them.
+    Expired(u64, Vec<Expiry>),
     Limit(Limit),
 }
 
@@ -103,19 +135,40 @@ impl State {
         };
         self.repeats.forget_old(self.head.stamp.now_ms);
         let address = address + (entry.len() - body.len()) as u64;
+        let effect = self.execute(command, body, address);
+        if self.era.hold == Hold::Beginning {
+            self.era.hold = Hold::Until(self.head.stamp.now_ms.saturating_add(HOLD_MS));
+        }
+        effect
+    }
+
+    /// `address` is that of the body.
+    fn execute(&mut self, command: Command, body: &[u8], address: u64) -> Effect {
         Effect::Count(match command {
-            Command::Store { sender, number } => return self.store(sender, number, body, address),
-            Command::Subscribe(id, settings) => {
-                let role = self.role_or_new(&id.role);
-                let done = role.and_then(|role| role.subscribe(&id.name, settings));
-                return done.map_or_else(Effect::Limit, |()| Effect::Count(1));
+            Command::Store { sender, number } => {
+                let earlier = match self.format {
+                    Format::V1 => Earlier::Untracked,
+                    Format::V2 => Earlier::Tracked,
+                };
+                return self.store(sender, number, body, address, earlier);
             }
+            Command::Replace { sender, number } => {
+                return self.store(sender, number, body, address, Earlier::Removed);
+            }
+            Command::Subscribe(id, settings) => return self.configure(&id, settings, 0, false),
+            Command::Configure {
+                consumer,
+                settings,
+                first_position,
+                reserves_filter,
+            } => return self.configure(&consumer, settings, first_position, reserves_filter),
+            Command::Reserve(id, conditions) => return self.reserve(&id, conditions),
             Command::Begin(id, positions) => self.change(&id.role, |role| {
                 positions.iter().for_each(|at| role.begin(&id.name, *at));
                 0
             }),
             Command::Settle(id, settled) => self.settle(&id, settled, body.len(), address),
-            Command::Expire => self.expire(),
+            Command::Expire => return self.expire(),
             Command::Purge(role, ranges) => self.change(&role, |role| purge(role, &ranges)),
             Command::GiveUp(role, positions) => {
                 self.change(&role, |role| give_up(role, &positions))
@@ -125,8 +178,67 @@ impl State {
                 consumer,
                 positions,
             } => self.change(&role, |role| role.revive(consumer.as_deref(), &positions)),
+            Command::Rewind(id, from) => self.change(&id.role, |role| role.rewind(&id.name, from)),
             Command::Forget(id) => self.change(&id.role, |role| role.forget(&id.name).into()),
+            Command::Limit(role, bytes_max) => {
+                let done = self
+                    .role_or_new(&role)
+                    .map(|role| role.bytes_max = bytes_max);
+                return done.map_or_else(Effect::Limit, |()| Effect::Count(1));
+            }
+            Command::Upgrade => {
+                self.format = Format::V2;
+                0
+            }
+            Command::Renew { nonce, wall_ms } => {
+                self.begin_era(nonce, wall_ms);
+                0
+            }
+            Command::EndHold => {
+                self.era.hold = Hold::Over;
+                self.roles.values_mut().for_each(Role::end_hold);
+                0
+            }
         })
+    }
+
+    /// Creates a consumer, or changes its settings.
+    fn configure(
+        &mut self,
+        id: &ConsumerId,
+        newer: ConsumerSettings,
+        first_position: u64,
+        reserves_filter: bool,
+    ) -> Effect {
+        let format = self.format;
+        let until_ms = self.head.stamp.now_ms.saturating_add(RESERVED_MS);
+        let role = self.role_or_new(&id.role);
+        let consumer = match role.and_then(|role| role.consumer_or_new(&id.name, first_position)) {
+            Ok(consumer) => consumer,
+            Err(limit) => return Effect::Limit(limit),
+        };
+        let former = consumer.conditions().to_vec();
+        let mut settings = consumer.settings.updated(newer);
+        if format == Format::V2 {
+            // This tells it from a consumer that only a job has created.
+            consumer.unreserve(settings.conditions.get_or_insert_default());
+        }
+        consumer.configure(settings);
+        if reserves_filter {
+            consumer.reserve(former, until_ms);
+        }
+        Effect::Count(1)
+    }
+
+    fn reserve(&mut self, id: &ConsumerId, conditions: Conditions) -> Effect {
+        let until_ms = self.head.stamp.now_ms.saturating_add(RESERVED_MS);
+        let role = self.roles.get_mut(&id.role);
+        let consumer = role.and_then(|role| role.consumers.get_mut(&id.name));
+        if consumer.is_none_or(|consumer| consumer.reserve(conditions, until_ms)) {
+            Effect::Count(1)
+        } else {
+            Effect::Limit(Limit::Filters)
+        }
     }
 
     /// Whether this state includes an entry that follows an earlier state of the same log.
@@ -144,14 +256,24 @@ impl State {
         self.roles.get_mut(role).map_or(0, change)
     }
 
-    fn store(&mut self, sender: u64, number: u64, batch: &[u8], address: u64) -> Effect {
+    fn store(
+        &mut self,
+        sender: u64,
+        number: u64,
+        batch: &[u8],
+        address: u64,
+        earlier: Earlier,
+    ) -> Effect {
         if let Some(repeated) = self.repeated(sender, number) {
             return repeated;
         }
         let mut outcomes = Vec::new();
         for item in message::items(batch) {
-            match (self.store_one(&item, address), outcomes.last_mut()) {
-                (Stored::At(next), Some(Stored::At(run))) if run.end == next.start => {
+            match (self.store_one(&item, address, earlier), outcomes.last_mut()) {
+                (Stored::At(next), Some(Stored::At(run)))
+                | (Stored::Evicting(next), Some(Stored::Evicting(run)))
+                    if run.end == next.start =>
+                {
                     run.end = next.end;
                 }
                 (outcome, _) => outcomes.push(outcome),
@@ -181,7 +303,7 @@ impl State {
         self.repeats.position_of(&Repeats::hash(&item.role, id))
     }
 
-    fn store_one(&mut self, item: &Item<'_>, batch_address: u64) -> Stored {
+    fn store_one(&mut self, item: &Item<'_>, batch_address: u64, earlier: Earlier) -> Stored {
         let (properties, stored_ms) = (&item.properties, self.head.stamp.now_ms);
         let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
         if let Some(position) = hash.and_then(|hash| self.repeats.position_of(&hash)) {
@@ -196,29 +318,40 @@ impl State {
             is_history: properties.kind == Kind::History,
         };
         let role = self.role_or_new(&item.role);
-        let position = match role.and_then(|role| role.store(properties, slot)) {
+        let position = match role.and_then(|role| role.store(properties, slot, earlier)) {
             Ok(position) => position,
             Err(limit) => return Stored::Refused(limit),
         };
-        if let Some(hash) = hash {
-            self.repeats.add_id(KnownId {
-                hash,
-                position,
-                stored_ms,
-            });
+        let positions = position..position.saturating_add(1);
+        let Some(hash) = hash else {
+            return Stored::At(positions);
+        };
+        let id = KnownId {
+            hash,
+            position,
+            stored_ms,
+        };
+        if self.format == Format::V1 {
+            self.repeats.add_id(SHARED, id);
+        } else if self.repeats.add_id(Repeats::owner_of(&item.role), id) {
+            return Stored::Evicting(positions);
         }
-        Stored::At(position..position.saturating_add(1))
+        Stored::At(positions)
     }
 
-    /// At the limit, a role without messages and consumers makes room. Its positions are not used again.
+    /// At the limit, the roles that hold nothing make room. Their positions are not used again.
     fn role_or_new(&mut self, name: &RoleName) -> Result<&mut Role, Limit> {
         if self.roles.len() >= ROLES_MAX && !self.roles.contains_key(name) {
             let last = &mut self.head.last_forgotten;
             self.roles.retain(|_, role| {
-                if role.is_empty() {
+                let is_forgotten = match self.format {
+                    Format::V1 => role.is_empty(),
+                    Format::V2 => role.is_idle_queue(),
+                };
+                if is_forgotten {
                     *last = role.next_position.max(*last);
                 }
-                !role.is_empty()
+                !is_forgotten
             });
             if self.roles.len() >= ROLES_MAX {
                 return Err(Limit::Roles);
@@ -226,7 +359,10 @@ impl State {
         }
         let first = self.head.last_forgotten.saturating_add(1);
         let entry = self.roles.entry(name.clone());
-        Ok(entry.or_insert_with(|| Role::starting_at(first)))
+        Ok(entry.or_insert_with(|| Role {
+            is_holding: self.era.hold != Hold::Over,
+            ..Role::starting_at(first)
+        }))
     }
 
     fn settle(&mut self, id: &ConsumerId, all: Vec<Settled>, body: usize, address: u64) -> u64 {
@@ -246,25 +382,47 @@ impl State {
         })
     }
 
-    fn expire(&mut self) -> u64 {
-        let (now_ms, mut left) = (self.head.stamp.now_ms, REMOVED_MAX);
-        for role in self.roles.values_mut() {
-            for table in [Table::Messages, Table::Results] {
-                let expired: Vec<u64> = role.table(table).expired(now_ms).take(left).collect();
-                left -= expired.len();
-                for position in expired {
-                    match table {
-                        Table::Messages => drop(role.evict(position, End::Expired)),
-                        Table::Results => drop(role.results.remove(position)),
+    fn expire(&mut self) -> Effect {
+        let now_ms = self.head.stamp.now_ms;
+        let mut left = REMOVED_MAX;
+        let mut expiries = Vec::new();
+        for (name, role) in &mut self.roles {
+            for consumer in role.consumers.values_mut() {
+                (consumer.reserved).retain(|reserved| reserved.until_ms > now_ms);
+            }
+            let messages: Vec<u64> = role.messages.expired(now_ms).take(left).collect();
+            left -= messages.len();
+            if !messages.is_empty() {
+                for (consumer, count) in role.expire(&messages) {
+                    let own = consumer
+                        .as_ref()
+                        .and_then(|name| role.consumers.get_mut(name));
+                    if let Some(own) = own.filter(|_| self.format == Format::V2) {
+                        own.expired = own.expired.saturating_add(count);
                     }
+                    expiries.push(Expiry {
+                        role: name.clone(),
+                        consumer,
+                        count,
+                    });
                 }
             }
+            let results: Vec<u64> = role.results.expired(now_ms).take(left).collect();
+            left -= results.len();
+            for position in results {
+                role.results.remove(position);
+            }
         }
-        (REMOVED_MAX - left) as u64
+        Effect::Expired((REMOVED_MAX - left) as u64, expiries)
     }
 
     /// Whether anything has outlived its time to live.
     pub(crate) fn has_expired(&mut self, now_ms: u64) -> bool {
+        let consumers = self.roles.values().flat_map(|role| role.consumers.values());
+        let mut reserved = consumers.flat_map(|consumer| &consumer.reserved);
+        if reserved.any(|reserved| reserved.until_ms <= now_ms) {
+            return true;
+        }
         let roles = self.roles.values_mut();
         let mut tables = roles.flat_map(|role| [&mut role.messages, &mut role.results]);
         tables.any(|slots| {
@@ -305,12 +463,27 @@ impl State {
         };
         for role in self.roles.values() {
             size.messages += role.messages.count();
-            size.bytes += role.messages.bytes() + role.results.bytes();
+            size.bytes += role.bytes();
             size.checkpoint_bytes += role.checkpoint_bytes();
             size.missing += role.messages.missing() + role.results.missing();
             size.missing_bytes += role.messages.missing_bytes() + role.results.missing_bytes();
         }
         size
+    }
+
+    /// Goes on after a recovery. The store may have lost entries, and with them positions and consumers.
+    pub(crate) fn begin_era(&mut self, nonce: u64, wall_ms: u64) {
+        self.skip_positions(wall_ms);
+        if self.format == Format::V2 {
+            self.era = Era {
+                nonce,
+                first_position: self.head.last_forgotten.saturating_add(1),
+                hold: Hold::Beginning,
+            };
+            for role in self.roles.values_mut() {
+                role.is_holding = true;
+            }
+        }
     }
 
     /// Makes all roles continue above the positions that lost entries may have given out: at the wall clock's microseconds.

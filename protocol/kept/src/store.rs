@@ -9,11 +9,13 @@
 //! | `journal.rs` | frames and records, and how damage differs from a torn write |
 //! | `anchor.rs` | the file that names the current checkpoint |
 //! | `opening.rs` | creating a store, reading it back, and salvaging a damaged one |
+//! | `messages.rs` | reading single messages, and keeping those that are unreadable |
 //! | `cleaning.rs` | checkpoints, and how space is bounded and reused |
 
 mod anchor;
 mod cleaning;
 mod journal;
+mod messages;
 mod opening;
 mod segments;
 
@@ -28,9 +30,10 @@ use self::anchor::Anchor;
 use self::cleaning::Cleaner;
 pub(crate) use self::cleaning::INDEX_BYTES;
 use self::journal::{Journal, kind};
-use crate::message::Message;
-use crate::state::slots::MISSING;
-use crate::state::{Effect, SlotId, State};
+use self::messages::Unreadable;
+use crate::command::{self, Command, Format};
+use crate::disk::is_damage;
+use crate::state::{Effect, State};
 
 /// The smallest limit for the size of a store.
 pub const BYTES_MIN: u64 = 4 << 20;
@@ -108,6 +111,7 @@ struct Recent {
 pub(crate) struct Store {
     journal: Journal,
     anchor: Anchor,
+    anchor_file: &'static str,
     bytes_max: u64,
     pub(crate) state: State,
     commit_index: LogIndex,
@@ -121,6 +125,7 @@ pub(crate) struct Store {
     /// While this is set, nothing is written, and the state is what could be salvaged.
     damage: Option<Damage>,
     cleaner: Cleaner,
+    unreadable: Unreadable,
 }
 
 impl Store {
@@ -145,6 +150,11 @@ impl Store {
 
     pub(crate) fn damage(&self) -> Option<&Damage> {
         self.damage.as_ref()
+    }
+
+    /// The format that a keeper has to know to read this directory.
+    pub(crate) fn format(&self) -> Format {
+        self.anchor.format
     }
 
     /// The entries after the commit index.
@@ -226,6 +236,7 @@ impl Store {
 
     fn sync(&mut self) -> io::Result<()> {
         if self.is_dirty() {
+            self.raise_format()?;
             self.written = self.marks();
             self.journal.push(kind::MARKS, &[], &encode(&self.written));
             self.journal.flush()?;
@@ -233,7 +244,20 @@ impl Store {
         Ok(())
     }
 
-    /// The committed entries after an index, up to about `bytes_max`; `None` if they are not in the log any more.
+    /// Names format 2 in the anchor before the log needs it: an earlier release would skip the entries that it does not know.
+    fn raise_format(&mut self) -> io::Result<()> {
+        let is_upgrade =
+            |entry: &Bytes| matches!(command::decode(entry), Some((_, Command::Upgrade, _)));
+        if self.anchor.format == Format::V1
+            && (self.state.format == Format::V2 || self.tail().any(is_upgrade))
+        {
+            self.anchor.format = Format::V2;
+            (self.anchor).write(&mut *self.journal.segments.disk, self.anchor_file)?;
+        }
+        Ok(())
+    }
+
+    /// The committed entries after an index, up to about `bytes_max`; `None` if they are not in the log any more, or cannot be read.
     pub(crate) fn entries_after(
         &mut self,
         index: LogIndex,
@@ -243,11 +267,13 @@ impl Store {
         let first = (self.recent.len() as u64).checked_sub(behind)?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for recent in self.recent.range(first as usize..) {
-            let entry = self.journal.read(recent.address, recent.bytes as usize);
-            let Some(entry) = entry.filter(|entry| crc32fast::hash(entry) == recent.checksum)
-            else {
-                self.cleaner.on_bad_read();
-                return None;
+            let entry = match self.journal.read(recent.address, recent.bytes as usize) {
+                Ok(entry) if crc32fast::hash(&entry) == recent.checksum => entry,
+                Err(error) if !is_damage(&error) => return None,
+                _ => {
+                    self.cleaner.on_bad_read();
+                    return None;
+                }
             };
             bytes += entry.len() + 32;
             entries.push(entry.into());
@@ -258,31 +284,19 @@ impl Store {
         Some(entries)
     }
 
-    /// Reads and verifies a message. One that is damaged counts as missing from then on.
-    pub(crate) fn read(&mut self, id: &SlotId) -> Option<Message> {
-        let slot = self.state.slot(id).filter(|slot| slot.address != MISSING)?;
-        let bytes = self.journal.read(slot.address, slot.bytes as usize);
-        let message = bytes.and_then(|bytes| Bytes::from(bytes).try_into().ok());
-        if message.is_none() {
-            self.state.relocate(id, MISSING);
-            self.cleaner.on_bad_read();
+    /// Commits the entries that follow the commit index; returns false if the disk is full.
+    ///
+    /// The tail beyond them stays, since this keeper may have acknowledged it. If it is from a leader that was replaced, it never has the best rank.
+    pub(crate) fn learn(&mut self, entries: &[Bytes]) -> io::Result<bool> {
+        let rest: Vec<Bytes> = self.tail().skip(entries.len()).cloned().collect();
+        let index = self.commit_index;
+        let last_learned = index + entries.len() as u64;
+        if !self.make_room_for(index, entries.iter().chain(&rest), last_learned)? {
+            return Ok(false);
         }
-        message
-    }
-
-    /// Writes another keeper's copy of a message that is missing here; returns false if there is no room for it.
-    pub(crate) fn repair(&mut self, id: &SlotId, message: &Message) -> io::Result<bool> {
-        let bytes = message.as_bytes();
-        let slot = self.state.slot(id);
-        let fits =
-            slot.is_some_and(|slot| (slot.address, slot.bytes as usize) == (MISSING, bytes.len()));
-        if fits {
-            if !self.make_room_beside_a_cycle(bytes.len() as u64)? {
-                return Ok(false);
-            }
-            let address = self.journal.push(kind::COPY, &[], bytes);
-            self.state.relocate(id, address);
-            self.cleaner.on_repaired(bytes.len() as u64);
+        self.set_tail(entries.iter().chain(&rest));
+        for _ in entries {
+            self.commit_next();
         }
         Ok(true)
     }

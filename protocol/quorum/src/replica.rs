@@ -406,13 +406,22 @@ impl<M: StateMachine> Replica<M> {
 
     /// Advances the election timer, sends heartbeats, and retransmits.
     pub fn tick(&mut self, random: u64) {
+        self.advance_timers(random, true);
+    }
+
+    /// As [`tick`](Self::tick), for a voter that leaves the lead to the others.
+    pub fn tick_without_campaign(&mut self, random: u64) {
+        self.advance_timers(random, false);
+    }
+
+    fn advance_timers(&mut self, random: u64, may_campaign: bool) {
         let role_kind = match self.role {
             RaftRole::Follower => RoleKind::Follower,
             RaftRole::Candidate(_) => RoleKind::Candidate,
             RaftRole::Leader(_) => RoleKind::Leader,
         };
         let (heartbeat, should_campaign) = self.election.tick(self.term, role_kind, random);
-        if should_campaign {
+        if should_campaign && may_campaign {
             self.campaign();
         }
         // A campaign has changed the term.

@@ -15,9 +15,9 @@ use rolecast_quorum::{LogIndex, SEATS_MAX};
 
 use super::Output;
 use super::leading::{Lead, Proposal, message_id};
-use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
+use crate::command::{Command, Conditions, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
 use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
-use crate::state::role::NO_REASON;
+use crate::state::consumer::NO_REASON;
 use crate::store::Store;
 
 const DEFAULT_ATTEMPTS: u32 = 3;
@@ -27,7 +27,7 @@ const DELIVERED_BYTES_MAX: usize = 32 << 20;
 /// How many messages one turn looks at for one consumer, and how many bytes it reads or writes.
 const TURN_MESSAGES: usize = 4_096;
 const TURN_BYTES: usize = 1 << 20;
-/// The pause before a damaged message is read again.
+/// The pause before an unreadable message is read again.
 const UNREADABLE_PAUSE_MS: u64 = 500;
 const REASON_BYTES_MAX: usize = 1_024;
 
@@ -44,7 +44,7 @@ pub struct Delivery {
     pub left_ms: u64,
     /// The message.
     pub message: Message,
-    /// A number for the group of keepers, and one that is larger for each later leader of that group.
+    /// A number for the store's era, and one that is larger for each later leader in that era.
     pub fence: (u64, u64),
 }
 
@@ -80,8 +80,12 @@ pub(super) struct Feed {
     /// The last index of the log when it was created.
     since: LogIndex,
     wanted: usize,
-    /// Every pending message below this position is in `later` or in `taken`.
+    /// Every pending message below this position is in `later` or in `taken`, or waits for a filter in reserve.
     cursor: u64,
+    /// The filters in reserve, as of the last selection.
+    reserved: BTreeSet<Conditions>,
+    /// The position after the last message that waits for one of them. An in-order consumer looks no further back.
+    reserved_until: u64,
     /// The messages that are not due yet, by that time.
     later: BTreeSet<(u64, u64)>,
     taken: BTreeMap<u64, Taken>,
@@ -165,12 +169,12 @@ impl Lead<'_> {
 
     pub(super) fn on_begun(&mut self, id: ConsumerId, fetched: Vec<Fetched>) {
         let (now_ms, mut deliveries) = (self.now_ms(), Vec::new());
-        let (term, own) = (self.leading.term, self.store.membership());
+        let term = self.leading.term;
         let leadership = term
             .number
             .saturating_mul(SEATS_MAX.into())
             .saturating_add(term.voter as u64);
-        let fence = (own.map_or(0, |own| own.group.nonce), leadership);
+        let fence = (self.era(), leadership);
         let feed = self.leading.feeds.get_mut(&id);
         let (Some(feed), Some((role, consumer))) = (feed, self.store.state.consumer(&id)) else {
             return;
@@ -299,10 +303,21 @@ impl Lead<'_> {
     pub(super) fn start_over(&mut self, role: &RoleName) {
         let feeds = self.leading.feeds.iter_mut();
         for (_, feed) in feeds.filter(|(id, _)| id.role == *role) {
-            (feed.cursor, feed.later) = Default::default();
+            feed.start_over();
         }
         self.recall(Some(role));
         self.leading.changed.insert(role.clone());
+    }
+
+    /// Ends the feeds of the queues that the state has forgotten to make room for other roles.
+    pub(super) fn retire_orphans(&mut self) {
+        self.leading.feeds.retain(|id, _| {
+            let exists = self.store.state.consumer(id).is_some();
+            if !exists {
+                self.outputs.push_back(Output::Retire(id.clone()));
+            }
+            exists
+        });
     }
 
     /// Recalls what was selected under a consumer's former settings.
@@ -338,9 +353,31 @@ impl Feed {
         index > self.since
     }
 
+    fn start_over(&mut self) {
+        self.cursor = 0;
+        self.reserved_until = 0;
+        self.later.clear();
+    }
+
+    /// Looks at all messages again if a filter has left the reserve.
+    fn follow_reserve(&mut self, id: &ConsumerId, store: &Store) {
+        let Some((_, consumer)) = store.state.consumer(id) else {
+            return;
+        };
+        let reserved = consumer.reserved.iter();
+        let reserved = reserved.map(|one| one.conditions.clone()).collect();
+        if !std::mem::replace(&mut self.reserved, reserved).is_subset(&self.reserved) {
+            self.start_over();
+        }
+    }
+
     /// Reads the messages that are due, as many as are wanted. Those that the filter leaves out are settled at once.
     fn select(&mut self, id: &ConsumerId, store: &mut Store, now_ms: u64) -> Selection {
-        let (mut selection, mut read_bytes, mut in_order_from) = (Selection::default(), 0, 0);
+        self.follow_reserve(id, store);
+        let mut selection = Selection::default();
+        let mut read_bytes = 0;
+        let first_in_order = self.reserved_until;
+        let mut in_order_from = first_in_order;
         for _ in 0..TURN_MESSAGES {
             let Some((role, consumer)) = store.state.consumer(id) else {
                 return selection;
@@ -385,7 +422,7 @@ impl Feed {
             let due_ms = slot.due_ms.max(retry_ms);
             let message = (due_ms <= now_ms).then(|| store.read(&message_id(&id.role, position)));
             let due_ms = match message {
-                Some(Some(message)) => {
+                Some(Ok(message)) => {
                     read_bytes += message.as_bytes().len();
                     self.take(id, store, Fetched(position, message), &mut selection);
                     match read_bytes < TURN_BYTES {
@@ -393,7 +430,7 @@ impl Feed {
                         false => break,
                     }
                 }
-                Some(None) => now_ms + UNREADABLE_PAUSE_MS,
+                Some(Err(_)) => now_ms + UNREADABLE_PAUSE_MS,
                 None => due_ms,
             };
             if is_in_order {
@@ -403,7 +440,8 @@ impl Feed {
             self.later.insert((due_ms, position));
         }
         // In order, the next turn would look at the same messages until their ends are committed.
-        selection.is_unfinished = in_order_from == 0;
+        selection.is_unfinished =
+            in_order_from == first_in_order || self.reserved_until > first_in_order;
         selection
     }
 
@@ -415,8 +453,14 @@ impl Feed {
         selection: &mut Selection,
     ) {
         let (position, message) = (fetched.0, &fetched.1);
-        let filter = store.state.consumer(id).map(|(_, it)| &it.filter);
-        let is_wanted = filter.is_none_or(|it| it.is_empty() || it.accepts(&message.headers()));
+        let Some((_, consumer)) = store.state.consumer(id) else {
+            return;
+        };
+        let is_wanted = consumer.filter.is_empty() || consumer.filter.accepts(&message.headers());
+        if !is_wanted && consumer.reserves(&message.headers()) {
+            self.reserved_until = self.reserved_until.max(position + 1);
+            return;
+        }
         let taken = Taken {
             bytes: if is_wanted {
                 message.as_bytes().len()

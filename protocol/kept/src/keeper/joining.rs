@@ -15,7 +15,7 @@ use rolecast_quorum::{LogIndex, Term};
 
 use super::{Keeper, Phase};
 use crate::canary::planted;
-use crate::peer::{Report, Standing};
+use crate::peer::{Report, Standing, incarnation_of};
 use crate::query::{Recovery, Reply, Trouble};
 use crate::store::{Group, Membership};
 
@@ -44,7 +44,7 @@ impl Keeper {
             trouble: Trouble::Absent(self.other_seats().collect()),
         });
         self.follow_replica();
-        self.incarnation = self.rng.random();
+        self.incarnation = incarnation_of(self.rng.random());
         self.peers.forget_reports();
         self.transfers.cancel();
         self.tick_at = self.now.time;
@@ -230,7 +230,11 @@ impl Keeper {
             state.apply(entry, 0);
         }
         let (size, stamp) = (state.size(), state.head.stamp);
-        let is_complete = best.group.is_some_and(|group| {
+        let is_backup = self
+            .store
+            .membership()
+            .is_some_and(|own| own.seat.is_none());
+        let is_complete = best.group.filter(|_| !is_backup).is_some_and(|group| {
             let reports = answers.reports.iter();
             let intact = reports
                 .filter(|(_, it)| it.standing == Standing::Resized && it.group == best.group);
@@ -242,7 +246,8 @@ impl Keeper {
             messages: size.messages,
             unreadable: size.missing,
             has_gaps: matches!(own.standing, Standing::Damaged { .. }),
-            lost_since_ms: (!is_complete).then(|| self.now.wall_ms.saturating_sub(stamp.wall_ms)),
+            lost_since_ms: (!is_complete)
+                .then(|| self.now.wall_ms.saturating_sub(stamp.believed_wall_ms())),
         };
         if !is_dry_run {
             let era = groups.iter().map(|group| group.era).max();
@@ -252,9 +257,13 @@ impl Keeper {
                 nonce: self.rng.random(),
                 seats: self.config.seats,
             };
+            let format = (self.peers.common_format(self.config.seats)).max(self.store.format());
             self.compare_again();
-            let (seat, skips_at) = (Some(seat), (!is_complete).then_some(self.now.wall_ms));
-            self.store.refound(Membership { group, seat }, skips_at)?;
+            let membership = Membership {
+                group,
+                seat: Some(seat),
+            };
+            self.store.refound(membership, format, self.now.wall_ms)?;
         }
         Ok(Reply::Recovery(recovery))
     }

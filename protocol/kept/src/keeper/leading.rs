@@ -3,64 +3,93 @@
 //! It serves only once it has applied all that earlier leaders may have committed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::Hasher as _;
 use std::io;
 use std::ops::Range;
-use std::time::Duration;
 
 use bytes::Bytes;
+use rand::RngExt as _;
 use rand::rngs::ChaCha8Rng;
-use rolecast_membership::{INTERNAL_PREFIX, May, NodeId, RoleName, Time};
+use rolecast_membership::{May, NodeId, RoleName, Time};
 use rolecast_quorum::{Entry, LogIndex, Replica, Term};
+use siphasher::sip::SipHasher13;
 
+use super::admission::Roster;
+use super::clock::Clock;
 use super::feed::{Feed, Fetched};
 use super::reading::Reads;
 use super::transfer::missing_after;
-use super::{Now, Output, QueryId, store_log};
-use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Stamp, filter_of};
-use crate::message::{self, is_valid_batch};
+use super::{Config, Now, Output, QueryId, store_log};
+use crate::command::{self, Command, ConsumerId, Format, filter_of};
+use crate::message;
 use crate::peer::{Peers, Relay};
-use crate::query::{Query, Recovery, Reply, Trouble};
+use crate::query::{Query, Recovery, Reply, Start, Trouble};
 use crate::state::role::Table;
-use crate::state::{Effect, REMOVED_MAX, SlotId};
+use crate::state::{Effect, Hold, REMOVED_MAX, SlotId};
 use crate::store::{INDEX_BYTES, Store};
 
 /// How much one step of a purge reads to compare headers.
 const PURGE_READ_BYTES: usize = 4 << 20;
-/// How old a peer's report may be when it is read, after a slow network and a stalled disk.
-const REPORT_AGE_MS_MAX: u64 = 10_000;
 
 /// The state that only a leader has.
 pub(super) struct Leading {
     pub(super) term: Term,
     /// What it stamps its entries with.
-    id: u32,
+    pub(super) id: u32,
     /// Its last index when it began to lead.
     ready_at: LogIndex,
-    /// The store's time at a moment of the monotonic clock, once the leader serves.
-    origin: Option<(Time, u64)>,
+    /// `None` until that is committed.
+    pub(super) clock: Option<Clock>,
+    /// Whether [`Command::Upgrade`] waits for its commit. No query is served meanwhile, so each one is judged by the format of its entry.
+    is_upgrading: bool,
     /// The entries that were applied since the last turn.
     pub(super) applied: Vec<(LogIndex, Effect)>,
     proposals: BTreeMap<LogIndex, Proposal>,
-    is_expiring: bool,
+    /// Whether one of the entries that no query has asked for waits for its commit.
+    is_tidying: bool,
+    /// Whether it has refused a batch for lack of room since the last tick.
+    pub(super) has_refused: bool,
     /// The roles whose feeds and waiting queries have to be looked at.
     pub(super) changed: BTreeSet<RoleName>,
     /// When a message is due next, in the store's time.
     pub(super) due_ms: Option<u64>,
     pub(super) feeds: BTreeMap<ConsumerId, Feed>,
+    pub(super) rosters: BTreeMap<ConsumerId, Roster>,
     pub(super) reads: Reads,
 }
 
 /// What follows when an entry is committed.
 pub(super) enum Proposal {
-    Store(QueryId, BTreeSet<RoleName>),
+    Store {
+        id: QueryId,
+        roles: BTreeSet<RoleName>,
+        replaces: bool,
+    },
     /// A change after which the role's feeds start over. A purge has the positions that are left.
     Change(QueryId, RoleName, Option<Range<u64>>),
-    Reconfigure(QueryId, ConsumerId),
+    Configure {
+        id: QueryId,
+        consumer: ConsumerId,
+        is_changed: bool,
+        reply: Reply,
+    },
+    /// A change that concerns no feed.
+    Reply(QueryId, Reply),
     Forget(QueryId, ConsumerId),
     GiveUp(QueryId, RoleName, Recovery),
-    Expire,
+    Renew(QueryId, Recovery),
+    Upgrade,
+    Tidy,
     Begin(ConsumerId, Vec<Fetched>),
     Settle(ConsumerId, Vec<u64>),
+}
+
+/// A batch of messages, with its sender's name for it.
+struct Batch {
+    sender: u64,
+    number: u64,
+    bytes: Bytes,
+    replaces: bool,
 }
 
 /// A leader, with the parts of its keeper that it works on.
@@ -72,7 +101,7 @@ pub(super) struct Lead<'a> {
     pub(super) rng: &'a mut ChaCha8Rng,
     pub(super) outputs: &'a mut VecDeque<Output>,
     pub(super) now: Now,
-    pub(super) seat: u8,
+    pub(super) config: Config,
     pub(super) is_repair_exhausted: bool,
 }
 
@@ -82,36 +111,40 @@ impl Leading {
             term,
             id,
             ready_at: last_index,
-            origin: None,
+            clock: None,
+            is_upgrading: false,
             applied: Vec::new(),
             proposals: BTreeMap::new(),
-            is_expiring: false,
+            is_tidying: false,
+            has_refused: false,
             changed: BTreeSet::new(),
             due_ms: None,
             feeds: BTreeMap::new(),
+            rosters: BTreeMap::new(),
             reads: Reads::default(),
         }
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.origin.is_some()
+        self.clock.is_some() && !self.is_upgrading
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        let (time, origin_ms) = self.origin?;
+        let clock = self.clock?;
         if !self.changed.is_empty() || !self.applied.is_empty() {
-            return Some(time);
+            return Some(clock.time_of(0));
         }
-        let after_ms = self.due_ms?.saturating_sub(origin_ms);
-        Some(time + Duration::from_millis(after_ms.min(1 << 42)))
+        Some(clock.time_of(self.due_ms?))
     }
 
     /// Ends all that this leader has begun.
     pub(super) fn resign(self, outputs: &mut VecDeque<Output>) {
         for proposal in self.proposals.into_values() {
-            if let Proposal::Store(id, _)
+            if let Proposal::Store { id, .. }
             | Proposal::Change(id, ..)
-            | Proposal::Reconfigure(id, _)
+            | Proposal::Configure { id, .. }
+            | Proposal::Reply(id, _)
+            | Proposal::Renew(id, _)
             | Proposal::Forget(id, _)
             | Proposal::GiveUp(id, ..) = proposal
             {
@@ -125,25 +158,46 @@ impl Leading {
 }
 
 impl Lead<'_> {
-    pub(super) fn handle_query(mut self, id: QueryId, may: &May, query: Query) -> io::Result<()> {
+    pub(super) fn handle_query(
+        mut self,
+        id: QueryId,
+        from: NodeId,
+        may: &May,
+        query: Query,
+    ) -> io::Result<()> {
         let change = |role: &RoleName| Proposal::Change(id, role.clone(), None);
+        let replaces = matches!(query, Query::Replace { .. });
         let reply = match query {
+            _ if self.store.state.format == Format::V1 && !query.is_in_first_format() => {
+                Some(Reply::NeedsUpgrade)
+            }
             Query::Store {
                 sender,
                 number,
-                batch,
-            } => self.store_batch(id, sender, number, &batch)?,
-            Query::Subscribe(consumer, settings) => {
-                let before = self
-                    .store
-                    .state
-                    .consumer(&consumer)
-                    .map(|(_, it)| &it.settings);
-                let proposal = match before.is_some_and(|it| it.updated(settings.clone()) != *it) {
-                    true => Proposal::Reconfigure(id, consumer.clone()),
-                    false => change(&consumer.role),
+                batch: bytes,
+            }
+            | Query::Replace {
+                sender,
+                number,
+                batch: bytes,
+            } => {
+                let batch = Batch {
+                    sender,
+                    number,
+                    bytes,
+                    replaces,
                 };
-                self.change(&Command::Subscribe(consumer, settings), proposal)?
+                self.store_batch(id, from, &batch)?
+            }
+            Query::Subscribe(consumer, settings) => self.subscribe(id, consumer, settings, None)?,
+            Query::SubscribeFrom(consumer, settings, start) => {
+                self.subscribe(id, consumer, settings, Some(start))?
+            }
+            Query::CheckIn(query) => self.check_in(id, from, query)?,
+            Query::Rewind(consumer, start) => self.rewind(id, consumer, start)?,
+            Query::Limit(role, bytes_max) => {
+                let proposal = Proposal::Reply(id, Reply::Count(1));
+                self.change(&Command::Limit(role, bytes_max), proposal)?
             }
             Query::Forget(consumer) => {
                 let proposal = Proposal::Forget(id, consumer.clone());
@@ -168,7 +222,7 @@ impl Lead<'_> {
                 older_ms,
                 conditions,
             } => self.purge(id, role, positions, older_ms, &conditions)?,
-            Query::Recover { is_dry_run } => self.give_up_unreadable(id, is_dry_run)?,
+            Query::Recover { is_dry_run } => self.recover(id, is_dry_run)?,
             read => self.leading.reads.add(id, may, read),
         };
         self.outputs
@@ -180,39 +234,102 @@ impl Lead<'_> {
     fn store_batch(
         &mut self,
         id: QueryId,
-        sender: u64,
-        number: u64,
-        batch: &Bytes,
+        from: NodeId,
+        batch: &Batch,
     ) -> io::Result<Option<Reply>> {
-        if let Some(repeated) = self.store.state.repeated(sender, number) {
+        let number = batch.number;
+        let sender = self.bound_sender(from, batch.sender);
+        // The first attempt may have been stored before the upgrade.
+        let state = &self.store.state;
+        let repeated = (state.repeated(sender, number)).or_else(|| {
+            let unbound = state.repeated(batch.sender, number);
+            unbound.filter(|effect| *effect != Effect::Outdated)
+        });
+        if let Some(repeated) = repeated {
             return Ok(Some(reply_to(repeated)));
         }
-        let (mut roles, mut cost) = (BTreeSet::new(), batch.len() as u64);
-        for item in message::items(batch) {
+        let mut roles = BTreeSet::new();
+        let mut cost = batch.bytes.len() as u64;
+        for item in message::items(&batch.bytes) {
             cost += INDEX_BYTES;
             roles.insert(item.role);
         }
-        let until = self.store.log_bytes().saturating_add(cost);
-        let group = self.store.membership().map(|own| own.group);
-        let is_full = self.peers.reports().any(|(seat, report)| {
-            report.group == group && self.peers.get(seat).log_bytes_max < until
-        });
-        if is_full || !self.store.admit(cost)? {
-            let known = message::items(batch).map(|item| self.store.state.position_of(&item));
-            let known: Vec<Option<u64>> = known.collect();
-            return Ok(Some(match known.iter().any(Option::is_some) {
-                true => Reply::FullWithRepeats(known),
-                false => Reply::Full,
+        if !self.have_peers_room(cost) || !self.store.admit(cost)? {
+            self.leading.has_refused = true;
+            let items = message::items(&batch.bytes);
+            let known: Vec<_> = items
+                .map(|item| self.store.state.position_of(&item))
+                .collect();
+            return Ok(Some(if known.iter().any(Option::is_some) {
+                Reply::FullWithRepeats(known)
+            } else {
+                Reply::Full
             }));
         }
-        let command = Command::Store { sender, number };
-        let is_taken = self.propose(&command, batch, Proposal::Store(id, roles))?;
+        let replaces = batch.replaces;
+        let command = if replaces {
+            Command::Replace { sender, number }
+        } else {
+            Command::Store { sender, number }
+        };
+        let proposal = Proposal::Store {
+            id,
+            roles,
+            replaces,
+        };
+        let is_taken = self.propose(&command, &batch.bytes, proposal)?;
         Ok((!is_taken).then_some(Reply::Unavailable(Trouble::Busy)))
     }
 
-    fn change(&mut self, command: &Command, proposal: Proposal) -> io::Result<Option<Reply>> {
+    /// The name under which a sender's batches are counted. It depends on the node that the query came from, so no node can use up another one's numbers.
+    ///
+    /// The key is known only to keepers. In format 1, the next leader might not bind the name, and would store a repeated batch twice.
+    fn bound_sender(&self, from: NodeId, claimed: u64) -> u64 {
+        if self.store.state.format == Format::V1 {
+            return claimed;
+        }
+        let key = self.store.membership().map_or(0, |own| own.group.id);
+        let mut hasher = SipHasher13::new_with_keys(key, 0);
+        hasher.write(from.as_bytes());
+        hasher.write(&claimed.to_le_bytes());
+        hasher.finish()
+    }
+
+    pub(super) fn change(
+        &mut self,
+        command: &Command,
+        proposal: Proposal,
+    ) -> io::Result<Option<Reply>> {
         let is_taken = self.propose(command, &[], proposal)?;
         Ok((!is_taken).then_some(Reply::Unavailable(Trouble::Busy)))
+    }
+
+    fn rewind(
+        &mut self,
+        id: QueryId,
+        consumer: ConsumerId,
+        start: Start,
+    ) -> io::Result<Option<Reply>> {
+        if self.store.state.consumer(&consumer).is_none() {
+            return Ok(Some(Reply::NoConsumer));
+        }
+        let position = self.position_of(&consumer.role, start);
+        let proposal = Proposal::Change(id, consumer.role.clone(), None);
+        self.change(&Command::Rewind(consumer, position), proposal)
+    }
+
+    /// The position of a role that a start stands for, by what is committed.
+    pub(super) fn position_of(&self, role: &RoleName, start: Start) -> u64 {
+        match (start, self.store.state.roles.get(role)) {
+            (Start::Position(position), _) => position,
+            (_, None) => 0,
+            (Start::New, Some(role)) => role.next_position,
+            (Start::Time(wall_ms), Some(role)) => {
+                let since_ms = self.store_time_of(wall_ms);
+                let first = (role.messages.from(0)).find(|(_, slot)| slot.stored_ms >= since_ms);
+                first.map_or(role.next_position, |(position, _)| position)
+            }
+        }
     }
 
     /// Chooses the first messages of a purge, by what is committed.
@@ -247,8 +364,9 @@ impl Lead<'_> {
         for position in candidates.into_iter().take(REMOVED_MAX) {
             let before = std::mem::replace(&mut left.start, position + 1);
             if !filter.is_empty() {
-                let Some(message) = self.store.read(&message_id(&name, position)) else {
-                    return Ok(Some(Reply::Unavailable(Trouble::Unreadable)));
+                let message = match self.store.read(&message_id(&name, position)) {
+                    Ok(message) => message,
+                    Err(trouble) => return Ok(Some(Reply::Unavailable(trouble))),
                 };
                 read_bytes += message.as_bytes().len() + 256;
                 if !filter.accepts(&message.headers()) {
@@ -273,13 +391,15 @@ impl Lead<'_> {
     }
 
     /// While the store works, a recovery removes the messages that no keeper can read, a role at a time.
-    fn give_up_unreadable(&mut self, id: QueryId, is_dry_run: bool) -> io::Result<Option<Reply>> {
+    ///
+    /// When there are none, it begins an era: copies of the files work at once, and no keeper can tell that they were restored.
+    fn recover(&mut self, id: QueryId, is_dry_run: bool) -> io::Result<Option<Reply>> {
         let size = self.store.state.size();
         if size.missing > 0 && !self.is_repair_exhausted {
             return Ok(Some(Reply::Unavailable(Trouble::CatchingUp)));
         }
         let recovery = Recovery {
-            seat: self.seat,
+            seat: self.config.seat,
             was_stopped: false,
             messages: size.messages,
             unreadable: size.missing,
@@ -287,12 +407,18 @@ impl Lead<'_> {
             lost_since_ms: None,
         };
         let ids = missing_after(&self.store.state, None);
-        let Some(role) = ids
-            .first()
-            .map(|id| id.role.clone())
-            .filter(|_| !is_dry_run)
-        else {
+        if is_dry_run {
             return Ok(Some(Reply::Recovery(recovery)));
+        }
+        let Some(role) = ids.first().map(|id| id.role.clone()) else {
+            if self.store.state.format == Format::V1 {
+                return Ok(Some(Reply::Recovery(recovery)));
+            }
+            let command = Command::Renew {
+                nonce: self.rng.random(),
+                wall_ms: self.now.wall_ms,
+            };
+            return self.change(&command, Proposal::Renew(id, recovery));
         };
         let positions = ids
             .iter()
@@ -309,15 +435,14 @@ impl Lead<'_> {
         body: &[u8],
         proposal: Proposal,
     ) -> io::Result<bool> {
-        let stamp = Stamp {
-            leader: self.leading.id,
-            now_ms: self.now_ms(),
-            wall_ms: self.wall_ms().end,
-        };
+        let stamp = self.stamp();
         let entry = command::encode(stamp, command, body);
         let is_taken = self.store.make_room(entry.len() as u64)?
             && self.replica.append([Entry::Command(entry)]) == 1;
         if is_taken {
+            if let Some(clock) = &mut self.leading.clock {
+                clock.on_proposed(stamp);
+            }
             self.leading
                 .proposals
                 .insert(self.replica.last_index(), proposal);
@@ -329,35 +454,59 @@ impl Lead<'_> {
     }
 
     pub(super) fn tick(&mut self) -> io::Result<()> {
-        if self.leading.is_ready() {
-            self.leading
-                .changed
-                .extend(self.store.state.roles.keys().cloned());
-            self.expire()?;
+        if !self.leading.is_ready() {
+            return Ok(());
         }
+        let roles = self.store.state.roles.keys();
+        self.leading.changed.extend(roles.cloned());
+        self.retire_orphans();
+        self.forget_old_visits();
+        if self.store.state.format < self.peers.common_format(self.config.seats) {
+            self.leading.is_upgrading = self.propose(&Command::Upgrade, &[], Proposal::Upgrade)?;
+        }
+        self.tidy()
+    }
+
+    /// Proposes the next entry that the passing of time calls for.
+    fn tidy(&mut self) -> io::Result<()> {
+        if self.leading.is_tidying {
+            return Ok(());
+        }
+        let now_ms = self.now_ms();
+        let is_hold_over = match self.store.state.era.hold {
+            Hold::Over | Hold::Beginning => false,
+            Hold::Until(until_ms) => until_ms <= now_ms || self.is_hold_in_the_way(),
+        };
+        let command = if is_hold_over {
+            Command::EndHold
+        } else if self.store.state.has_expired(now_ms)
+            || self.store.state.era.hold == Hold::Beginning
+            || self.needs_stamp()
+        {
+            Command::Expire
+        } else {
+            return Ok(());
+        };
+        self.leading.is_tidying = self.propose(&command, &[], Proposal::Tidy)?;
         Ok(())
     }
 
-    fn expire(&mut self) -> io::Result<()> {
-        let now_ms = self.now_ms();
-        if !self.leading.is_expiring && self.store.state.has_expired(now_ms) {
-            self.leading.is_expiring = self.propose(&Command::Expire, &[], Proposal::Expire)?;
-        }
-        Ok(())
+    /// Whether sends would soon fail because finished messages are held: by the room of the store, or by the limit of a role.
+    fn is_hold_in_the_way(&self) -> bool {
+        let margin = 2 * self.store.segment_bytes();
+        let mut roles = self.store.state.roles.values();
+        self.store.room_bytes() < margin
+            || roles.any(|role| role.bytes_max.is_some_and(|max| role.bytes() > max / 4 * 3))
     }
 
     /// Finishes what was committed, and lets the feeds and the queries go on.
     pub(super) fn advance(&mut self) -> io::Result<()> {
         let applied = std::mem::take(&mut self.leading.applied);
-        if !self.leading.is_ready() {
+        if self.leading.clock.is_none() {
             if self.store.marks().commit_index < self.leading.ready_at {
                 return Ok(());
             }
-            let Stamp {
-                now_ms, wall_ms, ..
-            } = self.store.state.head.stamp;
-            let passed_ms = self.wall_ms().start.saturating_sub(wall_ms);
-            self.leading.origin = Some((self.now.time, now_ms.saturating_add(passed_ms)));
+            self.start_clock();
             self.tick()?;
         }
         for (index, effect) in applied {
@@ -385,10 +534,24 @@ impl Lead<'_> {
         effect: Effect,
     ) -> io::Result<()> {
         let (id, reply) = match (proposal, effect) {
-            (Proposal::Store(id, roles), effect) => {
+            (
+                Proposal::Store {
+                    id,
+                    roles,
+                    replaces,
+                },
+                effect,
+            ) => {
+                for role in roles.iter().filter(|_| replaces) {
+                    self.recall(Some(role));
+                }
                 self.leading.changed.extend(roles);
                 (id, reply_to(effect))
             }
+            (Proposal::Configure { id, .. } | Proposal::Reply(id, _), Effect::Limit(limit)) => {
+                (id, Reply::Limit(limit))
+            }
+            (Proposal::Reply(id, reply), _) => (id, reply),
             (Proposal::Change(id, role, left), effect) => {
                 self.start_over(&role);
                 match (left, effect) {
@@ -396,10 +559,20 @@ impl Lead<'_> {
                     (_, effect) => (id, reply_to(effect)),
                 }
             }
-            (Proposal::Reconfigure(id, consumer), effect) => {
-                self.recall_all(&consumer);
+            (
+                Proposal::Configure {
+                    id,
+                    consumer,
+                    is_changed,
+                    reply,
+                },
+                _,
+            ) => {
+                if is_changed {
+                    self.recall_all(&consumer);
+                }
                 self.start_over(&consumer.role);
-                (id, reply_to(effect))
+                (id, reply)
             }
             (Proposal::Forget(id, consumer), effect) => {
                 // A later entry may have created it again, and then it gets a fresh feed.
@@ -413,17 +586,18 @@ impl Lead<'_> {
                 self.start_over(&role);
                 (id, Reply::Recovery(recovery))
             }
-            (Proposal::Expire, effect) => {
-                self.leading.is_expiring = false;
-                self.leading
-                    .changed
-                    .extend(self.store.state.roles.keys().cloned());
-                self.recall(None);
-                return match effect == Effect::Count(REMOVED_MAX as u64) {
-                    true => self.expire(),
-                    false => Ok(()),
-                };
+            (Proposal::Renew(id, recovery), _) => {
+                // Workers may refuse what has the fence of the era before.
+                for consumer in Vec::from_iter(self.leading.feeds.keys().cloned()) {
+                    self.recall_all(&consumer);
+                }
+                (id, Reply::Recovery(recovery))
             }
+            (Proposal::Upgrade, _) => {
+                self.leading.is_upgrading = false;
+                return Ok(());
+            }
+            (Proposal::Tidy, effect) => return self.on_tidied(effect),
             (Proposal::Begin(consumer, _) | Proposal::Settle(consumer, _), _)
                 if !self
                     .leading
@@ -446,25 +620,20 @@ impl Lead<'_> {
         Ok(())
     }
 
-    /// The store's time.
-    pub(super) fn now_ms(&self) -> u64 {
-        let (time, origin_ms) = self.leading.origin.unwrap_or((self.now.time, 0));
-        origin_ms.saturating_add(self.now.time.since(time).as_millis() as u64)
-    }
-
-    /// The lower and the upper median of the keepers' wall clocks.
-    ///
-    /// An entry has the upper one, and the next leader compares it with the lower one. So one wrong clock cannot make messages expire.
-    /// The clocks of the others seem slow by the age of their reports, which would let the store's time run ahead. So the upper one is this keeper's own if that is only a little later.
-    fn wall_ms(&self) -> Range<u64> {
-        let own = self.now.wall_ms;
-        let mut all: Vec<u64> = self.peers.wall_clocks(self.now.time).chain([own]).collect();
-        all.sort_unstable();
-        let (lower, upper) = (all[(all.len() - 1) / 2], all[all.len() / 2]);
-        match own.checked_sub(upper) {
-            Some(..REPORT_AGE_MS_MAX) => lower..own,
-            _ => lower..upper,
+    fn on_tidied(&mut self, effect: Effect) -> io::Result<()> {
+        self.leading.is_tidying = false;
+        let roles = self.store.state.roles.keys();
+        self.leading.changed.extend(roles.cloned());
+        self.recall(None);
+        let Effect::Expired(count, expiries) = effect else {
+            return Ok(());
+        };
+        self.outputs
+            .extend(expiries.into_iter().map(Output::Expired));
+        if count == REMOVED_MAX as u64 {
+            self.tidy()?;
         }
+        Ok(())
     }
 }
 
@@ -480,50 +649,7 @@ fn reply_to(effect: Effect) -> Reply {
     match effect {
         Effect::Stored(outcomes) => Reply::Stored(outcomes),
         Effect::Outdated => Reply::Unknown,
-        Effect::Count(count) => Reply::Count(count),
+        Effect::Count(count) | Effect::Expired(count, _) => Reply::Count(count),
         Effect::Limit(limit) => Reply::Limit(limit),
-    }
-}
-
-/// Whether a query is well-formed, and a node with these rights may make it.
-pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
-    let is_plain = |role: &RoleName| {
-        let name = role.as_str();
-        !name.contains('*') && !name.starts_with(INTERNAL_PREFIX) && RoleName::new(name).is_ok()
-    };
-    let may_hold = |role: &RoleName| is_plain(role) && may.hold(role);
-    let may_send = |role: &RoleName| is_plain(role) && may.send_to(role);
-    match query {
-        Query::Status | Query::Roles { .. } => true,
-        Query::Store { batch, .. } => {
-            let mut checked = None;
-            is_valid_batch(batch, from, |role| {
-                let name = DEFAULT_CONSUMER;
-                let has_queue = || {
-                    ConsumerId {
-                        role: role.clone(),
-                        name: name.to_owned(),
-                    }
-                    .queue()
-                    .is_ok()
-                };
-                checked.replace(role.clone()).as_ref() == Some(role)
-                    || may_send(role) && has_queue()
-            })
-        }
-        Query::Subscribe(id, settings) => {
-            may_hold(&id.role) && id.queue().is_ok() && settings.filter().is_some()
-        }
-        Query::Forget(id) => may_hold(&id.role) && id.queue().is_ok(),
-        Query::Purge {
-            role, conditions, ..
-        } => may_hold(role) && filter_of(conditions).is_some(),
-        Query::Revive { role, consumer, .. } => {
-            may_hold(role) && consumer.as_ref().is_none_or(|name| name.len() <= 128)
-        }
-        Query::Last(role, key) => may_hold(role) && key.len() <= message::NAME_BYTES_MAX,
-        Query::Read(role, _) | Query::Dead(role, _) => may_hold(role),
-        Query::Outcome { role, .. } => may_send(role),
-        Query::Recover { .. } => may.is_all(),
     }
 }

@@ -95,22 +95,23 @@ impl Lead<'_> {
 
     /// `None` if the query goes on waiting.
     fn answer(&mut self, Read { id, may, query }: Read) -> Option<Reply> {
-        let unreadable = Reply::Unavailable(Trouble::Unreadable);
         Some(match query {
             Query::Read(role, from) => {
                 let slots = self.role(&role).map(|it| it.messages.from(from));
                 let positions = slots.into_iter().flatten().map(|(at, _)| (at, ()));
                 let wanted = positions.take(PAGE_ITEMS + 1).collect();
                 let page = self.page(&role, wanted, |found, ()| found);
-                page.map_or(unreadable, Reply::Messages)
+                page.map_or_else(Reply::Unavailable, Reply::Messages)
             }
             Query::Last(role, key) => {
                 let position = self.role(&role).and_then(|it| it.last(&key));
                 let wanted = position.map(|at| (at, ())).into_iter().collect();
                 let page = self.page(&role, wanted, |found, ()| found);
-                page.map_or(unreadable, Reply::Messages)
+                page.map_or_else(Reply::Unavailable, Reply::Messages)
             }
-            Query::Dead(role, from) => self.dead(&role, from).map_or(unreadable, Reply::Dead),
+            Query::Dead(role, from) => self
+                .dead(&role, from)
+                .map_or_else(Reply::Unavailable, Reply::Dead),
             Query::Outcome {
                 role,
                 position,
@@ -137,18 +138,18 @@ impl Lead<'_> {
         self.store.state.roles.get(name)
     }
 
-    /// Reads the first of these messages; `None` if the first one is unreadable. A page ends between two positions.
+    /// Reads the first of these messages, and fails only if the very first is unreadable. A page ends between two positions.
     fn page<X, T>(
         &mut self,
         role: &RoleName,
         wanted: Vec<(u64, X)>,
         item: impl Fn(Found, X) -> T,
-    ) -> Option<Page<T>> {
+    ) -> Result<Page<T>, Trouble> {
         let (now_ms, mut items, mut bytes, mut last) = (self.now_ms(), Vec::new(), 0, None);
         for (index, (position, extra)) in wanted.into_iter().enumerate() {
             let next = Some(position);
             if (index >= PAGE_ITEMS || bytes >= PAGE_BYTES) && last != next {
-                return Some(Page { items, next });
+                return Ok(Page { items, next });
             }
             let id = message_id(role, position);
             let Some(slot) = self
@@ -159,8 +160,10 @@ impl Lead<'_> {
             else {
                 continue;
             };
-            let Some(message) = self.store.read(&id) else {
-                return (!items.is_empty()).then_some(Page { items, next });
+            let message = match self.store.read(&id) {
+                Ok(message) => message,
+                Err(trouble) if items.is_empty() => return Err(trouble),
+                Err(_) => return Ok(Page { items, next }),
             };
             (bytes, last) = (bytes + message.as_bytes().len(), next);
             // Up to 64 consumers may have given one message up, and a reply has to fit into a request's.
@@ -174,10 +177,10 @@ impl Lead<'_> {
                 items.push(item(found, extra));
             }
         }
-        Some(Page { items, next: None })
+        Ok(Page { items, next: None })
     }
 
-    fn dead(&mut self, role: &RoleName, from: u64) -> Option<Page<DeadLetter>> {
+    fn dead(&mut self, role: &RoleName, from: u64) -> Result<Page<DeadLetter>, Trouble> {
         let consumers = self.role(role).into_iter().flat_map(|it| &it.consumers);
         let all = consumers.flat_map(|(name, consumer)| {
             let dead = consumer.dead.range(from..).take(PAGE_ITEMS + 2);
@@ -216,8 +219,8 @@ impl Lead<'_> {
                     ..message_id(name, waiter.position)
                 };
                 match self.store.read(&id) {
-                    Some(result) => Outcome::Taken(Some(result)),
-                    None => return Some(Reply::Unavailable(Trouble::Unreadable)),
+                    Ok(result) => Outcome::Taken(Some(result)),
+                    Err(trouble) => return Some(Reply::Unavailable(trouble)),
                 }
             }
             outcome => outcome,
@@ -239,7 +242,8 @@ impl Lead<'_> {
                 role: name.clone(),
                 messages: role.messages.count(),
                 waiting,
-                bytes: role.messages.bytes() + role.results.bytes(),
+                bytes: role.bytes(),
+                bytes_max: role.bytes_max,
                 oldest_ms: role.age_ms(first, now_ms),
                 next_position: role.next_position,
                 keys: role.key_count(),

@@ -12,17 +12,26 @@ use rand::RngExt as _;
 use rolecast_quorum::{LogIndex, Terms};
 
 use super::{Keeper, Phase};
-use crate::message::Message;
+use crate::backup;
 use crate::peer::{Body, Part, Standing, Want};
+use crate::query::{Reply, Trouble};
 use crate::state::pieces::{Piece, Pieces};
 use crate::state::slots::MISSING;
 use crate::state::{SlotId, State};
 use crate::store::{Group, Membership};
 
 /// The approximate size of one reply, and the most pieces or copies in it.
-const PART_BYTES: usize = 2 << 20;
+const PART_BYTES: usize = 512 << 10;
 const PIECES_MAX: usize = 12;
 const COPIES_MAX: usize = 8_192;
+/// The most bytes of copies in a reply. Release `59d13e95` asks for 2 MiB and one more message.
+const COPIES_BYTES_MAX: usize = 4 << 20;
+/// A source is given up when it has sent no report for this many ticks. On a slow link, reports queue behind its replies.
+const UNREACHABLE_TICKS: u16 = 16;
+/// How long a keeper without room waits before it fetches the state again.
+const FULL_TICKS: u8 = 8;
+/// The seat under which a backup is served.
+const BACKUP_SEAT: u8 = 0;
 /// A request is repeated after this many ticks, and given up after so many.
 const REPEAT_TICKS: u8 = 4;
 const GIVE_UP_TICKS: u8 = 40;
@@ -34,6 +43,8 @@ pub(super) struct Transfers {
     /// The states that other seats are fetching.
     served: BTreeMap<u8, Served>,
     requests: u64,
+    /// Counts down from the last time that there was no room for what was fetched.
+    full_ticks: u8,
 }
 
 /// A request that awaits its reply.
@@ -76,6 +87,10 @@ struct Served {
 impl Transfers {
     pub(super) fn is_fetching(&self) -> bool {
         self.fetch.is_some()
+    }
+
+    pub(super) fn lacks_room(&self) -> bool {
+        self.full_ticks > 0
     }
 
     pub(super) fn cancel(&mut self) {
@@ -131,7 +146,9 @@ impl Keeper {
         {
             self.transfers.fetch = Some(fetch);
         }
-        if matches!(self.phase, Phase::Behind) && !self.transfers.is_fetching() {
+        self.transfers.full_ticks = self.transfers.full_ticks.saturating_sub(1);
+        let is_at_rest = !self.transfers.is_fetching() && !self.transfers.lacks_room();
+        if matches!(self.phase, Phase::Behind) && is_at_rest {
             self.vote();
         }
         if let Some(group) = self.store.membership().map(|own| own.group)
@@ -155,7 +172,7 @@ impl Keeper {
         if request.silent_ticks < REPEAT_TICKS {
             return true;
         }
-        let is_reachable = self.peers.get(request.source).report.is_some();
+        let is_reachable = self.peers.get(request.source).silent_ticks < UNREACHABLE_TICKS;
         if is_reachable && request.silent_ticks.is_power_of_two() {
             self.send(request.source, request.body(group));
         }
@@ -177,9 +194,12 @@ impl Keeper {
         match (part, &fetch.request.want) {
             // Without room for the entries, the state tells which messages are no longer needed.
             (Part::Entries(entries) | Part::Rest { entries, .. }, Want::EntriesAfter(_))
-                if !self.learn(&entries)? =>
+                if !self.store.learn(&entries)? =>
             {
-                self.fetch_state(seat, group);
+                if !self.transfers.lacks_room() {
+                    self.transfers.full_ticks = FULL_TICKS;
+                    self.fetch_state(seat, group);
+                }
             }
             (Part::Entries(_), Want::EntriesAfter(_)) => self.fetch_from(seat, group),
             (
@@ -207,26 +227,6 @@ impl Keeper {
             _ => {}
         }
         Ok(())
-    }
-
-    /// Commits the entries that follow the commit index; returns false if the disk is full.
-    ///
-    /// The tail beyond them stays, since this keeper may have acknowledged it. If it is from a leader that was replaced, it never has the best rank.
-    fn learn(&mut self, entries: &[Bytes]) -> io::Result<bool> {
-        let rest: Vec<Bytes> = self.store.tail().skip(entries.len()).cloned().collect();
-        let index = self.store.marks().commit_index;
-        if !self.store.make_room_for(
-            index,
-            entries.iter().chain(&rest),
-            index + entries.len() as u64,
-        )? {
-            return Ok(false);
-        }
-        self.store.set_tail(entries.iter().chain(&rest));
-        for _ in entries {
-            self.store.commit_next();
-        }
-        Ok(true)
     }
 
     /// Takes over another keeper's uncommitted entries if its log is better; returns false if the disk is full.
@@ -278,7 +278,12 @@ impl Keeper {
         let own = self.store.membership().filter(|own| own.group == group);
         let is_news = own.is_none() || commit_index > self.store.marks().commit_index;
         self.store.lend_copies(&mut state);
-        if is_news && commit_index < 1 << 63 && self.store.make_room_for_state(&state)? {
+        if !is_news || commit_index >= 1 << 63 {
+            return Ok(());
+        }
+        if !self.store.make_room_for_state(&state)? {
+            self.transfers.full_ticks = FULL_TICKS;
+        } else {
             let membership = own.unwrap_or(Membership { group, seat: None });
             self.store.install(state, commit_index, membership)?;
             self.transfers.repair = Repair::default();
@@ -333,6 +338,7 @@ impl Keeper {
             if !self.store.repair(id, message)? {
                 let repair = &mut self.transfers.repair;
                 (repair.pass, repair.pause_ticks) = (None, REPEAT_TICKS);
+                self.transfers.full_ticks = FULL_TICKS;
                 return Ok(());
             }
         }
@@ -362,17 +368,45 @@ impl Keeper {
         match want {
             Want::EntriesAfter(index) => self.serve_entries(index),
             Want::State { transfer, index } => self.serve_state(seat, transfer, index),
-            Want::Copies(ids) => {
-                let mut bytes = 0;
-                let copies = ids.into_iter().take(COPIES_MAX);
-                let copies = copies.filter_map(|id| Some((id.clone(), self.store.read(&id)?)));
-                let has_room = |(_, message): &(SlotId, Message)| {
-                    bytes += message.as_bytes().len();
-                    bytes <= 2 * PART_BYTES
-                };
-                Part::Copies(copies.take_while(has_room).collect())
-            }
+            Want::Copies(ids) => self.serve_copies(ids),
         }
+    }
+
+    pub(super) fn serve_backup(&mut self, want: &[u8]) -> Reply {
+        let (Ok(want), Some(own)) = (postcard::from_bytes(want), self.store.membership()) else {
+            return Reply::Refused;
+        };
+        self.store.hold_entries();
+        let mut part = self.serve_fetch(BACKUP_SEAT, own.group.nonce, want);
+        if let Part::Rest { tail, .. } = &mut part {
+            tail.clear();
+        }
+        let served = backup::Served {
+            group: own.group,
+            bytes_max: self.config.bytes_max,
+            part,
+        };
+        let bytes = postcard::to_stdvec(&served).expect("writing to a Vec cannot fail");
+        Reply::Backup(bytes.into())
+    }
+
+    /// A message that is left out is known to be missing here.
+    fn serve_copies(&mut self, ids: Vec<SlotId>) -> Part {
+        let mut copies = Vec::new();
+        let mut bytes = 0;
+        for id in ids.into_iter().take(COPIES_MAX) {
+            let message = match self.store.read(&id) {
+                Ok(message) => message,
+                Err(Trouble::Unreadable) => continue,
+                Err(_) => return Part::Nothing,
+            };
+            bytes += message.as_bytes().len();
+            if bytes > COPIES_BYTES_MAX {
+                break;
+            }
+            copies.push((id, message));
+        }
+        Part::Copies(copies)
     }
 
     fn serve_entries(&mut self, index: LogIndex) -> Part {
@@ -443,7 +477,7 @@ impl Request {
 }
 
 /// The next missing messages, as many as one reply holds.
-pub(super) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId> {
+pub(crate) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId> {
     let (mut ids, mut bytes) = (Vec::new(), 0);
     for (role, table, slots) in state.tables().filter(|(_, _, it)| it.missing() > 0) {
         let first = match after {

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use rolecast_membership::RoleName;
 use serde::{Deserialize, Serialize};
 
-use super::repeats::{KnownId, LastBatch};
-use super::role::{Consumer, Dead, Ends, Progress, Role, Table};
+use super::consumer::{Consumer, Dead, Progress};
+use super::repeats::{KnownId, LastBatch, SHARED};
+use super::role::{Ends, Role, Table};
 use super::slots::{MISSING, Slot};
-use super::{Head, State};
-use crate::command::{ConsumerId, ConsumerSettings};
+use super::{Era, Head, State};
+use crate::command::{Conditions, ConsumerId, ConsumerSettings, Format};
 
 /// The most items of a list in one piece.
 const ITEMS_MAX: usize = 512;
@@ -36,6 +37,21 @@ enum Part {
     Pending(ConsumerId, Vec<Range<u64>>),
     Progress(ConsumerId, Vec<(u64, Progress)>),
     Dead(ConsumerId, Vec<(u64, Dead)>),
+    /// Marks format 2. The variants below occur only with it.
+    Era(Era),
+    OwnedIds(u64, Vec<KnownId>),
+    RoleDetails {
+        role: RoleName,
+        bytes_max: Option<u64>,
+        is_holding: bool,
+    },
+    EarlierKeys(RoleName, Vec<(u64, u64)>),
+    ConsumerDetails {
+        consumer: ConsumerId,
+        first_position: u64,
+        expired: u64,
+        reserved: Vec<(Conditions, u64)>,
+    },
 }
 
 /// A slot, as the difference to the one before it, which makes its numbers short.
@@ -62,18 +78,29 @@ const ORIGIN: Slot = Slot {
 impl State {
     /// Takes the state apart. Addresses mean nothing to other keepers, so they can be left out.
     pub(crate) fn into_pieces(self, with_addresses: bool) -> Pieces {
-        let ids = lists(self.repeats.ids).map(Part::Ids);
+        let ids = self.repeats.ids.into_iter().flat_map(|(owner, ids)| {
+            lists(ids).map(move |ids| match owner {
+                SHARED => Part::Ids(ids),
+                _ => Part::OwnedIds(owner, ids),
+            })
+        });
         let batches = lists(self.repeats.batches.into_values()).map(Part::Batches);
         let roles = self.roles.into_iter();
         let roles = roles.flat_map(move |(name, role)| parts_of_role(name, role, with_addresses));
-        let head = [Part::Head(self.head)].into_iter();
+        let era = (self.format == Format::V2).then_some(Part::Era(self.era));
+        let head = [Part::Head(self.head)].into_iter().chain(era);
         Box::new(head.chain(ids).chain(batches).chain(roles).map(Piece))
     }
 
     pub(crate) fn add(&mut self, Piece(part): Piece) {
         match part {
             Part::Head(head) => self.head = head,
-            Part::Ids(ids) => ids.into_iter().for_each(|id| self.repeats.add_id(id)),
+            Part::Era(era) => {
+                self.format = Format::V2;
+                self.era = era;
+            }
+            Part::Ids(ids) => self.add_ids(SHARED, ids),
+            Part::OwnedIds(owner, ids) => self.add_ids(owner, ids),
             Part::Batches(all) => all.into_iter().for_each(|one| self.repeats.add_batch(one)),
             Part::Role(name, next_position, ends) => {
                 let role = self.roles.entry(name).or_default();
@@ -89,7 +116,35 @@ impl State {
             Part::Keys(name, keys) => {
                 let role = self.roles.entry(name).or_default();
                 for (key, position) in keys {
-                    role.set_key(key, position);
+                    role.keys.set_newest(key, position);
+                }
+            }
+            Part::EarlierKeys(name, hashes) => {
+                let role = self.roles.entry(name).or_default();
+                for (position, hash) in hashes {
+                    role.keys.add_earlier(position, hash);
+                }
+            }
+            Part::RoleDetails {
+                role,
+                bytes_max,
+                is_holding,
+            } => {
+                let role = self.roles.entry(role).or_default();
+                role.bytes_max = bytes_max;
+                role.is_holding = is_holding;
+            }
+            Part::ConsumerDetails {
+                consumer,
+                first_position,
+                expired,
+                reserved,
+            } => {
+                let consumer = self.consumer_or_new(consumer);
+                consumer.first_position = first_position;
+                consumer.expired = expired;
+                for (conditions, until_ms) in reserved {
+                    consumer.reserve(conditions, until_ms);
                 }
             }
             Part::Consumer(id, settings) => self.consumer_or_new(id).configure(settings),
@@ -103,6 +158,12 @@ impl State {
                 all.into_iter()
                     .for_each(|(at, dead)| consumer.bury(at, dead));
             }
+        }
+    }
+
+    fn add_ids(&mut self, owner: u64, ids: Vec<KnownId>) {
+        for id in ids {
+            self.repeats.add_id(owner, id);
         }
     }
 
@@ -128,13 +189,10 @@ impl State {
     /// After pieces were lost: every consumer starts over with the messages that are left.
     pub(crate) fn forget_progress(&mut self) {
         for role in self.roles.values_mut() {
-            let pending = role.positions();
-            role.keys_by_position.retain(|at, _| pending.contains(*at));
-            role.keys.retain(|_, at| pending.contains(*at));
+            let pending = role.positions_from(0);
+            role.keys.retain(|position| pending.contains(position));
             for consumer in role.consumers.values_mut() {
-                let settings = std::mem::take(consumer).settings;
-                consumer.configure(settings);
-                consumer.pending = pending.clone();
+                consumer.forget_progress(pending.clone());
             }
         }
     }
@@ -147,6 +205,11 @@ impl State {
 
 fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Iterator<Item = Part> {
     let head = Part::Role(name.clone(), role.next_position, role.ends);
+    let details = (role.bytes_max.is_some() || role.is_holding).then(|| Part::RoleDetails {
+        role: name.clone(),
+        bytes_max: role.bytes_max,
+        is_holding: role.is_holding,
+    });
     let tables = [
         (name.clone(), Table::Messages, role.messages),
         (name.clone(), Table::Results, role.results),
@@ -155,14 +218,17 @@ fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Itera
         let chunks = slots.into_chunks();
         chunks.map(move |chunk| Part::Slots(name.clone(), table, deltas(chunk, with_addresses)))
     });
-    let role_name = name.clone();
-    let keys = lists(role.keys).map(move |keys| Part::Keys(role_name.clone(), keys));
+    let names = || std::iter::repeat(name.clone());
+    let keys = (names().zip(lists(role.keys.newest))).map(|(name, list)| Part::Keys(name, list));
+    let earlier = names().zip(lists(role.keys.earlier));
+    let keys = keys.chain(earlier.map(|(name, list)| Part::EarlierKeys(name, list)));
     let consumers = role.consumers.into_iter();
     let consumers = consumers.flat_map(move |(own, consumer)| {
         let (role, name) = (name.clone(), own);
         parts_of_consumer(ConsumerId { role, name }, consumer)
     });
-    [head].into_iter().chain(slots).chain(keys).chain(consumers)
+    let head = [head].into_iter().chain(details);
+    head.chain(slots).chain(keys).chain(consumers)
 }
 
 fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item = Part> {
@@ -171,8 +237,20 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
     let pending = (ids().zip(lists(pending))).map(|(id, list)| Part::Pending(id, list));
     let progress = (ids().zip(lists(consumer.progress))).map(|(id, list)| Part::Progress(id, list));
     let dead = (ids().zip(lists(consumer.dead))).map(|(id, list)| Part::Dead(id, list));
+    let has_details =
+        consumer.first_position > 0 || consumer.expired > 0 || !consumer.reserved.is_empty();
+    let reserved = consumer.reserved.into_iter();
+    let details = has_details.then(|| Part::ConsumerDetails {
+        consumer: id.clone(),
+        first_position: consumer.first_position,
+        expired: consumer.expired,
+        reserved: reserved.map(|one| (one.conditions, one.until_ms)).collect(),
+    });
     let head = [Part::Consumer(id, consumer.settings)].into_iter();
-    head.chain(pending).chain(progress).chain(dead)
+    head.chain(details)
+        .chain(pending)
+        .chain(progress)
+        .chain(dead)
 }
 
 fn lists<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = Vec<T>> {

@@ -27,6 +27,12 @@ impl Ranges {
         }
     }
 
+    /// The first position after the range that has this member.
+    pub(crate) fn end_of_range_with(&self, position: u64) -> Option<u64> {
+        let (_, &end) = self.ends.range(..=position).next_back()?;
+        (position < end).then_some(end)
+    }
+
     pub(crate) fn ranges(&self) -> impl ExactSizeIterator<Item = Range<u64>> {
         self.ends.iter().map(|(&start, &end)| start..end)
     }

@@ -1,6 +1,6 @@
 //! What keeps a message from being stored twice: the ids of recent messages, and the last batch of each sender.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hasher as _;
 use std::time::Duration;
 
@@ -12,12 +12,14 @@ use crate::query::Stored;
 
 /// How long an id is remembered.
 pub const ID_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
-/// The most ids that are remembered, for all roles together.
+/// The most ids that are remembered, for all roles together. Beyond it, the role that has the most loses its oldest one.
 pub const IDS_MAX: usize = 100_000;
 /// The most outcomes that are remembered of the senders' last batches. A sender repeats a batch only for seconds.
 const OUTCOMES_MAX: usize = 16_384;
 /// A sender that has stored nothing for this long is forgotten.
 const SENDER_WINDOW_MS: u64 = 60 * 60 * 1_000;
+
+pub(super) const SHARED: u64 = 0;
 
 /// The hash of a role and an id.
 pub(super) type IdHash = [u8; 16];
@@ -39,8 +41,12 @@ pub(super) struct LastBatch {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Repeats {
-    /// Oldest first.
-    pub(super) ids: VecDeque<KnownId>,
+    /// The ids by their owner, oldest first. The owner is a hash of the role, or [`SHARED`] for the ids from format 1.
+    pub(super) ids: BTreeMap<u64, VecDeque<KnownId>>,
+    /// The owners by their number of ids, and by the time of their oldest one.
+    by_count: BTreeSet<(usize, u64)>,
+    by_age: BTreeSet<(u64, u64)>,
+    id_count: usize,
     positions: BTreeMap<IdHash, u64>,
     pub(super) batches: BTreeMap<u64, LastBatch>,
     /// The senders, by the time of their last batch.
@@ -57,16 +63,33 @@ impl Repeats {
         hasher.finish128().as_bytes()
     }
 
+    pub(super) fn owner_of(role: &RoleName) -> u64 {
+        super::keys::hash(role.as_str())
+    }
+
     pub(super) fn position_of(&self, hash: &IdHash) -> Option<u64> {
         self.positions.get(hash).copied()
     }
 
-    pub(super) fn add_id(&mut self, id: KnownId) {
+    /// Returns whether an id of the same owner was evicted to make room.
+    pub(super) fn add_id(&mut self, owner: u64, id: KnownId) -> bool {
         self.positions.insert(id.hash, id.position);
-        self.ids.push_back(id);
-        if self.ids.len() > IDS_MAX {
-            self.forget_oldest_id();
+        let ids = self.ids.entry(owner).or_default();
+        if ids.is_empty() {
+            self.by_age.insert((id.stored_ms, owner));
         }
+        self.by_count.remove(&(ids.len(), owner));
+        ids.push_back(id);
+        let count = ids.len();
+        self.by_count.insert((count, owner));
+        self.id_count += 1;
+        if self.id_count <= IDS_MAX {
+            return false;
+        }
+        let larger = self.by_count.last().filter(|(most, _)| *most > count);
+        let loser = larger.map_or(owner, |(_, other)| *other);
+        self.forget_oldest_id(loser);
+        loser == owner
     }
 
     pub(super) fn add_batch(&mut self, batch: LastBatch) {
@@ -85,8 +108,10 @@ impl Repeats {
     pub(super) fn forget_old(&mut self, now_ms: u64) {
         let is_over = |since: u64, window: u64| now_ms.saturating_sub(since) >= window;
         let window_ms = ID_WINDOW.as_millis() as u64;
-        while (self.ids.front()).is_some_and(|id| is_over(id.stored_ms, window_ms)) {
-            self.forget_oldest_id();
+        while let Some(&(stored_ms, owner)) = self.by_age.first()
+            && is_over(stored_ms, window_ms)
+        {
+            self.forget_oldest_id(owner);
         }
         while let Some((&(stored_ms, sender), _)) = self.senders.first_key_value()
             && is_over(stored_ms, SENDER_WINDOW_MS)
@@ -96,12 +121,25 @@ impl Repeats {
     }
 
     pub(super) fn checkpoint_bytes(&self) -> u64 {
-        (32 * self.ids.len() + 24 * self.batches.len() + 20 * self.outcomes) as u64
+        let ids = 32 * self.id_count + 24 * self.ids.len();
+        (ids + 24 * self.batches.len() + 20 * self.outcomes) as u64
     }
 
-    fn forget_oldest_id(&mut self) {
-        if let Some(oldest) = self.ids.pop_front() {
-            self.positions.remove(&oldest.hash);
+    fn forget_oldest_id(&mut self, owner: u64) {
+        let ids = self.ids.get_mut(&owner).expect("only owners are listed");
+        self.by_count.remove(&(ids.len(), owner));
+        let oldest = ids.pop_front().expect("an owner has an id");
+        self.by_age.remove(&(oldest.stored_ms, owner));
+        self.positions.remove(&oldest.hash);
+        self.id_count -= 1;
+        let Some(next) = ids.front() else {
+            self.ids.remove(&owner);
+            return;
+        };
+        self.by_age.insert((next.stored_ms, owner));
+        self.by_count.insert((ids.len(), owner));
+        if ids.len() < ids.capacity() / 4 {
+            ids.shrink_to(2 * ids.len());
         }
     }
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
-use rolecast_protocol::Filter;
 use serde::{Deserialize, Serialize};
 
+use super::consumer::{Consumer, Dead, Progress};
+use super::keys::{self, Keys};
 use super::ranges::Ranges;
 use super::slots::{Slot, Slots};
 use crate::command::{ConsumerSettings, DEFAULT_CONSUMER, Next};
@@ -14,12 +14,8 @@ use crate::message::{Kind, Properties};
 use crate::query::{ConsumerStatus, Limit, Outcome};
 
 const CONSUMERS_MAX: usize = 64;
-const KEYS_MAX: usize = 100_000;
 /// How many ranges of unfinished messages are remembered after they have gone.
 const ENDS_MAX: usize = 1_024;
-/// The memory for the reasons of one consumer's dead letters. Beyond it, a dead letter has [`NO_REASON`].
-const REASON_BYTES_MAX: u64 = 16 << 20;
-pub(crate) const NO_REASON: &str = "(no space for the reason)";
 
 /// Which of a role's indexes a slot is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,39 +30,22 @@ pub(crate) struct Role {
     pub(crate) next_position: u64,
     pub(crate) messages: Slots,
     pub(crate) results: Slots,
-    /// The newest message of each key, which stays for its time to live.
-    pub(super) keys: BTreeMap<Arc<str>, u64>,
-    pub(super) keys_by_position: BTreeMap<u64, Arc<str>>,
-    pub(super) key_bytes: u64,
+    pub(super) keys: Keys,
     pub(crate) consumers: BTreeMap<String, Consumer>,
     pub(super) ends: Ends,
+    /// No message is stored while the role has this many bytes.
+    pub(crate) bytes_max: Option<u64>,
+    /// Whether finished messages stay, for the consumers that a restore may have forgotten.
+    pub(super) is_holding: bool,
 }
 
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Consumer {
-    pub(crate) settings: ConsumerSettings,
-    pub(crate) filter: Filter,
-    /// The messages that it has neither finished nor given up.
-    pub(crate) pending: Ranges,
-    /// Those of them that have had an attempt.
-    pub(crate) progress: BTreeMap<u64, Progress>,
-    pub(crate) dead: BTreeMap<u64, Dead>,
-    reason_bytes: u64,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Progress {
-    /// The number of the last attempt.
-    pub(crate) attempts: u32,
-    /// How many attempts have failed. One that a change of leaders has cut off does not count.
-    pub(crate) failures: u32,
-    pub(crate) due_ms: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Dead {
-    pub(crate) attempts: u32,
-    pub(crate) reason: Box<str>,
+/// What a message does to the earlier ones with its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Earlier {
+    /// They stay until they are finished. Format 1 does not track them.
+    Untracked,
+    Tracked,
+    Removed,
 }
 
 /// Why messages went before they were finished.
@@ -109,36 +88,59 @@ impl Role {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.messages.count() + self.results.count() == 0 && self.consumers.is_empty()
+        !self.has_content() && self.consumers.is_empty()
+    }
+
+    /// Whether it is empty but for a consumer that only its jobs have created. Its next job would create that again.
+    pub(super) fn is_idle_queue(&self) -> bool {
+        let is_implicit = |(name, consumer): (&String, &Consumer)| {
+            name == DEFAULT_CONSUMER && consumer.settings == ConsumerSettings::default()
+        };
+        !self.has_content() && self.consumers.iter().all(is_implicit)
+    }
+
+    fn has_content(&self) -> bool {
+        self.messages.count() + self.results.count() > 0 || self.bytes_max.is_some()
+    }
+
+    /// The size of its messages and results.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.messages.bytes() + self.results.bytes()
     }
 
     /// Gives a message the next position.
-    pub(super) fn store(&mut self, properties: &Properties<'_>, slot: Slot) -> Result<u64, Limit> {
-        let key = properties.key;
-        if !key.is_empty() && self.keys.len() >= KEYS_MAX && !self.keys.contains_key(key) {
+    pub(super) fn store(
+        &mut self,
+        properties: &Properties<'_>,
+        slot: Slot,
+        earlier: Earlier,
+    ) -> Result<u64, Limit> {
+        let key = Some(properties.key).filter(|key| !key.is_empty());
+        let replaced = key.filter(|_| earlier == Earlier::Removed);
+        let replaced = replaced.map_or_else(Vec::new, |key| self.keys.positions_of(key));
+        if key.is_some_and(|key| !self.keys.has_room_for(key)) {
             return Err(Limit::Keys);
         }
-        if matches!(properties.kind, Kind::Job(_)) && !self.consumers.contains_key(DEFAULT_CONSUMER)
-        {
-            self.subscribe(DEFAULT_CONSUMER, ConsumerSettings::default())?;
+        if self.is_full_without(&replaced) {
+            return Err(Limit::Bytes);
+        }
+        if matches!(properties.kind, Kind::Job(_)) {
+            self.consumer_or_new(DEFAULT_CONSUMER, 0)?;
+        }
+        for position in replaced {
+            self.evict(position, End::Purged);
         }
         let position = self.next_position;
         self.next_position = position.saturating_add(1);
         self.messages.insert(position, slot);
-        let (mut headers, mut is_pending) = (None, false);
-        for consumer in self.consumers.values_mut() {
-            let filter = &consumer.filter;
-            if filter.is_empty()
-                || filter.accepts(headers.get_or_insert_with(|| properties.decoded_headers()))
-            {
-                consumer.pending.insert(position);
-                is_pending = true;
-            }
-        }
-        if !key.is_empty()
-            && let Some(superseded) = self.set_key(key.into(), position)
+        let is_pending = self.offer(position, properties);
+        if let Some(key) = key
+            && let Some(superseded) = self.keys.set_newest(key.into(), position)
         {
             self.release(superseded);
+            if earlier != Earlier::Untracked && self.messages.get(superseded).is_some() {
+                self.keys.add_earlier(superseded, keys::hash(key));
+            }
         }
         if !is_pending {
             self.release(position);
@@ -146,46 +148,104 @@ impl Role {
         Ok(position)
     }
 
-    /// Returns the position that had the key before.
-    pub(super) fn set_key(&mut self, key: Arc<str>, position: u64) -> Option<u64> {
-        let before = self.keys.insert(Arc::clone(&key), position);
-        match before {
-            Some(before) => drop(self.keys_by_position.remove(&before)),
-            None => self.key_bytes += key.len() as u64,
+    /// Whether it would be at its limit after these messages have gone.
+    ///
+    /// The size of the next message does not count, or a small one could pass a large one of the same sender.
+    fn is_full_without(&self, positions: &[u64]) -> bool {
+        self.bytes_max.is_some_and(|bytes_max| {
+            let slots = positions.iter().filter_map(|at| self.messages.get(*at));
+            let freed: u64 = slots.map(|slot| u64::from(slot.bytes)).sum();
+            self.bytes().saturating_sub(freed) >= bytes_max
+        })
+    }
+
+    /// Makes a new message wait for the consumers that want it; returns whether there is one.
+    fn offer(&mut self, position: u64, properties: &Properties<'_>) -> bool {
+        let mut headers = None;
+        let mut is_pending = false;
+        for consumer in self.consumers.values_mut() {
+            let is_wanted = consumer.filter.is_empty() || {
+                let headers = headers.get_or_insert_with(|| properties.decoded_headers());
+                consumer.filter.accepts(headers) || consumer.reserves(headers)
+            };
+            if is_wanted && position >= consumer.first_position {
+                consumer.pending.insert(position);
+                is_pending = true;
+            }
         }
-        self.keys_by_position.insert(position, key);
-        before
+        is_pending
     }
 
     pub(crate) fn last(&self, key: &str) -> Option<u64> {
-        self.keys.get(key).copied()
+        self.keys.newest.get(key).copied()
     }
 
     pub(crate) fn key_count(&self) -> u64 {
-        self.keys.len() as u64
+        self.keys.newest.len() as u64
     }
 
-    /// Creates a consumer, which begins with all messages, or changes its settings.
-    pub(super) fn subscribe(&mut self, name: &str, newer: ConsumerSettings) -> Result<(), Limit> {
+    /// A consumer that this creates begins with the stored messages from `first_position` on.
+    pub(super) fn consumer_or_new(
+        &mut self,
+        name: &str,
+        first_position: u64,
+    ) -> Result<&mut Consumer, Limit> {
         if !self.consumers.contains_key(name) {
             if self.consumers.len() >= CONSUMERS_MAX {
                 return Err(Limit::Consumers);
             }
-            let pending = self.positions();
-            let consumer = Consumer {
-                pending,
-                ..Consumer::default()
-            };
+            let mut consumer = Consumer::default();
+            consumer.first_position = first_position;
+            consumer.pending = self.positions_from(first_position);
             self.consumers.insert(name.to_owned(), consumer);
         }
-        if let Some(consumer) = self.consumers.get_mut(name) {
-            consumer.configure(consumer.settings.updated(newer));
-        }
-        Ok(())
+        Ok(self
+            .consumers
+            .get_mut(name)
+            .expect("it exists or was created"))
     }
 
-    pub(super) fn positions(&self) -> Ranges {
-        let slots = self.messages.from(0);
+    /// Makes the stored messages from a position on wait for a consumer again; returns how many did not before.
+    pub(super) fn rewind(&mut self, name: &str, position: u64) -> u64 {
+        let positions = self.positions_from(position);
+        let Some(consumer) = self.consumers.get_mut(name) else {
+            return 0;
+        };
+        let before = consumer.pending.count();
+        consumer.first_position = consumer.first_position.min(position);
+        consumer.revive(position, u64::MAX);
+        for range in positions.ranges() {
+            consumer.pending.insert_all(range);
+        }
+        consumer.pending.count() - before
+    }
+
+    /// Removes the finished messages that were held.
+    pub(super) fn end_hold(&mut self) {
+        self.is_holding = false;
+        let pending = self.pending();
+        let mut next = 0;
+        while !self.consumers.is_empty()
+            && let Some(position) = self.first_position_from(next)
+        {
+            let Some(after) = position.checked_add(1) else {
+                return;
+            };
+            // A backlog is skipped as a whole.
+            next = pending.end_of_range_with(position).unwrap_or_else(|| {
+                self.release(position);
+                after
+            });
+        }
+    }
+
+    fn first_position_from(&self, first: u64) -> Option<u64> {
+        let slot = self.messages.from(first).next();
+        slot.map(|(position, _)| position)
+    }
+
+    pub(super) fn positions_from(&self, first: u64) -> Ranges {
+        let slots = self.messages.from(first);
         slots.map(|(position, _)| position).collect()
     }
 
@@ -233,8 +293,7 @@ impl Role {
             }
             Next::Dead { reason } => {
                 consumer.pending.remove(position);
-                let fits = consumer.reason_bytes < REASON_BYTES_MAX;
-                let reason = if fits { &reason } else { NO_REASON }.into();
+                let reason = consumer.fitting_reason(&reason).into();
                 let attempts = progress.attempts;
                 return consumer.bury(position, Dead { attempts, reason });
             }
@@ -252,22 +311,10 @@ impl Role {
     /// Makes dead letters wait again, with all their attempts; returns how many.
     pub(super) fn revive(&mut self, only: Option<&str>, positions: &Range<u64>) -> u64 {
         let consumers = self.consumers.iter_mut();
-        let mut count = 0;
-        for (_, consumer) in consumers.filter(|(name, _)| only.is_none_or(|only| only == *name)) {
-            let dead = consumer.dead.range(positions.start..).map(|(at, _)| *at);
-            let dead: Vec<u64> = dead.take_while(|at| *at < positions.end).collect();
-            for position in dead {
-                let attempts = consumer.unbury(position).map_or(0, |dead| dead.attempts);
-                let progress = Progress {
-                    attempts,
-                    ..Progress::default()
-                };
-                consumer.progress.insert(position, progress);
-                consumer.pending.insert(position);
-                count += 1;
-            }
-        }
-        count
+        consumers
+            .filter(|(name, _)| only.is_none_or(|only| only == *name))
+            .map(|(_, consumer)| consumer.revive(positions.start, positions.end))
+            .sum()
     }
 
     /// Removes a message if nothing holds it any more.
@@ -276,11 +323,13 @@ impl Role {
             consumer.pending.contains(position) || consumer.dead.contains_key(&position)
         };
         let is_held = self.consumers.is_empty()
+            || self.is_holding
             || self.consumers.values().any(holds)
-            || self.keys_by_position.contains_key(&position)
+            || self.keys.is_newest(position)
             || (self.messages.get(position)).is_none_or(|slot| slot.is_history);
         if !is_held {
             self.messages.remove(position);
+            self.keys.remove(position);
         }
     }
 
@@ -289,10 +338,7 @@ impl Role {
         if self.messages.remove(position).is_none() {
             return false;
         }
-        if let Some(key) = self.keys_by_position.remove(&position) {
-            self.keys.remove(&key);
-            self.key_bytes = self.key_bytes.saturating_sub(key.len() as u64);
-        }
+        self.keys.remove(position);
         let mut was_unfinished = self.consumers.is_empty();
         for consumer in self.consumers.values_mut() {
             consumer.progress.remove(&position);
@@ -303,6 +349,31 @@ impl Role {
             self.ends.add(position..position.saturating_add(1), end);
         }
         true
+    }
+
+    /// Removes messages whose time to live has ended; returns how many of them each consumer had not finished.
+    ///
+    /// Without a consumer, those count that were sent for one: all but history and messages with a key.
+    pub(super) fn expire(&mut self, positions: &[u64]) -> Vec<(Option<String>, u64)> {
+        let count = |is_missed: &dyn Fn(u64) -> bool| {
+            positions.iter().filter(|at| is_missed(**at)).count() as u64
+        };
+        let mut missed = Vec::new();
+        for (name, consumer) in &self.consumers {
+            missed.push((
+                Some(name.clone()),
+                count(&|at| consumer.pending.contains(at)),
+            ));
+        }
+        if self.consumers.is_empty() {
+            let is_plain = |at| self.messages.get(at).is_some_and(|slot| !slot.is_history);
+            missed.push((None, count(&|at| is_plain(at) && !self.keys.has_key(at))));
+        }
+        for &position in positions {
+            self.evict(position, End::Expired);
+        }
+        missed.retain(|(_, count)| *count > 0);
+        missed
     }
 
     /// Continues at a later position, and remembers that nothing is known of those between.
@@ -345,14 +416,19 @@ impl Role {
     /// How many messages some consumer has not finished, and the first of them.
     pub(crate) fn waiting(&self) -> (u64, Option<u64>) {
         if self.consumers.is_empty() {
-            let first = self.messages.from(0).next().map(|(position, _)| position);
-            return (self.messages.count(), first);
+            return (self.messages.count(), self.first_position_from(0));
         }
+        let all = self.pending();
+        (all.count(), all.first_from(0))
+    }
+
+    /// The messages that are pending at any consumer.
+    fn pending(&self) -> Ranges {
         let mut all = Ranges::default();
         let consumers = self.consumers.values();
         let ranges = consumers.flat_map(|consumer| consumer.pending.ranges());
         ranges.for_each(|range| all.insert_all(range));
-        (all.count(), all.first_from(0))
+        all
     }
 
     pub(crate) fn age_ms(&self, position: Option<u64>, now_ms: u64) -> Option<u64> {
@@ -364,6 +440,7 @@ impl Role {
             name: name.clone(),
             waiting: consumer.pending.count(),
             dead: consumer.dead.len() as u64,
+            expired: consumer.expired,
             oldest_ms: self.age_ms(consumer.pending.first_from(0), now_ms),
             settings: consumer.settings.clone(),
         };
@@ -372,33 +449,14 @@ impl Role {
 
     /// About how much of a checkpoint it takes, rather more than less.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
-        let consumer = |consumer: &Consumer| {
-            let entries = consumer.progress.len() + consumer.dead.len();
-            let entries = (entries + consumer.pending.ranges().len()) as u64;
-            512 + 20 * entries + consumer.reason_bytes
-        };
         let slots = self.messages.count() + self.results.count();
-        let entries = slots + (self.keys.len() + self.ends.ranges.len()) as u64;
-        256 + 20 * entries + self.key_bytes + self.consumers.values().map(consumer).sum::<u64>()
-    }
-}
-
-impl Consumer {
-    pub(super) fn configure(&mut self, settings: ConsumerSettings) {
-        self.filter = settings.filter().unwrap_or_default();
-        self.settings = settings;
-    }
-
-    pub(super) fn bury(&mut self, position: u64, dead: Dead) {
-        self.unbury(position);
-        self.reason_bytes += dead.reason.len() as u64;
-        self.dead.insert(position, dead);
-    }
-
-    fn unbury(&mut self, position: u64) -> Option<Dead> {
-        let dead = self.dead.remove(&position)?;
-        self.reason_bytes -= dead.reason.len() as u64;
-        Some(dead)
+        let entries = slots + self.ends.ranges.len() as u64;
+        let consumers: u64 = self
+            .consumers
+            .values()
+            .map(Consumer::checkpoint_bytes)
+            .sum();
+        256 + 20 * entries + self.keys.checkpoint_bytes() + consumers
     }
 }
 

@@ -1,7 +1,7 @@
 //! The file `store`, which names the format and the current checkpoint.
 //!
 //! It has two blocks with the same contents, which are overwritten one after the other. So one is always valid, and a full disk does not matter.
-//! A block begins with the line `rolecast store 1`, and ends with a CRC-32 of the rest.
+//! A block begins with a line that names the format, such as `rolecast store 2`, and ends with a CRC-32 of the rest.
 
 use std::io;
 use std::ops::Range;
@@ -9,17 +9,22 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::OpenError;
-use crate::disk::Disk;
+use crate::command::Format;
+use crate::disk::{Disk, is_damage};
 
 pub(super) const FILE: &str = "store";
 /// Its name until a new store is complete.
 pub(super) const DRAFT: &str = "store.new";
+/// Its name until a backup is complete.
+pub(super) const INCOMPLETE_BACKUP: &str = "backup.incomplete";
 pub(super) const FILE_BYTES: u64 = 2 * BLOCK_BYTES as u64;
 const BLOCK_BYTES: usize = 4_096;
-const FORMAT: &[u8] = b"rolecast store 1\n";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Anchor {
+    /// It is written in the first line of a block.
+    #[serde(skip)]
+    pub(super) format: Format,
     pub(super) salt: u64,
     pub(super) segment_bytes: u64,
     /// The frames among which the checkpoint lies; none in a new store.
@@ -34,16 +39,10 @@ impl Anchor {
         let mut anchors = [None, None];
         for (index, anchor) in anchors.iter_mut().enumerate() {
             let mut block = vec![0; BLOCK_BYTES];
-            if disk
-                .read(FILE, (index * BLOCK_BYTES) as u64, &mut block)
-                .is_err()
-            {
-                continue;
-            }
-            let (contents, checksum) = block.split_at(BLOCK_BYTES - 4);
-            if checksum == crc32fast::hash(contents).to_le_bytes() {
-                let encoded = contents.strip_prefix(FORMAT);
-                *anchor = postcard::from_bytes(encoded.ok_or(OpenError::LaterFormat)?).ok();
+            match disk.read(FILE, (index * BLOCK_BYTES) as u64, &mut block) {
+                Ok(()) => *anchor = Anchor::parse(&block)?,
+                Err(error) if is_damage(&error) => {}
+                Err(error) => return Err(error.into()),
             }
         }
         let are_same = anchors[0] == anchors[1];
@@ -51,8 +50,23 @@ impl Anchor {
         Ok(newest.map(|anchor| (anchor, are_same)))
     }
 
+    /// `None` if the block is damaged.
+    fn parse(block: &[u8]) -> Result<Option<Anchor>, OpenError> {
+        let (contents, checksum) = block.split_at(BLOCK_BYTES - 4);
+        if checksum != crc32fast::hash(contents).to_le_bytes() {
+            return Ok(None);
+        }
+        for format in [Format::V1, Format::V2] {
+            if let Some(encoded) = contents.strip_prefix(first_line(format)) {
+                let anchor = postcard::from_bytes(encoded).ok();
+                return Ok(anchor.map(|anchor| Anchor { format, ..anchor }));
+            }
+        }
+        Err(OpenError::LaterFormat)
+    }
+
     pub(super) fn write(&self, disk: &mut dyn Disk, name: &str) -> io::Result<()> {
-        let mut block = [FORMAT, &super::encode(self)].concat();
+        let mut block = [first_line(self.format), &super::encode(self)].concat();
         block.resize(BLOCK_BYTES - 4, 0);
         block.extend(crc32fast::hash(&block).to_le_bytes());
         for offset in [0, BLOCK_BYTES as u64] {
@@ -60,5 +74,12 @@ impl Anchor {
             disk.sync(name)?;
         }
         Ok(())
+    }
+}
+
+fn first_line(format: Format) -> &'static [u8] {
+    match format {
+        Format::V1 => b"rolecast store 1\n",
+        Format::V2 => b"rolecast store 2\n",
     }
 }

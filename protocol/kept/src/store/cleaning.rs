@@ -94,6 +94,7 @@ impl Store {
     pub(crate) fn tick(&mut self) {
         self.cleaner.hold_ticks = self.cleaner.hold_ticks.saturating_sub(1);
         self.cleaner.plan_ticks = self.cleaner.plan_ticks.saturating_sub(1);
+        self.retry_unreadable();
         self.measure();
     }
 
@@ -133,6 +134,16 @@ impl Store {
         self.available_bytes().saturating_sub(promised)
     }
 
+    /// Whether its file system has less room for it than its limit has.
+    pub(crate) fn is_bound_by_disk(&self) -> bool {
+        let below_limit = self.bytes_max.saturating_sub(self.file_bytes());
+        self.cleaner.free_bytes / FREE_SPACE_SHARE < below_limit
+    }
+
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.anchor.segment_bytes
+    }
+
     /// Allocates space for new messages, if the reserve stays untouched.
     pub(crate) fn admit(&mut self, bytes: u64) -> io::Result<bool> {
         Ok(bytes <= self.room_bytes() && self.journal.reserve(bytes + self.reserve_bytes())?)
@@ -159,7 +170,8 @@ impl Store {
         for (offset, entry) in entries.skip_while(|(_, entry)| own.next() == Some(entry)) {
             bytes += entry.len() as u64 + RECORD_BYTES;
             if prev_index.saturating_add(offset) <= optional_until
-                && let Some((_, Command::Store { .. }, batch)) = command::decode(entry)
+                && let Some((_, Command::Store { .. } | Command::Replace { .. }, batch)) =
+                    command::decode(entry)
             {
                 bytes += INDEX_BYTES * message::items(batch).count() as u64;
                 may_wait = true;
@@ -331,7 +343,7 @@ impl Store {
         (sparse, gain)
     }
 
-    /// For each segment with messages, the size of all messages that touch it.
+    /// For each segment with messages, the size of all messages that touch it. One with an unreadable message counts as full.
     fn costs(&self, state: &State) -> BTreeMap<u64, u64> {
         let mut costs = BTreeMap::new();
         // Neighbours mostly share a segment.
@@ -347,6 +359,10 @@ impl Store {
         }
         if sum > 0 {
             *costs.entry(current).or_default() += sum;
+        }
+        for (_, slot) in self.unreadable.missing_in(state) {
+            let span = self.journal.segments.span(slot.address, slot.bytes.into());
+            costs.extend(span.map(|number| (number, self.anchor.segment_bytes)));
         }
         costs
     }
@@ -371,7 +387,8 @@ impl Store {
 
     /// Copies a message to the end of the log; returns false if the disk is full.
     fn copy(&mut self, id: &SlotId) -> io::Result<bool> {
-        let Some(message) = self.read(id) else {
+        let Ok(message) = self.read(id) else {
+            // It stays where it is, and so does its segment.
             return Ok(true);
         };
         let has_room = self.make_room(message.as_bytes().len() as u64)?;
@@ -391,7 +408,7 @@ impl Store {
     /// Begins a checkpoint in an empty frame, if there is room for its first record.
     fn begin_checkpoint(
         &mut self,
-        state: State,
+        mut state: State,
         marks: Marks,
         membership: Option<Membership>,
     ) -> io::Result<()> {
@@ -399,6 +416,7 @@ impl Store {
         if !self.journal.reserve(MARGIN_BYTES)? {
             return Ok(());
         }
+        self.unreadable.restore_in(&mut state);
         let covered = self.tail.len() - (marks.last_index - marks.commit_index) as usize;
         let anchor = Anchor {
             checkpoint: self.journal.end..self.journal.end,
@@ -438,7 +456,8 @@ impl Store {
     /// Makes a synced checkpoint the current one, and recycles the segments that it does not need.
     fn finish_checkpoint(&mut self, mut anchor: Anchor, live: &BTreeSet<u64>) -> io::Result<()> {
         anchor.checkpoint.end = self.journal.end;
-        anchor.write(&mut *self.journal.segments.disk, anchor::FILE)?;
+        anchor.format = self.anchor.format.max(self.state.format);
+        anchor.write(&mut *self.journal.segments.disk, self.anchor_file)?;
         self.anchor = anchor;
         let (replay_from, length) = (self.anchor.replay_from, self.anchor.segment_bytes);
         let outdated = (self.recent).partition_point(|recent| recent.address < replay_from);

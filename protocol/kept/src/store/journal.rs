@@ -159,19 +159,21 @@ impl Journal {
         header
     }
 
-    /// Reads part of a record, which may not be written yet; `None` if that fails.
-    pub(super) fn read(&mut self, address: u64, bytes: usize) -> Option<Vec<u8>> {
+    /// Reads part of a record, which may not be written yet.
+    pub(super) fn read(&mut self, address: u64, bytes: usize) -> io::Result<Vec<u8>> {
         if let Some(offset) = address.checked_sub(self.end) {
-            return Some(self.frame.get(offset as usize..)?.get(..bytes)?.to_vec());
+            let rest = self.frame.get(offset as usize..);
+            let part = rest.and_then(|rest| rest.get(..bytes));
+            return Ok(part.ok_or(io::ErrorKind::UnexpectedEof)?.to_vec());
         }
         let mut buffer = vec![0; bytes];
-        self.segments.read(address, &mut buffer).ok()?;
-        Some(buffer)
+        self.segments.read(address, &mut buffer)?;
+        Ok(buffer)
     }
 
     pub(super) fn frame_at(&mut self, address: u64) -> Found {
         let mut header = [0; HEADER_BYTES as usize];
-        if self.segments.read(address, &mut header).is_err() {
+        if !self.segments.load(address, &mut header) {
             return Found::Unreadable;
         }
         let [.., a, b, c, d, _, _, _, _] = header;
@@ -182,17 +184,23 @@ impl Journal {
             return Found::Nothing;
         }
         let mut records = vec![0; length as usize];
-        match self.segments.read(address + HEADER_BYTES, &mut records) {
-            Ok(()) if self.header(address, &records) == header => Found::Frame(Frame {
-                address,
-                end,
-                records: records.into(),
-            }),
-            Ok(()) => Found::Nothing,
+        if !self.segments.load(address + HEADER_BYTES, &mut records) {
             // A header lies within one sector unless it crosses its end, and then a torn write may mix two lengths.
-            Err(_) if address % 512 > 512 - HEADER_BYTES => Found::Nothing,
-            Err(_) => Found::Unreadable,
+            let may_be_torn = address % 512 > 512 - HEADER_BYTES;
+            return if may_be_torn {
+                Found::Nothing
+            } else {
+                Found::Unreadable
+            };
         }
+        if self.header(address, &records) != header {
+            return Found::Nothing;
+        }
+        Found::Frame(Frame {
+            address,
+            end,
+            records: records.into(),
+        })
     }
 
     /// The address of the first tag after this one.
@@ -210,7 +218,9 @@ impl Journal {
         numbers.into_iter().find_map(|number| {
             let first = (number * length).max(after + 8);
             let mut bytes = vec![0; ((number + 1) * length - first) as usize];
-            self.segments.read(first, &mut bytes).ok()?;
+            if !self.segments.load(first, &mut bytes) {
+                return None;
+            }
             let mut words = (first..).step_by(8).zip(bytes.chunks_exact(8));
             let tag = words.find(|(address, word)| **word == (address ^ salt).to_le_bytes());
             tag.map(|(address, _)| address)

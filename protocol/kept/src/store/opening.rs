@@ -9,11 +9,12 @@ use rolecast_quorum::Terms;
 
 use super::anchor::{self, Anchor};
 use super::cleaning::Cleaner;
-use super::journal::{Found, Frame, Journal, Record, kind};
+use super::journal::{Found, Frame, HEADER_BYTES, Journal, Record, kind};
+use super::messages::Unreadable;
 use super::segments::Segments;
 use super::{Damage, Marks, Membership, OpenError, Store, Uncommitted};
-use crate::command::{self, Command};
-use crate::disk::Disk;
+use crate::command::{self, Format};
+use crate::disk::{Disk, is_full};
 use crate::message::is_intact;
 use crate::state::slots::{MISSING, Slot};
 use crate::state::{SlotId, State};
@@ -70,11 +71,31 @@ impl Store {
             store.find_anchor();
         }
         let last_frame = store.load(wall_ms);
+        if let Some(error) = store.journal.segments.passing_error.take() {
+            return Err(error.into());
+        }
         if store.damage.is_none() {
             store.resume(last_frame, found.is_some_and(|(_, are_same)| are_same))?;
         }
         store.cleaner.measure(&store.state);
         Ok(store)
+    }
+
+    /// Creates a store that no keeper takes for whole before [`finish_backup`](Self::finish_backup), with segments that suit a keeper with this limit.
+    pub(crate) fn begin_backup(disk: Box<dyn Disk>, bytes_max: u64, salt: u64) -> io::Result<Self> {
+        let mut store = Store::blank(disk, new_anchor(salt, bytes_max), u64::MAX);
+        store.anchor_file = anchor::INCOMPLETE_BACKUP;
+        store.create()?;
+        Ok(store)
+    }
+
+    /// Writes a last checkpoint, deletes the spare segments, and gives the anchor its name.
+    pub(crate) fn finish_backup(&mut self, membership: Membership) -> io::Result<()> {
+        self.install(self.state.clone(), self.commit_index, membership)?;
+        let segments = &mut self.journal.segments;
+        segments.truncate(self.journal.end + 2 * HEADER_BYTES)?;
+        segments.disk.rename(self.anchor_file, anchor::FILE)?;
+        segments.disk.sync_directory()
     }
 
     /// Moves the files of a damaged store aside, and starts an empty one.
@@ -92,6 +113,7 @@ impl Store {
         (self.terms, self.written, self.cleaner) = Default::default();
         (self.commit_index, self.journal.end) = (0, 0);
         (self.membership, self.damage) = (None, None);
+        self.unreadable = Unreadable::default();
         self.create()
     }
 
@@ -99,13 +121,13 @@ impl Store {
     pub(crate) fn refound(
         &mut self,
         membership: Membership,
-        skips_at: Option<u64>,
+        format: Format,
+        wall_ms: u64,
     ) -> io::Result<()> {
         while self.commit_next().is_some() {}
         let mut state = self.state.clone();
-        if let Some(wall_ms) = skips_at {
-            state.skip_positions(wall_ms);
-        }
+        state.format = state.format.max(format);
+        state.begin_era(0, wall_ms);
         if self.damage.is_some() {
             self.journal.end = self.journal.segments.end().max(self.anchor.checkpoint.end);
             let disk = &mut self.journal.segments.disk;
@@ -124,10 +146,12 @@ impl Store {
             length: anchor.segment_bytes,
             numbers: BTreeSet::new(),
             misshapen: BTreeSet::new(),
+            passing_error: None,
         };
         Store {
             journal: Journal::new(segments, 0),
             anchor,
+            anchor_file: anchor::FILE,
             bytes_max,
             state: State::default(),
             commit_index: 0,
@@ -138,13 +162,17 @@ impl Store {
             written: Marks::default(),
             damage: None,
             cleaner: Cleaner::default(),
+            unreadable: Unreadable::default(),
         }
     }
 
     /// The draft of the anchor shows that the segments beside it belong to a store that was never complete.
     fn create(&mut self) -> io::Result<()> {
         let disk = &mut self.journal.segments.disk;
-        disk.create(anchor::DRAFT, anchor::FILE_BYTES)?;
+        match disk.create(anchor::DRAFT, anchor::FILE_BYTES) {
+            Err(error) if is_full(&error) && disk.discard_set_aside()? => return self.create(),
+            created => created?,
+        }
         disk.sync_directory()?;
         for (name, _) in disk.list()? {
             if Segments::parse_name(&name).is_some() {
@@ -156,7 +184,7 @@ impl Store {
         }
         let disk = &mut *self.journal.segments.disk;
         self.anchor.write(disk, anchor::DRAFT)?;
-        disk.rename(anchor::DRAFT, anchor::FILE)?;
+        disk.rename(anchor::DRAFT, self.anchor_file)?;
         disk.sync_directory()
     }
 
@@ -319,8 +347,8 @@ impl Store {
         // After a gap, messages get other positions than they had, so an acknowledgement could finish the wrong one.
         self.note_damage(before, String::new);
         self.commit_index = index;
-        if let Some((_, Command::Store { .. } | Command::Subscribe(..), _)) =
-            command::decode(&entry)
+        if let Some((_, command, _)) = command::decode(&entry)
+            && command.only_adds()
         {
             self.state.apply(&entry, address);
         }
@@ -348,10 +376,10 @@ impl Store {
                     run.push(next);
                 }
                 let mut bytes = vec![0; (end - start) as usize];
-                let is_read = self.journal.segments.read(start, &mut bytes).is_ok();
+                let is_read = self.journal.segments.load(start, &mut bytes);
                 for (position, slot) in run {
                     let own = &mut bytes[(slot.address - start) as usize..][..slot.bytes as usize];
-                    let is_read = is_read || self.journal.segments.read(slot.address, own).is_ok();
+                    let is_read = is_read || self.journal.segments.load(slot.address, own);
                     if !is_read || !is_intact(own) {
                         let role = role.clone();
                         damaged.push(SlotId {
@@ -364,7 +392,7 @@ impl Store {
             }
         }
         for id in damaged {
-            self.state.relocate(&id, MISSING);
+            self.mark_unreadable(&id);
         }
     }
 }
@@ -373,6 +401,7 @@ impl Store {
 fn new_anchor(salt: u64, bytes_max: u64) -> Anchor {
     let large = (bytes_max / 4_096).clamp(1 << 20, 16 << 20);
     Anchor {
+        format: Format::V1,
         salt,
         segment_bytes: 1 << large.min(bytes_max / 64).max(4_096).ilog2(),
         checkpoint: 0..0,
@@ -384,7 +413,7 @@ fn is_own_file(name: &str) -> bool {
     name == anchor::FILE || Segments::parse_name(name).is_some()
 }
 
-/// Fails if a file's mount or permissions keep it from being opened. Every other error of a read counts as damage.
+/// Fails if a file's mount or permissions keep it from being opened.
 fn check_access(disk: &mut dyn Disk, name: &str) -> io::Result<()> {
     use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
     match disk.read(name, 0, &mut []) {

@@ -9,7 +9,7 @@ use std::io;
 use std::ops::RangeInclusive;
 
 use crate::canary::planted;
-use crate::disk::Disk;
+use crate::disk::{Disk, is_damage, is_full};
 
 pub(super) struct Segments {
     pub(super) disk: Box<dyn Disk>,
@@ -19,6 +19,8 @@ pub(super) struct Segments {
     pub(super) numbers: BTreeSet<u64>,
     /// The segments whose files have another length, and cannot be used again.
     pub(super) misshapen: BTreeSet<u64>,
+    /// The first read that has failed for another reason than damage. Nothing can be concluded from what was read since.
+    pub(super) passing_error: Option<io::Error>,
 }
 
 impl Segments {
@@ -59,7 +61,9 @@ impl Segments {
                 Err(error) if is_full(&error) => {
                     // It may not exist.
                     let _ = self.disk.remove(&name);
-                    break;
+                    if !self.disk.discard_set_aside()? {
+                        break;
+                    }
                 }
                 Err(error) => return Err(error),
             }
@@ -105,6 +109,17 @@ impl Segments {
         Ok(())
     }
 
+    /// Reads while the store is being opened; returns false if that fails, and remembers an error that is no damage.
+    pub(super) fn load(&mut self, address: u64, buffer: &mut [u8]) -> bool {
+        let Err(error) = self.read(address, buffer) else {
+            return true;
+        };
+        if !is_damage(&error) {
+            self.passing_error.get_or_insert(error);
+        }
+        false
+    }
+
     pub(super) fn write(&mut self, mut address: u64, mut buffer: &[u8]) -> io::Result<()> {
         while !buffer.is_empty() {
             let (name, offset, bytes) = self.locate(address, buffer.len());
@@ -129,9 +144,4 @@ impl Segments {
 
 fn name_of(salt: u64, number: u64) -> String {
     format!("{salt:016x}-{number:010}.log")
-}
-
-fn is_full(error: &io::Error) -> bool {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded)
 }

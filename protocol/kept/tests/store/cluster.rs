@@ -8,14 +8,14 @@ use std::io::{self, Write as _};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_kept::{
-    Attempted, Config, ConsumerId, Delivery, Envelope, Keeper, KeeperStatus, Now, OpenError,
-    Output, Query, QueryId, Reply, Trouble,
+    Attempted, Config, ConsumerId, Delivery, Envelope, Expiry, Keeper, KeeperStatus, Now,
+    OpenError, Output, Query, QueryId, Reply, Trouble,
 };
 use rolecast_membership::{May, NodeId, Time};
 
 use rolecast_kept::simulated::SimDisk;
 
-/// The node from which all queries come.
+/// The node from which queries come, unless a test chooses another.
 pub(crate) const CLIENT: NodeId = NodeId::from_bytes([7; 32]);
 /// What a correct wall clock shows at the start.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
@@ -26,6 +26,8 @@ pub(crate) struct Cluster {
     pub(crate) rng: ChaCha8Rng,
     pub(crate) now_ms: u64,
     pub(crate) bytes_max: u64,
+    /// The node from which the next queries come.
+    pub(crate) client: NodeId,
     pub(crate) nodes: Vec<Node>,
     pub(crate) network: Network,
     pub(crate) events: VecDeque<Event>,
@@ -70,7 +72,8 @@ pub(crate) type Filter = dyn FnMut(usize, usize, &str) -> bool;
 
 pub(crate) enum Input {
     Message(Envelope),
-    Query(QueryId, Query),
+    Query(QueryId, NodeId, Query),
+    Workers(ConsumerId, BTreeSet<NodeId>),
     Want(ConsumerId, usize),
     Settle(ConsumerId, Attempted),
 }
@@ -84,6 +87,7 @@ pub(crate) enum Event {
     Deliver(usize, ConsumerId, Vec<Delivery>),
     Recall(usize, ConsumerId, u64),
     Retire(usize, ConsumerId),
+    Expired(Expiry),
     Stopped(usize),
 }
 
@@ -94,6 +98,7 @@ impl Cluster {
             rng: ChaCha8Rng::seed_from_u64(seed),
             now_ms: 0,
             bytes_max,
+            client: CLIENT,
             nodes: Vec::new(),
             network: Network::default(),
             events: VecDeque::new(),
@@ -183,7 +188,7 @@ impl Cluster {
         (own.keeper, own.flush_ms) = (None, None);
         own.disk.lock().fails_after = None;
         let queued = own.inbox.drain(..).filter_map(|input| match input {
-            Input::Query(id, _) => Some(id),
+            Input::Query(id, ..) => Some(id),
             _ => None,
         });
         let ids = queued.chain(std::mem::take(&mut own.unanswered));
@@ -199,7 +204,7 @@ impl Cluster {
     /// Sends a query that arrives after a delay.
     pub(crate) fn query(&mut self, node: usize, query: Query, delay_ms: u64) -> QueryId {
         let id = QueryId(self.serial);
-        self.send(node, Input::Query(id, query), delay_ms);
+        self.send(node, Input::Query(id, self.client, query), delay_ms);
         id
     }
 
@@ -207,7 +212,7 @@ impl Cluster {
     pub(crate) fn give(&mut self, node: usize, input: Input) {
         match (self.nodes.get_mut(node), input) {
             (Some(own), input) if own.keeper.is_some() => own.inbox.push(input),
-            (_, Input::Query(id, _)) => self.events.push_back(Event::Reply(id, None)),
+            (_, Input::Query(id, ..)) => self.events.push_back(Event::Reply(id, None)),
             _ => {}
         }
     }
@@ -247,10 +252,11 @@ impl Cluster {
         while let Some(input) = own.inbox.pop() {
             match input {
                 Input::Message(envelope) => keeper.handle_message(now, envelope)?,
-                Input::Query(id, query) => {
+                Input::Query(id, from, query) => {
                     own.unanswered.insert(id);
-                    keeper.handle_query(now, id, CLIENT, &May::ALL, query)?;
+                    keeper.handle_query(now, id, from, &May::ALL, query)?;
                 }
+                Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
                 Input::Want(consumer, count) => keeper.want(&consumer, count),
                 Input::Settle(consumer, attempted) => keeper.settle(&consumer, attempted),
             }
@@ -275,6 +281,7 @@ impl Cluster {
                 Output::Deliver(consumer, all) => Event::Deliver(node, consumer, all),
                 Output::Recall(consumer, position) => Event::Recall(node, consumer, position),
                 Output::Retire(consumer) => Event::Retire(node, consumer),
+                Output::Expired(expiry) => Event::Expired(expiry),
             };
             self.events.push_back(event);
         }
@@ -320,7 +327,10 @@ impl Cluster {
 
     /// Only an injected fault may stop a keeper, or a disk that is too full to begin a store.
     fn on_error(&mut self, node: usize, error: &io::Error) {
-        let is_injected = self.nodes[node].disk.lock().fails_after == Some(0);
+        let is_injected = {
+            let disk = self.nodes[node].disk.lock();
+            disk.fails_after == Some(0) || disk.scarcity.is_some()
+        };
         let is_empty = self.status(node).is_none_or(|it| it.bytes <= 8_192);
         assert!(
             is_injected || is_empty && error.kind() == io::ErrorKind::StorageFull,

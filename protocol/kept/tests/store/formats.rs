@@ -85,7 +85,7 @@ fn a_store_of_version_1_opens_whole() {
 fn a_store_of_a_later_version_is_refused_and_left_alone() {
     let mut image = stored(1);
     for block in image.get_mut("store").unwrap().chunks_mut(4_096) {
-        block["rolecast store ".len()] = b'2';
+        block["rolecast store ".len()] = b'3';
         let (contents, checksum) = block.split_at_mut(4_092);
         checksum.copy_from_slice(&crc32fast::hash(contents).to_le_bytes());
     }

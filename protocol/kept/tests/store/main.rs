@@ -7,18 +7,28 @@
 //! | `cluster.rs` | the simulated machines |
 //! | `script.rs` | steps for tests that follow a script |
 //! | `plain.rs` | a store's life without faults |
+//! | `limits.rs` | tables and roles that fill up, and values that are replaced |
+//! | `consumers.rs` | where a consumer starts, what it misses, and workers with different filters |
+//! | `scarcity.rs` | reads that fail for a while, and disks that are full |
+//! | `clocks.rs` | wall clocks that are wrong, and are corrected |
 //! | `world.rs`, `world/` | random clients and faults, and the ledger that checks what clients see |
 //! | `directed.rs` | schedules that chance rarely finds |
 //! | `recovery.rs` | damage to a majority, backups, and another number of seats |
+//! | `backups.rs` | copies of a store that keeps running |
 //! | `formats.rs` | a store of each format version, and mangled messages |
 //! | `canaries.rs` | planted bugs, and what finds each |
 
+mod backups;
 mod canaries;
+mod clocks;
 mod cluster;
+mod consumers;
 mod directed;
 mod formats;
+mod limits;
 mod plain;
 mod recovery;
+mod scarcity;
 mod script;
 mod world;
 

@@ -1,6 +1,6 @@
 //! The life of a store in which nothing goes wrong but the power.
 
-use rolecast_kept::{Message, Reply};
+use rolecast_kept::Message;
 
 use crate::cluster::Cluster;
 use crate::script::{PLAIN, consumer};
@@ -61,7 +61,7 @@ fn consumers_drain_at_the_limit_and_on_a_full_disk() {
             let batch = vec![Message::new(&PLAIN, &vec![1; payload_bytes]); 10];
             cluster.states = None;
             let mut batches = 0;
-            while cluster.try_store("a", &batch) != Reply::Full {
+            while cluster.stores_soon("a", &batch) {
                 batches += 1;
                 for node in cluster.nodes.iter().filter(|_| is_disk_full) {
                     let mut disk = node.disk.lock();

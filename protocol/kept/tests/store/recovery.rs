@@ -41,7 +41,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn recover(&mut self) -> Recovery {
+    pub(crate) fn recover(&mut self) -> Recovery {
         self.assert_is_stopped();
         let dry_run = Query::Recover { is_dry_run: true };
         let node = match self.ask_node(0, dry_run.clone()) {
@@ -118,7 +118,8 @@ fn the_number_of_seats_changes_without_a_loss() {
         cluster.start_all();
         assert_eq!(cluster.recover().lost_since_ms, None);
         assert_eq!(cluster.payloads("a"), PAYLOADS);
-        assert_eq!(cluster.store("a", b"next"), 4);
+        // The keepers cannot tell their directories from old copies.
+        assert!(cluster.store("a", b"next") > 1 << 32);
     }
 }
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::{
-    Attempted, BatchBuilder, ConsumerId, ConsumerSettings, Delivery, Found, Kind, Message,
-    Properties, Query, Reply, RoleStatus, Stored, Trouble, Verdict,
+    Attempted, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found, Kind,
+    Message, Properties, Query, Reply, RoleStatus, Stored, Trouble, Verdict,
 };
 use rolecast_membership::RoleName;
 
@@ -39,6 +39,18 @@ pub(crate) fn store_query(sender: u64, name: &str, messages: &[Message]) -> Quer
         sender,
         number: 1,
         batch: batch.finish(),
+    }
+}
+
+/// As [`store_query`], for messages that replace the earlier ones with their keys.
+pub(crate) fn replace_query(sender: u64, name: &str, messages: &[Message]) -> Query {
+    let Query::Store { number, batch, .. } = store_query(sender, name, messages) else {
+        unreachable!("it makes no other query");
+    };
+    Query::Replace {
+        sender,
+        number,
+        batch,
     }
 }
 
@@ -151,6 +163,16 @@ impl Cluster {
         self.ask(store_query(self.now_ms, name, messages))
     }
 
+    /// Whether the store takes these messages, if need be after a leader without room has made way.
+    #[track_caller]
+    pub(crate) fn stores_soon(&mut self, name: &str, messages: &[Message]) -> bool {
+        if matches!(self.try_store(name, messages), Reply::Stored(_)) {
+            return true;
+        }
+        self.run_for(5_000);
+        self.try_store(name, messages) != Reply::Full
+    }
+
     /// Returns the position of the first message.
     #[track_caller]
     pub(crate) fn store_all(&mut self, name: &str, messages: &[Message]) -> u64 {
@@ -202,6 +224,34 @@ impl Cluster {
     pub(crate) fn subscribe(&mut self, id: &ConsumerId) {
         let query = Query::Subscribe(id.clone(), ConsumerSettings::default());
         assert_eq!(self.ask(query), Reply::Count(1));
+    }
+
+    /// The status of a role's first consumer.
+    #[track_caller]
+    pub(crate) fn consumer_of(&mut self, name: &str) -> ConsumerStatus {
+        let status = self.roles().into_iter().find(|own| own.role == role(name));
+        status.expect("the role exists").consumers.remove(0)
+    }
+
+    /// Stores and consumes more than the store holds, so that every keeper writes checkpoints.
+    #[track_caller]
+    pub(crate) fn churn(&mut self) {
+        let busy = consumer("z-churn", "b");
+        self.subscribe(&busy);
+        let batch = vec![Message::new(&PLAIN, &vec![5; self.bytes_max as usize / 200]); 10];
+        for _ in 0..25 {
+            self.store_all("z-churn", &batch);
+            self.finish(&busy, batch.len());
+        }
+        self.ask(Query::Forget(busy));
+    }
+
+    /// Cuts all power, and waits until the keepers are back.
+    #[track_caller]
+    pub(crate) fn restart_all(&mut self) {
+        self.cut_all_power();
+        self.start_all();
+        self.await_health();
     }
 
     /// Takes so many of a consumer's messages, and does not settle them.

@@ -197,6 +197,7 @@ impl World {
                 Event::Deliver(node, consumer, all) => self.on_deliveries(node, &consumer, all),
                 Event::Recall(node, consumer, at) => self.on_recall(node, consumer, at),
                 Event::Retire(node, consumer) => self.feeds.retire(node, consumer),
+                Event::Expired(_) => {}
                 Event::Stopped(node) => self.feeds.retire_all(node),
             }
         }

@@ -93,6 +93,7 @@ impl World {
                     self.count("duplicates");
                     self.ledger.on_duplicate(next(), position);
                 }
+                Stored::Evicting(_) => panic!("far fewer ids are sent than the store holds"),
                 Stored::Refused(limit) => panic!("{limit}"),
             }
         }

@@ -1,0 +1,152 @@
+//! A worker's check-ins with the leader, which create its consumer, bring it back after a restore, and keep workers with different filters apart.
+
+use std::fmt;
+use std::time::Duration;
+
+use rolecast_kept::{CheckIn, ConsumerId, ConsumerSettings, Query, Reply};
+use rolecast_membership::RoleName;
+
+use super::{KeptError, KeptStart, client};
+use crate::jobs::{Gate, workers_of};
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+
+/// The pauses between the check-ins of a worker that works, and of one that waits.
+const WORKING_PAUSE: Duration = Duration::from_secs(3);
+const WAITING_PAUSE: Duration = Duration::from_millis(500);
+/// A worker warns after this many check-ins in vain. Its predecessor may just be leaving.
+const WARNS_AFTER: u32 = 2;
+/// A dropped worker of this node gives up its role within this time.
+const RELEASED_WITHIN: Duration = Duration::from_millis(250);
+/// The era of a store whose keepers take no check-ins. The worker is admitted anew when they are upgraded.
+const BEFORE_UPGRADE: u64 = 0;
+
+/// A worker's standing with its consumer, for a gateway whose clients share one worker.
+#[doc(hidden)]
+pub struct Admission {
+    pub(super) core: Core,
+    pub(super) consumer: ConsumerId,
+    pub(super) queue: RoleName,
+    pub(super) settings: ConsumerSettings,
+    pub(super) start: KeptStart,
+    pub(super) timeout: Duration,
+    /// The era in which it was last admitted.
+    pub(super) era: Option<u64>,
+    pub(super) is_waiting: bool,
+}
+
+impl Admission {
+    /// The queue whose workers get the consumer's messages.
+    #[must_use]
+    pub fn queue(&self) -> &RoleName {
+        &self.queue
+    }
+
+    /// Checks in; returns false if a live worker has another filter. The first success creates or changes the consumer.
+    ///
+    /// # Errors
+    /// The keepers do not answer, or a limit is reached.
+    pub async fn request(&mut self, has_local_rival: bool) -> Result<bool, KeptError> {
+        let query = Query::CheckIn(CheckIn {
+            consumer: self.consumer.clone(),
+            settings: self.settings.clone(),
+            start: self.start.into(),
+            era: self.era,
+            is_waiting: self.is_waiting,
+            has_local_rival,
+        });
+        let era = match client::change(&self.core, &query, self.timeout).await {
+            Ok(Reply::Admitted(era)) => Some(era),
+            Ok(Reply::Wait) => None,
+            Ok(_) => return Err(KeptError::unexpected()),
+            Err(KeptError::NeedsUpgrade) if self.era.is_some() => self.era,
+            Err(KeptError::NeedsUpgrade) => {
+                self.subscribe().await?;
+                Some(BEFORE_UPGRADE)
+            }
+            Err(error) => return Err(error),
+        };
+        self.is_waiting = era.is_none();
+        self.era = era.or(self.era);
+        Ok(!self.is_waiting)
+    }
+
+    /// Creates or changes the consumer, whatever its workers have asked for.
+    pub(super) async fn subscribe(&self) -> Result<(), KeptError> {
+        let consumer = self.consumer.clone();
+        let settings = self.settings.clone();
+        let query = match self.start {
+            KeptStart::Oldest => Query::Subscribe(consumer, settings),
+            start => Query::SubscribeFrom(consumer, settings, start.into()),
+        };
+        client::change(&self.core, &query, self.timeout).await?;
+        Ok(())
+    }
+
+    /// Whether this node has a worker for the consumer that is not about to end.
+    pub(super) async fn has_local_worker(&self) -> bool {
+        let workers = workers_of(&self.core, &self.queue);
+        let given_up_at = deadline_in(RELEASED_WITHIN);
+        while (workers.holders().await).is_ok_and(|nodes| nodes.contains(&self.core.id())) {
+            if deadline_in(Duration::ZERO) >= given_up_at {
+                return true;
+            }
+            self.core.pause(client::PAUSE / 10).await;
+        }
+        false
+    }
+
+    /// Keeps checking in, and lets the worker take jobs while it is admitted. It ends with the worker.
+    pub(super) async fn maintain(mut self, gate: Gate) {
+        let check_in = async {
+            let mut refusals = 0;
+            loop {
+                let pause = if self.is_waiting {
+                    WAITING_PAUSE
+                } else {
+                    WORKING_PAUSE
+                };
+                self.core.pause(pause).await;
+                // While the keepers do not answer, nothing changes.
+                let Ok(is_admitted) = self.request(false).await else {
+                    continue;
+                };
+                gate.set_open(is_admitted);
+                self.log(is_admitted, refusals);
+                refusals = if is_admitted {
+                    0
+                } else {
+                    refusals.saturating_add(1)
+                };
+            }
+        };
+        tokio::select! {
+            biased;
+            () = gate.stopped() => {}
+            () = check_in => {}
+        }
+    }
+
+    fn log(&self, is_admitted: bool, earlier_refusals: u32) {
+        let ConsumerId { role, name } = &self.consumer;
+        if !is_admitted && earlier_refusals == WARNS_AFTER - 1 {
+            tracing::warn!(
+                target: "rolecast::kept::filter",
+                "the consumer {name} of {role} has a worker with another filter, so this one waits until that has gone, and its messages stay stored; to run both, give each a consumer of its own with `--as NAME`, or `kept_as` in a program"
+            );
+        } else if is_admitted && earlier_refusals >= WARNS_AFTER {
+            tracing::info!(
+                target: "rolecast::kept::filter",
+                "the consumer {name} of {role} has changed to this worker's filter"
+            );
+        }
+    }
+}
+
+impl fmt::Debug for Admission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admission")
+            .field("consumer", &self.consumer)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,124 @@
+//! What a keeper logs for its operator.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use rolecast_kept::{Expiry, KeeperStatus, Trouble};
+use rolecast_membership::{RoleName, Time};
+
+/// A trouble is logged once it has lasted this long.
+const LOGGED_AFTER: Duration = Duration::from_secs(5);
+/// How often a keeper without room says so.
+const FULL_LOGGED_EVERY: Duration = Duration::from_secs(600);
+/// How often expired messages are logged, and for how many consumers by name.
+const EXPIRIES_LOGGED_EVERY: Duration = Duration::from_secs(60);
+const EXPIRY_LINES_MAX: usize = 20;
+
+#[derive(Default)]
+pub(super) struct Notices {
+    was_leader: bool,
+    had_missing: bool,
+    full_logged_at: Option<Time>,
+    trouble: Option<Lasting>,
+    /// The messages that have expired unprocessed since the last line, by role and consumer.
+    expired: BTreeMap<(RoleName, Option<String>), u64>,
+    /// Those of further consumers.
+    expired_elsewhere: u64,
+    expiries_logged_at: Option<Time>,
+}
+
+struct Lasting {
+    cause: Trouble,
+    since: Time,
+    is_logged: bool,
+}
+
+impl Notices {
+    pub(super) fn on_expiry(&mut self, expiry: Expiry) {
+        let key = (expiry.role, expiry.consumer);
+        if self.expired.len() < EXPIRY_LINES_MAX || self.expired.contains_key(&key) {
+            *self.expired.entry(key).or_default() += expiry.count;
+        } else {
+            self.expired_elsewhere += expiry.count;
+        }
+    }
+
+    /// Logs what has changed in a keeper whose store is open.
+    pub(super) fn on_status(&mut self, status: &KeeperStatus, path: &Path, now: Time) {
+        let seat = status.seat;
+        if !std::mem::replace(&mut self.was_leader, status.is_leader) && status.is_leader {
+            tracing::info!(seat, "this node leads the keepers");
+        }
+        if status.room_bytes == 0 && take_turn(&mut self.full_logged_at, FULL_LOGGED_EVERY, now) {
+            tracing::warn!(
+                seat,
+                store = %path.display(),
+                "this keeper is full: free space on its disk, let consumers catch up, or raise `--store-max`"
+            );
+        }
+        if !std::mem::replace(&mut self.had_missing, status.missing > 0) && status.missing > 0 {
+            tracing::warn!(
+                messages = status.missing,
+                "the store lacks intact copies of some messages, and asks the other keepers for them"
+            );
+        }
+        self.log_trouble(status, now);
+        if !self.expired.is_empty()
+            && take_turn(&mut self.expiries_logged_at, EXPIRIES_LOGGED_EVERY, now)
+        {
+            self.log_expiries();
+        }
+    }
+
+    fn log_trouble(&mut self, status: &KeeperStatus, now: Time) {
+        let ended = (self.trouble).take_if(|known| Some(&known.cause) != status.trouble.as_ref());
+        let Some(cause) = &status.trouble else {
+            if ended.is_some_and(|ended| ended.is_logged) {
+                tracing::info!(seat = status.seat, "this keeper works again");
+            }
+            return;
+        };
+        let trouble = self.trouble.get_or_insert_with(|| Lasting {
+            cause: cause.clone(),
+            since: now,
+            is_logged: false,
+        });
+        if now.since(trouble.since) >= LOGGED_AFTER && !trouble.is_logged {
+            trouble.is_logged = true;
+            tracing::warn!(seat = status.seat, "this keeper does not work: {cause}");
+        }
+    }
+
+    fn log_expiries(&mut self) {
+        for ((role, consumer), messages) in std::mem::take(&mut self.expired) {
+            if let Some(consumer) = consumer {
+                tracing::warn!(
+                    %role, consumer, messages,
+                    "kept messages have expired before their consumer processed them: start more workers, or raise their time to live"
+                );
+            } else {
+                tracing::warn!(
+                    %role, messages,
+                    "kept messages have expired, and their role had no consumer"
+                );
+            }
+        }
+        let messages = std::mem::take(&mut self.expired_elsewhere);
+        if messages > 0 {
+            tracing::warn!(
+                messages,
+                "further kept messages have expired unprocessed: see `rolecast kept`"
+            );
+        }
+    }
+}
+
+/// Records that a line is logged, unless it was within the interval; returns whether to log it.
+fn take_turn(logged_at: &mut Option<Time>, interval: Duration, now: Time) -> bool {
+    let is_due = logged_at.is_none_or(|at| now.since(at) >= interval);
+    if is_due {
+        *logged_at = Some(now);
+    }
+    is_due
+}

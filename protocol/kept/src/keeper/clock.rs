@@ -1,0 +1,126 @@
+//! The store's time, by which messages expire.
+//!
+//! It runs with the leader's monotonic clock. Each entry also has the time of the wall clocks, so that the next leader can add what has passed since.
+//! Where the wall clocks leave doubt, no time is added, and messages expire late:
+//!
+//! - Clocks that show an earlier time than the last entry, or that disagree, are not believed.
+//! - When the clocks jump ahead, the leader writes an entry at once, or its successor would take the jump for downtime.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use rolecast_membership::Time;
+
+use super::leading::Lead;
+use crate::command::Stamp;
+
+/// How old a peer's report may be when it is read, after a slow network and a stalled disk.
+const REPORT_AGE_MS_MAX: u64 = 10_000;
+/// Clocks that are further behind, or further apart, are in doubt.
+const TOLERANCE_MS: u64 = REPORT_AGE_MS_MAX + 5_000;
+/// Wall clocks that gain this much on the store's time have jumped.
+const JUMP_MS: u64 = 5_000;
+/// While the clocks are in doubt, only entries carry the time to the next leader. So one is written this often.
+const DOUBTFUL_INTERVAL_MS: u64 = 60_000;
+
+/// The clock of a leader that has applied all earlier entries.
+#[derive(Clone, Copy)]
+pub(super) struct Clock {
+    /// The store's time at a moment of the monotonic clock.
+    origin: Time,
+    origin_ms: u64,
+    /// That of the last entry, committed or not.
+    last: Stamp,
+}
+
+impl Clock {
+    /// When the store's time will be this.
+    pub(super) fn time_of(&self, ms: u64) -> Time {
+        let after_ms = ms.saturating_sub(self.origin_ms);
+        self.origin + Duration::from_millis(after_ms.min(1 << 42))
+    }
+
+    pub(super) fn on_proposed(&mut self, stamp: Stamp) {
+        self.last = stamp;
+    }
+}
+
+impl Lead<'_> {
+    pub(super) fn start_clock(&mut self) {
+        let last = self.store.state.head.stamp;
+        let passed_ms = self.wall_ms().start.saturating_sub(last.wall_ms);
+        self.leading.clock = Some(Clock {
+            origin: self.now.time,
+            origin_ms: last.now_ms.saturating_add(passed_ms),
+            last,
+        });
+    }
+
+    /// The store's time.
+    pub(super) fn now_ms(&self) -> u64 {
+        (self.leading.clock).map_or(0, |clock| clock.origin_ms.saturating_add(self.served_ms()))
+    }
+
+    /// For how long this leader has served.
+    pub(super) fn served_ms(&self) -> u64 {
+        let origin = self
+            .leading
+            .clock
+            .map_or(self.now.time, |clock| clock.origin);
+        self.now.time.since(origin).as_millis() as u64
+    }
+
+    /// The stamp for the next entry.
+    pub(super) fn stamp(&self) -> Stamp {
+        let believed_ms = (self.leading.clock).map_or(0, |clock| clock.last.believed_wall_ms());
+        let wall = self.wall_ms();
+        let is_doubtful = wall.start.saturating_add(TOLERANCE_MS) < wall.end.max(believed_ms);
+        Stamp {
+            leader: self.leading.id,
+            now_ms: self.now_ms(),
+            wall_ms: if is_doubtful {
+                believed_ms | Stamp::DOUBTFUL
+            } else {
+                wall.end.max(believed_ms)
+            },
+        }
+    }
+
+    /// Whether the next leader would draw a wrong conclusion from the last entry.
+    pub(super) fn needs_stamp(&self) -> bool {
+        let Some(Clock { last, .. }) = self.leading.clock else {
+            return false;
+        };
+        if self.store.state.roles.is_empty() {
+            return false;
+        }
+        let next = self.stamp();
+        let passed_ms = next.now_ms.saturating_sub(last.now_ms);
+        if next.is_doubtful() {
+            return passed_ms >= DOUBTFUL_INTERVAL_MS && self.store.size().bytes > 0;
+        }
+        let expected_ms = last.wall_ms.saturating_add(passed_ms);
+        last.is_doubtful() || next.wall_ms.saturating_sub(expected_ms) > JUMP_MS
+    }
+
+    /// The store's time when the wall clocks showed this, as far as this leader can tell.
+    pub(super) fn store_time_of(&self, wall_ms: u64) -> u64 {
+        let age_ms = self.wall_ms().end.saturating_sub(wall_ms);
+        self.now_ms().saturating_sub(age_ms)
+    }
+
+    /// The lower and the upper median of the keepers' wall clocks.
+    ///
+    /// An entry has the upper one, and the next leader compares it with the lower one. So one wrong clock cannot make messages expire.
+    /// The clocks of the others seem slow by the age of their reports, which would let the store's time run ahead. So the upper one is this keeper's own if that is only a little later.
+    fn wall_ms(&self) -> Range<u64> {
+        let own = self.now.wall_ms;
+        let mut all: Vec<u64> = self.peers.wall_clocks(self.now.time).chain([own]).collect();
+        all.sort_unstable();
+        let (lower, upper) = (all[(all.len() - 1) / 2], all[all.len() / 2]);
+        match own.checked_sub(upper) {
+            Some(..REPORT_AGE_MS_MAX) => lower..own,
+            _ => lower..upper,
+        }
+    }
+}

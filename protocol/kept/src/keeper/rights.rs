@@ -1,0 +1,55 @@
+//! Which queries a node may make.
+
+use rolecast_membership::{INTERNAL_PREFIX, May, NodeId, RoleName};
+
+use crate::command::{ConsumerId, DEFAULT_CONSUMER, filter_of};
+use crate::message::{self, is_valid_batch};
+use crate::query::{CheckIn, Query};
+
+/// Whether a query is well-formed, and a node with these rights may make it.
+pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
+    let is_plain = |role: &RoleName| {
+        let name = role.as_str();
+        !name.contains('*') && !name.starts_with(INTERNAL_PREFIX) && RoleName::new(name).is_ok()
+    };
+    let may_hold = |role: &RoleName| is_plain(role) && may.hold(role);
+    let may_send = |role: &RoleName| is_plain(role) && may.send_to(role);
+    match query {
+        Query::Status | Query::Roles { .. } => true,
+        Query::Store { batch, .. } | Query::Replace { batch, .. } => {
+            let mut checked = None;
+            is_valid_batch(batch, from, |role| {
+                let name = DEFAULT_CONSUMER;
+                let has_queue = || {
+                    ConsumerId {
+                        role: role.clone(),
+                        name: name.to_owned(),
+                    }
+                    .queue()
+                    .is_ok()
+                };
+                checked.replace(role.clone()).as_ref() == Some(role)
+                    || may_send(role) && has_queue()
+            })
+        }
+        Query::Subscribe(id, settings)
+        | Query::SubscribeFrom(id, settings, _)
+        | Query::CheckIn(CheckIn {
+            consumer: id,
+            settings,
+            ..
+        }) => may_hold(&id.role) && id.queue().is_ok() && settings.filter().is_some(),
+        Query::Forget(id) | Query::Rewind(id, _) => may_hold(&id.role) && id.queue().is_ok(),
+        Query::Purge {
+            role, conditions, ..
+        } => may_hold(role) && filter_of(conditions).is_some(),
+        Query::Revive { role, consumer, .. } => {
+            may_hold(role) && consumer.as_ref().is_none_or(|name| name.len() <= 128)
+        }
+        Query::Last(role, key) => may_hold(role) && key.len() <= message::NAME_BYTES_MAX,
+        Query::Read(role, _) | Query::Dead(role, _) => may_hold(role),
+        Query::Outcome { role, .. } => may_send(role),
+        Query::Limit(role, _) => may.is_all() && is_plain(role),
+        Query::Recover { .. } | Query::Backup(_) => may.is_all(),
+    }
+}

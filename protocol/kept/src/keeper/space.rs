@@ -1,0 +1,81 @@
+//! Whose lack of room stops the sends.
+//!
+//! Each keeper says in every envelope up to which size of the log it has room.
+//! A keeper at its limit stops the sends, since all keepers hold the same messages.
+//! A full disk is a failure of one machine: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
+
+use super::leading::Lead;
+use super::{Keeper, Phase};
+use crate::message::{BatchBuilder, PAYLOAD_BYTES_MAX};
+use crate::peer::Peers;
+use crate::store::Store;
+
+/// Set in `log_bytes_max` if the disk is the bound. A leader of release `59d13e95` reads it as plenty of room.
+const BOUND_BY_DISK: u64 = 1 << 63;
+/// The `log_bytes_max` of a keeper that does not vote, and holds no sender up.
+const NOT_VOTING: u64 = u64::MAX;
+/// With this much room, a leader can accept any batch.
+const LEADER_ROOM_BYTES: u64 = (PAYLOAD_BYTES_MAX + 2 * BatchBuilder::BYTES_MAX) as u64;
+
+/// What a voting peer has said.
+struct Room {
+    log_bytes_max: u64,
+    is_bound_by_disk: bool,
+}
+
+impl Keeper {
+    /// What this keeper's envelopes say.
+    pub(super) fn log_bytes_max(&self) -> u64 {
+        if !matches!(self.phase, Phase::Voting(_)) {
+            return NOT_VOTING;
+        }
+        let bytes = (self.store.log_bytes()).saturating_add(self.store.room_bytes());
+        if self.store.is_bound_by_disk() {
+            bytes | BOUND_BY_DISK
+        } else {
+            bytes
+        }
+    }
+
+    /// Whether its disk is nearly full, and a majority without it has clearly more room.
+    pub(super) fn should_leave_the_lead(&self) -> bool {
+        let own = self.store.room_bytes();
+        if !self.store.is_bound_by_disk() || own >= LEADER_ROOM_BYTES {
+            return false;
+        }
+        let needed = (self.store.log_bytes()).saturating_add(2 * own + self.store.segment_bytes());
+        let better = rooms(&self.peers, &self.store).filter(|room| room.log_bytes_max >= needed);
+        better.count() > usize::from(self.config.seats) / 2
+    }
+}
+
+impl Lead<'_> {
+    /// Whether the other keepers let the log grow by this much.
+    pub(super) fn have_peers_room(&self, bytes: u64) -> bool {
+        let until = self.store.log_bytes().saturating_add(bytes);
+        let mut with_room = 1;
+        let mut is_any_full = false;
+        for room in rooms(self.peers, self.store) {
+            if room.log_bytes_max >= until {
+                with_room += 1;
+            } else if room.is_bound_by_disk {
+                is_any_full = true;
+            } else {
+                return false;
+            }
+        }
+        !is_any_full || with_room > self.config.seats / 2
+    }
+}
+
+fn rooms<'a>(peers: &'a Peers, store: &Store) -> impl Iterator<Item = Room> + use<'a> {
+    let group = store.membership().map(|own| own.group);
+    let reports = peers
+        .reports()
+        .filter(move |(_, report)| report.group == group);
+    let said = reports.map(|(seat, _)| peers.get(seat).log_bytes_max);
+    said.filter(|said| *said != NOT_VOTING).map(|said| Room {
+        log_bytes_max: said & !BOUND_BY_DISK,
+        is_bound_by_disk: said & BOUND_BY_DISK != 0,
+    })
+}

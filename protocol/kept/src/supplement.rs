@@ -1,0 +1,71 @@
+//! How a reply is encoded, so that the clients of release `59d13e95` can read it.
+//!
+//! They ignore the bytes after a reply. So what they do not know follows there, as a supplement.
+
+use serde::{Deserialize, Serialize};
+
+use crate::query::{Limit, Reply, Stored};
+
+#[derive(Serialize, Deserialize)]
+enum Supplement {
+    /// The true outcomes of a batch.
+    Stored(Vec<Stored>),
+    /// For each role, its limit and the `expired` of each consumer.
+    Roles(Vec<(Option<u64>, Vec<u64>)>),
+}
+
+impl Reply {
+    /// Its bytes on the wire.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let encoded = match self {
+            Reply::Stored(outcomes) if outcomes.iter().any(|one| approximate(one) != *one) => {
+                let is_refused = |one: &Stored| *one == Stored::Refused(Limit::Bytes);
+                let known = if outcomes.iter().all(is_refused) {
+                    Reply::Full
+                } else {
+                    Reply::Stored(outcomes.iter().map(approximate).collect())
+                };
+                postcard::to_stdvec(&(known, Supplement::Stored(outcomes.clone())))
+            }
+            Reply::Roles(roles, _) => {
+                let details = roles.iter().map(|role| {
+                    let expired = role.consumers.iter().map(|consumer| consumer.expired);
+                    (role.bytes_max, expired.collect())
+                });
+                postcard::to_stdvec(&(self, Supplement::Roles(details.collect())))
+            }
+            _ => postcard::to_stdvec(self),
+        };
+        encoded.expect("writing to a Vec cannot fail")
+    }
+
+    /// `None` if the bytes are no reply.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Reply> {
+        let (mut reply, rest) = postcard::take_from_bytes(bytes).ok()?;
+        match (&mut reply, postcard::from_bytes(rest)) {
+            (_, Ok(Supplement::Stored(outcomes))) => reply = Reply::Stored(outcomes),
+            (Reply::Roles(roles, _), Ok(Supplement::Roles(details))) => {
+                for (role, (bytes_max, expired)) in roles.iter_mut().zip(details) {
+                    role.bytes_max = bytes_max;
+                    for (consumer, expired) in role.consumers.iter_mut().zip(expired) {
+                        consumer.expired = expired;
+                    }
+                }
+            }
+            _ => {}
+        }
+        Some(reply)
+    }
+}
+
+/// The nearest outcome that the earlier clients know.
+fn approximate(outcome: &Stored) -> Stored {
+    match outcome {
+        Stored::Evicting(positions) => Stored::At(positions.clone()),
+        // Its text advises a purge.
+        Stored::Refused(Limit::Bytes) => Stored::Refused(Limit::Keys),
+        known => known.clone(),
+    }
+}

@@ -1,0 +1,122 @@
+//! A backup of a running store is the store as it was after one entry.
+
+use rand::RngExt as _;
+use rolecast_kept::simulated::{Image, SimDisk};
+use rolecast_kept::{
+    Backup, BackupError, BackupProgress, Config, Keeper, Message, Properties, Query, Reply,
+};
+
+use crate::cluster::Cluster;
+use crate::script::{PLAIN, consumer, replace_query, role};
+use crate::sweep;
+
+const BYTES_MAX: u64 = 4 << 20;
+
+impl Cluster {
+    /// Takes a backup, and does something before each of its queries.
+    fn back_up(
+        &mut self,
+        disk: &SimDisk,
+        mut meanwhile: impl FnMut(&mut Cluster),
+    ) -> Result<BackupProgress, BackupError> {
+        let mut backup = Backup::new(Box::new(disk.clone()), self.rng.random());
+        loop {
+            meanwhile(self);
+            let Reply::Backup(part) = self.ask(backup.query()) else {
+                continue;
+            };
+            let progress = backup.handle_reply(&part)?;
+            if progress.is_complete {
+                return Ok(progress);
+            }
+        }
+    }
+
+    fn open_copy(&self, image: Image) -> Keeper {
+        let copy = SimDisk::new(0);
+        copy.lock().restore(image);
+        let config = Config {
+            seat: 1,
+            seats: 1,
+            bytes_max: BYTES_MAX,
+            seed: 1,
+        };
+        Keeper::open(self.now(0), config, Box::new(copy)).unwrap()
+    }
+}
+
+fn filled(seats: usize, seed: u64) -> Cluster {
+    let mut cluster = Cluster::founded(seats, BYTES_MAX, seed);
+    cluster.subscribe(&consumer("a", "b"));
+    for round in 0..30 {
+        cluster.store_all("a", &vec![Message::new(&PLAIN, &[round; 10_000]); 5]);
+    }
+    cluster
+}
+
+#[test]
+fn a_backup_of_a_busy_store_is_consistent_and_is_restored() {
+    sweep(8, |seed| {
+        let seats = if seed % 2 == 0 { 3 } else { 1 };
+        let mut cluster = filled(seats, seed);
+        let disk = SimDisk::new(seed);
+        let mut step = 0;
+        let progress = cluster.back_up(&disk, |cluster| {
+            step += 1;
+            cluster.finish(&consumer("a", "b"), 3);
+            cluster.store("a", b"later");
+            let value = Message::new(&Properties { key: "k", ..PLAIN }, &[step; 100]);
+            cluster.ask(replace_query(cluster.now_ms, "config", &[value]));
+            match (step, seed % 4) {
+                (3, 1) => cluster.restart_all(),
+                (3, 2) => cluster.churn(),
+                _ => {}
+            }
+        });
+        let progress = progress.unwrap();
+        disk.lock().cut_power_keeping(0.0);
+        let image = disk.lock().image();
+        let (index, state) = cluster.open_copy(image.clone()).fingerprint();
+        assert_eq!(index, progress.commit_index);
+        assert_eq!(cluster.states.as_ref().unwrap().get(&index), Some(&state));
+
+        cluster.cut_all_power();
+        for node in 1..seats {
+            cluster.replace_disk(node, Image::new());
+        }
+        cluster.replace_disk(0, image);
+        // The keeper allocates its reserve.
+        cluster.run_for(5_000);
+        let recovery = cluster.recover();
+        assert_eq!(
+            (recovery.messages, recovery.unreadable),
+            (progress.messages, 0)
+        );
+        assert_eq!(cluster.payloads("a").len() as u64, progress.messages - 1);
+        assert_eq!(cluster.payloads("config").len(), 1);
+    });
+}
+
+#[test]
+fn a_backup_that_has_failed_passes_for_no_store() {
+    let mut cluster = filled(1, 1);
+    let disk = SimDisk::new(1);
+    disk.lock().capacity = 1 << 20;
+    let error = cluster.back_up(&disk, |_| {}).unwrap_err();
+    assert!(matches!(error, BackupError::Io(_)), "{error}");
+    assert!(cluster.open_copy(disk.lock().image()).damage().is_some());
+}
+
+#[test]
+fn a_backup_fails_if_the_leader_lacks_a_message() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.store("a", &b"boots".repeat(10_000));
+    cluster.churn();
+    cluster.damage(0, "bootsboots");
+    assert!(matches!(
+        cluster.ask(Query::Read(role("a"), 0)),
+        Reply::Unavailable(_)
+    ));
+    let error = cluster.back_up(&SimDisk::new(1), |_| {}).unwrap_err();
+    assert!(matches!(error, BackupError::Unreadable), "{error}");
+}

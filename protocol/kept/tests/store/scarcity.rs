@@ -1,0 +1,147 @@
+//! Errors that go away again destroy nothing, and a minority's full disk stops nothing.
+
+use rolecast_kept::simulated::{Image, Scarcity};
+use rolecast_kept::{Message, Query, Reply, Trouble};
+
+use crate::cluster::Cluster;
+use crate::script::{PLAIN, consumer, role};
+use crate::sweep;
+
+const BYTES_MAX: u64 = 1 << 20;
+const EMFILE: i32 = 24;
+
+/// A single keeper whose one message lies before its last checkpoint.
+fn with_an_old_message(seed: u64) -> Cluster {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, seed);
+    cluster.store("a", &[b'x'; 12_000]);
+    cluster.churn();
+    cluster
+}
+
+#[test]
+fn a_read_that_lacks_a_descriptor_is_no_damage() {
+    let mut cluster = with_an_old_message(1);
+    cluster.run_for(5_000);
+    cluster.nodes[0].disk.lock().scarcity = Some(Scarcity {
+        errno: EMFILE,
+        percent: 100,
+    });
+    let reply = cluster.ask(Query::Read(role("a"), 0));
+    assert!(
+        matches!(&reply, Reply::Unavailable(Trouble::Stopped(why)) if why.contains("open files")),
+        "{reply:?}"
+    );
+    cluster.run_for(1_000);
+    assert!(cluster.is_healthy(), "{}", cluster.describe());
+    cluster.nodes[0].disk.lock().scarcity = None;
+    assert_eq!(cluster.payloads("a").len(), 1);
+}
+
+#[test]
+fn a_start_that_lacks_a_descriptor_is_no_damage() {
+    let mut cluster = with_an_old_message(1);
+    let mut failures = 0;
+    for _ in 0..200 {
+        cluster.kill(0);
+        cluster.nodes[0].disk.lock().scarcity = Some(Scarcity {
+            errno: EMFILE,
+            percent: 3,
+        });
+        cluster.start(0);
+        cluster.nodes[0].disk.lock().scarcity = None;
+        match &cluster.nodes[0].keeper {
+            Some(keeper) => assert_eq!((keeper.damage(), keeper.status().missing), (None, 0)),
+            None => failures += 1,
+        }
+    }
+    assert!((20..190).contains(&failures), "{failures}");
+    cluster.start(0);
+    assert_eq!(cluster.payloads("a").len(), 1);
+}
+
+#[test]
+fn an_unreadable_message_keeps_its_segment_and_comes_back() {
+    for restarts in [false, true] {
+        let mut cluster = with_an_old_message(1);
+        let mut files = cluster.nodes[0].disk.lock().image().into_iter();
+        let has_payload = |bytes: &[u8]| bytes.windows(100).any(|part| part == [b'x'; 100]);
+        let (name, _) = files.find(|(_, bytes)| has_payload(bytes)).unwrap();
+        cluster.nodes[0].disk.lock().unreadable_file = Some(name);
+        let reply = cluster.ask(Query::Read(role("a"), 0));
+        assert_eq!(reply, Reply::Unavailable(Trouble::Unreadable));
+        cluster.churn();
+        if restarts {
+            cluster.cut_all_power();
+            cluster.start_all();
+            cluster.churn();
+        }
+        assert_eq!(cluster.status(0).unwrap().missing, 1);
+        cluster.nodes[0].disk.lock().unreadable_file = None;
+        cluster.await_health();
+        assert_eq!(cluster.payloads("a").len(), 1);
+    }
+}
+
+#[test]
+fn one_full_disk_stops_no_send() {
+    sweep(6, |seed| {
+        let mut cluster = Cluster::founded(3, BYTES_MAX, seed);
+        let full = (cluster.await_leader() + seed as usize) % 3;
+        cluster.nodes[full].disk.lock().capacity = 0;
+        let batch = vec![Message::new(&PLAIN, &[1; 1_000]); 10];
+        for _ in 0..50 {
+            assert!(cluster.stores_soon("a", &batch), "{}", cluster.describe());
+        }
+        cluster.run_for(5_000);
+        let status = cluster.status(full).unwrap();
+        assert!(status.trouble.is_some() || status.missing > 0, "{status:?}");
+        cluster.nodes[full].disk.lock().capacity = u64::MAX;
+        cluster.await_health();
+        cluster.kill((full + 1) % 3);
+        assert_eq!(cluster.finish_all("a"), 500);
+    });
+}
+
+#[test]
+fn a_damaged_keeper_catches_up_on_a_disk_that_its_damaged_copy_fills() {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+    let batch = vec![Message::new(&PLAIN, &[1; 1_000]); 10];
+    for _ in 0..50 {
+        cluster.store_all("a", &batch);
+    }
+    cluster.store("a", b"boots");
+    cluster.store("a", b"the last");
+    cluster.run_for(1_000);
+    let disk = cluster.nodes[2].disk.clone();
+    let bytes = disk.lock().bytes();
+    disk.lock().capacity = bytes + bytes / 3;
+    cluster.damage(2, "boots");
+    cluster.await_health();
+    assert_eq!(disk.lock().counts.set_aside, 1);
+}
+
+#[test]
+fn a_keeper_without_room_to_catch_up_says_so() {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+    let batch = vec![Message::new(&PLAIN, &[1; 1_000]); 10];
+    for _ in 0..50 {
+        cluster.store_all("a", &batch);
+    }
+    cluster.nodes[2].disk.lock().capacity = 200_000;
+    cluster.replace_disk(2, Image::new());
+    cluster.run_for(10_000);
+    let trouble = cluster.troubles().remove(2).unwrap();
+    assert!(trouble.to_string().contains("no room"), "{trouble}");
+    cluster.nodes[2].disk.lock().capacity = u64::MAX;
+    cluster.await_health();
+}
+
+impl Cluster {
+    /// Creates a consumer, and lets it finish all messages of a role; returns their number.
+    fn finish_all(&mut self, name: &str) -> usize {
+        self.run_for(3_000);
+        self.subscribe(&consumer(name, "b"));
+        let waiting = self.consumer_of(name).waiting as usize;
+        self.finish(&consumer(name, "b"), waiting).len()
+    }
+}
