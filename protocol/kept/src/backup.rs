@@ -185,7 +185,7 @@ impl Backup {
                 self.want = Want::Copies(missing_after(&store.state, None));
             }
             (part, Want::Copies(ids)) => {
-                let asked = ids.len();
+                let asked = std::mem::take(ids);
                 let copies = if let Part::Copies(copies) = part {
                     copies
                 } else {
@@ -196,10 +196,10 @@ impl Backup {
                 }
                 self.vain_requests += 1;
                 // What has not come may have gone, and then the entries tell.
-                self.want = if copies.len() < asked {
+                self.want = if copies.len() < asked.len() {
                     Want::EntriesAfter(store.marks().commit_index)
                 } else {
-                    Want::Copies(missing_after(&store.state, None))
+                    Want::Copies(missing_after(&store.state, asked.last()))
                 };
             }
             _ => return self.start_over(),

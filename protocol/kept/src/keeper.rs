@@ -311,8 +311,10 @@ impl Keeper {
         self.peers.tick();
         self.store.tick();
         let is_unfit = self.should_leave_the_lead();
-        let leading = self.leading.as_mut();
-        let has_refused = leading.is_some_and(|leading| std::mem::take(&mut leading.has_refused));
+        let has_refused = self
+            .leading
+            .as_ref()
+            .is_some_and(|leading| leading.has_refused);
         if is_unfit && has_refused {
             self.follow_replica();
             self.vote();

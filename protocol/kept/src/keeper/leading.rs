@@ -464,7 +464,9 @@ impl Lead<'_> {
         if self.store.state.format < self.peers.common_format(self.config.seats) {
             self.leading.is_upgrading = self.propose(&Command::Upgrade, &[], Proposal::Upgrade)?;
         }
-        self.tidy()
+        self.tidy()?;
+        self.leading.has_refused = false;
+        Ok(())
     }
 
     /// Proposes the next entry that the passing of time calls for.
@@ -491,12 +493,9 @@ impl Lead<'_> {
         Ok(())
     }
 
-    /// Whether sends would soon fail because finished messages are held: by the room of the store, or by the limit of a role.
+    /// Whether sends fail, or soon would, while finished messages are held.
     fn is_hold_in_the_way(&self) -> bool {
-        let margin = 2 * self.store.segment_bytes();
-        let mut roles = self.store.state.roles.values();
-        self.store.room_bytes() < margin
-            || roles.any(|role| role.bytes_max.is_some_and(|max| role.bytes() > max / 4 * 3))
+        self.leading.has_refused || self.store.room_bytes() < 2 * self.store.segment_bytes()
     }
 
     /// Finishes what was committed, and lets the feeds and the queries go on.

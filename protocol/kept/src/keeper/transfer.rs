@@ -115,6 +115,14 @@ impl Keeper {
         self.continue_fetch(source, group, want, State::default());
     }
 
+    /// Fetches the state in place of entries that do not fit, but not again and again.
+    fn fetch_state_for_room(&mut self, source: u8, group: Group) {
+        if !self.transfers.lacks_room() {
+            self.transfers.full_ticks = FULL_TICKS;
+            self.fetch_state(source, group);
+        }
+    }
+
     fn continue_fetch(&mut self, source: u8, group: Group, want: Want, state: State) {
         let request = self.request(source, group, want);
         self.transfers.fetch = Some(Fetch {
@@ -196,10 +204,7 @@ impl Keeper {
             (Part::Entries(entries) | Part::Rest { entries, .. }, Want::EntriesAfter(_))
                 if !self.store.learn(&entries)? =>
             {
-                if !self.transfers.lacks_room() {
-                    self.transfers.full_ticks = FULL_TICKS;
-                    self.fetch_state(seat, group);
-                }
+                self.fetch_state_for_room(seat, group);
             }
             (Part::Entries(_), Want::EntriesAfter(_)) => self.fetch_from(seat, group),
             (

@@ -115,6 +115,9 @@ impl Role {
         slot: Slot,
         earlier: Earlier,
     ) -> Result<u64, Limit> {
+        if self.is_holding && self.is_full_without(&[]) {
+            self.end_hold();
+        }
         let key = Some(properties.key).filter(|key| !key.is_empty());
         let replaced = key.filter(|_| earlier == Earlier::Removed);
         let replaced = replaced.map_or_else(Vec::new, |key| self.keys.positions_of(key));

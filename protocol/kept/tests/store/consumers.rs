@@ -253,13 +253,16 @@ fn a_running_worker_brings_its_consumer_back_after_a_restore_only() {
 }
 
 #[test]
-fn finished_messages_that_are_held_after_a_recovery_do_not_fill_the_store() {
-    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
-    cluster.subscribe(&billing());
-    cluster.ask(Query::Recover { is_dry_run: false });
-    let batch = vec![Message::new(&PLAIN, &[1; 4_000]); 10];
-    for _ in 0..50 {
-        assert!(cluster.stores_soon("a", &batch));
-        cluster.finish(&billing(), batch.len());
+fn finished_messages_that_are_held_after_a_recovery_fill_no_store_and_no_role() {
+    for limit in [None, Some(100_000)] {
+        let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+        cluster.subscribe(&billing());
+        cluster.ask(Query::Limit(role("a"), limit));
+        cluster.ask(Query::Recover { is_dry_run: false });
+        let batch = vec![Message::new(&PLAIN, &[1; 4_000]); 10];
+        for _ in 0..50 {
+            assert!(cluster.stores_soon("a", &batch));
+            cluster.finish(&billing(), batch.len());
+        }
     }
 }

@@ -8,11 +8,12 @@ use std::path::Path;
 use rand::RngExt as _;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::{
-    Config, Envelope, Keeper, Message, OpenError, Outcome, Properties, Query, Reply, Stored,
+    Config, Envelope, Keeper, Limit, Message, OpenError, Outcome, Properties, Query, Reply, Stored,
 };
+use rolecast_protocol::Headers;
 
 use crate::cluster::{Cluster, Input};
-use crate::script::{PLAIN, consumer, role, store_query};
+use crate::script::{PLAIN, consumer, replace_query, role, store_query};
 use crate::sweep;
 
 const BYTES_MAX: u64 = 256 << 10;
@@ -78,6 +79,91 @@ fn a_store_of_version_1_opens_whole() {
         let next = &cluster.take(&consumer(name, "default"), 1)[0];
         assert_eq!((next.position, next.attempt, next.is_last), (5, 2, true));
         assert_eq!(cluster.store(name, b"new"), 6);
+    }
+}
+
+#[test]
+fn a_store_of_version_2_opens_whole() {
+    let mut cluster = Cluster::new(1, BYTES_MAX, 1);
+    cluster.now_ms = 60_000;
+    cluster.replace_disk(0, stored(2));
+    // The same was done before the last checkpoint and after it, in an era that has just begun.
+    for (name, status) in ["checkpointed", "logged"].into_iter().zip(cluster.roles()) {
+        assert_eq!(cluster.payloads(name), ["earlier", "newest"]);
+        let late = &status.consumers[0];
+        assert_eq!(
+            (status.bytes_max, late.waiting, late.expired),
+            (Some(5_000), 2, 1)
+        );
+        let repeat = Message::new(
+            &Properties {
+                id: "replaced",
+                ..PLAIN
+            },
+            b"",
+        );
+        assert_eq!(
+            cluster.try_store(name, &[repeat]),
+            Reply::Stored(vec![Stored::Duplicate(status.next_position - 4)])
+        );
+        let value = Message::new(
+            &Properties {
+                key: "shoes",
+                ..PLAIN
+            },
+            b"value",
+        );
+        cluster.ask(replace_query(cluster.now_ms, name, &[value]));
+        // Only a filter in reserve matches the first one, and the second one is held.
+        let mut headers = Headers::new();
+        headers.insert("region", "us").unwrap();
+        let headers = headers.encoded();
+        cluster.store_all(
+            name,
+            &[Message::new(&Properties { headers, ..PLAIN }, b"us")],
+        );
+        cluster.store(name, b"held");
+        assert_eq!(cluster.payloads(name), ["value", "us", "held"]);
+        assert_eq!(cluster.consumer_of(name).waiting, 1);
+    }
+}
+
+#[test]
+fn a_store_of_version_1_is_upgraded_whatever_moment_the_power_fails() {
+    for changes in 0..24 {
+        let mut cluster = Cluster::new(1, BYTES_MAX, changes.into());
+        cluster.now_ms = 60_000;
+        cluster.states = None;
+        cluster.nodes[0].disk.lock().restore(stored(1));
+        cluster.nodes[0].disk.lock().fails_after = Some(changes);
+        cluster.start(0);
+        cluster.run_for(1_000);
+        cluster.restart_all();
+        assert_eq!(cluster.payloads("logged").len(), 4);
+        let image = cluster.nodes[0].disk.lock().image();
+        let mut blocks = image["store"].chunks(4_096);
+        assert!(blocks.all(|block| block.starts_with(b"rolecast store 2\n")));
+    }
+}
+
+#[test]
+fn earlier_clients_read_the_beginning_of_a_reply() {
+    let full = Stored::Refused(Limit::Bytes);
+    let table = [
+        (
+            vec![Stored::Evicting(1..3)],
+            Reply::Stored(vec![Stored::At(1..3)]),
+        ),
+        (vec![full.clone()], Reply::Full),
+        (
+            vec![Stored::At(1..2), full],
+            Reply::Stored(vec![Stored::At(1..2), Stored::Refused(Limit::Keys)]),
+        ),
+    ];
+    for (outcomes, known) in table {
+        let bytes = Reply::Stored(outcomes.clone()).encode();
+        assert_eq!(postcard::from_bytes(&bytes), Ok(known));
+        assert_eq!(Reply::decode(&bytes), Some(Reply::Stored(outcomes)));
     }
 }
 
