@@ -44,6 +44,8 @@ impl Admission {
 
     /// Checks in; returns false if a live worker has another filter. The first success creates or changes the consumer.
     ///
+    /// Dropped before it resolved, the consumer may or may not be changed, and the next request repeats this one.
+    ///
     /// # Errors
     /// The keepers do not answer, or a limit is reached.
     pub async fn request(&mut self, has_local_rival: bool) -> Result<bool, KeptError> {

@@ -1,5 +1,7 @@
 //! Kept messages, with real keepers on real disks.
 
+mod upkeep;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -318,14 +320,9 @@ async fn a_store_grows_to_three_keepers_when_an_operator_says_so() {
         assert_eq!((plan.seat, plan.messages, plan.lost_since), (1, 1, None));
         assert_eq!(nodes[1].recover_store().await, Ok(plan));
         let log = nodes[2].channel("log").keep(DAY);
-        assert_eq!(
-            log.multicast("two")
-                .timeout(PATIENCE)
-                .await
-                .unwrap()
-                .position(),
-            2
-        );
+        let two = log.multicast("two").timeout(PATIENCE).await.unwrap();
+        // The directory might have been an old copy.
+        assert!(two.position() > 1 << 32);
         assert_eq!(stored(&nodes[2], "log").await, ["one", "two"]);
     })
     .await;

@@ -113,6 +113,42 @@ fn a_leader_that_resumes_hands_out_nothing_that_its_successor_has_finished() {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_keeper_goes_on_when_its_process_has_no_descriptor_left() {
+    let store = tempfile::tempdir().expect("there is room for a directory");
+    let path = store.path().to_str().expect("temporary paths are text");
+    let mut mesh = Mesh::new();
+    let keeper = mesh.member(&[
+        "node",
+        "--elector",
+        "1/1",
+        "--store",
+        path,
+        "--store-max",
+        "16M",
+    ]);
+    let pid = keeper.process.id();
+    let is_free = |number: &u32| fs::read_link(format!("/proc/{pid}/fd/{number}")).is_err();
+    let limit = (0..).find(is_free).expect("it has few files");
+    let prlimit = std::process::Command::new("prlimit")
+        .args([format!("--pid={pid}"), format!("--nofile={limit}")])
+        .status();
+    assert!(prlimit.expect("util-linux is installed").success());
+    // That takes some twenty new files.
+    let mut sender = mesh.process(&["send", "orders", "--keep", "1d"]);
+    let line = [vec![b'x'; 100_000], vec![b'\n']].concat();
+    (sender.take_stdin().write_all(&line.repeat(50))).expect("it reads");
+    sender.wait();
+    let mut reader = mesh.process(&["kept", "read", "orders"]);
+    reader.wait();
+    assert_eq!(
+        deliveries(&reader.lines_so_far(0)).count(),
+        50,
+        "{keeper:?}"
+    );
+}
+
 fn start_keeper(mesh: &mut Mesh, seat: usize, store: &Path) -> Member {
     let seat = format!("{seat}/{SEATS}");
     let store = store.to_str().expect("temporary paths are text");

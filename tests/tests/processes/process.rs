@@ -166,6 +166,10 @@ impl Process {
         self.child.stdin.take().expect("it is taken once")
     }
 
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Sends a signal; after SIGSTOP, waits until the process has stopped.
     pub(crate) fn signal(&self, signal: Signal) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("process ids are small"));
