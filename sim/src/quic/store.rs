@@ -62,8 +62,8 @@ pub(super) struct State {
     /// The last process at each place.
     members: BTreeMap<Slot, Member>,
     pub(super) is_sending: bool,
-    /// Whether the consumer [`AUDIT`] has workers.
-    has_audit: bool,
+    /// The first place at which workers of the consumer [`AUDIT`] start, if any do.
+    audit_from: Option<Slot>,
     power_cuts: Stream,
 }
 
@@ -92,7 +92,7 @@ impl Store {
                 ledger: Ledger::new(jumps.sum()),
                 members: BTreeMap::new(),
                 is_sending: true,
-                has_audit: stream.percent(50),
+                audit_from: stream.percent(50).then_some(0),
                 power_cuts: Stream::new(scenario.seed, Purpose::Operator, 3),
             }),
         }));
@@ -157,7 +157,19 @@ impl Store {
 
     /// Lets the workers of the in-order consumer start.
     pub(super) fn start_audit(&self) {
-        self.state().has_audit = true;
+        self.state().audit_from = Some(0);
+    }
+
+    /// Keeps restarted keepers from creating that consumer again, if it has workers elsewhere.
+    pub(super) fn leave_audit_to_survivors(&self) {
+        let keepers = self.0.keepers;
+        if self
+            .members()
+            .iter()
+            .any(|member| member.name.slot >= keepers)
+        {
+            self.state().audit_from = Some(keepers);
+        }
     }
 
     /// Makes the disks fail, hang or fill up for a while, one after the other.
@@ -310,7 +322,8 @@ impl Store {
     async fn work(self, member: Member, role: &'static str, consumer: &'static str) {
         let is_in_order = consumer == AUDIT;
         let mut jobs = loop {
-            if !is_in_order || self.state().has_audit {
+            let audit_from = self.state().audit_from;
+            if !is_in_order || audit_from.is_some_and(|first| member.name.slot >= first) {
                 let worker = member.node.worker(role).kept_as(consumer).attempts(1_000);
                 let worker = worker.back_off(Duration::from_millis(100)..Duration::from_secs(1));
                 let worker = if is_in_order {

@@ -207,6 +207,7 @@ impl World<'_> {
             store.disk(keeper).lock().restore(image);
         }
         store.state().ledger.on_restore(&backup.messages);
+        store.leave_audit_to_survivors();
         self.start_keepers(store).await?;
         self.await_store(self.scenario.bound(), async || {
             let recovered = self.operator(store).recover_store().await;

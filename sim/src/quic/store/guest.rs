@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use rolecast::{Node, NodeBuilder};
 use rolecast_kept::{
-    BatchBuilder, ConsumerId, ConsumerSettings, Kind, Message, Properties, Query, Reply, sender_id,
+    BatchBuilder, CheckIn, ConsumerId, ConsumerSettings, Kind, Message, Properties, Query, Reply,
+    Start, sender_id,
 };
 use rolecast_membership::{KEEPER_PREFIX, RoleName};
 use tokio::time::sleep;
@@ -33,7 +34,11 @@ impl Store {
             let Ok(reply) = keeper.request(bytes).timeout(Duration::from_secs(2)).await else {
                 continue;
             };
-            let is_allowed = role == Self::GUEST_ROLE && !matches!(query, Query::Recover { .. });
+            let is_for_operators = matches!(
+                query,
+                Query::Recover { .. } | Query::Limit(..) | Query::Backup(_)
+            );
+            let is_allowed = role == Self::GUEST_ROLE && !is_for_operators;
             self.check(name, |_| match postcard::from_bytes(&reply.payload) {
                 Ok(Reply::Roles(roles, _))
                     if roles
@@ -57,7 +62,7 @@ impl Store {
             name: BILLING.to_owned(),
         };
         let position = stream.magnitude(1, u64::MAX / 2);
-        match stream.index(14) {
+        match stream.index(21) {
             0 => Query::Subscribe(consumer, ConsumerSettings::default()),
             1 => Query::Forget(consumer),
             2 => Query::Purge {
@@ -85,6 +90,24 @@ impl Store {
                 after: None,
             },
             9 => Query::Recover { is_dry_run: false },
+            10 => {
+                Query::SubscribeFrom(consumer, ConsumerSettings::default(), Start::Time(position))
+            }
+            11 => Query::CheckIn(CheckIn {
+                consumer,
+                settings: ConsumerSettings {
+                    conditions: Some(vec![("region".to_owned(), position.to_string())]),
+                    ..ConsumerSettings::default()
+                },
+                start: Start::Position(position),
+                era: stream.percent(50).then_some(position),
+                is_waiting: stream.percent(50),
+                has_local_rival: stream.percent(50),
+            }),
+            12 => Query::Rewind(consumer, Start::Position(position)),
+            13 => Query::Limit(role, Some(0)),
+            // It asks for the entries after the index 0.
+            14 => Query::Backup(vec![0, 0].into()),
             _ => {
                 let members = self.members();
                 let victim = members.get(stream.index(members.len().max(1)));
@@ -100,10 +123,21 @@ impl Store {
                 };
                 let mut batch = BatchBuilder::default();
                 batch.push(&role, &Message::new(&properties, b"from a guest"));
-                Query::Store {
-                    sender: sender_id(victim.id(), victim.epoch()),
-                    number: stream.magnitude(1, 200),
-                    batch: batch.finish(),
+                let sender = sender_id(victim.id(), victim.epoch());
+                let number = stream.magnitude(1, 200);
+                let batch = batch.finish();
+                if stream.percent(30) {
+                    Query::Replace {
+                        sender,
+                        number,
+                        batch,
+                    }
+                } else {
+                    Query::Store {
+                        sender,
+                        number,
+                        batch,
+                    }
                 }
             }
         }

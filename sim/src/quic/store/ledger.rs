@@ -37,6 +37,8 @@ pub(in crate::quic) struct Ledger {
     /// The number of the message at each position of each role.
     numbers: BTreeMap<(&'static str, u64), usize>,
     consumers: BTreeSet<(&'static str, &'static str)>,
+    /// Those that a restore may have forgotten, and that have had no message since.
+    forgotten: BTreeSet<(&'static str, &'static str)>,
     /// How far the clocks have jumped, in all.
     jumps: Duration,
     /// Whether no fault can explain why an in-order consumer runs two messages.
@@ -59,6 +61,8 @@ struct Sent {
     owed_to: BTreeSet<&'static str>,
     /// The last attempt with which each consumer has finished it.
     finished: BTreeMap<&'static str, u32>,
+    /// Whether the store knew all of those consumers. Otherwise it may count as taken before one of them has it.
+    is_owed_knowingly: bool,
     /// Whether its sender was told that all consumers have finished it.
     is_taken: bool,
     /// Whether a restore may have undone what became of it, and whether even that it was stored.
@@ -94,6 +98,7 @@ impl Ledger {
             is_confirmed: false,
             owed_to: consumers.map(|(_, consumer)| *consumer).collect(),
             finished: BTreeMap::new(),
+            is_owed_knowingly: self.forgotten.iter().all(|(role, _)| *role != order.role),
             is_taken: false,
             may_repeat: false,
             may_be_lost: false,
@@ -184,6 +189,7 @@ impl Ledger {
 
     pub(super) fn on_delivered(&mut self, run: &Run, bytes: &[u8]) -> Result<(), String> {
         let number = self.on_seen(run.role, run.position, bytes)?;
+        self.forgotten.remove(&(run.role, run.consumer));
         let sent = &self.messages[number];
         // The attempt of a former leader may arrive late.
         let is_later = (sent.finished.get(run.consumer)).is_some_and(|last| run.attempt > *last);
@@ -239,6 +245,7 @@ impl Ledger {
         let is_old = 2 * age + self.jumps >= sent.order.time_to_live;
         let is_true = match end {
             Ok(Some(result)) if *result != number.to_string() => false,
+            Ok(_) if !sent.is_owed_knowingly => !sent.finished.is_empty() || sent.may_be_lost,
             Ok(_) => {
                 sent.is_taken = true;
                 sent.may_be_lost
@@ -286,6 +293,7 @@ impl Ledger {
 
     /// The store goes back to a copy that has these messages. A consumer that is missing there has no claim to them.
     pub(in crate::quic) fn on_restore(&mut self, kept: &BTreeSet<usize>) {
+        self.forgotten = self.consumers.clone();
         for (number, sent) in self.messages.iter_mut().enumerate() {
             sent.may_repeat = true;
             sent.may_be_lost |= !kept.contains(&number);
