@@ -11,6 +11,10 @@ use serde::{Deserialize, Serialize};
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// A batch of this many bytes takes no further message.
 const BATCH_BYTES_FULL: usize = 256 << 10;
+/// No batch is longer: it was not full before its last message and that message's headers.
+const BATCH_BYTES_MAX: usize = 2 << 20;
+/// No batch has more messages, because each takes the bytes of its length.
+pub(crate) const BATCH_MESSAGES_MAX: u32 = (BATCH_BYTES_FULL / LENGTH_BYTES) as u32;
 /// The longest encoded headers of a message.
 const HEADER_BYTES_MAX: usize = 9 << 10;
 /// The size of each message's length prefix.
@@ -45,6 +49,13 @@ impl Batch {
             && skip(&mut rest, count, MESSAGE_BYTES_MAX) == count
             && skip(&mut rest, count, HEADER_BYTES_MAX) <= count
             && rest.is_empty()
+    }
+
+    /// Whether the batch is no larger than one that took no message after it was [full](BatchBuilder::is_full).
+    ///
+    /// The electors cannot replicate a log entry that does not fit in a packet, nor any entry after it.
+    pub(crate) fn is_within_limits(&self) -> bool {
+        self.count <= BATCH_MESSAGES_MAX && self.bytes.len() <= BATCH_BYTES_MAX
     }
 
     /// The messages, which share the batch's memory.

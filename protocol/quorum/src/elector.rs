@@ -17,6 +17,7 @@ use rolecast_membership::{NodeId, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::ages::{Ages, Moment, Timestamps};
+use crate::batch::BATCH_MESSAGES_MAX;
 use crate::canary::planted;
 use crate::catch_up::CatchUp;
 use crate::durable::DurableState;
@@ -39,8 +40,6 @@ const QUERIES_MAX: usize = 32_768;
 const FORWARDED_BYTES_MAX: usize = 8 << 20;
 /// The size that a forwarded query is charged in addition to its messages.
 const QUERY_BYTES: usize = 1 << 10;
-/// No batch has more messages: it is full at 256 KiB, and each takes four bytes or more.
-const BATCH_MESSAGES_MAX: u64 = 1 << 16;
 /// The most owners in one answer.
 const OWNERS_MAX: usize = 1_000;
 
@@ -590,7 +589,7 @@ impl Elector {
             Query::Execute {
                 action: Action::Append { batch, .. },
                 ..
-            } => batch.is_valid(),
+            } => batch.is_within_limits() && batch.is_valid(),
             _ => true,
         };
         is_acceptable && waiting < QUERIES_MAX
@@ -722,9 +721,9 @@ impl Elector {
 fn highest_number(reply: &QueryReply) -> Option<u64> {
     match reply {
         QueryReply::Registered(client) => Some(client.ordinal()),
-        QueryReply::Executed(ActionResult::Appended { first }) => {
-            Some(number_of_position(first.saturating_add(BATCH_MESSAGES_MAX)))
-        }
+        QueryReply::Executed(ActionResult::Appended { first }) => Some(number_of_position(
+            first.saturating_add(BATCH_MESSAGES_MAX.into()),
+        )),
         QueryReply::Updates(updates) => {
             let matches = updates.matches.iter();
             let begins = matches

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, RoleName};
 
 use super::*;
-use crate::batch::BatchBuilder;
+use crate::batch::{BatchBuilder, MESSAGE_BYTES_MAX};
 use crate::listeners::{LISTEN_FOR, ListenerId, Since};
 use crate::receiver::{Delivery, Receiver};
 use crate::state::first_position;
@@ -175,4 +175,35 @@ fn senders_wait_for_a_listener_that_is_far_behind() {
     ask(&mut elector, now, 300, listen(0));
     assert!(elector.must_throttle(now, &append(41)));
     assert!(!elector.must_throttle(now + Duration::from_millis(500), &append(41)));
+}
+
+#[test]
+fn a_batch_that_is_larger_than_any_sender_builds_is_refused() {
+    let (mut elector, client, now) = lone_elector();
+    let cases = [(65_535, 1, true), (65_536, 1, false), (0, 2, false)];
+    for (number, (empty, longest, is_ordered)) in (1..).zip(cases) {
+        let mut batch = BatchBuilder::default();
+        for _ in 0..empty {
+            batch.push(b"");
+        }
+        for _ in 0..longest {
+            batch.push(&vec![0; MESSAGE_BYTES_MAX]);
+        }
+        batch.set_headers(&[0; 9 << 10]);
+        let action = Action::Append {
+            channel: "a".parse().expect("it is a name"),
+            batch: batch.finish(Epoch(1)),
+        };
+        let query = Query::Execute {
+            client,
+            number,
+            action,
+        };
+        let reply = ask(&mut elector, now, 1 + number, query);
+        assert_eq!(
+            matches!(reply, Some(QueryReply::Executed(_))),
+            is_ordered,
+            "{empty} empty and {longest} long messages"
+        );
+    }
 }
