@@ -17,6 +17,8 @@ use crate::state::{Client, Grant, Ordered, POSITION_MAX, State};
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
 /// The most channels that all waiting clients listen to together.
 const CHANNELS_MAX: usize = 262_144;
+/// The most channels that one command raises, so that it fits in a packet. The listener's next query raises the others.
+const RAISED_MAX: usize = 1_024;
 
 /// Identifies a listener across its queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -149,7 +151,11 @@ impl Listen {
             }
             _ => None,
         };
-        self.channels.iter().filter_map(ahead).collect()
+        self.channels
+            .iter()
+            .filter_map(ahead)
+            .take(RAISED_MAX)
+            .collect()
     }
 }
 

@@ -294,7 +294,10 @@ impl StateMachine for State {
                 action: Action::Append { batch, .. },
                 ..
             } => 64 + batch.len_bytes(),
-            Command::RaisePositions(positions) => 64 * positions.len(),
+            Command::RaisePositions(positions) => positions
+                .iter()
+                .map(|(channel, _)| 64 + channel.as_str().len())
+                .sum(),
             _ => 64,
         }
     }

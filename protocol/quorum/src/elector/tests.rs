@@ -207,3 +207,25 @@ fn a_batch_that_is_larger_than_any_sender_builds_is_refused() {
         );
     }
 }
+
+#[test]
+fn the_positions_of_many_channels_are_raised_in_several_commands() {
+    let (mut elector, client, now) = lone_elector();
+    let since = Since::Position {
+        generation: 0,
+        position: first_position(2),
+    };
+    let name = |number: u32| number.to_string().parse().expect("it is a name");
+    let listener = ListenerId {
+        node: client.node,
+        slot: 0,
+    };
+    let listen = Listen {
+        channels: (0..1_500).map(|number| (name(number), since)).collect(),
+        ..Listen::new(listener, u32::MAX)
+    };
+    for (id, raised) in [(2, 1_024), (3, 1_500)] {
+        ask(&mut elector, now, id, Query::Listen(listen.clone()));
+        assert_eq!(elector.status().counts.channels, raised);
+    }
+}
