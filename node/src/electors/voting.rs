@@ -363,7 +363,13 @@ impl<'a> ElectorTask<'a> {
             self.queries += 1;
             let id = QueryId(self.queries);
             self.responders.insert(id, responder);
-            self.elector.handle_query(now, id, request);
+            // A follower forwards a guest's query in its own name.
+            let author = author_of(&request.query).unwrap_or(from);
+            if self.core.rights_of(author).is_guest() {
+                self.elector.handle_guest_query(now, id, request);
+            } else {
+                self.elector.handle_query(now, id, request);
+            }
         }
     }
 
@@ -455,6 +461,16 @@ fn missing_right<'a>(may: &May, query: &'a Query) -> Option<(Right, &'a str)> {
         | Query::Owner(_)
         | Query::Owners(_)
         | Query::Status => None,
+    }
+}
+
+/// The node for which a query is made, if it names one.
+fn author_of(query: &Query) -> Option<NodeId> {
+    match query {
+        Query::Register { node, .. } => Some(*node),
+        Query::Renew(client) | Query::Execute { client, .. } => Some(client.node),
+        Query::Listen(listen) => Some(listen.listener.node),
+        Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) => None,
     }
 }
 

@@ -1,5 +1,7 @@
 //! Credentials: what their holders can do, what a holder that speaks the protocol itself cannot, and how they end.
 
+mod forged;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

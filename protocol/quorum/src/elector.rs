@@ -243,6 +243,16 @@ impl Elector {
         self.advance(now);
     }
 
+    /// As [`handle_query`](Self::handle_query), for the query of a guest, whose reports of earlier generations are not trusted.
+    ///
+    /// All roles share the fences, and the next generation starts above every fence and position.
+    pub fn handle_guest_query(&mut self, now: Time, id: QueryId, mut request: Request) {
+        if let Query::Register { max_fence, .. } = &mut request.query {
+            *max_fence = 0;
+        }
+        self.handle_query(now, id, request);
+    }
+
     fn serve(&mut self, now: Time, id: QueryId, query: Query) {
         match query {
             Query::Status | Query::Recover(_) => {

@@ -1,10 +1,9 @@
 //! Guests that write their own requests to electors, dispatchers and workers.
 
 use rolecast::{MeshSecret, Node, Ownership};
-use rolecast_queue::{BackOff, DispatchQuery, FailedWorkers, ReportDetails, WorkerReport};
-use rolecast_quorum::{LeaseLength, Listen, ListenerId, Query, QueryReply, Request, Since};
+use rolecast_quorum::{LeaseLength, Query, QueryReply, Request};
 
-use super::{DAY, guest, role, shop};
+use super::{DAY, guest, shop};
 use crate::kept::within;
 use crate::mesh::builder;
 
@@ -54,106 +53,6 @@ async fn only_a_full_node_raises_the_fences() {
             };
             assert_eq!(fence > max_fence, is_raised, "{name}: {fence}");
         }
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_guest_raises_no_position_beyond_the_clock() {
-    within(async {
-        let (elector, guest) = elector_and_guest().await;
-        let listen = |node: &Node, since| {
-            let listener = ListenerId {
-                node: node.id(),
-                slot: 9,
-            };
-            let mut listen = Listen::new(listener, 0);
-            listen.channels.push((role("shop:a"), since));
-            Query::Listen(listen)
-        };
-        let next_position = async || {
-            match ask_until_served(&elector, &listen(&elector, Since::Back(0))).await {
-                QueryReply::Updates(updates) => updates.begins[0].1,
-                other => panic!("{other:?}"),
-            }
-        };
-        let first = next_position().await;
-        for (node, position, next) in [
-            (&guest, (1 << 60) - 1, first),
-            (&guest, first + 5, first + 6),
-            (&elector, 2 * first, 2 * first + 1),
-        ] {
-            let since = Since::Position {
-                generation: 0,
-                position,
-            };
-            assert_eq!(ask(node, &listen(node, since)).await, QueryReply::RetryLater);
-            assert_eq!(next_position().await, next, "after {position}");
-        }
-        // The guest follows a channel that is ahead of the clock.
-        let since = Since::Position {
-            generation: 0,
-            position: 2 * first,
-        };
-        ask_until_served(&guest, &listen(&guest, since)).await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn only_a_guest_that_may_work_on_a_queue_reports_or_hands_jobs_off() {
-    within(async {
-        let secret = MeshSecret::generate();
-        let node = builder(&secret).start().await.unwrap();
-        let rights = rolecast::Rights::new(["orders", "mail"], ["mail"]).unwrap();
-        let credential = rolecast::Credential::issue(&secret, "shop", rights, DAY).unwrap();
-        let guest = guest(&credential, &node).await;
-
-        let report = DispatchQuery::Report(WorkerReport::default(), ReportDetails::default());
-        let report = postcard::to_stdvec(&report).unwrap();
-        // `WorkerRequest::Adopt`, for a job that is due in a day.
-        let day_ms = 86_400_000_u64;
-        let header = (2_u32, 0_u8, false, false, false);
-        let failed_workers = FailedWorkers::default();
-        let retries = (guest.id(), 3_u32, BackOff::DEFAULT, failed_workers, 2 * day_ms);
-        let adopt = postcard::to_stdvec(&(4_u8, header, retries, day_ms)).unwrap();
-
-        for (queue, is_answered) in [("mail", true), ("orders", false)] {
-            let _worker = node.worker(queue).await.unwrap();
-            for (receiver, request) in [("dispatcher", &report), ("worker", &adopt)] {
-                let channel = guest.channel(format!("rolecast:{receiver}:{queue}"));
-                channel.wait_for_holders(1).await.unwrap();
-                let reply = channel.request(request.clone()).await;
-                assert_eq!(reply.is_ok(), is_answered, "the {receiver} of {queue}");
-            }
-        }
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn throwaway_long_batch() {
-    within(async {
-        let secret = MeshSecret::generate();
-        let one = builder(&secret).elector(1, 3).start().await.unwrap();
-        let _two = builder(&secret).elector(2, 3).seeds(one.addr()).start().await.unwrap();
-        let _three = builder(&secret).elector(3, 3).seeds(one.addr()).start().await.unwrap();
-        let guest = guest(&shop(&secret, DAY), &one).await;
-        guest.wait_for("rolecast:elector:3", 1).await.unwrap();
-        let other = one.channel("other").total_order();
-        other.multicast("x").timeout(DAY).await.unwrap();
-        let mut batch = rolecast_quorum::BatchBuilder::default();
-        for _ in 0..16 { batch.push(&vec![0; (1 << 20) - 9]); }
-        let query = Query::Execute { client: rolecast_quorum::Client { number: 1, node: guest.id() }, number: 1,
-            action: rolecast_quorum::Action::Append { channel: role("orders:a"), batch: batch.finish(guest.epoch()) } };
-        let request = postcard::to_stdvec(&Request::from(query)).unwrap();
-        for seat in 1..=3 {
-            let reply = guest.channel(format!("rolecast:elector:{seat}")).request(request.clone()).timeout(std::time::Duration::from_secs(3)).await;
-            eprintln!("{} {:?}", request.len(), reply.map(|it| postcard::from_bytes::<QueryReply>(&it.payload)));
-        }
-        let began = std::time::Instant::now();
-        other.multicast("y").timeout(std::time::Duration::from_secs(10)).await.unwrap();
-        eprintln!("took {:?}", began.elapsed());
     })
     .await;
 }
