@@ -366,7 +366,9 @@ impl<'a> ElectorTask<'a> {
             // A follower forwards a guest's query in its own name.
             let author = author_of(&request.query).unwrap_or(from);
             if self.core.rights_of(author).is_guest() {
-                self.elector.handle_guest_query(now, id, request);
+                let wall_clock_ms = self.core.clock().wall_ms();
+                self.elector
+                    .handle_guest_query(now, id, request, wall_clock_ms);
             } else {
                 self.elector.handle_query(now, id, request);
             }

@@ -246,9 +246,25 @@ impl Elector {
     /// As [`handle_query`](Self::handle_query), for the query of a guest, whose reports of earlier generations are not trusted.
     ///
     /// All roles share the fences, and the next generation starts above every fence and position.
-    pub fn handle_guest_query(&mut self, now: Time, id: QueryId, mut request: Request) {
-        if let Query::Register { max_fence, .. } = &mut request.query {
-            *max_fence = 0;
+    /// It starts above `wall_clock_ms` in any case, so a guest may raise a position that far, and otherwise has to wait.
+    pub fn handle_guest_query(
+        &mut self,
+        now: Time,
+        id: QueryId,
+        mut request: Request,
+        wall_clock_ms: u64,
+    ) {
+        match &mut request.query {
+            Query::Register { max_fence, .. } => *max_fence = 0,
+            Query::Listen(listen) => {
+                let state = self.seat.replica().map(Replica::state);
+                if state.is_some_and(|state| listen.is_beyond(state, wall_clock_ms)) {
+                    // A follower may only be behind, but must not forward the query.
+                    let redirect = self.redirect().filter(|_| !request.forward);
+                    return self.reply(id, redirect.unwrap_or(QueryReply::RetryLater));
+                }
+            }
+            _ => {}
         }
         self.handle_query(now, id, request);
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::elector::QueryId;
 use crate::query::or_default;
-use crate::state::{Client, Grant, Ordered, POSITION_MAX, State};
+use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
 
 /// After this long a listener gets an empty reply, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
@@ -136,6 +136,17 @@ impl Listen {
         ) && self.patterns.iter().all(
             |(_, cursor)| !matches!(cursor, Cursor::At { generation, .. } if *generation != current),
         )
+    }
+
+    /// Whether the client names a position that neither its channel nor a generation that starts at this time has reached.
+    pub(crate) fn is_beyond(&self, state: &State, wall_clock_ms: u64) -> bool {
+        let by_clock = first_position(wall_clock_ms);
+        self.channels.iter().any(|(channel, since)| match since {
+            Since::Position { position, .. } => {
+                *position > state.next_position(channel).max(by_clock)
+            }
+            Since::Back(_) => false,
+        })
     }
 
     /// The channels in which the client's position from an earlier generation is not below the electors', each with the position after it.

@@ -1,9 +1,9 @@
 //! Guests that write their own requests to electors, dispatchers and workers.
 
 use rolecast::{MeshSecret, Node, Ownership};
-use rolecast_quorum::{LeaseLength, Query, QueryReply, Request};
+use rolecast_quorum::{LeaseLength, Listen, ListenerId, Query, QueryReply, Request, Since};
 
-use super::{DAY, guest, shop};
+use super::{DAY, guest, role, shop};
 use crate::kept::within;
 use crate::mesh::builder;
 
@@ -53,6 +53,50 @@ async fn only_a_full_node_raises_the_fences() {
             };
             assert_eq!(fence > max_fence, is_raised, "{name}: {fence}");
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_guest_raises_no_position_beyond_the_clock() {
+    within(async {
+        let (elector, guest) = elector_and_guest().await;
+        let listen = |node: &Node, since| {
+            let listener = ListenerId {
+                node: node.id(),
+                slot: 9,
+            };
+            let mut listen = Listen::new(listener, 0);
+            listen.channels.push((role("shop:a"), since));
+            Query::Listen(listen)
+        };
+        let next_position =
+            async || match ask_until_served(&elector, &listen(&elector, Since::Back(0))).await {
+                QueryReply::Updates(updates) => updates.begins[0].1,
+                other => panic!("{other:?}"),
+            };
+        let first = next_position().await;
+        for (node, position, next) in [
+            (&guest, (1 << 60) - 1, first),
+            (&guest, first + 5, first + 6),
+            (&elector, 2 * first, 2 * first + 1),
+        ] {
+            let since = Since::Position {
+                generation: 0,
+                position,
+            };
+            assert_eq!(
+                ask(node, &listen(node, since)).await,
+                QueryReply::RetryLater
+            );
+            assert_eq!(next_position().await, next, "after {position}");
+        }
+        // The guest follows a channel that is ahead of the clock.
+        let since = Since::Position {
+            generation: 0,
+            position: 2 * first,
+        };
+        ask_until_served(&guest, &listen(&guest, since)).await;
     })
     .await;
 }
