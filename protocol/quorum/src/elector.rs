@@ -257,6 +257,7 @@ impl Elector {
         match &mut request.query {
             Query::Register { max_fence, .. } => *max_fence = 0,
             Query::Listen(listen) => {
+                listen.is_guest = true;
                 let state = self.seat.replica().map(Replica::state);
                 if state.is_some_and(|state| listen.is_beyond(state, wall_clock_ms)) {
                     // A follower may only be behind, but must not forward the query.
@@ -438,7 +439,8 @@ impl Elector {
             Some(updates) if updates.is_empty() && !is_due => return,
             Some(mut updates) => {
                 let (listener, is_claimant) = (listen.listener, listen.client.is_some());
-                let is_caught_up = self.feed.note_sent(now, listener, &updates);
+                let is_guest = listen.is_guest;
+                let is_caught_up = self.feed.note_sent(now, listener, is_guest, &updates);
                 if is_caught_up && !is_claimant {
                     updates.sooner = self.sooner_for(listener.node);
                 }
@@ -625,9 +627,9 @@ impl Elector {
     fn must_throttle(&mut self, now: Time, query: &Query) -> bool {
         match query {
             Query::Execute {
-                action: Action::Append { .. },
+                action: Action::Append { channel, .. },
                 ..
-            } => self.feed.is_behind(now),
+            } => self.feed.is_behind(now, channel),
             Query::Register { .. } => {
                 let registered = self
                     .seat

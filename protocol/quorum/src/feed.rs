@@ -35,8 +35,25 @@ pub(crate) struct Feed {
     history: History,
     /// Set while this elector lacks messages that others may have.
     catching_up: Option<CatchUpProgress>,
-    /// When each listener that lags far behind was last served.
-    behind: BTreeMap<ListenerId, Time>,
+    /// The listeners that lag far behind.
+    behind: BTreeMap<ListenerId, Lag>,
+}
+
+/// A listener for which senders wait.
+#[derive(Debug)]
+struct Lag {
+    served_at: Time,
+    /// For a guest, the channels and patterns in which it lags. Other listeners delay all channels, because those share the history.
+    only: Option<Vec<RoleName>>,
+}
+
+impl Lag {
+    fn delays(&self, channel: &RoleName) -> bool {
+        let covers = |name: &RoleName| name == channel || name.subscribes_to(channel);
+        self.only
+            .as_ref()
+            .is_none_or(|names| names.iter().any(covers))
+    }
 }
 
 impl Feed {
@@ -99,24 +116,45 @@ impl Feed {
         next
     }
 
-    /// Whether a listener lags so far behind that senders have to wait.
-    pub(crate) fn is_behind(&mut self, now: Time) -> bool {
-        self.behind.retain(|_, told| now.since(*told) < BEHIND_FOR);
-        !self.behind.is_empty()
+    /// Whether a listener lags so far behind that the senders to this channel have to wait.
+    pub(crate) fn is_behind(&mut self, now: Time, channel: &RoleName) -> bool {
+        self.behind
+            .retain(|_, lag| now.since(lag.served_at) < BEHIND_FOR);
+        self.behind.values().any(|lag| lag.delays(channel))
     }
 
     /// Records how far a listener lags after these updates; returns whether it has nearly caught up.
-    pub(crate) fn note_sent(&mut self, now: Time, listener: ListenerId, updates: &Updates) -> bool {
-        let left = updates.messages.iter();
-        let left = left.map(|ordered| self.history.bytes_since(&ordered.channel, ordered.next()));
+    pub(crate) fn note_sent(
+        &mut self,
+        now: Time,
+        listener: ListenerId,
+        is_guest: bool,
+        updates: &Updates,
+    ) -> bool {
+        let of_channels = updates.messages.iter().map(|ordered| {
+            let left = self.history.bytes_since(&ordered.channel, ordered.next());
+            (&ordered.channel, left)
+        });
         let of_patterns = updates.matches.iter().map(|matches| {
             let left = self.history.matching(&matches.pattern.0, matches.next);
-            left.map(history::bytes).sum()
+            (&matches.pattern.0, left.map(history::bytes).sum())
         });
-        let left = left.chain(of_patterns).max().unwrap_or(0);
-        match left > BEHIND_BYTES_MAX {
-            true => drop(self.behind.insert(listener, now)),
-            false => drop(self.behind.remove(&listener)),
+        let mut left = 0;
+        let mut lagging = Vec::new();
+        for (name, bytes) in of_channels.chain(of_patterns) {
+            left = left.max(bytes);
+            if bytes > BEHIND_BYTES_MAX && lagging.last() != Some(name) {
+                lagging.push(name.clone());
+            }
+        }
+        if lagging.is_empty() {
+            self.behind.remove(&listener);
+        } else {
+            let lag = Lag {
+                served_at: now,
+                only: is_guest.then_some(lagging),
+            };
+            self.behind.insert(listener, lag);
         }
         left <= NEAR_BYTES_MAX
     }

@@ -51,6 +51,9 @@ pub struct Listen {
     /// The patterns, each with the batch to resume from.
     #[serde(deserialize_with = "or_default")]
     pub patterns: Vec<(Pattern, Cursor)>,
+    /// Whether the listener is a guest. Each elector determines that itself.
+    #[serde(skip)]
+    pub(crate) is_guest: bool,
 }
 
 /// A pattern of channels, such as `orders:*`.
@@ -119,6 +122,7 @@ impl Listen {
             overdue_ms: BTreeMap::new(),
             reads_headers: true,
             patterns: Vec::new(),
+            is_guest: false,
         }
     }
 

@@ -6,7 +6,7 @@ use rolecast_membership::{Epoch, RoleName};
 
 use super::*;
 use crate::batch::{BatchBuilder, MESSAGE_BYTES_MAX};
-use crate::listeners::{LISTEN_FOR, ListenerId, Since};
+use crate::listeners::{Cursor, LISTEN_FOR, ListenerId, Since};
 use crate::receiver::{Delivery, Receiver};
 use crate::state::first_position;
 
@@ -227,5 +227,51 @@ fn the_positions_of_many_channels_are_raised_in_several_commands() {
     for (id, raised) in [(2, 1_024), (3, 1_500)] {
         ask(&mut elector, now, id, Query::Listen(listen.clone()));
         assert_eq!(elector.status().counts.channels, raised);
+    }
+}
+
+#[test]
+fn a_guest_that_is_far_behind_delays_only_its_own_channels() {
+    let (mut elector, client, now) = lone_elector();
+    for number in 1..=32 {
+        ask(
+            &mut elector,
+            now,
+            1 + number,
+            append_to("shop:a", client, number),
+        );
+    }
+    let name = |name| RoleName::address(name).expect("it is a name");
+    let listener = ListenerId {
+        node: client.node,
+        slot: 0,
+    };
+    let to_channel = Listen {
+        channels: vec![(name("shop:a"), Since::Back(32))],
+        ..Listen::new(listener, 1)
+    };
+    let start = Cursor::Start {
+        back: 32,
+        overdue_ms: None,
+    };
+    let to_pattern = Listen {
+        patterns: vec![(name("shop:*").into(), start)],
+        ..Listen::new(listener, 1)
+    };
+    let cases = [
+        (&to_channel, false, [true, true, true]),
+        (&to_channel, true, [true, false, false]),
+        (&to_pattern, true, [true, true, false]),
+    ];
+    for (id, (listen, is_guest, expected)) in (100..).zip(cases) {
+        let request = Query::Listen(listen.clone()).into();
+        if is_guest {
+            elector.handle_guest_query(now, QueryId(id), request, 1);
+        } else {
+            elector.handle_query(now, QueryId(id), request);
+        }
+        let waits = ["shop:a", "shop:b", "ledger"]
+            .map(|channel| elector.must_throttle(now, &append_to(channel, client, 33)));
+        assert_eq!(waits, expected, "{listen:?}, of a guest: {is_guest}");
     }
 }
