@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rolecast_membership::NodeId;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
@@ -188,6 +189,12 @@ impl WorkerState {
             detached: Some(detached),
         };
         self.admit(job, now);
+    }
+
+    /// Whether a node may be a worker of this queue. An adopted job takes capacity that all queues of this node share, for as long as its sender says.
+    pub(super) fn may_hand_off(&self, node: NodeId) -> bool {
+        let workers = super::role(super::WORKER_PREFIX, &self.queue);
+        workers.is_ok_and(|workers| self.core.rights_of(node).hold(&workers))
     }
 
     /// Takes over the retries of a job from a worker that is stopping.

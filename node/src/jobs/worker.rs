@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, RoleName, RoleNameError};
+use rolecast_membership::{NodeId, Right, RoleName, RoleNameError};
 use rolecast_queue::{DispatchQuery, DispatchReply, ReportDetails, WorkerReport};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -443,6 +443,11 @@ impl WorkerState {
         let (header, from, kept) = match header {
             // A guest speaks in no other node's name.
             WorkerRequest::Kept(..) if is_guest() => return,
+            WorkerRequest::Adopt { .. } if !self.may_hand_off(from) => {
+                return self
+                    .core
+                    .log_refusal(from, Right::Hold, self.queue.as_str());
+            }
             WorkerRequest::Detached(_, ref mut retries)
             | WorkerRequest::Adopt {
                 ref mut retries, ..
