@@ -19,7 +19,6 @@ mod payload;
 mod peer;
 mod plan;
 mod plot;
-mod progress;
 mod publish;
 mod queue;
 mod result;
@@ -36,15 +35,15 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use rolecast::Dissemination;
+use rolecast_gateway::units::parse_bytes;
 
 use crate::bench::part::runtime;
 use crate::bench::plan::{Apart, Plan, Promise, Scenario, System};
-use crate::bench::progress::Progress;
 use crate::bench::result::{Measured, check_lost, compare};
-use crate::bytes_text::parse_bytes;
 use crate::duration::parse_duration;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::progress::Progress;
 
 /// What `rolecast bench` is told.
 #[derive(Debug, Args)]

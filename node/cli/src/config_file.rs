@@ -6,12 +6,12 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use rolecast_gateway::units::parse_bytes;
 use rolecast_host::{Program, check_order, default_socket, find_socket};
 use serde::de::{DeserializeOwned, IntoDeserializer as _};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use crate::bytes_text::parse_bytes;
 use crate::config_programs::programs;
 use crate::config_text::{decode, line_at, syntax_problem};
 use crate::elector_number::ElectorNumber;

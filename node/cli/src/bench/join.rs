@@ -9,7 +9,6 @@ use serde::Serialize;
 use crate::bench::measure::{done, start_found};
 use crate::bench::part::Desk;
 use crate::bench::plan::{Plan, Promise, Scenario, System};
-use crate::bench::progress::Progress;
 use crate::bench::result::{median, rounded};
 use crate::bench::table::grouped;
 use crate::bench::usage::{Usage, now_ns, open_sockets};
@@ -17,6 +16,7 @@ use crate::bench::words::{Access, Part, Tally, Word};
 use crate::duration::show_duration;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::progress::Progress;
 use crate::style::{DIM, HEADING};
 
 /// One line of JSON.

@@ -17,13 +17,13 @@ use crate::bench::fleet::Process;
 use crate::bench::histogram::Histogram;
 use crate::bench::part::Desk;
 use crate::bench::plan::{Plan, Scenario, System};
-use crate::bench::progress::Progress;
 use crate::bench::result::{check_lost, rounded};
 use crate::bench::table::grouped;
 use crate::bench::words::{Access, Job, Order, Part, Word};
 use crate::failure::Failure;
 use crate::interrupt::Interrupt;
 use crate::output::Output;
+use crate::progress::Progress;
 use crate::style::{DIM, HEADING};
 
 /// What `rolecast bench kept` is told.

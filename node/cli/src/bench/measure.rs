@@ -8,11 +8,11 @@ use rolecast::MeshSecret;
 use crate::bench::ceiling;
 use crate::bench::fleet::Process;
 use crate::bench::plan::{Plan, Scenario, System};
-use crate::bench::progress::Progress;
 use crate::bench::result::Measured;
 use crate::bench::usage::Traffic;
 use crate::bench::words::{Access, Job, Order, Part, Tally, Word};
 use crate::failure::Failure;
+use crate::progress::Progress;
 
 /// Starts the processes, lets them work, and ends them.
 pub(crate) async fn measure(plan: Plan, progress: &Progress) -> Result<Measured, Failure> {

@@ -9,13 +9,13 @@ use serde::Serialize;
 
 use crate::bench::measure::{done, start, start_found};
 use crate::bench::plan::{Crowd, Plan, Scenario, System};
-use crate::bench::progress::Progress;
 use crate::bench::result::{Measured, PerSecond, Times, check_lost, median, rounded};
 use crate::bench::table::grouped;
 use crate::bench::usage::Usage;
 use crate::bench::words::{Access, Order, Part, Tally, Word};
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::progress::Progress;
 use crate::style::{DIM, HEADING};
 
 /// What `rolecast bench order` is told.

@@ -7,11 +7,11 @@ use serde::Serialize;
 
 use crate::bench::measure::measure;
 use crate::bench::plan::{Jobs, Plan, Scenario, System};
-use crate::bench::progress::Progress;
 use crate::bench::result::{Measured, PerSecond, check_lost, median, rounded};
 use crate::bench::table::grouped;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::progress::Progress;
 use crate::style::{DIM, HEADING};
 
 /// What `rolecast bench queue` is told.

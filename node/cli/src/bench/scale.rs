@@ -6,11 +6,11 @@ use serde::Serialize;
 
 use crate::bench::measure;
 use crate::bench::plan::{Plan, Promise, Scenario, System};
-use crate::bench::progress::Progress;
 use crate::bench::result::{Measured, check_lost, rounded};
 use crate::bench::table::grouped;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::progress::Progress;
 use crate::style::{BAD, DIM, HEADING};
 
 /// What is measured.

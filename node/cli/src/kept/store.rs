@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use rolecast::{DEFAULT_STORE_MAX, NodeBuilder};
+use rolecast_gateway::units::parse_bytes;
 
-use crate::bytes_text::parse_bytes;
 use crate::failure::Failure;
 
 /// Where a node keeps messages, from flags or from the configuration file.

@@ -1,4 +1,4 @@
-//! One line on the terminal that says how far a benchmark is.
+//! One line on the terminal that says how far a long task is.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
