@@ -1,7 +1,10 @@
-//! Parses durations, ranges of them, rates and sizes, as people write them in flags and parameters. Errors are messages for the user.
+//! Parses durations, ranges of them, points in time, rates and sizes, as people write them in flags and parameters. Errors are messages for the user.
 
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// A longer duration is rejected as a mistake.
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -30,6 +33,21 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_time(text).filter(|time| !time.is_zero() && *time <= LONGEST);
     let expected = "a duration is a number above zero with a unit, such as 500ms, 2s, 1m, 1.5h or 7d, and at most 365d";
     duration.ok_or_else(|| expected.to_owned())
+}
+
+/// Reads a point in time: a duration before the present, such as `2h`, or an RFC 3339 time.
+///
+/// # Errors
+/// The text is neither.
+pub fn parse_since(text: &str) -> Result<SystemTime, String> {
+    if let Ok(ago) = parse_duration(text) {
+        return Ok(SystemTime::now().checked_sub(ago).unwrap_or(UNIX_EPOCH));
+    }
+    let expected = "a time is a duration before now, such as 2h, or a date and time with its zone, such as 2026-03-01T08:00:00Z";
+    let time = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| expected.to_owned())?;
+    // No message is older than 1970.
+    let since_epoch = Duration::try_from(time - OffsetDateTime::UNIX_EPOCH).unwrap_or_default();
+    Ok(UNIX_EPOCH + since_epoch)
 }
 
 /// Reads the first and the longest pause, such as `1s..10m`; a single duration is a constant pause.
@@ -106,6 +124,24 @@ mod tests {
         for text in ["", "G", "0", "-1", "1.5G", "1B", "1 G", "99999999T"] {
             assert!(parse_bytes(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_point_in_time_is_an_age_or_a_date() {
+        for (text, unix_ms) in [
+            ("2023-11-14T22:13:20Z", Some(1_700_000_000_000)),
+            ("2023-11-15T00:13:20.042+02:00", Some(1_700_000_000_042)),
+            ("1969-07-20T20:17:00Z", Some(0)),
+            ("2023-11-14T22:13:20", None),
+            ("2023-02-30T00:00:00Z", None),
+            ("1700000000", None),
+            ("yesterday", None),
+        ] {
+            let expected = unix_ms.map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
+            assert_eq!(parse_since(text).ok(), expected, "{text}");
+        }
+        let age = parse_since("2h").unwrap().elapsed().unwrap();
+        assert_eq!(age.as_secs() / 60, 120);
     }
 
     #[test]
