@@ -259,11 +259,15 @@ fn help(name: &str) -> &'static str {
         "kept_messages" => "Stored messages, with history and dead letters.",
         "kept_waiting" => "Kept messages that some consumer has not finished.",
         "kept_bytes" => "The size of the role's kept messages and results.",
+        "kept_limit_bytes" => "The size at which the role refuses new kept messages.",
         "kept_oldest_seconds" => "The age of the oldest waiting message.",
         "kept_dead" => "Dead letters of all consumers.",
         "kept_consumer_waiting" => "Kept messages that the consumer has not finished.",
         "kept_consumer_oldest_seconds" => "The age of the consumer's oldest waiting message.",
         "kept_consumer_dead" => "Dead letters of the consumer.",
+        "kept_consumer_expired_total" => {
+            "Messages that expired while they waited for the consumer."
+        }
         "http_requests_total" => "HTTP requests answered, by class of status.",
         "http_connections" => "Open HTTP connections.",
         "http_readers" => "Event streams of roles.",

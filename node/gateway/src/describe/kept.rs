@@ -14,6 +14,7 @@ pub fn kept(info: &KeptInfo) -> Value {
         "event": "kept", "role": info.role.as_str(), "messages": info.messages,
         "waiting": info.waiting, "bytes": info.bytes, "oldest_ms": info.oldest.map(ms),
         "dead": info.dead, "next_position": info.next_position, "keys": info.keys,
+        "bytes_max": info.bytes_max, "expired": info.expired,
         "consumers": info.consumers.iter().map(consumer).collect::<Vec<_>>(),
     })
 }
@@ -24,7 +25,7 @@ fn consumer(info: &ConsumerInfo) -> Value {
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
     json!({
-        "name": info.name, "waiting": info.waiting, "dead": info.dead,
+        "name": info.name, "waiting": info.waiting, "dead": info.dead, "expired": info.expired,
         "oldest_ms": info.oldest.map(ms), "where": conditions,
         "attempts": info.attempts, "in_order": info.is_in_order,
     })

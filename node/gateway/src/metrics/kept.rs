@@ -77,10 +77,17 @@ fn add_roles(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]) {
     add("rolecast_kept_bytes", |kept| kept.bytes as f64);
     add("rolecast_kept_oldest_seconds", |kept| seconds(kept.oldest));
     add("rolecast_kept_dead", |kept| kept.dead as f64);
+    let limits = roles.iter().filter_map(|kept| {
+        Some((
+            vec![("role", kept.role.to_string())],
+            kept.bytes_max? as f64,
+        ))
+    });
+    writer.add("rolecast_kept_limit_bytes", Kind::Gauge, limits);
 }
 
 fn add_consumers(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]) {
-    let mut add = |name, value: fn(&ConsumerInfo) -> f64| {
+    let mut add = |name, kind, value: fn(&ConsumerInfo) -> f64| {
         let rows = roles.iter().flat_map(|kept| {
             kept.consumers.iter().map(move |consumer| {
                 let labels = vec![
@@ -90,13 +97,24 @@ fn add_consumers(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]
                 (labels, value(consumer))
             })
         });
-        writer.add(name, Kind::Gauge, rows);
+        writer.add(name, kind, rows);
     };
-    add("rolecast_kept_consumer_waiting", |it| it.waiting as f64);
-    add("rolecast_kept_consumer_oldest_seconds", |it| {
-        seconds(it.oldest)
+    add("rolecast_kept_consumer_waiting", Kind::Gauge, |consumer| {
+        consumer.waiting as f64
     });
-    add("rolecast_kept_consumer_dead", |it| it.dead as f64);
+    add(
+        "rolecast_kept_consumer_oldest_seconds",
+        Kind::Gauge,
+        |consumer| seconds(consumer.oldest),
+    );
+    add("rolecast_kept_consumer_dead", Kind::Gauge, |consumer| {
+        consumer.dead as f64
+    });
+    add(
+        "rolecast_kept_consumer_expired_total",
+        Kind::Counter,
+        |consumer| consumer.expired as f64,
+    );
 }
 
 fn seconds(age: Option<Duration>) -> f64 {
