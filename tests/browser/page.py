@@ -638,6 +638,14 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
         lambda rows: rows == [(MARKUP, "2"), ("billing", "2")],
     )
     browser.shows("#keeper-table", "leads")
+    expiring = f"POST v1/roles/{odd}/messages?keep=50ms"
+    body_of(request(stack, url, expiring))
+    body_of(request(stack, url, f"POST v1/kept/{odd}/limit?bytes_max=1G"), 204)
+    soon(
+        "the role shows its limit, and one message has expired",
+        lambda: [(row[0], row[5]) for row in browser.rows("#kept-table")],
+        lambda rows: rows == [(f"{MARKUP} limit 1.0 GiB", "1"), ("billing", "1")],
+    )
     browser.click("#kept-table .kept button")
     soon(
         "each letter has its reason, id, key, header and payload as text",

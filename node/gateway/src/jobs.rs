@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::budget::MemoryBudget;
+use crate::kept::Presence;
 use crate::pollers::{Offer, Poller, serve};
 use crate::problem::Problem;
 use crate::requests::next_id;
@@ -20,7 +21,7 @@ use crate::requests::next_id;
 /// The limit on jobs that workers hold.
 const JOBS_MAX: usize = 4_096;
 /// The shortest wait for a job, which also applies without `wait`.
-const WAIT_MIN: Duration = Duration::from_millis(200);
+pub(crate) const WAIT_MIN: Duration = Duration::from_millis(200);
 
 /// Avoids a busy loop while the node is leaving and ends each of its workers at once.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -120,6 +121,16 @@ impl Jobs {
         *self.is_draining.borrow()
     }
 
+    /// Resolves when the node is about to leave. Cancel safe.
+    pub(crate) async fn draining(&self) {
+        // The sender lives as long as `self`.
+        let _ = self
+            .is_draining
+            .subscribe()
+            .wait_for(|is_draining| *is_draining)
+            .await;
+    }
+
     /// Waits until the workers have no job; returns whether they had any. Cancel safe.
     pub(crate) async fn drained(&self) -> bool {
         let had_jobs = !self.unfinished.is_closed();
@@ -128,20 +139,22 @@ impl Jobs {
     }
 
     /// Takes the next job of a queue, if one arrives in time; `describe` builds the response for the worker.
+    ///
+    /// The `presence` of a consumer's worker lasts until the job ends. Cancel safe.
     pub(crate) async fn take<T>(
         self: &Arc<Self>,
         queue: &RoleName,
         options: TakeOptions,
+        presence: Option<Arc<Presence>>,
         describe: impl FnOnce(u64, &Job) -> T,
     ) -> Result<Option<(Handoff, T)>, Problem> {
         if self.taken().len() >= JOBS_MAX {
             let detail = format!("workers have {JOBS_MAX} jobs, and none of these has ended");
             return Err(Problem::busy(detail));
         }
-        let mut is_draining = self.is_draining.subscribe();
         let offer = tokio::select! {
             biased;
-            _ = is_draining.wait_for(|is_draining| *is_draining) => return Err(Problem::draining()),
+            () = self.draining() => return Err(Problem::draining()),
             offer = timeout(options.wait.max(WAIT_MIN), self.poll_queue(queue, options.interval)) => offer,
         };
         let Ok(offer) = offer else {
@@ -163,7 +176,7 @@ impl Jobs {
             let (job, _busy) = offer.accept();
             supervise(job, options, update_rx, jobs.is_abandoned.subscribe()).await;
             jobs.taken().remove(&number);
-            drop((permit, unfinished));
+            drop((permit, unfinished, presence));
         });
         let handoff = Handoff {
             updates,

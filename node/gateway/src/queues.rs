@@ -5,13 +5,14 @@ use std::time::Duration;
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::header::{HeaderMap, HeaderName};
-use rolecast::RoleName;
+use rolecast::{Job, RoleName};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::{Api, BODY_BYTES_MAX, Handled, WAIT_MAX, accepts, no_content, object, raw};
 use crate::body::{self, Body};
-use crate::jobs::{JobEnd, TakeOptions};
+use crate::jobs::{Handoff, JobEnd, TakeOptions, WAIT_MIN};
+use crate::kept::ConsumerTake;
 use crate::problem::Problem;
 use crate::query::{Query, WHERE};
 use crate::units::{parse_duration, parse_rate};
@@ -21,7 +22,7 @@ use crate::{describe, kept};
 const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The parameters of a `take`.
-pub(crate) const PARAMETERS: [&str; 9] = [
+pub(crate) const PARAMETERS: [&str; 12] = [
     "wait",
     "alive",
     "time_limit",
@@ -31,6 +32,9 @@ pub(crate) const PARAMETERS: [&str; 9] = [
     "attempts",
     "back_off",
     "in_order",
+    "from",
+    "since",
+    "new",
 ];
 
 const JOB: HeaderName = HeaderName::from_static("rolecast-job");
@@ -51,33 +55,16 @@ impl Api {
             time_limit: query.parsed("time_limit", parse_duration)?,
             interval: query.parsed("rate", parse_rate)?,
         };
-        let queue = self.queue_to_take(queue, query).await?;
+        let mut consumer = self.consumer_take(&queue, query).await?;
         let until = Instant::now() + options.wait;
         let wants_bytes = accepts(headers, "application/octet-stream");
-        let taken = self.jobs.take(&queue, options, |number, job| {
-            let mut response = match wants_bytes {
-                true => raw(job.payload().clone(), job.headers()),
-                false => {
-                    let mut taken = json!({
-                        "job": number, "attempt": job.attempt(), "priority": job.priority(),
-                        "origin": job.origin().to_hex(), "headers": describe::headers(job.headers()),
-                    });
-                    if let Some(kept) = job.kept() {
-                        taken["position"] = kept.position.into();
-                        (taken["id"], taken["key"]) = (json!(kept.id), json!(kept.key));
-                    }
-                    describe::add_payload(&mut taken, job.payload());
-                    object(&taken)
-                }
-            };
-            let headers = response.headers_mut();
-            headers.insert(JOB, number.into());
-            headers.insert(ATTEMPT, job.attempt().into());
-            if let Some(job) = job.kept() {
-                kept::add_fields(headers, job.position, &job.id, job.key.as_deref());
+        let describe = |number, job: &Job| job_response(number, job, wants_bytes);
+        let taken = async {
+            match &mut consumer {
+                Some(consumer) => self.take_kept(consumer, options, describe).await,
+                None => self.jobs.take(&queue, options, None, describe).await,
             }
-            response
-        });
+        };
         let taken = tokio::select! {
             biased;
             () = self.stopping() => None,
@@ -88,10 +75,41 @@ impl Api {
             sleep_until(until).await;
             return Ok((no_content(), None));
         };
-        Ok(match taken? {
+        let (mut response, handoff) = match taken? {
             Some((handoff, response)) => (response, Some(handoff)),
             None => (no_content(), None),
-        })
+        };
+        if let Some(consumer) = consumer {
+            consumer.add_fields(response.headers_mut());
+        }
+        Ok((response, handoff))
+    }
+
+    /// Takes a consumer's next message. It polls the queue only while the take is admitted.
+    async fn take_kept<T>(
+        &self,
+        consumer: &mut ConsumerTake,
+        mut options: TakeOptions,
+        describe: impl Fn(u64, &Job) -> T + Copy,
+    ) -> Result<Option<(Handoff, T)>, Problem> {
+        let until = Instant::now() + options.wait.max(WAIT_MIN);
+        let queue = consumer.queue().clone();
+        loop {
+            let presence = tokio::select! {
+                biased;
+                () = self.jobs.draining() => return Err(Problem::draining()),
+                presence = consumer.admitted(until) => presence?,
+            };
+            if presence.is_none() {
+                return Ok(None);
+            }
+            options.wait = until.saturating_duration_since(Instant::now());
+            tokio::select! {
+                biased;
+                taken = self.jobs.take(&queue, options, presence, describe) => return taken,
+                () = consumer.displaced() => {}
+            }
+        }
     }
 
     pub(crate) async fn end_job(
@@ -114,4 +132,28 @@ impl Api {
         self.jobs.end(number, end).await?;
         Ok(no_content())
     }
+}
+
+fn job_response(number: u64, job: &Job, wants_bytes: bool) -> Response<Body> {
+    let mut response = if wants_bytes {
+        raw(job.payload().clone(), job.headers())
+    } else {
+        let mut taken = json!({
+            "job": number, "attempt": job.attempt(), "priority": job.priority(),
+            "origin": job.origin().to_hex(), "headers": describe::headers(job.headers()),
+        });
+        if let Some(kept) = job.kept() {
+            taken["position"] = kept.position.into();
+            (taken["id"], taken["key"]) = (json!(kept.id), json!(kept.key));
+        }
+        describe::add_payload(&mut taken, job.payload());
+        object(&taken)
+    };
+    let headers = response.headers_mut();
+    headers.insert(JOB, number.into());
+    headers.insert(ATTEMPT, job.attempt().into());
+    if let Some(job) = job.kept() {
+        kept::add_fields(headers, job.position, &job.id, job.key.as_deref());
+    }
+    response
 }

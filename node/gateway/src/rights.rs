@@ -59,7 +59,7 @@ fn need<'a>(method: &Method, path: &[&'a str]) -> Need<'a> {
         ["v1", "roles", role, "messages" | "requests"] | ["v1", "queues", role, "jobs"] => {
             Need::Right(Right::Send, role)
         }
-        ["v1", "kept", "recover" | "keepers"] => Need::Operator,
+        ["v1", "kept", "recover" | "keepers"] | ["v1", "kept", _, "limit"] => Need::Operator,
         ["v1", "queues", role, "take"] | ["v1", "kept", role, ..] => Need::Right(Right::Hold, role),
         ["v1", "tickets", id] => match id.rsplit_once('@') {
             // Cancelling a kept job purges it.

@@ -28,7 +28,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const ID_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters of a message.
-pub(crate) const PARAMETERS: [&str; 10] = [
+pub(crate) const PARAMETERS: [&str; 11] = [
     "to",
     "timeout",
     "order",
@@ -37,6 +37,7 @@ pub(crate) const PARAMETERS: [&str; 10] = [
     "id",
     "key",
     "message_key",
+    "replace",
     "delay",
     "history",
 ];

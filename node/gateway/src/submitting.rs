@@ -36,7 +36,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
 
 /// The parameters of a submission.
-pub(crate) const PARAMETERS: [&str; 13] = [
+pub(crate) const PARAMETERS: [&str; 14] = [
     "priority",
     "attempts",
     "back_off",
@@ -49,6 +49,7 @@ pub(crate) const PARAMETERS: [&str; 13] = [
     "keep",
     "id",
     "message_key",
+    "replace",
     "delay",
 ];
 

@@ -2,16 +2,18 @@
 
 use hyper::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
-use hyper::{Response, StatusCode};
+use hyper::{Method, Response, StatusCode};
 use rolecast::{Kept, KeptError, KeptMessage, Purge, SendAgain};
 use serde_json::{Value, json};
 
+use super::consumers::parse_start;
 use super::{PATIENCE, add_fields};
 use crate::api::{Api, accepts, no_content, object, raw, role_name};
 use crate::body::Body;
 use crate::problem::Problem;
 use crate::query::{Query, WHERE};
 use crate::submitting::set;
+use crate::units::parse_bytes;
 use crate::{describe, headers};
 
 const LIMIT_DEFAULT: usize = 100;
@@ -22,7 +24,8 @@ const PAGE_BYTES: usize = 4 << 20;
 /// The methods that a resource below `/v1/kept` allows; `None` if there is no such resource.
 pub(crate) fn methods(path: &[&str]) -> Option<&'static str> {
     Some(match path {
-        ["recover"] | [_, "purge" | "again"] => "POST",
+        ["recover"] | [_, "purge" | "again"] | [_, "consumers", _, "rewind"] => "POST",
+        [_, "limit"] => "POST, DELETE",
         [] | [_] | [_, "messages" | "dead" | "last"] => "GET, HEAD",
         [_, "consumers", _] => "DELETE",
         _ => return None,
@@ -83,6 +86,21 @@ impl Api {
             [role, "again"] => {
                 self.again(&kept(role)?, &query(&["as", "position"])?)
                     .await?
+            }
+            [role, "limit"] if parts.method == Method::DELETE => {
+                query(&[])?;
+                return self.limit(&kept(role)?, None).await;
+            }
+            [role, "limit"] => {
+                let bytes_max = query(&["bytes_max"])?.parsed("bytes_max", parse_bytes)?;
+                let missing =
+                    || Problem::malformed("name the limit, such as bytes_max=1G; DELETE lifts it");
+                return self
+                    .limit(&kept(role)?, Some(bytes_max.ok_or_else(missing)?))
+                    .await;
+            }
+            [role, "consumers", name, "rewind"] => {
+                self.rewind(role, name, &query(&["from", "since"])?).await?
             }
             [role, "consumers", name] => {
                 query(&[])?;
@@ -176,17 +194,37 @@ impl Api {
         Ok(json!({ "again": again.await? }))
     }
 
+    async fn limit(&self, kept: &Kept, bytes_max: Option<u64>) -> Result<Response<Body>, Problem> {
+        self.reach_keepers(kept, PATIENCE).await?;
+        kept.limit(bytes_max).await?;
+        Ok(no_content())
+    }
+
+    async fn rewind(&self, role: &str, name: &str, query: &Query) -> Result<Value, Problem> {
+        let kept = self.node.kept(role_name(role)?.as_str());
+        let missing = || Problem::malformed("say where to go back to: from=POSITION or since=2h");
+        let start = parse_start(query)?.ok_or_else(missing)?;
+        self.reach_keepers(&kept, PATIENCE).await?;
+        let rewound = kept.rewind(name, start).await?;
+        Ok(json!({ "rewound": rewound.ok_or_else(|| no_consumer(role, name))? }))
+    }
+
     async fn forget(&self, role: &str, name: &str) -> Result<Response<Body>, Problem> {
-        let (kept, role) = (self.node.kept(role), role_name(role)?);
+        let (kept, checked_role) = (self.node.kept(role), role_name(role)?);
         self.reach_keepers(&kept, PATIENCE).await?;
         let existed = kept.forget(name).await;
-        let detail = format!("{role} has no consumer named {name}");
-        self.kept.consumers.forget(role, name);
-        match existed? {
-            true => Ok(no_content()),
-            false => Err(Problem::new(StatusCode::NOT_FOUND, "no-consumer", detail)),
+        self.kept.consumers.forget(checked_role, name);
+        if existed? {
+            Ok(no_content())
+        } else {
+            Err(no_consumer(role, name))
         }
     }
+}
+
+fn no_consumer(role: &str, name: &str) -> Problem {
+    let detail = format!("{role} has no consumer named {name}");
+    Problem::new(StatusCode::NOT_FOUND, "no-consumer", detail)
 }
 
 /// Part of a list by position.

@@ -28,12 +28,14 @@ pub(crate) struct KeepOptions {
     delay: Duration,
     id: Option<String>,
     key: Option<String>,
+    /// Whether it removes the earlier messages with its key.
+    replaces: bool,
 }
 
 impl KeepOptions {
     /// `None` without `keep`.
     pub(crate) fn of_message(query: &Query, fields: &HeaderMap) -> Result<Option<Self>, Problem> {
-        let own = ["id", "key", "message_key", "delay", "history"];
+        let own = ["id", "key", "message_key", "replace", "delay", "history"];
         let Some(mut options) = Self::parse(query, fields, &own)? else {
             return Ok(None);
         };
@@ -43,21 +45,33 @@ impl KeepOptions {
             ));
         }
         options.key = either(options.key, query.text("key"), "key and message_key")?;
+        options.check_replace()?;
         Ok(Some(options))
     }
 
     /// `None` without `keep`.
     pub(crate) fn of_job(query: &Query, fields: &HeaderMap) -> Result<Option<Self>, Problem> {
-        let options = Self::parse(query, fields, &["id", "message_key", "delay"])?;
+        let options = Self::parse(query, fields, &["id", "message_key", "replace", "delay"])?;
+        let Some(options) = options else {
+            return Ok(None);
+        };
         let refusal = match query.first_of(&["key", "parts", "part", "deadline"]) {
-            Some(_) if options.is_none() => return Ok(None),
-            None => return Ok(options),
+            None => return options.check_replace().map(|()| Some(options)),
             Some("deadline") => "a kept job has no deadline: `keep` says how long it waits",
             Some(_) => {
                 "a keyed job cannot be kept: leave out `key`, `parts` and `part`; the key of a kept job is `message_key`"
             }
         };
         Err(Problem::malformed(refusal))
+    }
+
+    fn check_replace(&self) -> Result<(), Problem> {
+        if self.replaces && self.key.is_none() {
+            return Err(Problem::malformed(
+                "replace removes the earlier messages with the same key: add message_key=KEY",
+            ));
+        }
+        Ok(())
     }
 
     /// Refuses the parameters in `own` if there is no `keep`. Clients add `Idempotency-Key` unasked, so that is not refused.
@@ -89,6 +103,7 @@ impl KeepOptions {
             delay: query.duration("delay")?.unwrap_or_default(),
             id,
             key: query.text("message_key").map(str::to_owned),
+            replaces: query.flag("replace")?,
         }))
     }
 }
@@ -118,13 +133,19 @@ impl Api {
         };
         let message = channel.multicast(payload).headers(headers);
         let message = set(message, options.id.as_deref(), KeptMulticast::id);
-        let message = set(message, options.key, KeptMulticast::key);
+        let mut message = set(message, options.key, KeptMulticast::key);
+        if options.replaces {
+            message = message.replace();
+        }
         let receipt = message.delay(options.delay).timeout(left()).await?;
         drop(permit);
         let position = receipt.position();
         let id = options.id.unwrap_or_else(|| format!("{role}@{position}"));
         let mut stored =
             json!({ "id": id, "position": position, "duplicate": receipt.is_duplicate() });
+        if receipt.has_evicted_id() {
+            stored["evicted_id"] = true.into();
+        }
         if !wants_ack {
             return Ok(object(&stored));
         }
@@ -163,11 +184,14 @@ impl Api {
             .await?;
         let job = job_options.apply(self.node.queue(queue.as_str()).submit(payload), None);
         let job = job.keep(options.time_to_live).delay(options.delay);
-        let job = set(
+        let mut job = set(
             set(job, options.id, KeptSubmit::id),
             options.key,
             KeptSubmit::key,
         );
+        if options.replaces {
+            job = job.replace();
+        }
         let ticket = job
             .timeout(limit.saturating_sub(began.elapsed()))
             .later()
@@ -187,9 +211,11 @@ impl Api {
             let problem = Problem::new(StatusCode::GATEWAY_TIMEOUT, "no-answer", detail);
             return Err(problem.may_have_arrived(true).with("ticket", ticket.id()));
         }
-        let mut response = accepted(
-            &json!({ "ticket": ticket.id(), "state": "waiting", "duplicate": ticket.is_duplicate() }),
-        );
+        let mut state = json!({ "ticket": ticket.id(), "state": "waiting", "duplicate": ticket.is_duplicate() });
+        if ticket.has_evicted_id() {
+            state["evicted_id"] = true.into();
+        }
+        let mut response = accepted(&state);
         // It is relative, so that it also holds under a proxy's path.
         let location = format!(
             "../../tickets/{}",

@@ -211,6 +211,101 @@ fn a_take_obeys_the_filter_that_it_names() {
     assert_eq!(take(&served, "a", "as=c&where=region=eu")["payload"], "eu");
 }
 
+#[track_caller]
+fn send_from(served: &Served, region: &str) {
+    let header = format!("Rolecast-Header-Region: {region}");
+    let sent = served.get(
+        "v1/roles/a/messages?keep=1h",
+        &["-H", &header, "-d", region],
+    );
+    assert_eq!(sent.status, 200, "{sent:?}");
+}
+
+#[test]
+fn a_take_with_another_filter_waits_until_the_first_worker_is_gone() {
+    let place = Place::new();
+    let served = start(&place, &KEEPER);
+    let other_node = start(&place, &["--seed", &served.addr()]);
+    send_from(&served, "eu");
+    // The job in hand keeps the first worker live.
+    let job = take(&served, "a", "as=c&where=region=eu");
+    for node in [&served, &other_node] {
+        let waited = node.get("v1/queues/a/take?as=c&where=region=us", &["-d", ""]);
+        assert_eq!(waited.status, 204, "{waited:?}");
+        assert!(waited.headers.contains("rolecast-warning: "), "{waited:?}");
+        assert!(waited.headers.contains("as=name"), "{waited:?}");
+    }
+    for region in ["us", "eu"] {
+        send_from(&served, region);
+    }
+    let next = take(&served, "a", "as=c&where=region=eu");
+    assert_eq!(next["payload"], "eu");
+    for job in [job, next] {
+        end(&served, &job, "done", "");
+    }
+    assert_eq!(take(&served, "a", "as=c&where=region=us")["payload"], "us");
+}
+
+#[test]
+fn a_consumer_starts_where_it_is_told_and_is_rewound() {
+    let place = Place::new();
+    let served = start(&place, &KEEPER);
+    for text in ["1", "2"] {
+        post(&served, "roles/a/messages?keep=1h&history=true", text);
+    }
+    let ask = |path: &str| served.get(&format!("v1/{path}"), &["-d", ""]);
+    let skipped = ask("queues/a/take?as=late&new=true");
+    assert_eq!(skipped.status, 204, "{skipped:?}");
+    assert!(!skipped.headers.contains("rolecast-start"), "{skipped:?}");
+    assert_eq!(take(&served, "a", "as=second&from=2")["payload"], "2");
+    assert_eq!(
+        take(&served, "a", "as=all&since=1h&in_order")["payload"],
+        "1"
+    );
+
+    let ignored = ask("queues/a/take?as=late&from=1");
+    assert_eq!(ignored.status, 204, "{ignored:?}");
+    assert!(ignored.headers.contains("/rewind"), "{ignored:?}");
+    let rewound = post(&served, "kept/a/consumers/late/rewind?from=2", "");
+    assert_eq!(rewound["rewound"], 1);
+    assert_eq!(take(&served, "a", "as=late")["payload"], "2");
+    ask("kept/a/consumers/late/rewind").is_problem(400, "malformed", false);
+    ask("kept/a/consumers/other/rewind?since=1h").is_problem(404, "no-consumer", false);
+}
+
+#[test]
+fn a_role_replaces_its_values_keeps_to_its_limit_and_counts_what_expires() {
+    let place = Place::new();
+    let served = start(&place, &KEEPER);
+    post(&served, "roles/a/messages?keep=1h&key=k", "1");
+    post(&served, "roles/a/messages?keep=1h&key=k&replace=true", "2");
+    assert_eq!(served.json("v1/kept/a")["messages"], 1);
+    post(
+        &served,
+        "queues/a/jobs?keep=1h&message_key=k&replace=true&wait=0",
+        "3",
+    );
+    assert_eq!(served.json("v1/kept/a")["messages"], 1);
+
+    served.post("v1/kept/a/limit?bytes_max=1", "");
+    assert_eq!(served.json("v1/kept/a")["bytes_max"], 1);
+    assert_eq!(served.figure("rolecast_kept_limit_bytes") as u64, 1);
+    let send = || served.get("v1/roles/a/messages?keep=1h", &["-d", "x"]);
+    send().is_problem(507, "role-full", false);
+    assert_eq!(served.get("v1/kept/a/limit", &["-X", "DELETE"]).status, 204);
+    assert_eq!(send().status, 200);
+
+    served.post("v1/queues/b/take?as=slow", "");
+    post(&served, "roles/b/messages?keep=50ms", "x");
+    eventually("it has expired", || {
+        served.json("v1/kept/b")["consumers"][0]["expired"] == 1
+    });
+    assert_eq!(
+        served.figure("rolecast_kept_consumer_expired_total") as u64,
+        1
+    );
+}
+
 #[test]
 fn any_node_knows_the_ticket_of_a_kept_job() {
     let place = Place::new();
@@ -274,6 +369,12 @@ fn what_cannot_be_kept_is_refused_as_not_stored() {
         ("queues/a/jobs?keep=1d&key=k", "message_key"),
         ("queues/a/take?attempts=5", "as=NAME"),
         ("queues/a/take?as=b&attempts=0", "at least one"),
+        ("queues/a/take?new=true", "as=NAME"),
+        ("queues/a/take?as=b&from=1&new=true", "give one"),
+        ("queues/a/take?as=b&since=yesterday", "such as 2h"),
+        ("roles/a/messages?keep=1d&replace=true", "message_key"),
+        ("queues/a/jobs?keep=1d&replace=true", "message_key"),
+        ("roles/a/messages?replace=true", "keep=7d"),
         ("kept/a/purge", "into the URL"),
     ] {
         let refused = post(path);
@@ -365,6 +466,9 @@ fn a_program_keeps_to_its_may() {
         "POST kept/theirs/purge",
         "POST kept/theirs/again",
         "DELETE kept/theirs/consumers/a",
+        "POST kept/theirs/consumers/a/rewind?from=1",
+        "POST kept/mine/limit?bytes_max=1G",
+        "DELETE kept/mine/limit",
         "POST kept/recover",
     ] {
         let refused = own(request);

@@ -41,6 +41,12 @@ fn a_limited_token_has_its_rights_and_no_others() {
         ),
         ("GET", "v1/tickets/db@1", Some("right to send to db")),
         ("POST", "v1/kept/recover", Some("http-token-file")),
+        ("DELETE", "v1/kept/mail/limit", Some("http-token-file")),
+        (
+            "POST",
+            "v1/kept/db/consumers/a/rewind",
+            Some("right to hold db"),
+        ),
         ("POST", "v1/electors/recover", Some("http-token-file")),
         ("POST", "v1/revocations/1", Some("http-token-file")),
         ("GET", "v1/clients", Some("http-token-file")),
