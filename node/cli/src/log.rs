@@ -30,6 +30,8 @@ pub(crate) fn init(verbose: u8, command: &Command) {
             "{},rolecast::kept::first_start=off",
             filter(verbose)
         )),
+        // It warns of evicted ids in its own words.
+        Command::Send(_) => EnvFilter::new(format!("{},rolecast::kept::ids=off", filter(verbose))),
         _ => EnvFilter::new(filter(verbose)),
     });
     // These must not be held up when the user's program fills the pipe.

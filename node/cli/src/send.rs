@@ -580,6 +580,8 @@ const SEND_EXAMPLES: &str = "Examples:
   rolecast send orders:new '17 shoes' --header region=eu-west
   # Store on disk, once per id, for `listen --kept` or `work --kept`
   rolecast send orders '17 shoes' --keep 7d --id order-17
+  # Use a role as a key-value store; `rolecast kept last prices shoes` reads the value
+  rolecast send prices 75 --keep 365d --message-key shoes --replace
   # Send each line, at the pace of the slowest holder
   tail -f app.log | rolecast send logs
   # Let a slow holder skip to the latest line for each first word
@@ -607,7 +609,7 @@ Exit code 0 means that the program of every holder and subscriber has received e
 With --keep-last, a later line with the same first word counts instead.
 With --total-order, 0 means that a majority of the electors has every message, so every holder will get it.
 With --keep, 0 means that a majority of the keepers has synced every message. An error reports either \"not stored\" or that the message may be stored.
-With --id and lines from stdin, the first line gets the id ID, and line 17 gets ID#17.";
+With --id and lines from stdin, the first line gets the id ID, and line 17 gets ID#17. The keepers remember 100,000 ids, so send a long input in parts.";
 
 const BROADCAST_EXAMPLES: &str = "Examples:
   # Print broadcasts

@@ -39,6 +39,9 @@ pub(crate) struct KeepOptions {
     /// The message's key. `rolecast kept last ROLE KEY` prints the newest message with a key
     #[arg(long, value_name = "KEY", requires = "keep", value_parser = parse_name)]
     pub(super) message_key: Option<String>,
+    /// Delete the earlier messages with the same --message-key, even if they are not consumed yet
+    #[arg(long, requires = "message_key")]
+    pub(super) replace: bool,
     /// Delay delivery by this long. The delay counts towards the time to live
     #[arg(long, value_name = "DURATION", requires = "keep", value_parser = parse_duration)]
     pub(super) delay: Option<Duration>,
@@ -77,6 +80,8 @@ pub(crate) struct KeptSend {
 struct Stored {
     messages: u64,
     duplicates: u64,
+    /// The ids that the keepers have forgotten early, to make room for these.
+    evicted_ids: u64,
     last_position: Option<u64>,
     /// Only if the command waits until they are taken.
     receipts: Vec<KeptReceipt>,
@@ -164,6 +169,9 @@ impl KeptSend {
             if let Some(key) = &common.message_key {
                 send = send.key(key);
             }
+            if common.replace {
+                send = send.replace();
+            }
             let send = send
                 .delay(common.delay.unwrap_or_default())
                 .timeout(self.timeout);
@@ -172,12 +180,19 @@ impl KeptSend {
             IntoFuture::into_future(send).inspect_err(count)
         };
         let (mut stored, began) = (Stored::default(), Instant::now());
-        let shows_each = output.is_json() && lines.are_lines();
+        let are_lines = lines.are_lines();
+        let shows_each = output.is_json() && are_lines;
         let each = |line, receipt: KeptReceipt| {
             let (position, is_duplicate) = (receipt.position(), receipt.is_duplicate());
             stored.messages += 1;
             stored.duplicates += u64::from(is_duplicate);
             stored.last_position = Some(position);
+            if receipt.has_evicted_id() {
+                if stored.evicted_ids == 0 {
+                    self.warn_of_eviction(are_lines, output);
+                }
+                stored.evicted_ids += 1;
+            }
             stored.receipts.extend(until_taken.map(|_| receipt));
             if !shows_each {
                 return Ok(());
@@ -207,6 +222,18 @@ impl KeptSend {
         }
     }
 
+    fn warn_of_eviction(&self, are_lines: bool, output: &Output) {
+        let consequence = if are_lines {
+            "sending this input again can store lines twice; send it in smaller parts, each with its own --id, and repeat only a part that has failed"
+        } else {
+            "sending an earlier message again can store it twice; repeat a failed send promptly"
+        };
+        output.warn(format_args!(
+            "the keepers have no room for more ids, and forget the oldest ids of {} before their 24 hours are over, so {consequence}",
+            self.role
+        ));
+    }
+
     fn report(
         &self,
         stored: &Stored,
@@ -219,7 +246,7 @@ impl KeptSend {
             return output.object(&json!({
                 "event": "receipt", "mode": "kept", "role": role.as_str(), "messages": stored.messages,
                 "duplicates": stored.duplicates, "unknown": unknown, "position": stored.last_position,
-                "ms": took.as_secs_f64() * 1_000.0,
+                "evicted_ids": stored.evicted_ids, "ms": took.as_secs_f64() * 1_000.0,
             }));
         }
         let Some(last) = stored.last_position else {

@@ -67,6 +67,9 @@ pub(crate) async fn submit(
     if let Some(key) = &options.message_key {
         job = job.key(key);
     }
+    if options.replace {
+        job = job.replace();
+    }
     let stored = tokio::select! {
         biased;
         stored = job.delay(options.delay.unwrap_or_default()).later() => stored,
@@ -81,6 +84,7 @@ pub(crate) async fn submit(
         return match output.is_json() {
             true => output.object(&json!({
                 "event": "ticket", "queue": queue_of(&ticket), "ticket": ticket.id(), "duplicate": ticket.is_duplicate(),
+                "evicted_id": ticket.has_evicted_id(),
             })),
             false => output.line(ticket.id()),
         };
