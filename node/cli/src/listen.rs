@@ -327,6 +327,8 @@ const EXAMPLES: &str = "Examples:
   rolecast listen orders:new --where 'region=eu*'
   # Consume the messages stored by `rolecast send orders --keep 7d`
   rolecast listen orders --kept --as audit
+  # Create a consumer that starts with the stored messages of the last two hours
+  rolecast listen orders --kept --as debug --since 2h
   # Reply to requests with a fixed text, or with the output of a command
   rolecast listen db:master --reply 'not today'
   rolecast listen upper --reply-with 'tr a-z A-Z'

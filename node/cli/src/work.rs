@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use rolecast::{Headers, Job, KeptJob, Node, NodeId, ReplyError};
+use rolecast::{Headers, Job, KeptJob, Node, NodeId, ReplyError, RoleName, Worker};
 use rolecast_gateway::describe;
 use rolecast_gateway::units::parse_rate;
 use rolecast_host::guardian::{Input, Leftovers};
@@ -109,57 +109,69 @@ pub(crate) fn run(args: WorkArgs, output: &Output) -> Result<(), Failure> {
         OnInterrupt::Finishes,
         output,
         async |node, mut interrupt| {
-            let Some(role) = role else {
-                let description = format!("{NAME}{}{NAME:#}", args.queue);
-                return work(&args, &args.queue, &description, node, interrupt, output).await;
-            };
-            let consumer = tokio::select! {
+            let log = JobLog::start(output.is_json()).map_err(no_thread)?;
+            let jobs = tokio::select! {
                 biased;
                 () = interrupt.wait() => return Ok(()),
-                consumer = args.consumer.subscribe(node, &role, &filter, output) => consumer?,
+                jobs = start(&args, role.as_ref(), &filter, node, output) => jobs?,
             };
-            work(
-                &args,
-                consumer.queue.as_str(),
-                &consumer.description,
-                node,
-                interrupt,
-                output,
-            )
-            .await
+            work(&args, jobs, log, interrupt, output).await
         },
     )
 }
 
-async fn work(
-    args: &Arc<WorkArgs>,
-    queue: &str,
-    description: &str,
+/// Starts the worker of the queue, or of the consumer of `kept_role`, and says so.
+async fn start(
+    args: &WorkArgs,
+    kept_role: Option<&RoleName>,
+    filter: &rolecast::Filter,
     node: &Node,
-    mut interrupt: Interrupt,
     output: &Output,
-) -> Result<(), Failure> {
-    let no_thread = |error| Failure::failed(format!("no thread can be started: {error}"));
-    let log = JobLog::start(output.is_json()).map_err(no_thread)?;
-    let mut worker = node.worker(queue).at_once(args.at_once);
-    if let Some(interval) = args.interval {
-        worker = worker.rate_per(1, interval);
-    }
-    if let Some(limit) = args.time_limit {
-        worker = worker.time_limit(limit);
-    }
-    let started = worker.await;
-    let mut jobs = started.map_err(|error| Failure::failed(error.to_string()))?;
+) -> Result<Worker, Failure> {
+    let worker = || {
+        let mut worker = node.worker(&args.queue).at_once(args.at_once);
+        if let Some(interval) = args.interval {
+            worker = worker.rate_per(1, interval);
+        }
+        if let Some(limit) = args.time_limit {
+            worker = worker.time_limit(limit);
+        }
+        worker
+    };
+    let mut started = json!({
+        "event": "started", "node": node.id().to_hex(), "addr": node.addr().to_string(),
+        "queue": args.queue, "consumer": args.consumer.kept.then(|| args.consumer.name()),
+    });
+    let (jobs, description) = if let Some(role) = kept_role {
+        let consumer = args
+            .consumer
+            .subscribe(node, role, filter, worker, output)
+            .await?;
+        started["standby"] = consumer.is_standby.into();
+        (consumer.jobs, consumer.description)
+    } else {
+        let jobs = worker()
+            .await
+            .map_err(|error| Failure::failed(error.to_string()))?;
+        (jobs, format!("{NAME}{}{NAME:#}", args.queue))
+    };
     if output.is_json() {
-        output.object(&json!({
-            "event": "started", "node": node.id().to_hex(), "addr": node.addr().to_string(),
-            "queue": args.queue, "consumer": args.consumer.kept.then(|| args.consumer.name()),
-        }))?;
+        output.object(&started)?;
     } else {
         output.note(format_args!(
             "waiting for jobs from {description}; Ctrl-C finishes the running jobs and exits"
         ));
     }
+    Ok(jobs)
+}
+
+async fn work(
+    args: &Arc<WorkArgs>,
+    mut jobs: Worker,
+    log: JobLog,
+    mut interrupt: Interrupt,
+    output: &Output,
+) -> Result<(), Failure> {
     let (lines, mut shown) = show_in_thread(args, output).map_err(no_thread)?;
     let (mut running, mut is_shown) = (JoinSet::new(), None);
     let (mut ends, mut number) = (false, 0);
@@ -197,6 +209,11 @@ async fn work(
         is_shown = timeout(SHOWN_WITHIN, shown).await.ok();
     }
     is_shown.and_then(Result::ok).map_or(Ok(()), Err)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+fn no_thread(error: io::Error) -> Failure {
+    Failure::failed(format!("no thread can be started: {error}"))
 }
 
 /// Shows the jobs that are sent to it. The receiver gets the failure that has stopped it, or is closed when all is shown.
@@ -414,6 +431,8 @@ const EXAMPLES: &str = "Examples:
   rolecast work resize --with ./resize --time-limit 5m --reject-code 65
   # Consume kept messages; exit code 0 acknowledges a message
   rolecast work orders --kept --as billing --attempts 5 --with ./bill
+  # Create a consumer that skips the messages that are already stored
+  rolecast work orders --kept --as mail --new --with ./confirm
   # List the dead letters: the messages that failed five times
   rolecast kept dead orders
 
@@ -421,6 +440,7 @@ The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
 
 An attempt fails if the command exits with a code other than 0. The last line of its stderr is the reason.
 A job is retried as often as its client allows, and a kept message or job may be delivered twice.
+Workers of one consumer share one --where. A worker with another filter waits until the others are gone, so give it its own --as.
 The worker copies the command's stderr to its own, with the job's number on each line.
 All processes of a command are killed when its job ends or is cancelled, and when the worker dies.
 The parts of a job from `rolecast submit --job` arrive on stdin one after the other.

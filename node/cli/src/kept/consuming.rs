@@ -1,18 +1,23 @@
 //! The consumers of `rolecast listen --kept` and `rolecast work --kept`.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use rolecast::{ConsumerInfo, DEFAULT_CONSUMER, Filter, Job, KeptError, Node, RoleName, Worker};
+use rolecast::{
+    ConsumerInfo, DEFAULT_CONSUMER, Filter, Job, KeptError, KeptStart, Node, RoleName, StartWorker,
+    Worker,
+};
 use rolecast_gateway::describe::role_names;
-use rolecast_gateway::units::parse_back_off;
+use rolecast_gateway::units::{parse_back_off, parse_since};
 use serde_json::json;
 
 use super::joining::failure;
 use super::reading::Line;
 use super::status::settings_of;
 use crate::failure::Failure;
+use crate::human;
 use crate::interrupt::Interrupt;
 use crate::output::Output;
 use crate::style::{DIM, NAME};
@@ -43,14 +48,24 @@ pub(crate) struct ConsumerOptions {
     /// Undo an earlier --where, which the consumer remembers
     #[arg(long, requires = "kept", conflicts_with = "conditions")]
     no_where: bool,
+    /// Start a new consumer at this position, not at the oldest stored message. `rolecast kept rewind` moves an existing one
+    #[arg(long, value_name = "N", requires = "kept")]
+    from: Option<u64>,
+    /// Start a new consumer with the messages stored since this time: an age such as 2h, or 2026-03-01T08:00:00Z
+    #[arg(long, value_name = "TIME", requires = "kept", conflicts_with = "from", value_parser = parse_since)]
+    since: Option<SystemTime>,
+    /// Start a new consumer with the next message that is sent, and skip the stored ones
+    #[arg(long, requires = "kept", conflicts_with_all = ["from", "since"])]
+    new: bool,
 }
 
-/// A consumer that the keepers have stored.
+/// A consumer's worker that has started.
 pub(crate) struct Consumer {
-    /// The queue whose workers get its messages.
-    pub(crate) queue: RoleName,
+    pub(crate) jobs: Worker,
     /// Its name and its settings, for people.
     pub(crate) description: String,
+    /// Whether it gets no messages until the workers with another filter are gone.
+    pub(crate) is_standby: bool,
 }
 
 impl ConsumerOptions {
@@ -58,69 +73,116 @@ impl ConsumerOptions {
         self.consumer.as_deref().unwrap_or(DEFAULT_CONSUMER)
     }
 
-    /// Creates or changes the consumer. It waits for the keepers however long that takes, and says why.
-    pub(crate) async fn subscribe(
+    /// Creates or changes the consumer, and starts the `worker` for it. It waits for the keepers however long that takes, and says why.
+    pub(crate) async fn subscribe<'a>(
         &self,
         node: &Node,
         role: &RoleName,
         filter: &Filter,
+        worker: impl Fn() -> StartWorker<'a>,
         output: &Output,
     ) -> Result<Consumer, Failure> {
-        let mut told = None;
-        loop {
-            match self.try_subscribe(node, role, filter).await {
-                Err(
-                    error @ (KeptError::NoKeepers
-                    | KeptError::Unavailable { .. }
-                    | KeptError::Unknown { .. }),
-                ) => {
-                    if told.replace(error.clone()).as_ref() != Some(&error) {
-                        output.warn(format_args!("waiting for the keepers: {}", failure(error)));
-                    }
-                }
-                subscribed => return subscribed.map_err(failure),
-            }
+        if let Some((flag, _)) = self.start()
+            && patiently(|| self.find(node, role), output).await?.is_some()
+        {
+            output.warn(format_args!(
+                "{flag} has no effect, because the consumer {name} exists and goes on where it was; `rolecast kept rewind {} {name} --from N` moves it back, and `rolecast kept forget` deletes it",
+                human::shell_word(role.as_str()),
+                name = self.name()
+            ));
         }
+        let filter = (self.no_where || !filter.is_empty()).then_some(filter);
+        let jobs = patiently(|| self.start_worker(worker(), filter), output).await?;
+        // Earlier commands may have set what this one leaves out. The worker runs even if the keepers do not say.
+        let stored = self.find(node, role).await.ok().flatten();
+        let is_standby = filter
+            .zip(stored.as_ref())
+            .is_some_and(|(filter, stored)| !is_same_filter(filter, &stored.filter));
+        let settings = stored.as_ref().map(settings_of).unwrap_or_default();
+        let remark = if is_standby {
+            ", once its workers with another filter are gone".to_owned()
+        } else if settings.is_empty() {
+            String::new()
+        } else {
+            format!(" ({settings})")
+        };
+        let name = self.name();
+        let description =
+            format!("the consumer {NAME}{name}{NAME:#} of {NAME}{role}{NAME:#}{remark}");
+        Ok(Consumer {
+            jobs,
+            description,
+            is_standby,
+        })
     }
 
-    async fn try_subscribe(
+    /// Where a new consumer starts, and the flag that says so.
+    fn start(&self) -> Option<(&'static str, KeptStart)> {
+        let from = self
+            .from
+            .map(|position| ("--from", KeptStart::Position(position)));
+        let since = self.since.map(|time| ("--since", KeptStart::Time(time)));
+        from.or(since)
+            .or(self.new.then_some(("--new", KeptStart::New)))
+    }
+
+    async fn find(&self, node: &Node, role: &RoleName) -> Result<Option<ConsumerInfo>, KeptError> {
+        let info = node.kept(role).info().await?;
+        let mut consumers = info.into_iter().flat_map(|info| info.consumers);
+        Ok(consumers.find(|consumer| consumer.name == self.name()))
+    }
+
+    async fn start_worker(
         &self,
-        node: &Node,
-        role: &RoleName,
-        filter: &Filter,
-    ) -> Result<Consumer, KeptError> {
-        let (kept, name) = (node.kept(role), self.name());
-        let mut subscribe = kept.consumer(name);
-        if self.no_where || !filter.is_empty() {
-            subscribe = subscribe.filter(filter);
+        worker: StartWorker<'_>,
+        filter: Option<&Filter>,
+    ) -> Result<Worker, KeptError> {
+        let mut worker = worker.kept_as(self.name());
+        if let Some(filter) = filter {
+            worker = worker.filter(filter);
         }
         if let Some(attempts) = self.attempts {
-            subscribe = subscribe.attempts(attempts);
+            worker = worker.attempts(attempts);
         }
         if let Some(pauses) = self.back_off.clone() {
-            subscribe = subscribe.back_off(pauses);
+            worker = worker.back_off(pauses);
         }
-        let queue = match (self.in_order, self.any_order) {
-            (true, _) => subscribe.in_order().await?,
-            (_, true) => subscribe.in_any_order().await?,
-            _ => subscribe.await?,
-        };
-        // Earlier commands may have set what this one leaves out.
-        let mut consumers = kept
-            .info()
-            .await?
-            .into_iter()
-            .flat_map(|info| info.consumers);
-        let own = consumers.find(|consumer: &ConsumerInfo| consumer.name == name);
-        let settings = own
-            .as_ref()
-            .map(settings_of)
-            .filter(|settings| !settings.is_empty());
-        let settings = settings.map_or_else(String::new, |settings| format!(" ({settings})"));
-        let description =
-            format!("the consumer {NAME}{name}{NAME:#} of {NAME}{role}{NAME:#}{settings}");
-        Ok(Consumer { queue, description })
+        if let Some((_, start)) = self.start() {
+            worker = worker.start_at(start);
+        }
+        match (self.in_order, self.any_order) {
+            (true, _) => worker.in_order().await,
+            (_, true) => worker.in_any_order().await,
+            _ => worker.await,
+        }
     }
+}
+
+/// Repeats an operation for as long as the keepers are away, and says why.
+async fn patiently<T, F: Future<Output = Result<T, KeptError>>>(
+    operation: impl Fn() -> F,
+    output: &Output,
+) -> Result<T, Failure> {
+    let mut told = None;
+    loop {
+        match operation().await {
+            Err(
+                error @ (KeptError::NoKeepers
+                | KeptError::Unavailable { .. }
+                | KeptError::Unknown { .. }),
+            ) => {
+                if told.replace(error.clone()).as_ref() != Some(&error) {
+                    output.warn(format_args!("waiting for the keepers: {}", failure(error)));
+                }
+            }
+            done => return done.map_err(failure),
+        }
+    }
+}
+
+/// Whether two filters have the same conditions, in any order.
+fn is_same_filter(one: &Filter, other: &Filter) -> bool {
+    BTreeSet::from_iter(one.conditions()) == BTreeSet::from_iter(other.conditions())
 }
 
 /// Prints the messages of a consumer until an interrupt. Each counts as done when it is printed.
@@ -136,14 +198,14 @@ pub(crate) async fn listen(
     let consumer = tokio::select! {
         biased;
         () = interrupt.wait() => return Ok(()),
-        consumer = options.subscribe(node, role, filter, output) => consumer?,
+        consumer = options.subscribe(node, role, filter, || node.worker(role), output) => consumer?,
     };
-    let jobs = node.worker(&consumer.queue).await;
-    let mut jobs: Worker = jobs.map_err(|error| Failure::failed(error.to_string()))?;
+    let mut jobs = consumer.jobs;
     if output.is_json() {
         output.object(&json!({
             "event": "started", "node": node.id().to_hex(), "addr": node.addr(),
             "roles": role_names(std::slice::from_ref(role)), "consumer": options.name(),
+            "standby": consumer.is_standby,
         }))?;
     } else {
         output.note(format_args!(
