@@ -50,9 +50,14 @@ pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Res
     ))
 }
 
+/// Whether a person at a terminal runs the command.
+pub(crate) fn can_ask(output: &Output) -> bool {
+    !output.is_json() && io::stdin().is_terminal()
+}
+
 /// Fails unless the person at the terminal types yes. A script is not asked.
 pub(crate) async fn confirm(question: &str, output: &Output) -> Result<(), Failure> {
-    if output.is_json() || !io::stdin().is_terminal() {
+    if !can_ask(output) {
         return Ok(());
     }
     output.note(question);

@@ -1,4 +1,4 @@
-//! `rolecast kept recover`: makes a stopped store go on from its best copy.
+//! `rolecast kept recover`: makes a stopped or restored store go on from its best copy.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::messages;
 use crate::failure::Failure;
 use crate::human;
 use crate::output::Output;
-use crate::recover::confirm;
+use crate::recover::{can_ask, confirm};
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -19,7 +19,7 @@ pub(super) struct RecoverArgs {
     /// Only report what would be kept and what may be lost
     #[arg(long)]
     dry_run: bool,
-    /// Skip the confirmation prompt
+    /// Skip the confirmation prompt. A script needs this to recover a store that works
     #[arg(long, short)]
     yes: bool,
 }
@@ -27,15 +27,15 @@ pub(super) struct RecoverArgs {
 /// Says what may be lost, asks a person for confirmation, and recovers.
 pub(super) async fn run(node: &Node, args: &RecoverArgs, output: &Output) -> Result<(), Failure> {
     let plan = node.plan_store_recovery().await.map_err(failure)?;
-    if !plan.was_stopped && plan.unreadable == 0 {
-        return Err(Failure::failed(
-            "the store works and every message is intact, so there is nothing to recover",
-        ));
-    }
     if args.dry_run {
         return show(&plan, true, output);
     }
     if !args.yes {
+        if !plan.was_stopped && plan.unreadable == 0 && !can_ask(output) {
+            return Err(Failure::failed(
+                "the store works and every message is intact, so nothing was changed; if it was restored from a copy of its files, add --yes, so that no position or ticket is used twice",
+            ));
+        }
         let question = format!(
             "Recovering keeps {}.\nType yes to recover.",
             consequences(&plan)
@@ -90,8 +90,11 @@ fn consequences(recovery: &StoreRecovery) -> String {
             messages(unreadable)
         )),
     }
-    if losses.is_empty() {
+    if losses.is_empty() && recovery.was_stopped {
         losses.push("nothing that was confirmed is lost".to_owned());
+    }
+    if !recovery.was_stopped {
+        losses.push("positions jump ahead so that none is used twice, and running workers recreate their consumers, as a store needs after a restore".to_owned());
     }
     format!(
         "the copy of seat {seat}, which has {}; {}",
@@ -109,6 +112,7 @@ const EXAMPLES: &str = "Examples:
   # Recover from that copy; only on a terminal does it ask for confirmation
   rolecast kept recover --config node.toml
 
-Run this only if `rolecast kept` asks for it: one lost disk of three is refilled automatically.
+Run this after every restore from a backup, and when `rolecast kept` asks for it. One lost disk of three is refilled automatically.
 First put back every directory that still exists, and start every keeper, with an empty directory if necessary.
-If the store works and every message is intact, the command changes nothing and exits with code 1.";
+A single keeper that was restored from a copy of its files works at once, but reuses positions and tickets until it is recovered.
+If the store works and every message is intact, a script must pass --yes. Otherwise the command changes nothing and exits with code 1.";
