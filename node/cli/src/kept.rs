@@ -1,9 +1,12 @@
 //! Kept messages: `rolecast kept`, and what `node`, `send`, `listen`, `work` and `submit` need for them.
 
+mod backup;
 mod consuming;
 mod joining;
+mod limit;
 mod reading;
 mod recover;
+mod rewind;
 mod sending;
 mod status;
 mod store;
@@ -15,11 +18,14 @@ use clap::{Arg, Args, Subcommand};
 use rolecast::{Filter, Node, RoleName};
 use serde_json::json;
 
+use self::backup::BackupArgs;
 pub(crate) use self::consuming::{ConsumerOptions, listen};
 use self::joining::{failure, visit};
 pub(crate) use self::joining::{find_keepers, not_stored, one_role};
+use self::limit::LimitArgs;
 use self::reading::{DeadArgs, ReadArgs};
 use self::recover::RecoverArgs;
+use self::rewind::RewindArgs;
 pub(crate) use self::sending::{KeepOptions, KeptSend, SendOptions};
 pub(crate) use self::store::StoreOptions;
 pub(crate) use self::tickets::{ResultArgs, run_result, submit};
@@ -71,7 +77,13 @@ enum Action {
         /// The consumer's name, as given to --as. A consumer without a name is called default
         consumer: String,
     },
-    /// Recover a store that has lost the majority of its directories, and report what may be lost
+    /// Deliver stored messages to a consumer again, from a position or a time
+    Rewind(RewindArgs),
+    /// Limit the size of a role's messages, so that it cannot fill the store for the others
+    Limit(LimitArgs),
+    /// Write a consistent copy of the store into a directory, while the store keeps running
+    Backup(BackupArgs),
+    /// Recover a store that was restored or has lost the majority of its directories, and report what may be lost
     Recover(RecoverArgs),
 }
 
@@ -126,6 +138,9 @@ pub(crate) fn run(args: KeptArgs, output: &Output) -> Result<(), Failure> {
             Some(Action::Dead(args)) => reading::dead(node, args, output).await,
             Some(Action::Purge(args)) => purge(node, args, &filter, output).await,
             Some(Action::Forget { role, consumer }) => forget(node, role, consumer, output).await,
+            Some(Action::Rewind(args)) => rewind::run(node, args, output).await,
+            Some(Action::Limit(args)) => limit::run(node, args, output).await,
+            Some(Action::Backup(args)) => backup::run(node, args, output).await,
             Some(Action::Recover(args)) => recover::run(node, args, output).await,
         },
     )
@@ -155,10 +170,7 @@ async fn purge(
 
 async fn forget(node: &Node, role: &RoleName, name: &str, output: &Output) -> Result<(), Failure> {
     if !node.kept(role).forget(name).await.map_err(failure)? {
-        return Err(Failure::failed(format!(
-            "{role} has no consumer {name}; `rolecast kept {}` lists its consumers",
-            human::shell_word(role.as_str())
-        )));
+        return Err(no_consumer(role, name));
     }
     if output.is_json() {
         return output
@@ -167,6 +179,23 @@ async fn forget(node: &Node, role: &RoleName, name: &str, output: &Output) -> Re
     output.line(format_args!(
         "removed the consumer {name} of {role}; a worker that starts with this name creates it again"
     ))
+}
+
+fn no_consumer(role: &RoleName, name: &str) -> Failure {
+    Failure::failed(format!(
+        "{role} has no consumer {name}; `rolecast kept {}` lists its consumers",
+        human::shell_word(role.as_str())
+    ))
+}
+
+/// Shows the role that has the name of a subcommand, which is what that subcommand means without arguments.
+async fn show_namesake(node: &Node, subcommand: &str, output: &Output) -> Result<(), Failure> {
+    let role = one_role(subcommand).map_err(Failure::usage)?;
+    status::show(node, Some(&role), output).await?;
+    output.note(format_args!(
+        "this shows the role named {subcommand}; for the subcommand, see `rolecast kept {subcommand} --help`"
+    ));
+    Ok(())
 }
 
 /// `1 message`, `1,500 messages`.
@@ -190,10 +219,17 @@ const EXAMPLES: &str = "Examples:
   rolecast kept purge orders --older 1d --where region=eu
   # Delete an unused consumer, for which messages would pile up
   rolecast kept forget orders billing
+  # Deliver the stored messages from position 17 to a consumer again
+  rolecast kept rewind orders billing --from 17
+  # Refuse new messages to one role while it has 1 GiB
+  rolecast kept limit logs 1G
+  # Back up the running store
+  rolecast kept backup /backups/monday
 
 The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
 
 `rolecast send orders TEXT --keep 7d` stores a message, and `rolecast listen orders --kept` consumes it.
 `read` also finds consumed messages if they were sent with --history.
+The column `expired` counts the messages whose time to live ended before the consumer finished them.
 If a role has the name of a subcommand, write `rolecast kept -- read`.
 The exit code is 1 if the keepers have no quorum.";

@@ -42,7 +42,7 @@ fn show_roles(roles: &[KeptInfo], only: Option<&RoleName>, output: &Output) -> R
         // A script that waits for a role to drain gets its zero.
         ([], Some(role)) if output.is_json() => output.object(&json!({
             "event": "kept", "role": role.as_str(), "messages": 0, "waiting": 0, "bytes": 0, "oldest_ms": null,
-            "dead": 0, "keys": 0, "next_position": null, "consumers": [],
+            "dead": 0, "keys": 0, "next_position": null, "consumers": [], "bytes_max": null, "expired": 0,
         })),
         _ if output.is_json() => roles.iter().try_for_each(|role| output.object(&describe::kept(role))),
         ([], Some(role)) => output.line(format_args!("{DIM}{role} has no kept messages and no consumers{DIM:#}")),
@@ -57,6 +57,7 @@ fn render_roles(roles: &[KeptInfo]) -> String {
         "waiting",
         "oldest",
         "dead",
+        "expired",
         "stored",
         "size",
         "settings",
@@ -64,33 +65,28 @@ fn render_roles(roles: &[KeptInfo]) -> String {
     let mut table = Table::with_heads(heads);
     let number = |number: u64| Cell::plain(human::count(number)).right();
     let age = |age: Option<Duration>| Cell::plain(age.map(human::age).unwrap_or_default()).right();
-    let dead = |dead: u64| match dead {
+    let failures = |count: u64| match count {
         0 => number(0),
-        _ => Cell::styled(human::count(dead), BAD).right(),
+        _ => Cell::styled(human::count(count), BAD).right(),
     };
     for role in roles {
         table.row(vec![
             Cell::styled(human::text(role.role.as_str()), NAME),
             number(role.waiting),
             age(role.oldest),
-            dead(role.dead),
+            failures(role.dead),
+            failures(role.expired),
             number(role.messages),
             Cell::plain(size(role.bytes)).right(),
-            Cell::styled(
-                if role.consumers.is_empty() {
-                    "no consumer"
-                } else {
-                    ""
-                },
-                DIM,
-            ),
+            remarks_of(role),
         ]);
         for consumer in &role.consumers {
             table.row(vec![
                 Cell::plain(format!("  {}", human::text(&consumer.name))),
                 number(consumer.waiting),
                 age(consumer.oldest),
-                dead(consumer.dead),
+                failures(consumer.dead),
+                failures(consumer.expired),
                 Cell::plain(""),
                 Cell::plain(""),
                 Cell::plain(settings_of(consumer)),
@@ -98,6 +94,18 @@ fn render_roles(roles: &[KeptInfo]) -> String {
         }
     }
     table.render()
+}
+
+/// A role's limit, and whether it lacks a consumer.
+fn remarks_of(role: &KeptInfo) -> Cell {
+    let is_full = role.bytes_max.is_some_and(|max| role.bytes >= max);
+    let remarks = [
+        role.bytes_max.map(|max| format!("limit {}", size(max))),
+        is_full.then(|| "full".to_owned()),
+        role.consumers.is_empty().then(|| "no consumer".to_owned()),
+    ];
+    let text = Vec::from_iter(remarks.into_iter().flatten()).join(", ");
+    Cell::styled(text, if is_full { BAD } else { DIM })
 }
 
 /// The settings of a consumer that differ from the defaults, for people.
@@ -167,7 +175,7 @@ fn state_of(keeper: &KeeperInfo) -> Cell {
 }
 
 /// Bytes in the units of `--store-max`.
-fn size(bytes: u64) -> String {
+pub(super) fn size(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
         Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),

@@ -1,5 +1,7 @@
 //! Kept messages: sent to nobody, taken later, given up, read again and purged.
 
+use std::io::Write as _;
+
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
@@ -332,6 +334,153 @@ fn a_store_without_its_majority_says_so_and_is_recovered_by_a_script() {
     });
 }
 
+#[test]
+fn a_working_store_is_recovered_only_on_request_and_then_skips_positions() {
+    let store = Store::new();
+    let position = || store.events("send a x --keep 1h", "receipt")[0]["position"].as_u64();
+    assert_eq!(position(), Some(1));
+    store.run("kept recover", "").assert_error(1, &["--yes"]);
+    let plan = store.ok("kept recover --dry-run", "").stdout;
+    assert!(plan.contains("positions jump ahead"), "{plan}");
+    assert_eq!(position(), Some(2));
+    let recovered = &store.events("kept recover --yes", "recovered")[0];
+    assert_eq!(recovered["was_stopped"], false);
+    assert!(position() > Some(1_000));
+}
+
+#[test]
+fn a_backup_taken_during_sends_is_restored() {
+    let store = Store::new();
+    let (input, mut lines) = std::io::pipe().unwrap();
+    let mut send = store.place.command(&words(
+        "send orders --keep 1h --json --secret-file mesh.secret --listen 127.0.0.1:0",
+    ));
+    send.args(["--seed", &store.seed]);
+    let sender = Running::spawn_with(send, input);
+    // It writes until the sender is killed.
+    let writer =
+        std::thread::spawn(move || (1_u64..).find(|line| writeln!(lines, "{line}").is_err()));
+    sender.event_where("position", |event| event["line"] == 1_000);
+    let backup = store.events("kept backup copy", "backup").remove(0);
+    let count = backup["messages"].as_u64().unwrap();
+    assert!(count >= 1_000, "{backup}");
+    sender.event_where("position", |event| event["line"] == count + 1);
+    store
+        .run("kept backup copy", "")
+        .assert_error(1, &["empty"]);
+    drop((sender, store.keeper));
+    writer.join().unwrap();
+
+    std::fs::remove_dir_all(store.place.path("store")).unwrap();
+    std::fs::rename(store.place.path("copy"), store.place.path("store")).unwrap();
+    let store = Store::in_place(store.place, "--elector 1/1");
+    store.ok("kept recover --yes", "");
+    let expected = String::from_iter((1..=count).map(|line| format!("{line}\n")));
+    assert!(store.ok("kept read orders --raw", "").stdout == expected);
+    let receipt = &store.events("send orders x --keep 1h", "receipt")[0];
+    assert!(receipt["position"].as_u64() > Some(count + 1), "{receipt}");
+}
+
+#[test]
+fn a_worker_with_another_filter_waits_until_the_first_one_is_gone() {
+    let store = Store::new();
+    let mut first = store.consume(&words("listen orders --kept --where region=eu"));
+    let line = format!(
+        "work orders --kept --where region=us --with cat --listen 127.0.0.1:0 --seed {}",
+        store.seed
+    );
+    let second = store.place.start(&words(&line));
+    assert_eq!(second.event("started")["standby"], true);
+    for region in ["us", "eu"] {
+        store.ok(
+            &format!("send orders {region} --keep 1h -H region={region}"),
+            "",
+        );
+    }
+    assert_eq!(first.event("message")["payload"], "eu");
+    first.signal(Signal::SIGTERM);
+    assert_eq!(first.wait(), Some(0));
+    assert_eq!(second.event("job")["headers"], json!({ "region": "us" }));
+}
+
+#[test]
+fn a_consumer_starts_where_it_is_told_and_is_rewound() {
+    let store = Store::new();
+    store.ok("send a --keep 1h --history", "1\n2\n");
+    let listen =
+        |flags: &str| store.consume(&words(&format!("listen a --kept --in-order {flags}")));
+    let consumers = [
+        (listen("--as old --since 2020-01-01T00:00:00+01:00"), "1"),
+        (listen("--as second --from 2"), "2"),
+        (listen("--as late --new"), "3"),
+    ];
+    store.ok("send a 3 --keep 1h --history --until-taken", "");
+    for (consumer, first) in &consumers {
+        assert_eq!(consumer.event("message")["payload"], *first);
+    }
+    drop(consumers);
+
+    let late = listen("--as late --from 1");
+    let warning = late.complaint("warning")["message"].to_string();
+    assert!(warning.contains("rolecast kept rewind a late"), "{warning}");
+    let rewound = &store.events("kept rewind a late --from 2", "rewound")[0];
+    assert_eq!(rewound["messages"], 2);
+    assert_eq!(late.event("message")["payload"], "2");
+    store
+        .run("kept rewind a other --since 1h", "")
+        .assert_error(1, &["no consumer"]);
+}
+
+#[test]
+fn a_role_replaces_its_values_keeps_to_its_limit_and_counts_what_expires() {
+    let store = Store::new();
+    store.ok("send a --keep 1h --message-key k --replace", "1\n2\n");
+    assert_eq!(store.ok("kept read a --raw", "").stdout, "2\n");
+    store.ok(
+        "submit a --keep 1h --message-key k --replace --no-wait",
+        "3",
+    );
+    assert_eq!(store.ok("kept read a --raw", "").stdout, "3\n");
+
+    assert_eq!(store.events("kept limit a 1", "limit")[0]["bytes_max"], 1);
+    assert!(store.ok("kept a", "").stdout.contains("limit 1 B, full"));
+    store
+        .run("send a x --keep 1h", "")
+        .assert_error(1, &["not stored", "limit"]);
+    drop(store.consume(&words("listen b --kept")));
+    store.ok("send b x --keep 50ms", "");
+    store.ok("kept limit a none", "");
+    store.ok("send a x --keep 1h", "");
+    assert_eq!(
+        store.await_count("b", "expired", 1)["consumers"][0]["expired"],
+        1
+    );
+}
+
+#[test]
+fn a_subcommand_without_arguments_shows_the_role_of_its_name() {
+    let store = Store::new();
+    for role in ["backup", "limit", "rewind"] {
+        store.ok(&format!("send {role} x --keep 1h"), "");
+        let status = &store.events(&format!("kept {role}"), "kept")[0];
+        assert_eq!(
+            (&status["role"], &status["messages"]),
+            (&json!(role), &json!(1))
+        );
+    }
+}
+
+#[test]
+fn an_input_with_more_lines_than_ids_is_warned_of_once() {
+    let store = Store::new();
+    let sent = store.ok("send import --keep 1h --id a", &"x\n".repeat(100_100));
+    let warnings = Vec::from_iter(sent.stderr.lines().filter(|line| line.contains(" ids")));
+    assert!(
+        matches!(warnings[..], [line] if line.starts_with("warning") && line.contains("smaller parts")),
+        "{sent:?}"
+    );
+}
+
 /// The keeper's next file is a named pipe, so it blocks when it opens that.
 #[test]
 fn a_store_that_hangs_holds_up_no_lock() {
@@ -423,6 +572,16 @@ fn flags_that_cannot_work_are_refused_before_anything_starts() {
             "submit a --keep 1h --job j --parts 1",
             "cannot be used with",
         ),
+        ("send a x --keep 1h --replace", "--message-key"),
+        ("listen a --new", "--kept"),
+        ("listen a --kept --from 1 --new", "cannot be used with"),
+        ("work a --with cat --kept --since yesterday", "such as 2h"),
+        ("kept limit a", "<SIZE>"),
+        ("kept limit a 0", "`none`"),
+        ("kept rewind a b", "--from"),
+        ("kept rewind a --from 1", "<CONSUMER>"),
+        ("kept rewind --from 1", "<ROLE>"),
+        ("kept rewind a b --from 1 --since 1h", "cannot be used with"),
         ("result nonsense", "ticket"),
         ("kept read a:*", "one role"),
     ] {
