@@ -12,7 +12,7 @@ import ssl
 import time
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -178,6 +178,11 @@ def segment(name: str) -> str:
 def range_of(pauses: tuple[float, float] | None) -> str | None:
     """Write a back-off as a parameter."""
     return None if pauses is None else "{:f}..{:f}".format(*pauses)
+
+
+def since_of(since: Seconds | datetime | None) -> Seconds | None:
+    """Give a point in time as the node reads it. A `datetime` without a zone is local time."""
+    return since.astimezone(timezone.utc).isoformat() if isinstance(since, datetime) else since
 
 
 def _text(value: str | int | float | bool | timedelta | None) -> str:

@@ -72,7 +72,7 @@ class JobFailed(MayHaveArrived):
 
 _TEMPORARY_TYPES = {"unreachable", "cut-off"}
 _TEMPORARY_STATUSES = {429, 502, 503, 504}
-_LASTING_TYPES = frozenset({"failed", "too-many-roles"})
+_LASTING_TYPES = frozenset({"failed", "too-many-roles", "needs-upgrade"})
 
 
 def error_of(status: int, content_type: str, body: bytes) -> RolecastError:

@@ -6,12 +6,13 @@ import logging
 import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypedDict
+from datetime import datetime
+from typing import Any, Literal, TypeAlias, TypedDict
 from urllib.parse import unquote
 
 from . import operations
 from .caller import Caller
-from .calls import Answer, Call, Query, Steps, range_of, segment
+from .calls import Answer, Call, Query, Seconds, Steps, range_of, segment, since_of
 from .errors import RolecastError
 from .headers import Headers, conditions_of, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of
@@ -39,6 +40,8 @@ class ConsumerOptions(TypedDict, total=False):
     attempts: int | None
     back_off: tuple[float, float] | None
     in_order: bool | None
+    start: int | Literal["new"] | None
+    since: Seconds | datetime | None
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,7 @@ class WorkerConfig:
         """Describe the call that waits for a job."""
         path, wait = f"/v1/queues/{segment(self.queue)}/take", operations.POLL_S
         where = self.consumer.get("where")
+        start = self.consumer.get("start")
         query: Query = {
             "wait": wait,
             "alive": float(self.alive),
@@ -74,6 +78,9 @@ class WorkerConfig:
             "attempts": self.consumer.get("attempts"),
             "back_off": range_of(self.consumer.get("back_off")),
             "in_order": self.consumer.get("in_order"),
+            "from": None if start == "new" else start,
+            "new": start == "new" or None,
+            "since": since_of(self.consumer.get("since")),
         }
         accept = "application/octet-stream"
         return Call("POST", path, query, accept=accept, timeout=wait, patience=0)
@@ -196,6 +203,8 @@ class BaseWorker:
         """The job in hand."""
         self.blocking = blocking
         self._take = config.take()
+        self._is_first_answer = True
+        self._is_standby = False
         self._retry = Retry(f"the worker of {config.queue}", blocking.endpoint.worker_patience)
 
     def drain(self) -> None:
@@ -212,7 +221,27 @@ class BaseWorker:
         if answer.status != 204 and "rolecast-job" not in answer.headers:
             raise self.blocking.endpoint.foreign("it sends no jobs", answer.status)
         self._retry.worked()
+        self._log_warnings(answer)
         return answer.status != 204
+
+    def _log_warnings(self, answer: Answer) -> None:
+        """Log once what the node repeats with every answer."""
+        queue, name = self.config.queue, self.config.consumer.get("kept_as")
+        # Later polls find the consumer that the first one has created.
+        if self._is_first_answer and "rolecast-start-ignored" in answer.headers:
+            logger.warning(
+                "start= and since= have no effect, because the consumer %s of %s exists and goes "
+                "on where it was; mesh.kept(%r).rewind(%r, start=...) moves it back",
+                name,
+                queue,
+                queue,
+                name,
+            )
+        warning = answer.headers.get("rolecast-warning")
+        if warning and not self._is_standby:
+            logger.warning("the worker of %s waits: %s; here: kept_as=...", queue, warning)
+        self._is_first_answer = False
+        self._is_standby = bool(warning)
 
     def _pause_after(self, error: RolecastError) -> float:
         """Say how long to wait after a poll that failed; a job in it goes back to the queue."""

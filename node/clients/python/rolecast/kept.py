@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 from .caller import Caller
-from .calls import Call, Endpoint, Query, Seconds, Steps, segment
+from .calls import Call, Endpoint, Query, Seconds, Steps, segment, since_of
 from .errors import RolecastError
 from .headers import Headers, conditions_of
 from .payload import Readable, payload_of
@@ -86,6 +87,19 @@ class BaseKept:
         query: Query = {"as": consumer, "position": position}
         return int((yield from self._ask("POST", "again", query))["again"])
 
+    def _rewind(
+        self, consumer: str, start: int | None, since: Seconds | datetime | None
+    ) -> Steps[int]:
+        if (start is None) == (since is None):
+            raise TypeError("rewind() takes either start or since")
+        query: Query = {"from": start, "since": since_of(since)}
+        said = yield from self._ask("POST", f"consumers/{segment(consumer)}/rewind", query)
+        return int(said["rewound"])
+
+    def _limit(self, bytes_max: int | str | None) -> Steps[None]:
+        method = "DELETE" if bytes_max is None else "POST"
+        yield self._call(method, f"{self._path}/limit", {"bytes_max": bytes_max})
+
     def _forget(self, consumer: str) -> Steps[bool]:
         try:
             yield self._call("DELETE", f"{self._path}/consumers/{segment(consumer)}", {})
@@ -140,6 +154,20 @@ class Kept(BaseKept):
         """Send all dead letters again, or those of a consumer or at a position; count them."""
         return self._caller.run(self._again(consumer, position))
 
+    def rewind(
+        self, consumer: str, *, start: int | None = None, since: Seconds | datetime | None = None
+    ) -> int:
+        """Deliver the stored messages to a consumer again, and count them.
+
+        They begin at the position `start`, or at `since`, which is an age or a `datetime`.
+        If there is no such consumer, `NotSent` has the type `no-consumer`.
+        """
+        return self._caller.run(self._rewind(consumer, start, since))
+
+    def limit(self, bytes_max: int | str | None) -> None:
+        """Refuse new messages while the role has this size, such as `"1G"`; None lifts the limit."""
+        self._caller.run(self._limit(bytes_max))
+
     def forget(self, consumer: str) -> bool:
         """Remove a consumer, so that no message waits for it; say whether it existed."""
         return self._caller.run(self._forget(consumer))
@@ -152,7 +180,7 @@ def keepers(endpoint: Endpoint) -> Steps[list[dict[str, Any]]]:
 
 
 def recover(endpoint: Endpoint, dry_run: bool) -> Steps[dict[str, Any]]:
-    """Make a stopped store go on with what is left."""
+    """Make a stopped or restored store go on with what is left."""
     call = Call("POST", "/v1/kept/recover", {"dry_run": dry_run}, timeout=_RECOVERED_WITHIN_S)
     return endpoint.parse((yield call))
 

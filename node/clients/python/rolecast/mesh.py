@@ -101,6 +101,7 @@ class Mesh(BaseMesh):
           `ack=True` then waits for that. These need it:
         - `id`: a message with the same id is stored once, so a call that fails can be repeated.
         - `key`: `kept(role).last(key)` gives the newest message with it.
+        - `replace=True`: remove the earlier messages with the same `key`, as in a key-value store.
         - `delay`: how long after it is stored it is first delivered.
         - `history=True`: it stays for all of `keep`, to be read again.
 
@@ -232,6 +233,7 @@ class Mesh(BaseMesh):
         - `key`, `parts`, `part`: the payload is one of so many parts of the job with this key, and
           has this name. It is posted again if the job starts over, unless it is a pipe.
         - `keep`, `id`, `delay`: as for `send`. The job waits on disk, and any node knows its ticket.
+        - `message_key`, `replace`: with `keep`, as `key` and `replace` for `send`.
 
         `NotSent` says that no worker began with it, and `MayHaveArrived` that one may have.
         `JobFailed` tells why the workers could not do it.
@@ -292,6 +294,9 @@ class Mesh(BaseMesh):
         - `rate`: how many jobs all workers together begin at most, a second or as in `"30/m"`.
         - `kept_as`: do the kept messages of the role `queue`, as the consumer with this name.
           `where`, `attempts`, `back_off` and `in_order` are that consumer's settings.
+          While a live worker of the consumer has another `where`, this one warns and gets no jobs.
+        - `start`, `since`: where a consumer starts that does not exist yet. `start` is a position, or
+          `"new"` to skip the stored messages; `since` is an age, or a `datetime`.
         """
         worker = Worker(
             self._blocking, WorkerConfig(queue, alive, time_limit, rate, consumer), self._workers
@@ -353,7 +358,7 @@ class Mesh(BaseMesh):
         return self._blocking.run(keepers(self._endpoint))
 
     def recover_kept(self, *, dry_run: bool = False) -> dict[str, Any]:
-        """Make a stopped store go on with its best copy, and say what may be lost. It needs a token."""
+        """Make a stopped or restored store go on, and say what may be lost. It needs a token."""
         return self._blocking.run(recover(self._endpoint, dry_run))
 
     def _list(self, what: str) -> list[dict[str, Any]]:

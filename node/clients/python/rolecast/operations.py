@@ -56,6 +56,11 @@ class Sent:
     """With `keep` and `ack=True`: what became of it within the timeout. It was stored in any case."""
     reason: str | None = None
     """If the outcome is `dead`: why its last attempt failed."""
+    has_evicted_id: bool = False
+    """With `keep` and `id`: whether the keepers forgot an older id of the role early, to make room.
+
+    Sending that older message again would store it twice.
+    """
 
 
 @dataclass(frozen=True)
@@ -96,6 +101,7 @@ class KeepOptions(TypedDict, total=False):
     keep: Seconds | None
     id: str | None
     key: str | None
+    replace: bool
     delay: Seconds | None
     history: bool
 
@@ -115,6 +121,8 @@ class JobOptions(TypedDict, total=False):
     part: str | None
     keep: Seconds | None
     id: str | None
+    message_key: str | None
+    replace: bool
     delay: Seconds | None
 
 
@@ -135,6 +143,8 @@ class Submission:
     keep: Seconds | None = None
     id: str | None = None
     delay: Seconds | None = None
+    message_key: str | None = None
+    replace: bool = False
 
     @classmethod
     def of(cls, queue: str, payload: Payload | None, options: JobOptions) -> Submission:
@@ -181,6 +191,8 @@ class Submission:
             "keep": self.keep,
             "id": self.id,
             "delay": self.delay,
+            "message_key": self.message_key,
+            "replace": self.replace or None,
         }
         limits = [limit for limit in (self.deadline, self.timeout) if limit is not None]
         return Call(
@@ -257,7 +269,8 @@ def send(
     query = {**call.query, "order": order, "ack": ack or None}
     if kept:
         check_keywords("send", kept, KeepOptions)
-        query |= cast(Query, kept) | {"history": kept.get("history") or None}
+        query |= cast(Query, kept)
+        query |= {"history": kept.get("history") or None, "replace": kept.get("replace") or None}
     said = endpoint.parse((yield replace(call, query=query, body=body)))
     return Sent(
         id=said.get("id"),
@@ -270,6 +283,7 @@ def send(
         is_duplicate=said.get("duplicate", False),
         outcome=said.get("outcome"),
         reason=said.get("reason"),
+        has_evicted_id=said.get("evicted_id", False),
     )
 
 

@@ -1,6 +1,6 @@
 """Kept messages and jobs, with a real node that is the only keeper."""
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from rolecast import JobFailed, Mesh, NotSent
 
@@ -72,6 +72,41 @@ class KeptMessages(RealCase):
         with self.assertRaises(JobFailed) as failure:
             tickets[1].result()
         self.assertEqual((failure.exception.reason, tickets[1].state()), ("no photo", "failed"))
+
+    def test_a_key_is_replaced_and_a_role_is_limited(self):
+        kept = self.mesh.kept(self.name)
+        for price in ("80", "75"):
+            sent = self.mesh.send(self.name, price, keep=600, key="shoes", replace=True)
+        self.assertFalse(sent.has_evicted_id)
+        self.assertEqual([message.text for message in kept.read()], ["75"])
+        self.mesh.submit(self.name, "70", keep=600, message_key="shoes", replace=True, wait=False)
+        self.assertEqual([message.text for message in kept.read()], ["70"])
+
+        kept.limit(1)
+        self.assertEqual((kept.status()["bytes_max"], kept.status()["expired"]), (1, 0))
+        with self.assertRaises(NotSent) as refusal:
+            self.mesh.send(self.name, "x", keep=600)
+        self.assertEqual(refusal.exception.type, "role-full")
+        kept.limit(None)
+        self.mesh.send(self.name, "x", keep=600)
+
+    def test_a_consumer_starts_at_a_position_and_is_rewound(self):
+        kept = self.mesh.kept(self.name)
+        sent = [self.mesh.send(self.name, text, keep=600, history=True) for text in "ab"]
+        jobs = self.jobs(kept_as="billing", start=sent[1].position)
+        job = next(jobs)
+        self.assertEqual(job.text, "b")
+        job.done()
+        eventually(lambda: kept.status()["consumers"][0]["waiting"] == 0)
+        self.assertEqual(kept.rewind("billing", since=datetime.now() - timedelta(hours=1)), 2)
+        with self.assertLogs("rolecast", "WARNING") as logs:
+            job = next(self.jobs(kept_as="billing", start="new", attempts=2))
+        job.done()
+        self.assertIn("rewind", logs.output[0])
+        with self.assertRaisesRegex(NotSent, "no consumer"):
+            kept.rewind("biling", start=1)
+        with self.assertRaisesRegex(TypeError, "start or since"):
+            kept.rewind("billing")
 
     def test_options_without_keep_are_refused(self):
         with self.assertRaisesRegex(NotSent, "keep="):

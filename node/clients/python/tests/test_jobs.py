@@ -35,6 +35,17 @@ class Jobs(NodeCase):
             self.mesh.submit("resize", b"photo")
         self.assertEqual(caught.exception.type, "failed")
 
+    def test_a_worker_that_waits_for_another_filter_warns_once(self):
+        standby = Respond(204, headers={"Rolecast-Warning": "another filter"})
+        self.node.on(TAKE, standby, standby, job(1))
+        self.accept(1)
+        jobs = self.mesh.work("resize", kept_as="a", where={"region": "eu"})
+        with self.assertLogs("rolecast", "WARNING") as logs:
+            next(jobs).done()
+        jobs.close()
+        (line,) = logs.output
+        self.assertRegex(line, "another filter.*kept_as")
+
     def test_jobs_are_done_one_after_the_other(self):
         self.node.on(TAKE, Respond(204), job(1), job(2, b"\xff", attempt=2), job(3))
         self.accept(1, 2, 3)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
+from datetime import datetime
 from typing import Any
 
 from ..calls import Seconds
@@ -50,6 +51,16 @@ class Kept(BaseKept):
     async def again(self, *, consumer: str | None = None, position: int | None = None) -> int:
         """Send all dead letters again, or those of a consumer or at a position; count them."""
         return await self._caller.run(self._again(consumer, position))
+
+    async def rewind(
+        self, consumer: str, *, start: int | None = None, since: Seconds | datetime | None = None
+    ) -> int:
+        """Deliver the stored messages from a position or a time to a consumer again; count them."""
+        return await self._caller.run(self._rewind(consumer, start, since))
+
+    async def limit(self, bytes_max: int | str | None) -> None:
+        """Refuse new messages while the role has this size, such as `"1G"`; None lifts the limit."""
+        await self._caller.run(self._limit(bytes_max))
 
     async def forget(self, consumer: str) -> bool:
         """Remove a consumer, so that no message waits for it; say whether it existed."""

@@ -298,7 +298,7 @@ class Mesh(BaseMesh):
         return await self._caller.run(keepers(self._endpoint))
 
     async def recover_kept(self, *, dry_run: bool = False) -> dict[str, Any]:
-        """Make a stopped store go on with its best copy, and say what may be lost. It needs a token."""
+        """Make a stopped or restored store go on, and say what may be lost. It needs a token."""
         return await self._caller.run(recover(self._endpoint, dry_run))
 
     async def _list(self, what: str) -> list[dict[str, Any]]:
