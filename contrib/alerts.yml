@@ -73,6 +73,21 @@ groups:
         annotations:
           summary: The role {{ $labels.role }} has dead letters.
 
+      - alert: RolecastKeptExpired
+        expr: max by (job, role, consumer) (increase(rolecast_kept_consumer_expired_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Messages for {{ $labels.role }} expired before the consumer {{ $labels.consumer }} finished them.
+
+      - alert: RolecastRoleAlmostFull
+        expr: max by (job, role) (rolecast_kept_bytes / rolecast_kept_limit_bytes) > 0.8
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The role {{ $labels.role }} has used over 80 % of its limit.
+
       # The delay of a delayed message counts towards its age.
       - alert: RolecastKeptBacklog
         expr: max by (job, role) (rolecast_kept_oldest_seconds) > 3600

@@ -20,6 +20,9 @@ tests:
       - { series: 'rolecast_keeper_room_bytes{job="rolecast", instance="b", seat="1"}', values: 30x60 }
       - { series: 'rolecast_keeper_disk_bytes{job="rolecast", instance="b", seat="1"}', values: 70x60 }
       - { series: 'rolecast_kept_dead{job="rolecast", instance="b", role="orders"}', values: 0x60 }
+      - { series: 'rolecast_kept_consumer_expired_total{job="rolecast", instance="b", role="orders", consumer="billing"}', values: 37x60 }
+      - { series: 'rolecast_kept_bytes{job="rolecast", instance="b", role="orders"}', values: 10 90 90 10x60 }
+      - { series: 'rolecast_kept_limit_bytes{job="rolecast", instance="b", role="orders"}', values: 100x60 }
       - { series: 'rolecast_kept_oldest_seconds{job="rolecast", instance="b", role="orders"}', values: 0+60x50 0x10 }
       - { series: 'rolecast_queue_oldest_seconds{job="rolecast", instance="b", queue="resize"}', values: 0+60x7 0x60 }
       - { series: 'rolecast_program_restarts_total{job="rolecast", instance="b", program="web"}', values: 0x20 1x40 }
@@ -80,6 +83,9 @@ tests:
       - { series: 'rolecast_keeper_missing{job="rolecast", instance="a", seat="1"}', values: 2x40 }
       - { series: 'rolecast_kept_dead{job="rolecast", instance="a", role="orders"}', values: 0 1x40 }
       - { series: 'rolecast_kept_dead{job="rolecast", instance="b", role="orders"}', values: 0 1x40 }
+      - { series: 'rolecast_kept_consumer_expired_total{job="rolecast", instance="a", role="orders", consumer="billing"}', values: 0x30 37x10 }
+      - { series: 'rolecast_kept_bytes{job="rolecast", instance="a", role="orders"}', values: 90x40 }
+      - { series: 'rolecast_kept_limit_bytes{job="rolecast", instance="a", role="orders"}', values: 100x60 }
       - { series: 'rolecast_kept_oldest_seconds{job="rolecast", instance="a", role="orders"}', values: 3000+60x40 }
       - { series: 'rolecast_queue_oldest_seconds{job="rolecast", instance="a", queue="resize"}', values: 0+60x40 }
       - { series: 'rolecast_program_restarts_total{job="rolecast", instance="a", program="web"}', values: 0+2x40 }
@@ -93,6 +99,8 @@ tests:
           - { labels: '{alertname="RolecastStoreAlmostFull"}', value: 1 }
           - { labels: '{alertname="RolecastKeeperMissesMessages"}', value: 1 }
           - { labels: '{alertname="RolecastDeadLetters"}', value: 1 }
+          - { labels: '{alertname="RolecastKeptExpired"}', value: 1 }
+          - { labels: '{alertname="RolecastRoleAlmostFull"}', value: 1 }
           - { labels: '{alertname="RolecastKeptBacklog"}', value: 1 }
           - { labels: '{alertname="RolecastQueueBacklog"}', value: 1 }
           - { labels: '{alertname="RolecastProgramFailing"}', value: 1 }
