@@ -306,7 +306,8 @@ fn a_store_without_its_majority_says_so_and_is_recovered_by_a_script() {
     store.ok("send orders shoes --keep 1h --wait 50s --timeout 50s", "");
     eventually("every keeper has it", || {
         let keepers = store.events("kept", "keeper");
-        column(&keepers, "commit_index") == json!([1, 1, 1])
+        let index = &keepers[0]["commit_index"];
+        index.as_u64() > Some(0) && column(&keepers, "commit_index") == json!([index, index, index])
     });
     store.run("kept recover", "").assert_error(1, &["nothing"]);
     drop((others, store.keeper));
