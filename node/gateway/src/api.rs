@@ -148,6 +148,13 @@ impl Api {
         self.jobs.is_draining() || self.tickets.is_closed()
     }
 
+    /// Whether these resources belong to a program with a `may` list.
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.tenant
+            .as_ref()
+            .is_some_and(|tenant| tenant.is_restricted)
+    }
+
     pub(crate) fn is_stopping(&self) -> bool {
         self.tenant
             .as_ref()

@@ -195,6 +195,10 @@ impl Api {
     }
 
     async fn limit(&self, kept: &Kept, bytes_max: Option<u64>) -> Result<Response<Body>, Problem> {
+        if self.is_restricted() {
+            let detail = "a restricted program cannot change a limit: ask the operator to run `rolecast kept limit`";
+            return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
+        }
         self.reach_keepers(kept, PATIENCE).await?;
         kept.limit(bytes_max).await?;
         Ok(no_content())

@@ -300,10 +300,12 @@ fn a_role_replaces_its_values_keeps_to_its_limit_and_counts_what_expires() {
     eventually("it has expired", || {
         served.json("v1/kept/b")["consumers"][0]["expired"] == 1
     });
-    assert_eq!(
-        served.figure("rolecast_kept_consumer_expired_total") as u64,
-        1
-    );
+    let metrics = served.get("metrics", &[]).body;
+    let is_counted = |line: &str| {
+        line.starts_with("rolecast_kept_consumer_expired_total{")
+            && line.ends_with(r#"consumer="slow"} 1"#)
+    };
+    assert!(metrics.lines().any(is_counted), "{metrics}");
 }
 
 #[test]
