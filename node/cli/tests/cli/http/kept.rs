@@ -246,6 +246,26 @@ fn a_take_with_another_filter_waits_until_the_first_worker_is_gone() {
     assert_eq!(take(&served, "a", "as=c&where=region=us")["payload"], "us");
 }
 
+/// The store forgets the consumer, as one does that is restored from an older backup.
+#[test]
+fn an_open_take_recreates_its_consumer_after_a_recovery() {
+    let place = Place::new();
+    let keeper = start(&place, &KEEPER);
+    let served = start(&place, &["--seed", &keeper.addr()]);
+    let mut take = served.curl("v1/queues/a/take?as=c&wait=25", &["-d", ""]);
+    let take = take.spawn().unwrap();
+    eventually("the consumer was there, and is forgotten", || {
+        keeper
+            .get("v1/kept/a/consumers/c", &["-X", "DELETE"])
+            .status
+            == 204
+    });
+    let recovered = place.visit(&keeper.addr(), &["kept", "recover", "--yes"]);
+    assert_eq!(recovered.code, Some(0), "{recovered:?}");
+    send_from(&keeper, "eu");
+    assert_eq!(parsed(&output(take))["payload"], "eu");
+}
+
 #[test]
 fn a_consumer_starts_where_it_is_told_and_is_rewound() {
     let place = Place::new();
