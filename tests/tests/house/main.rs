@@ -209,6 +209,8 @@ fn users_of_the_library_get_nothing_of_the_command_line() {
     let only_tools: Vec<&str> = of_tools
         .into_iter()
         .filter(|name| !of_library.contains(name) && !library.contains(name))
+        // The library needs it through rcgen, for the dates of certificates.
+        .filter(|name| *name != "time")
         .collect();
     assert!(only_tools.contains(&"clap"), "{only_tools:?}");
     let linked = linked_into("rolecast");
