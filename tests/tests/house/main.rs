@@ -166,6 +166,7 @@ fn crates_depend_on_each_other_one_way() {
             "rolecast-sim",
             &[
                 "rolecast",
+                "rolecast-kept",
                 "rolecast-membership",
                 "rolecast-protocol",
                 "rolecast-queue",
