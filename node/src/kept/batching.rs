@@ -232,6 +232,10 @@ impl Batcher {
                 Ok(_) => KeptError::unexpected(),
                 Err(error) => error,
             };
+            if is_transient(&error) {
+                // The next leader may have room.
+                full_until = None;
+            }
             let goes_on = is_transient(&error)
                 || error == KeptError::Full
                     && Instant::now() < *full_until.get_or_insert(deadline_in(FULL_FOR));

@@ -47,6 +47,8 @@ use crate::store::{Group, OpenError, Store};
 pub const TICK: Duration = Duration::from_millis(250);
 /// A leader that has had no majority for this many ticks gives up its queries and its deliveries.
 const ISOLATED_TICKS: u8 = 8;
+/// A keeper on a full disk does not campaign for so long after the others last had more room. A candidate stops voting for a moment when it has to catch up.
+const ABSTAINING_TICKS: u8 = 12;
 /// Messages that the others have not committed after this long may use this keeper's reserve.
 const NEEDED_AFTER: Duration = Duration::from_secs(2);
 
@@ -118,6 +120,8 @@ pub struct Keeper {
     transfers: Transfers,
     leading: Option<Leading>,
     isolated_ticks: u8,
+    /// For how many more ticks it does not campaign.
+    abstaining_ticks: u8,
     /// Since when it has had no room for the leader's next entries.
     refusing_since: Option<Time>,
     /// The messages that wait for the next sync.
@@ -146,6 +150,7 @@ impl Keeper {
             transfers: Transfers::default(),
             leading: None,
             isolated_ticks: 0,
+            abstaining_ticks: 0,
             refusing_since: None,
             held: Vec::new(),
             outputs: VecDeque::new(),
@@ -311,6 +316,11 @@ impl Keeper {
         self.peers.tick();
         self.store.tick();
         let is_unfit = self.should_leave_the_lead();
+        self.abstaining_ticks = if is_unfit {
+            ABSTAINING_TICKS
+        } else {
+            self.abstaining_ticks.saturating_sub(1)
+        };
         let has_refused = self
             .leading
             .as_ref()
@@ -320,7 +330,7 @@ impl Keeper {
             self.vote();
         }
         if let Phase::Voting(replica) = &mut self.phase {
-            if is_unfit {
+            if self.abstaining_ticks > 0 {
                 replica.tick_without_campaign(self.rng.random());
             } else {
                 replica.tick(self.rng.random());
