@@ -1,8 +1,9 @@
 //! Parses durations, ranges of them, points in time, rates and sizes, as people write them in flags and parameters. Errors are messages for the user.
 
 use std::ops::Range;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
+use rolecast::KeptStart;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -39,15 +40,15 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 ///
 /// # Errors
 /// The text is neither.
-pub fn parse_since(text: &str) -> Result<SystemTime, String> {
+pub fn parse_since(text: &str) -> Result<KeptStart, String> {
     if let Ok(ago) = parse_duration(text) {
-        return Ok(SystemTime::now().checked_sub(ago).unwrap_or(UNIX_EPOCH));
+        return Ok(KeptStart::Age(ago));
     }
     let expected = "a time is a duration before now, such as 2h, or a date and time with its zone, such as 2026-03-01T08:00:00Z";
     let time = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| expected.to_owned())?;
     // No message is older than 1970.
     let since_epoch = Duration::try_from(time - OffsetDateTime::UNIX_EPOCH).unwrap_or_default();
-    Ok(UNIX_EPOCH + since_epoch)
+    Ok(KeptStart::Time(UNIX_EPOCH + since_epoch))
 }
 
 /// Reads the first and the longest pause, such as `1s..10m`; a single duration is a constant pause.
@@ -137,11 +138,12 @@ mod tests {
             ("1700000000", None),
             ("yesterday", None),
         ] {
-            let expected = unix_ms.map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
+            let expected =
+                unix_ms.map(|ms| KeptStart::Time(UNIX_EPOCH + Duration::from_millis(ms)));
             assert_eq!(parse_since(text).ok(), expected, "{text}");
         }
-        let age = parse_since("2h").unwrap().elapsed().unwrap();
-        assert_eq!(age.as_secs() / 60, 120);
+        let age = KeptStart::Age(Duration::from_secs(7_200));
+        assert_eq!(parse_since("2h"), Ok(age));
     }
 
     #[test]

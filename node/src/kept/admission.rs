@@ -77,11 +77,14 @@ impl Admission {
     pub(super) async fn subscribe(&self) -> Result<(), KeptError> {
         let consumer = self.consumer.clone();
         let settings = self.settings.clone();
-        let query = match self.start {
-            KeptStart::Oldest => Query::Subscribe(consumer, settings),
-            start => Query::SubscribeFrom(consumer, settings, start.into()),
-        };
-        client::change(&self.core, &query, self.timeout).await?;
+        let query = Query::SubscribeFrom(consumer.clone(), settings.clone(), self.start.into());
+        match client::change(&self.core, &query, self.timeout).await {
+            Err(KeptError::NeedsUpgrade) if self.start == KeptStart::Oldest => {
+                let query = Query::Subscribe(consumer, settings);
+                client::change(&self.core, &query, self.timeout).await?;
+            }
+            changed => drop(changed?),
+        }
         Ok(())
     }
 

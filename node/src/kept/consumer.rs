@@ -26,6 +26,8 @@ pub enum KeptStart {
     Position(u64),
     /// The first one that was stored at this time or later, by the keepers' clocks. A time to come counts as [`New`](Self::New).
     Time(SystemTime),
+    /// The first one that is at most this old. It does not depend on this machine's clock.
+    Age(Duration),
     /// The next one that is stored.
     New,
 }
@@ -41,6 +43,7 @@ impl From<KeptStart> for Start {
                     .unwrap_or_default();
                 Start::Time(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX))
             }
+            KeptStart::Age(age) => Start::Age(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             KeptStart::New => Start::New,
         }
     }

@@ -163,9 +163,9 @@ impl Node {
     /// Makes a store go on that has stopped because no majority of its directories is intact, or because the number of seats has changed.
     ///
     /// Every seat needs a running keeper, if only with an empty directory. The best copy is kept, and the others start from it.
-    /// While the store works, this gives up the messages of which no keeper has an intact copy.
+    /// It also gives up the messages of which no keeper has an intact copy.
     ///
-    /// In both cases it begins a new era, so call it after every restore: positions jump ahead, running workers create their consumers again, and finished messages stay five more minutes for those.
+    /// It begins a new era even if the store works, so call it after every restore: positions jump ahead, running workers create their consumers again, and finished messages stay five more minutes for those.
     /// Dropped before it resolved, the store may or may not be recovered.
     ///
     /// # Errors
@@ -174,7 +174,19 @@ impl Node {
         let core = self.core();
         let first = recover(&core, false).await?;
         let mut last = first.clone();
-        while !last.was_stopped && last.unreadable > 0 {
+        if first.was_stopped && first.unreadable > 0 {
+            // A keeper that catches up may bring intact copies of its own.
+            let deadline = deadline_in(RECOVERED_WITHIN);
+            while (self.keepers().await.iter()).any(|keeper| keeper.trouble.is_some()) {
+                if deadline_in(PAUSE) >= deadline {
+                    return Err(KeptError::unavailable(
+                        "the store is recovered, but still has damaged messages: recover it again when all keepers have caught up",
+                    ));
+                }
+                core.pause(4 * PAUSE).await;
+            }
+        }
+        while last.unreadable > 0 {
             last = recover(&core, false).await?;
         }
         Ok(first)

@@ -100,7 +100,7 @@ impl Notices {
             } else {
                 tracing::warn!(
                     %role, messages,
-                    "kept messages have expired, and their role had no consumer"
+                    "kept messages have expired, and there was no consumer for them"
                 );
             }
         }

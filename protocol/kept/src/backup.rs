@@ -7,7 +7,7 @@
 use std::io;
 
 use bytes::Bytes;
-use rolecast_quorum::LogIndex;
+use rolecast_quorum::{LogIndex, Terms};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::Disk;
@@ -80,6 +80,8 @@ pub enum BackupError {
 pub(crate) struct Served {
     pub(crate) group: Group,
     pub(crate) bytes_max: u64,
+    /// A recovery ranks the backup by these among the copies of the keepers.
+    pub(crate) terms: Terms,
     pub(crate) part: Part,
 }
 
@@ -123,7 +125,7 @@ impl Backup {
             }
             _ => return Err(BackupError::Replaced),
         };
-        self.write(&mut store, membership, served.part)?;
+        self.write(&mut store, membership, served)?;
         let size = store.state.size();
         let is_complete = size.missing == 0 && !matches!(self.want, Want::State { .. });
         if is_complete {
@@ -150,11 +152,11 @@ impl Backup {
         &mut self,
         store: &mut Store,
         membership: Membership,
-        part: Part,
+        served: Served,
     ) -> Result<(), BackupError> {
         let missing = store.state.size().missing;
         let mut has_room = true;
-        match (part, &mut self.want) {
+        match (served.part, &mut self.want) {
             (
                 Part::Pieces {
                     commit_index,
@@ -174,6 +176,7 @@ impl Backup {
                     return self.start_over();
                 }
                 store.install(state, commit_index, membership)?;
+                store.terms = served.terms;
                 self.want = Want::Copies(missing_after(&store.state, None));
             }
             (Part::Entries(entries), Want::EntriesAfter(_)) => {
@@ -181,6 +184,7 @@ impl Backup {
                 self.want = Want::EntriesAfter(store.marks().commit_index);
             }
             (Part::Rest { entries, .. }, Want::EntriesAfter(_)) => {
+                store.terms = served.terms;
                 has_room = store.learn(&entries)?;
                 self.want = Want::Copies(missing_after(&store.state, None));
             }

@@ -121,6 +121,8 @@ pub enum Start {
     Position(u64),
     /// The first one that was stored at this time or later, in milliseconds since 1970.
     Time(u64),
+    /// The first one that is at most so many milliseconds old.
+    Age(u64),
     /// The next one that is stored.
     New,
 }
@@ -328,7 +330,7 @@ pub struct ConsumerStatus {
 pub struct Expiry {
     /// Their role.
     pub role: RoleName,
-    /// The consumer for which they waited; `None` if the role had none.
+    /// The consumer for which they waited; `None` if there was none for them.
     pub consumer: Option<String>,
     /// Their number.
     pub count: u64,

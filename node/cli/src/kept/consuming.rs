@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
 use rolecast::{
@@ -53,7 +53,7 @@ pub(crate) struct ConsumerOptions {
     from: Option<u64>,
     /// Start a new consumer with the messages stored since this time: an age such as 2h, or 2026-03-01T08:00:00Z
     #[arg(long, value_name = "TIME", requires = "kept", conflicts_with = "from", value_parser = parse_since)]
-    since: Option<SystemTime>,
+    since: Option<KeptStart>,
     /// Start a new consumer with the next message that is sent, and skip the stored ones
     #[arg(long, requires = "kept", conflicts_with_all = ["from", "since"])]
     new: bool,
@@ -121,7 +121,7 @@ impl ConsumerOptions {
         let from = self
             .from
             .map(|position| ("--from", KeptStart::Position(position)));
-        let since = self.since.map(|time| ("--since", KeptStart::Time(time)));
+        let since = self.since.map(|start| ("--since", start));
         from.or(since)
             .or(self.new.then_some(("--new", KeptStart::New)))
     }

@@ -1,7 +1,5 @@
 //! `rolecast kept rewind`: delivers stored messages to a consumer again.
 
-use std::time::SystemTime;
-
 use clap::{ArgGroup, Args};
 use rolecast::{KeptStart, Node, RoleName};
 use rolecast_gateway::units::parse_since;
@@ -25,12 +23,12 @@ pub(super) struct RewindArgs {
     from: Option<u64>,
     /// Go back to this time: an age such as 2h, or 2026-03-01T08:00:00Z
     #[arg(long, value_name = "TIME", group = "start", value_parser = parse_since)]
-    since: Option<SystemTime>,
+    since: Option<KeptStart>,
 }
 
 pub(super) async fn run(node: &Node, args: &RewindArgs, output: &Output) -> Result<(), Failure> {
     let from = args.from.map(KeptStart::Position);
-    let start = from.or(args.since.map(KeptStart::Time));
+    let start = from.or(args.since);
     let (Some(role), Some(name), Some(start)) = (&args.role, &args.consumer, start) else {
         return show_namesake(node, "rewind", output).await;
     };

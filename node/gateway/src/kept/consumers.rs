@@ -73,8 +73,7 @@ struct Settings {
     attempts: Option<u32>,
     back_off: Option<Range<Duration>>,
     is_in_order: Option<bool>,
-    /// The start as it was written, because `since=2h` is another time in each request.
-    start: [Option<String>; 3],
+    start: Option<KeptStart>,
 }
 
 /// One `take` for a consumer.
@@ -106,8 +105,8 @@ impl Api {
                 ))),
             };
         };
-        let start = parse_start(query)?;
         let settings = Settings::parse(query)?;
+        let start = settings.start;
         let consumer = self.kept.consumers.entry(role, name);
         if let Some(take) = consumer.reuse(&settings) {
             return Ok(Some(take));
@@ -316,7 +315,7 @@ impl Settings {
             attempts,
             back_off: query.parsed("back_off", parse_back_off)?,
             is_in_order: is_in_order.transpose()?,
-            start: ["from", "since", "new"].map(|name| query.text(name).map(str::to_owned)),
+            start: parse_start(query)?,
         })
     }
 
@@ -336,7 +335,7 @@ impl Settings {
 pub(super) fn parse_start(query: &Query) -> Result<Option<KeptStart>, Problem> {
     let starts = [
         query.number("from")?.map(KeptStart::Position),
-        query.parsed("since", parse_since)?.map(KeptStart::Time),
+        query.parsed("since", parse_since)?,
         query.flag("new")?.then_some(KeptStart::New),
     ];
     let mut given = starts.into_iter().flatten();

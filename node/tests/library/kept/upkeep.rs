@@ -108,6 +108,33 @@ async fn a_rolling_deploy_changes_a_filter_and_loses_no_message() {
 }
 
 #[tokio::test]
+async fn one_recovery_also_gives_up_the_damaged_messages_of_a_backup() {
+    within(async {
+        let (node, _directory) = one_keeper().await;
+        let copy = tempfile::tempdir().unwrap();
+        let orders = node.channel("orders").keep(DAY);
+        for payload in ["apples", "boots", "candles"] {
+            orders.multicast(payload.repeat(50_000)).await.unwrap();
+        }
+        node.backup_store(copy.path()).await.unwrap();
+        let is_damaged = std::fs::read_dir(copy.path()).unwrap().any(|file| {
+            let path = file.unwrap().path();
+            let mut bytes = std::fs::read(&path).unwrap();
+            let found = bytes.windows(5).position(|part| part == b"boots");
+            found.inspect(|at| bytes[*at] ^= 1).is_some() && std::fs::write(path, bytes).is_ok()
+        });
+        assert!(is_damaged);
+        let restored = builder(&MeshSecret::generate())
+            .elector(1, 1)
+            .store(copy.path());
+        let restored = restored.start().await.unwrap();
+        assert_eq!(restored.recover_store().await.unwrap().unreadable, 1);
+        assert_eq!(stored(&restored, "orders").await.len(), 2);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_backup_is_restored_and_a_running_worker_gets_its_consumer_back() {
     within(async {
         let secret = MeshSecret::generate();

@@ -13,16 +13,15 @@ use rolecast_quorum::LogIndex;
 
 use super::QueryId;
 use super::leading::{Lead, Proposal};
-use crate::command::{Command, Conditions, ConsumerId, ConsumerSettings, is_same_filter};
+use crate::command::{Command, Conditions, ConsumerId, ConsumerSettings, Format, is_same_filter};
 use crate::query::{CheckIn, Limit, Reply, Start};
+use crate::state::Hold;
 use crate::state::consumer::{RESERVED_MAX, RESERVED_MS};
 
 /// How long a check-in is remembered.
 const REMEMBERED_MS: u64 = 10_000;
 /// How long it may take until the driver knows of a worker that has started.
 const NEWS_MS: u64 = 1_000;
-/// How long a leader that has just started may take to learn of all workers.
-const LEADER_NEWS_MS: u64 = 5_000;
 /// A filter stays in reserve for so long before that is renewed.
 const RENEWED_AFTER_MS: u64 = RESERVED_MS / 5;
 
@@ -34,6 +33,8 @@ pub(super) struct Roster {
     visits: BTreeMap<NodeId, Visit>,
     /// The last filter that was proposed, with the index of its entry.
     proposed: Option<(LogIndex, Conditions)>,
+    /// Whether a client of release `59d13e95` has set the filter. It may be a worker, which cannot wait, so the others take the filter back when it has gone.
+    is_overridden: bool,
 }
 
 /// A worker's last check-in.
@@ -101,7 +102,7 @@ impl Lead<'_> {
         });
     }
 
-    /// Creates a consumer or changes its settings, whatever its workers have asked for.
+    /// Creates a consumer or changes its settings, whatever its workers have asked for. Only clients of release `59d13e95` name no start.
     pub(super) fn subscribe(
         &mut self,
         id: QueryId,
@@ -110,16 +111,39 @@ impl Lead<'_> {
         start: Option<Start>,
     ) -> io::Result<Option<Reply>> {
         let proposal = self.configuration(id, &consumer, &settings, Reply::Count(1));
-        let command = match start {
-            None => Command::Subscribe(consumer, settings),
-            Some(start) => Command::Configure {
-                first_position: self.position_of(&consumer.role, start),
-                consumer,
-                settings,
-                reserves_filter: false,
-            },
+        if self.store.state.format == Format::V1 {
+            return self.change(&Command::Subscribe(consumer, settings), proposal);
+        }
+        let current = self.current_filter(&consumer);
+        let roster = self.leading.rosters.get_mut(&consumer);
+        let mut is_in_use = false;
+        if let (Some(roster), Some(current), Some(new)) = (roster, current, &settings.conditions)
+            && !is_same_filter(&current, new)
+        {
+            let mut asked = roster
+                .visits
+                .values()
+                .filter_map(|visit| visit.conditions.as_deref());
+            is_in_use = asked.any(|conditions| is_same_filter(conditions, &current));
+            roster.is_overridden = start.is_none();
+        }
+        let command = Command::Configure {
+            first_position: start.map_or(0, |start| self.position_of(&consumer.role, start)),
+            consumer,
+            settings,
+            reserves_filter: is_in_use && start.is_none(),
         };
         self.change(&command, proposal)
+    }
+
+    /// Whether a worker's settings wait for their commit. Until then, the consumer's filter may discard what that worker wants.
+    pub(super) fn is_being_entered(&self, consumer: &ConsumerId) -> bool {
+        self.proposed_filter(consumer).is_some()
+    }
+
+    fn proposed_filter(&self, consumer: &ConsumerId) -> Option<&Conditions> {
+        let (index, conditions) = self.leading.rosters.get(consumer)?.proposed.as_ref()?;
+        (*index > self.store.marks().commit_index).then_some(conditions)
     }
 
     pub(super) fn check_in(
@@ -129,11 +153,17 @@ impl Lead<'_> {
         query: CheckIn,
     ) -> io::Result<Option<Reply>> {
         let era = self.era();
-        let is_entering = query.is_waiting || query.era != Some(era);
+        let is_new = query.is_waiting || query.era != Some(era);
         let current = self.current_filter(&query.consumer);
-        if current.is_none() && !is_entering {
+        if current.is_none() && !is_new {
             return Ok(Some(Reply::Admitted(era)));
         }
+        let wanted = query.settings.conditions.as_deref();
+        let other_filter =
+            current.filter(|own| wanted.is_some_and(|new| !is_same_filter(own, new)));
+        let roster = self.leading.rosters.get(&query.consumer);
+        let is_overridden = other_filter.is_some() && roster.is_some_and(|own| own.is_overridden);
+        let is_entering = is_new || is_overridden;
         let mut visit = Visit {
             at_ms: self.now_ms(),
             conditions: query.settings.conditions.clone(),
@@ -143,9 +173,6 @@ impl Lead<'_> {
                 Standing::Working
             },
         };
-        let wanted = visit.conditions.as_deref();
-        let other_filter =
-            current.filter(|own| wanted.is_some_and(|new| !is_same_filter(own, new)));
         let roster = self
             .leading
             .rosters
@@ -163,56 +190,69 @@ impl Lead<'_> {
         }
         match standing {
             Standing::Waiting => self.reserve(id, query),
-            Standing::Entering => self.enter(id, query, other_filter.is_some()),
+            Standing::Entering => self.enter(id, query, other_filter),
             Standing::Working => Ok(Some(Reply::Admitted(era))),
         }
     }
 
     /// The filter that a consumer has once all that was proposed is committed; `None` if it does not exist.
     fn current_filter(&self, consumer: &ConsumerId) -> Option<Conditions> {
-        let roster = self.leading.rosters.get(consumer);
-        match roster.and_then(|roster| roster.proposed.as_ref()) {
-            Some((index, conditions)) if *index > self.store.marks().commit_index => {
-                Some(conditions.clone())
-            }
-            _ => Some(self.store.state.consumer(consumer)?.1.conditions().to_vec()),
+        match self.proposed_filter(consumer) {
+            Some(conditions) => Some(conditions.clone()),
+            None => Some(self.store.state.consumer(consumer)?.1.conditions().to_vec()),
         }
     }
 
-    /// Applies a worker's settings.
+    /// Applies a worker's settings. `former` is the filter that they replace.
     fn enter(
         &mut self,
         id: QueryId,
         query: CheckIn,
-        changes_filter: bool,
+        former: Option<Conditions>,
     ) -> io::Result<Option<Reply>> {
+        let first_position = self.first_position(&query);
         let CheckIn {
             consumer, settings, ..
         } = query;
-        let first_position = match query.start {
-            // A worker that has outlived its consumer goes on with the messages of this era.
-            Start::New | Start::Time(_) if query.era.is_some() => {
-                self.store.state.era.first_position
-            }
-            start => self.position_of(&consumer.role, start),
-        };
-        // The workers of the former filter may only be restarting.
-        let is_contended = query.is_waiting || self.served_ms() < LEADER_NEWS_MS;
+        // The workers of the former filter may only be restarting. No filter at all is mostly that of a consumer that has had no worker yet.
+        let reserves_filter =
+            (former.as_ref()).is_some_and(|former| !former.is_empty() || query.is_waiting);
         let conditions = settings.conditions.clone();
         let conditions = conditions.or_else(|| self.current_filter(&consumer));
         let proposal = self.configuration(id, &consumer, &settings, Reply::Admitted(self.era()));
-        let command = Command::Configure {
+        let mut command = Command::Configure {
             consumer: consumer.clone(),
             settings,
             first_position,
-            reserves_filter: changes_filter && is_contended,
+            reserves_filter,
         };
+        // A restore may have brought back the former filter, which has left out messages that are still held.
+        let era = self.store.state.era;
+        if former.is_some() && era.hold != Hold::Over {
+            if let Some(refusal) = self.change(&command, Proposal::Preliminary)? {
+                return Ok(Some(refusal));
+            }
+            command = Command::Rewind(consumer.clone(), era.first_position);
+        }
         let refusal = self.change(&command, proposal)?;
         if refusal.is_none() {
             let roster = self.leading.rosters.entry(consumer).or_default();
             roster.proposed = Some((self.replica.last_index(), conditions.unwrap_or_default()));
+            roster.is_overridden &= former.is_none();
         }
         Ok(refusal)
+    }
+
+    /// Where a worker's consumer starts. One that a restore may have forgotten gets all messages of this era.
+    fn first_position(&self, query: &CheckIn) -> u64 {
+        let era = self.store.state.era;
+        let asked = self.position_of(&query.consumer.role, query.start);
+        match query.start {
+            Start::Position(_) => asked,
+            _ if query.era.is_some() => era.first_position,
+            _ if era.hold != Hold::Over => asked.min(era.first_position),
+            _ => asked,
+        }
     }
 
     /// Makes sure that the messages of a waiting worker stay stored.

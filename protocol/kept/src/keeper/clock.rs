@@ -58,16 +58,10 @@ impl Lead<'_> {
 
     /// The store's time.
     pub(super) fn now_ms(&self) -> u64 {
-        (self.leading.clock).map_or(0, |clock| clock.origin_ms.saturating_add(self.served_ms()))
-    }
-
-    /// For how long this leader has served.
-    pub(super) fn served_ms(&self) -> u64 {
-        let origin = self
-            .leading
-            .clock
-            .map_or(self.now.time, |clock| clock.origin);
-        self.now.time.since(origin).as_millis() as u64
+        self.leading.clock.map_or(0, |clock| {
+            let served_ms = self.now.time.since(clock.origin).as_millis() as u64;
+            clock.origin_ms.saturating_add(served_ms)
+        })
     }
 
     /// The stamp for the next entry.

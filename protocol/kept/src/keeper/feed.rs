@@ -141,7 +141,9 @@ impl Lead<'_> {
                     ..Feed::default()
                 }
             });
-            self.begin(&id, &mut feed)?;
+            if !self.is_being_entered(&id) {
+                self.begin(&id, &mut feed)?;
+            }
             self.propose_ends(&id, &mut feed)?;
             self.leading.feeds.insert(id, feed);
         }

@@ -209,6 +209,11 @@ impl Keeper {
         if !answers.absent.is_empty() {
             return Ok(Reply::Unavailable(Trouble::Absent(answers.absent)));
         }
+        let groups = answers.reports.iter().filter(|(_, it)| it.is_used());
+        let groups: Vec<Group> = groups.filter_map(|(_, it)| it.group).collect();
+        if groups.iter().any(|group| group.id != groups[0].id) {
+            return Ok(Reply::Unavailable(Trouble::Foreign));
+        }
         let majority = usize::from(self.config.seats) / 2 + 1;
         let is_working =
             |group| answers.voters(group).count() >= majority || answers.is_founding(group);
@@ -217,11 +222,6 @@ impl Keeper {
         else {
             return Ok(Reply::Unavailable(Trouble::Electing));
         };
-        let groups = answers.reports.iter().filter(|(_, it)| it.is_used());
-        let groups: Vec<Group> = groups.filter_map(|(_, it)| it.group).collect();
-        if groups.iter().any(|group| group.id != groups[0].id) {
-            return Ok(Reply::Unavailable(Trouble::Foreign));
-        }
         if seat != self.config.seat {
             return Ok(Reply::Elsewhere(seat));
         }

@@ -22,7 +22,7 @@ use super::transfer::missing_after;
 use super::{Config, Now, Output, QueryId, store_log};
 use crate::command::{self, Command, ConsumerId, Format, filter_of};
 use crate::message;
-use crate::peer::{Peers, Relay};
+use crate::peer::{Peers, Relay, Report};
 use crate::query::{Query, Recovery, Reply, Start, Trouble};
 use crate::state::role::Table;
 use crate::state::{Effect, Hold, REMOVED_MAX, SlotId};
@@ -80,6 +80,8 @@ pub(super) enum Proposal {
     Renew(QueryId, Recovery),
     Upgrade,
     Tidy,
+    /// The first of two entries for one query.
+    Preliminary,
     Begin(ConsumerId, Vec<Fetched>),
     Settle(ConsumerId, Vec<u64>),
 }
@@ -320,16 +322,19 @@ impl Lead<'_> {
 
     /// The position of a role that a start stands for, by what is committed.
     pub(super) fn position_of(&self, role: &RoleName, start: Start) -> u64 {
-        match (start, self.store.state.roles.get(role)) {
-            (Start::Position(position), _) => position,
-            (_, None) => 0,
-            (Start::New, Some(role)) => role.next_position,
-            (Start::Time(wall_ms), Some(role)) => {
-                let since_ms = self.store_time_of(wall_ms);
-                let first = (role.messages.from(0)).find(|(_, slot)| slot.stored_ms >= since_ms);
-                first.map_or(role.next_position, |(position, _)| position)
-            }
-        }
+        let since_ms = match start {
+            Start::Position(position) => return position,
+            Start::Time(wall_ms) => Some(self.store_time_of(wall_ms)),
+            Start::Age(age_ms) => Some(self.now_ms().saturating_sub(age_ms)),
+            Start::New => None,
+        };
+        let Some(role) = self.store.state.roles.get(role) else {
+            return 0;
+        };
+        let first = since_ms.and_then(|since_ms| {
+            (role.messages.from(0)).find(|(_, slot)| slot.stored_ms >= since_ms)
+        });
+        first.map_or(role.next_position, |(position, _)| position)
     }
 
     /// Chooses the first messages of a purge, by what is committed.
@@ -394,6 +399,14 @@ impl Lead<'_> {
     ///
     /// When there are none, it begins an era: copies of the files work at once, and no keeper can tell that they were restored.
     fn recover(&mut self, id: QueryId, is_dry_run: bool) -> io::Result<Option<Reply>> {
+        // It may be the backup that the operator means to restore.
+        let own = self.store.membership().map(|own| own.group.id);
+        let is_foreign = |report: &Report| {
+            report.is_used() && report.group.is_some_and(|group| Some(group.id) != own)
+        };
+        if self.peers.reports().any(|(_, report)| is_foreign(&report)) {
+            return Ok(Some(Reply::Unavailable(Trouble::Foreign)));
+        }
         let size = self.store.state.size();
         if size.missing > 0 && !self.is_repair_exhausted {
             return Ok(Some(Reply::Unavailable(Trouble::CatchingUp)));
@@ -596,6 +609,7 @@ impl Lead<'_> {
                 self.leading.is_upgrading = false;
                 return Ok(());
             }
+            (Proposal::Preliminary, _) => return Ok(()),
             (Proposal::Tidy, effect) => return self.on_tidied(effect),
             (Proposal::Begin(consumer, _) | Proposal::Settle(consumer, _), _)
                 if !self

@@ -389,6 +389,7 @@ impl Keeper {
         let served = backup::Served {
             group: own.group,
             bytes_max: self.config.bytes_max,
+            terms: self.store.terms,
             part,
         };
         let bytes = postcard::to_stdvec(&served).expect("writing to a Vec cannot fail");

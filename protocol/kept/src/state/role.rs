@@ -320,12 +320,21 @@ impl Role {
             .sum()
     }
 
+    /// The first position that any consumer gets. A message below it waits for a consumer, as in a role that has none.
+    fn first_claimed(&self) -> u64 {
+        let firsts = self
+            .consumers
+            .values()
+            .map(|consumer| consumer.first_position);
+        firsts.min().unwrap_or(u64::MAX)
+    }
+
     /// Removes a message if nothing holds it any more.
     fn release(&mut self, position: u64) {
         let holds = |consumer: &Consumer| {
             consumer.pending.contains(position) || consumer.dead.contains_key(&position)
         };
-        let is_held = self.consumers.is_empty()
+        let is_held = position < self.first_claimed()
             || self.is_holding
             || self.consumers.values().any(holds)
             || self.keys.is_newest(position)
@@ -342,7 +351,7 @@ impl Role {
             return false;
         }
         self.keys.remove(position);
-        let mut was_unfinished = self.consumers.is_empty();
+        let mut was_unfinished = position < self.first_claimed();
         for consumer in self.consumers.values_mut() {
             consumer.progress.remove(&position);
             was_unfinished |= consumer.pending.remove(position);
@@ -356,7 +365,7 @@ impl Role {
 
     /// Removes messages whose time to live has ended; returns how many of them each consumer had not finished.
     ///
-    /// Without a consumer, those count that were sent for one: all but history and messages with a key.
+    /// Of those that no consumer gets, the ones count that were sent for a consumer: all but history and messages with a key.
     pub(super) fn expire(&mut self, positions: &[u64]) -> Vec<(Option<String>, u64)> {
         let count = |is_missed: &dyn Fn(u64) -> bool| {
             positions.iter().filter(|at| is_missed(**at)).count() as u64
@@ -368,10 +377,12 @@ impl Role {
                 count(&|at| consumer.pending.contains(at)),
             ));
         }
-        if self.consumers.is_empty() {
-            let is_plain = |at| self.messages.get(at).is_some_and(|slot| !slot.is_history);
-            missed.push((None, count(&|at| is_plain(at) && !self.keys.has_key(at))));
-        }
+        let first_claimed = self.first_claimed();
+        let is_plain = |at| self.messages.get(at).is_some_and(|slot| !slot.is_history);
+        missed.push((
+            None,
+            count(&|at| at < first_claimed && is_plain(at) && !self.keys.has_key(at)),
+        ));
         for &position in positions {
             self.evict(position, End::Expired);
         }
@@ -401,7 +412,10 @@ impl Role {
         }
         let consumers = self.consumers.iter();
         let consumers = consumers.filter(|(name, _)| !is_job || *name == DEFAULT_CONSUMER);
-        let mut consumers = consumers.map(|(_, consumer)| consumer).peekable();
+        let consumers = consumers.map(|(_, consumer)| consumer);
+        let mut consumers = consumers
+            .filter(|own| own.first_position <= position)
+            .peekable();
         let mut is_waiting = consumers.peek().is_none();
         for consumer in consumers {
             if let Some(Dead { attempts, reason }) = consumer.dead.get(&position) {
@@ -416,13 +430,21 @@ impl Role {
         }
     }
 
-    /// How many messages some consumer has not finished, and the first of them.
+    /// How many messages some consumer has not finished or no consumer gets, and the first of them.
     pub(crate) fn waiting(&self) -> (u64, Option<u64>) {
         if self.consumers.is_empty() {
             return (self.messages.count(), self.first_position_from(0));
         }
         let all = self.pending();
-        (all.count(), all.first_from(0))
+        let first_claimed = self.first_claimed();
+        let unclaimed = self
+            .messages
+            .from(0)
+            .take_while(|(at, _)| *at < first_claimed);
+        match unclaimed.count() as u64 {
+            0 => (all.count(), all.first_from(0)),
+            count => (count + all.count(), self.first_position_from(0)),
+        }
     }
 
     /// The messages that are pending at any consumer.

@@ -98,6 +98,31 @@ fn a_backup_of_a_busy_store_is_consistent_and_is_restored() {
 }
 
 #[test]
+fn a_recovery_keeps_the_newer_of_a_backup_and_a_keeper() {
+    for is_backup_newer in [true, false] {
+        let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+        let disk = SimDisk::new(1);
+        cluster.store("a", b"first");
+        if is_backup_newer {
+            cluster.kill(2);
+            cluster.store("a", b"second");
+        }
+        cluster.back_up(&disk, |_| {}).unwrap();
+        if !is_backup_newer {
+            cluster.store("a", b"second");
+            cluster.run_for(1_000);
+        }
+        cluster.cut_all_power();
+        cluster.replace_disk(0, disk.lock().image());
+        cluster.replace_disk(1, Image::new());
+        cluster.start(2);
+        cluster.run_for(5_000);
+        cluster.recover();
+        assert_eq!(cluster.payloads("a"), ["first", "second"]);
+    }
+}
+
+#[test]
 fn a_backup_that_has_failed_passes_for_no_store() {
     let mut cluster = filled(1, 1);
     let disk = SimDisk::new(1);

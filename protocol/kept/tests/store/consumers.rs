@@ -1,8 +1,8 @@
 //! Where a consumer starts, what it misses, and which workers it admits.
 
 use rolecast_kept::{
-    CheckIn, ConsumerId, ConsumerSettings, Expiry, Kind, Limit, Message, Properties, Query, Reply,
-    Start, Verdict,
+    CheckIn, ConsumerId, ConsumerSettings, Expiry, Kind, Limit, Message, Outcome, Properties,
+    Query, Reply, Start, Verdict,
 };
 use rolecast_membership::NodeId;
 use rolecast_protocol::Headers;
@@ -99,6 +99,7 @@ fn a_consumer_starts_at_a_position_at_a_time_or_with_new_messages() {
     let table = [
         ("position", Start::Position(2), &[2, 3, 4, 5][..]),
         ("time", Start::Time(times[2]), &[3, 4, 5]),
+        ("age", Start::Age(2_000), &[3, 4, 5]),
         ("new", Start::New, &[4, 5]),
         ("ahead", Start::Position(5), &[5]),
     ];
@@ -117,7 +118,15 @@ fn a_consumer_starts_at_a_position_at_a_time_or_with_new_messages() {
         let id = consumer("a", name);
         assert_eq!(cluster.finished_positions(&id, positions.len()), positions);
     }
-    assert_eq!(cluster.roles()[0].waiting, 0);
+    // No consumer gets the first one, so it still waits for one.
+    assert_eq!(cluster.roles()[0].waiting, 1);
+    let outcome = cluster.ask(Query::Outcome {
+        role: role("a"),
+        position: 1,
+        is_job: false,
+        wait_ms: 0,
+    });
+    assert_eq!(outcome, Reply::Outcome(Outcome::Waiting));
 }
 
 #[test]
@@ -201,9 +210,65 @@ fn an_operator_changes_the_filter_of_running_workers() {
     assert!(eu.check_in(&mut cluster));
     cluster.show_workers(&[&eu]);
     let settings = Worker::new(2, Some("us")).query.settings;
-    cluster.ask(Query::Subscribe(billing(), settings.clone()));
+    cluster.ask(Query::SubscribeFrom(
+        billing(),
+        settings.clone(),
+        Start::New,
+    ));
     assert!(eu.check_in(&mut cluster));
     assert_eq!(cluster.consumer_of("a").settings, settings);
+}
+
+#[test]
+fn a_mistaken_filter_does_not_discard_the_backlog_of_a_stopped_worker() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    assert!(Worker::new(1, Some("eu")).check_in(&mut cluster));
+    cluster.store_regions(&["eu"]);
+    cluster.show_workers(&[]);
+    cluster.run_for(20_000);
+    assert!(Worker::new(2, Some("EU")).check_in(&mut cluster));
+    cluster.give(0, Input::Want(billing(), 1));
+    cluster.run_for(2_000);
+    cluster.give(0, Input::Want(billing(), 0));
+    assert!(Worker::new(3, Some("eu")).check_in(&mut cluster));
+    assert_eq!(cluster.finished_positions(&billing(), 1), [1]);
+}
+
+#[test]
+fn a_worker_takes_its_filter_back_from_one_of_the_earlier_release() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let mut us = Worker::new(1, Some("us"));
+    let earlier = Worker::new(2, Some("eu"));
+    assert!(us.check_in(&mut cluster));
+    cluster.ask(Query::Subscribe(billing(), earlier.query.settings.clone()));
+    cluster.store_regions(&["us"]);
+    cluster.show_workers(&[&us, &earlier]);
+    assert!(!us.check_in(&mut cluster));
+    cluster.show_workers(&[&us]);
+    assert!(us.check_in(&mut cluster));
+    assert_eq!(cluster.finished_positions(&billing(), 1), [1]);
+}
+
+#[test]
+fn workers_that_come_late_after_a_restore_get_all_messages_of_the_era() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    assert!(Worker::new(1, Some("eu")).check_in(&mut cluster));
+    cluster.show_workers(&[]);
+    cluster.ask(Query::Recover { is_dry_run: false });
+    cluster.store_regions(&["us"]);
+    let mut other_filter = Worker::new(2, Some("us"));
+    let mut only_new = Worker::new(3, None);
+    only_new.query.consumer = consumer("a", "new");
+    only_new.query.start = Start::New;
+    for worker in [&mut other_filter, &mut only_new] {
+        assert!(worker.check_in(&mut cluster));
+        assert_eq!(
+            cluster.finish(&worker.query.consumer, 1)[0]
+                .message
+                .payload(),
+            "us"
+        );
+    }
 }
 
 #[test]

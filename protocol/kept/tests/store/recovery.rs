@@ -145,5 +145,9 @@ fn the_directory_of_another_store_is_neither_used_nor_changed() {
     cluster.run_for(30_000);
     cluster.store("a", b"next");
     assert_eq!(cluster.troubles(), [None, None, Some(Trouble::Foreign)]);
+    for node in [cluster.await_leader(), 2] {
+        let reply = cluster.ask_node(node, Query::Recover { is_dry_run: false });
+        assert_eq!(reply, Some(Reply::Unavailable(Trouble::Foreign)));
+    }
     assert!(before == cluster.images().remove(2));
 }
