@@ -220,6 +220,9 @@ def scrape_the_metrics(machines: list[Machine]) -> None:
     curl = f"curl -sS -H 'Authorization: Bearer {token}' http://10.0.0.2:7480"
     named = set(re.findall(r"rolecast_\w+", ALERTS.read_text() + PAGE))
     assert named
+    # Some metrics exist only for a consumer, or for a role with a limit.
+    machine.run("rolecast submit reports --text monthly --keep 1h --no-wait")
+    machine.run("rolecast kept limit reports 1G")
 
     def all_are_served() -> bool:
         text = machines[0].run(f"{curl}/metrics")

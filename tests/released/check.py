@@ -111,7 +111,7 @@ def match_arm(path: str, body: str, *, is_struct: bool, is_open: bool) -> str:
             fields.append((str(index), field.removeprefix("pub ")))
         else:
             name, _, kind = field.removeprefix("pub ").partition(":")
-            fields.append((name, kind))
+            fields.append((name, INTERNAL.sub(r"rolecast::\1", kind)))
     bound = "".join(f"{name}: field_{name}, " for name, _ in fields) + (
         ".." if is_open else ""
     )
