@@ -95,7 +95,7 @@ fn words_that_mean_nothing_are_refused() {
     refuses(&["run", "--seed", "x"], "invalid value 'x'");
     refuses(
         &["run", "--seed", "1", "--level", "udp"],
-        "the levels are engine, quic, electors and queues",
+        "the levels are engine, quic, electors, queues and kept",
     );
     refuses(
         &["run", "--sed", "1"],
@@ -112,7 +112,7 @@ fn words_that_mean_nothing_are_refused() {
     );
     refuses(
         &["sweep", "--seeds", "0..5", "--level", "udp"],
-        "the levels are engine, quic, electors and queues",
+        "the levels are engine, quic, electors, queues and kept",
     );
     refuses(&["bench", "--fast"], "unexpected argument '--fast'");
     refuses(&["scenarios", "swarm"], "unexpected argument 'swarm'");
