@@ -7,8 +7,6 @@
 
 use std::time::Duration;
 
-use crate::canary::planted;
-
 /// The saturation that the paper uses.
 const WORST: u8 = 8;
 
@@ -21,9 +19,7 @@ pub(crate) struct Health {
 impl Health {
     /// Something went wrong that may be this node's own fault.
     pub(crate) fn worsen(&mut self) {
-        if !planted!(LocalHealthIgnored) {
-            self.score = WORST.min(self.score + 1);
-        }
+        self.score = WORST.min(self.score + 1);
     }
 
     /// A probe was answered.

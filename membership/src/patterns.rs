@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::canary::planted;
 use crate::{Record, Registration, RoleName};
 
 /// The prefix of the library's own roles, which no subscription matches.
@@ -59,7 +58,7 @@ impl Record {
     pub(crate) fn remove_role(&mut self, dropped: &RoleName) {
         let overlaps = dropped.is_pattern() || dropped.patterns_in(&self.roles).next().is_some();
         let mut before = BTreeMap::new();
-        if overlaps && !planted!(RegistrationNotInherited) {
+        if overlaps {
             let is_within = |name: &&RoleName| match dropped.prefix() {
                 Some(prefix) => name.as_str().starts_with(prefix),
                 None => *name == dropped,

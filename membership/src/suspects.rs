@@ -78,7 +78,10 @@ impl Membership {
     /// If links have failed unnoticed, a refutation may not reach this node, and this node's own notice may not reach the suspect.
     /// Some neighbour knows of the refutation, or will learn of it, because it asks too.
     fn ask_about_suspects(&mut self, suspects: &[SwimMember<SwimId>]) {
-        if suspects.is_empty() || planted!(NobodyAsked) {
+        if planted!(NobodyAsked) {
+            return;
+        }
+        if suspects.is_empty() {
             return;
         }
         let peers = &self.peers;
@@ -112,7 +115,7 @@ impl Membership {
 
     /// Notifies a suspect that has just sent a packet, because this link evidently works.
     pub(crate) fn tell_if_suspect(&mut self, node: SwimId) {
-        let doubted = self.swim.in_doubt() && !planted!(NobodyTold);
+        let doubted = self.swim.in_doubt();
         let state = doubted.then(|| self.swim.state(node.id())).flatten();
         let state = state.filter(|state| *state.id() == node && state.state() == State::Suspect);
         if let Some(suspect) = state.cloned() {
@@ -130,7 +133,7 @@ impl Membership {
     fn is_teller(&mut self, suspect: NodeId) -> bool {
         let members = self.registry.len().max(1);
         let drawn = |rng: &mut ChaCha8Rng| rng.random_range(0..members) < TELLERS;
-        self.peers.is_connected(suspect) && !planted!(NobodyTold) && drawn(&mut self.rng)
+        self.peers.is_connected(suspect) && drawn(&mut self.rng)
     }
 
     /// Sends the refutations of any outdated suspicions in a packet back to its sender.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use foca::{Incarnation, Timer};
 use serde::{Deserialize, Serialize};
 
-use crate::canary::planted;
 use crate::id::SwimId;
 use crate::{Epoch, NodeId, Time};
 
@@ -195,7 +194,7 @@ impl Suspicions {
             return;
         };
         let same = (doubt.epoch, doubt.incarnation) == (own.node.epoch(), own.incarnation);
-        if same && !planted!(ConfirmationsIgnored) {
+        if same {
             let others = doubt.accusers.iter().filter(|head| **head != me.head());
             let due = own.since + patience.after(others.count());
             // The confirmation may have been delayed, and the refutation may be right behind it.
@@ -254,9 +253,7 @@ impl Suspicions {
 
     /// Postpones all suspicions to `until`, but not beyond their `latest`, because this node has not been receiving anything.
     pub(crate) fn wait_until(&mut self, until: Time) {
-        if !planted!(ConfirmedAtOnce) {
-            self.not_before = until;
-        }
+        self.not_before = until;
         for own in self.own.values_mut() {
             own.due = own.due.max(until.min(own.latest));
         }

@@ -14,7 +14,6 @@ use foca::{
 };
 use rand::rngs::ChaCha8Rng;
 
-use crate::canary::planted;
 use crate::codec::{PacketCodec, packet_of};
 use crate::health::Health;
 use crate::id::SwimId;
@@ -481,7 +480,7 @@ impl Swim {
     /// That does not apply if it suspects every member that probes, because no peer is left to hear from.
     fn is_deaf(&self, now: Time) -> bool {
         let silent = now.since(self.heard_at) > self.tempo.silence();
-        silent && self.suspicions.count() + 1 < self.probers() && !planted!(DeafAccuses)
+        silent && self.suspicions.count() + 1 < self.probers()
     }
 
     /// A peer suspects this node, which refutes it.

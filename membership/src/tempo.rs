@@ -4,7 +4,6 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use crate::Profile;
-use crate::canary::planted;
 use crate::suspicion::{CONFIRMATIONS_MAX, Patience};
 
 /// The largest datagram, in bytes: below what QUIC carries at its least path MTU of 1,200.
@@ -91,14 +90,9 @@ impl Tempo {
     pub(crate) fn patience(&self, size: usize) -> Patience {
         let least = self.suspicion * suspicion_percent(size) / 100;
         let confirmations = CONFIRMATIONS_MAX.min(size.saturating_sub(2));
-        let unconfirmed = if planted!(SuspicionStartsShort) {
-            1
-        } else {
-            UNCONFIRMED
-        };
         Patience {
             least,
-            most: least * unconfirmed,
+            most: least * UNCONFIRMED,
             confirmations,
         }
     }

@@ -14,7 +14,6 @@ use crate::api::{
     Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Output, Refusal, Seq,
     Started, Ticket,
 };
-use crate::canary::planted;
 use crate::context::fan_out::FanOut;
 use crate::group::patterns::Outlet;
 use crate::group::{Group, is_over};
@@ -161,7 +160,7 @@ impl Context {
 
     /// Whether a payload of this length exceeds this node's limit.
     pub(crate) fn is_too_large(&self, bytes: u64) -> bool {
-        bytes > self.limits.large_bytes_max && !planted!(LargeUnlimited)
+        bytes > self.limits.large_bytes_max
     }
 
     /// How many bytes of a flow may be in flight to a member.
@@ -190,11 +189,7 @@ impl Context {
     /// Tells an inbox at which message a flow starts for it, unless that is message 1 and nothing is replayed.
     /// `replayed` is the number of messages from `start` on that were sent before the inbox existed.
     pub(crate) fn report_start(&mut self, inbox: &Outlet, key: FlowKey, start: u64, replayed: u64) {
-        if (start > 1 || replayed > 0) && !planted!(StartUnreported) {
-            let replayed = match planted!(ReplayUntold) {
-                true => 0,
-                false => replayed + u64::from(planted!(ReplayOverLive) && replayed > 0),
-            };
+        if start > 1 || replayed > 0 {
             let started = Started {
                 origin: key.origin(),
                 flow: key.flow,
@@ -207,7 +202,7 @@ impl Context {
 
     /// Tells an inbox which messages it missed while it was evicted, and where the flow continues.
     pub(crate) fn report_lag(&mut self, inbox: &Outlet, key: FlowKey, first: u64, last: u64) {
-        if first > last || planted!(LaggedUnreported) {
+        if first > last {
             return;
         }
         let lagged = Lagged {
@@ -229,9 +224,6 @@ impl Context {
         first: u64,
         last: u64,
     ) {
-        if planted!(SupersededUnreported) {
-            return;
-        }
         let lagged = Lagged {
             origin: key.origin(),
             flow: key.flow,

@@ -10,7 +10,6 @@ use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName, Tim
 use crate::api::error::TakeUpError;
 use crate::api::headers::Filter;
 use crate::api::{InboxId, Origin};
-use crate::canary::planted;
 use crate::wire::FlowKey;
 use crate::wire::dest_set::DestMember;
 
@@ -193,7 +192,7 @@ impl Group {
 
     /// Whether this node knows the origin's incarnation of a flow that `from` announces.
     pub(crate) fn is_origin_known(&self, from: NodeId, key: FlowKey) -> bool {
-        from == key.origin || self.knows_incarnation(key.origin()) || planted!(StrangersHeard)
+        from == key.origin || self.knows_incarnation(key.origin())
     }
 
     pub(crate) fn knows_incarnation(&self, incarnation: Origin) -> bool {

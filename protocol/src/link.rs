@@ -280,8 +280,10 @@ impl Links {
     /// Whether this incarnation of a peer has announced that it is stopping and refuses calls.
     pub(crate) fn is_stopping(&self, node: NodeId, epoch: Epoch) -> bool {
         let stops_in = self.get(node).and_then(|peer| peer.stopping);
-        stops_in
-            .is_some_and(|incarnation| incarnation == epoch || planted!(StoppingOutlivesRestart))
+        if planted!(StoppingOutlivesRestart) {
+            return stops_in.is_some();
+        }
+        stops_in == Some(epoch)
     }
 
     /// The latest time at which a peer other than `but` became reachable, or one of its incarnations was found to have ended.
@@ -378,7 +380,7 @@ impl Links {
         if self.by_node.len() >= PEERS_MAX && !self.by_node.contains_key(&node) {
             return None;
         }
-        if self.dead_epoch(node) >= Some(epoch) && !planted!(DeadSessionKept) {
+        if self.dead_epoch(node) >= Some(epoch) {
             return None;
         }
         let peer = self.get_or_create(node);
@@ -506,8 +508,7 @@ impl Links {
             peer.dead_epoch = Some(epoch);
             peer.ended_at = Some(now);
         }
-        let over =
-            |session: &mut Session| session.peer_epoch <= epoch && !planted!(DeadSessionKept);
+        let over = |session: &mut Session| session.peer_epoch <= epoch;
         match peer.session.take_if(over) {
             Some(session) => {
                 peer.incoming = [None, None];

@@ -215,10 +215,10 @@ impl FlowOut {
             }
             None => self.note_newcomer(holder.node),
         }
-        member.start = match self.next {
-            next if planted!(StartOneEarly) => (next - 1).max(1),
-            next => next + u64::from(planted!(StartOneLate)),
-        };
+        member.start = self.next;
+        if planted!(StartOneLate) {
+            member.start += 1;
+        }
         member
     }
 
@@ -300,7 +300,7 @@ impl FlowOut {
 
     /// Assigns sequence numbers to `count` messages and counts their bytes as in flight; returns the first number.
     pub(crate) fn push(&mut self, count: u32, bytes: usize) -> u64 {
-        let first = self.next + u64::from(planted!(NumberLeftOut));
+        let first = self.next;
         self.next = first + u64::from(count);
         if self.members.active().next().is_some() {
             self.in_flight.push_back((self.next - 1, bytes));
@@ -331,7 +331,7 @@ impl FlowOut {
         upto: u64,
     ) -> bool {
         // A member cannot have taken messages that were not sent.
-        let upto = (upto + u64::from(planted!(AckOneFar))).min(self.next - 1);
+        let upto = upto.min(self.next - 1);
         let member = self.members.get_mut(&Holder {
             node,
             epoch,
@@ -366,11 +366,7 @@ impl FlowOut {
         let acked = members
             .filter(|member| member.holds_window())
             .map(|member| member.acked);
-        let stability = match planted!(SettledByFastest) {
-            true => acked.max(),
-            false => acked.min(),
-        };
-        let stability = stability.unwrap_or(last);
+        let stability = acked.min().unwrap_or(last);
         while let Some(&(upto, bytes)) = self.in_flight.front()
             && upto <= stability
         {

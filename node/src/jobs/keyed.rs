@@ -632,8 +632,11 @@ impl KeyedJob {
                     run,
                     asks_if_ended: has_sent && end == RunOutcome::Lost,
                 });
-                if has_sent && !is_planted(Canary::SentTwice) {
+                if has_sent {
                     state.left.insert(run);
+                }
+                if is_planted(Canary::SentTwice) {
+                    state.left.remove(&run);
                 }
                 // With a single attempt, the program begins at most once.
                 let is_counted =

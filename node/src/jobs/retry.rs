@@ -39,12 +39,16 @@ pub(super) struct AvoidList {
 impl AvoidList {
     /// The list for a job that is being queued; `None` if it avoids no worker.
     pub(super) fn new(failed_workers: &FailedWorkers, is_last: bool) -> Option<Box<Self>> {
-        let avoids = AvoidList {
+        if is_planted(Canary::AnyWorkerRetries) {
+            return None;
+        }
+        if failed_workers.is_empty() {
+            return None;
+        }
+        Some(Box::new(AvoidList {
             failed_workers: failed_workers.clone(),
             until: deadline_in(if is_last { Duration::MAX } else { AVOIDS_FOR }),
-        };
-        let is_ignored = failed_workers.is_empty() || is_planted(Canary::AnyWorkerRetries);
-        (!is_ignored).then(|| Box::new(avoids))
+        }))
     }
 
     /// The avoided workers; `None` once the list has expired.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_protocol::Refusal;
-use rolecast_queue::canary::{Canary, is_planted};
 use rolecast_queue::{BackOff, FailedWorkers};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -310,20 +309,14 @@ impl Submit {
                 return Ok(Some(payload));
             }
             AttemptOutcome::Refused => return Ok(None),
-            AttemptOutcome::Rejected(error) if !is_planted(Canary::RejectedIsRetried) => {
-                return Err(error);
-            }
+            AttemptOutcome::Rejected(error) => return Err(error),
             AttemptOutcome::Failed(error @ JobError::TooLate { .. }) => {
                 let earlier = failures.as_ref();
                 return Err(earlier.map_or(error, |earlier| earlier.at_timeout(Some(attempt))));
             }
-            AttemptOutcome::Failed(error) | AttemptOutcome::Rejected(error) => error,
+            AttemptOutcome::Failed(error) => error,
         };
-        if attempt
-            >= self
-                .attempts_max()
-                .saturating_add(is_planted(Canary::OneAttemptMore).into())
-        {
+        if attempt >= self.attempts_max() {
             return Err(error);
         }
         let failures = failures.get_or_insert_default();
@@ -427,7 +420,7 @@ impl Attempt<'_> {
             Err(error) if error.is_timeout() => AttemptOutcome::Failed(JobError::TooLate {
                 may_have_run: error.may_have_arrived() || attempts > 1,
             }),
-            Err(error) if error.may_have_arrived() && !is_planted(Canary::LostIsRefused) => {
+            Err(error) if error.may_have_arrived() => {
                 AttemptOutcome::Failed(JobError::WorkerLost { worker, attempts })
             }
             Err(_) => AttemptOutcome::Refused,

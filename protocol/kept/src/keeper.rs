@@ -499,8 +499,12 @@ impl Keeper {
         for (voter, message) in messages {
             let (seat, is_append) = (voter as u8 + 1, matches!(message, Message::Append { .. }));
             let send = Output::Send(seat, self.envelope(seat, Body::Replica(nonce, message)));
+            if planted!(AnswersBeforeSync) {
+                self.outputs.push_back(send);
+                continue;
+            }
             // The leader's term is synced, and its own copy of an entry counts only after the sync.
-            match is_append || planted!(AnswersBeforeSync) {
+            match is_append {
                 true => self.outputs.push_back(send),
                 false => self.held.push(send),
             }

@@ -577,7 +577,10 @@ impl Claimant {
     /// The lease has ended. Each role that it covered is claimed again, so that its next grant has a new fence.
     fn on_lease_expired(&mut self) {
         let lost = self.lose_all();
-        if lost.is_empty() || planted!(FenceReused) {
+        if lost.is_empty() {
+            return;
+        }
+        if planted!(FenceReused) {
             return;
         }
         self.release_at = self.lease_until + STOPS_WITHIN;

@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ages::{Ages, Moment, Timestamps};
 use crate::batch::BATCH_MESSAGES_MAX;
-use crate::canary::planted;
 use crate::catch_up::CatchUp;
 use crate::durable::DurableState;
 use crate::feed::Feed;
@@ -486,11 +485,10 @@ impl Elector {
     }
 
     fn reply_to_confirmed_reads(&mut self, now: Time) {
-        let confirmed = match planted!(RenewedAlone) {
-            true => u64::MAX,
-            false if self.pending_reads.is_empty() => return,
-            false => self.seat.replica().map_or(0, Replica::confirmed),
-        };
+        if self.pending_reads.is_empty() {
+            return;
+        }
+        let confirmed = self.seat.replica().map_or(0, Replica::confirmed);
         while self
             .pending_reads
             .front()

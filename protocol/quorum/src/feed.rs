@@ -198,8 +198,10 @@ impl Feed {
         for (index, (channel, since)) in (0..).zip(&listen.channels) {
             let next = state.next_position(channel);
             let overdue_ms = listen.overdue_ms.get(&index);
-            let overdue_ms = overdue_ms.filter(|_| !planted!(LateHolderSkips));
-            let held_since = overdue_ms.map(|ms| Moment::no_later_than(now, *ms));
+            let mut held_since = overdue_ms.map(|ms| Moment::no_later_than(now, *ms));
+            if planted!(LateHolderSkips) {
+                held_since = None;
+            }
             let wanted = match since {
                 Since::Position {
                     generation,

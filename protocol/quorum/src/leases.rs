@@ -175,10 +175,10 @@ impl Leases {
         self.expiring.retain(|client| clients.contains(client));
         // A client that has just registered, or that an earlier leader knew, gets a full lease from here on.
         for client in clients {
-            let expires = match planted!(ExpiredAtOnce) {
-                true => now,
-                false => now + client.lease().expiry(),
-            };
+            if planted!(ExpiredAtOnce) {
+                self.expires.entry(client).or_insert(now);
+            }
+            let expires = now + client.lease().expiry();
             self.expires.entry(client).or_insert(expires);
         }
         self.due = self.expires.values().copied().filter(|at| *at > now).min();

@@ -365,7 +365,7 @@ impl<M: StateMachine> Replica<M> {
         }
         let mut taken = 0;
         for entry in entries {
-            if self.log.is_closed() && !planted!(AppendAfterClose) {
+            if self.log.is_closed() {
                 break;
             }
             self.log.push(entry);
@@ -521,10 +521,7 @@ impl<M: StateMachine> Replica<M> {
         });
         let followers = followers.collect();
         // The longest log with the highest log term has every entry that may be committed.
-        let rank = |voter_log: &VoterLog<M>| match planted!(LongestLogAdopted) {
-            true => (Term::default(), voter_log.entries.last_index()),
-            false => (voter_log.log_term, voter_log.entries.last_index()),
-        };
+        let rank = |voter_log: &VoterLog<M>| (voter_log.log_term, voter_log.entries.last_index());
         let best = votes.into_iter().flatten().max_by_key(rank);
         if let Some(best) = best {
             self.log.adopt(best.entries);
@@ -683,7 +680,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Whether a leader and one follower are a majority: then the follower knows first that an entry is committed.
     fn commits_with_leader(&self) -> bool {
-        quorum(self.voters) <= 2 && !self.is_stored || planted!(DecidedByTwo)
+        quorum(self.voters) <= 2 && !self.is_stored
     }
 
     /// Whether this voter is a follower that learns of commits no later than the leader.
@@ -767,9 +764,8 @@ impl<M: StateMachine> Replica<M> {
     }
 
     fn on_append_ok(&mut self, from: usize, term: Term, last_index: LogIndex, round: u64) {
-        let is_current_term = term == self.term || planted!(StaleAcknowledgement);
         if let RaftRole::Leader(leader) = &mut self.role
-            && is_current_term
+            && term == self.term
         {
             let follower = &mut leader.followers[from];
             follower.match_index = follower.match_index.max(last_index);
@@ -787,11 +783,10 @@ impl<M: StateMachine> Replica<M> {
 
 /// The quorum size for this many voters.
 fn quorum(voters: usize) -> usize {
-    let majority = voters / 2 + 1;
-    match planted!(QuorumOneShort) {
-        true => majority - 1,
-        false => majority,
+    if planted!(QuorumOneShort) {
+        return voters / 2;
     }
+    voters / 2 + 1
 }
 
 /// The largest number that at least `count` of these have reached.

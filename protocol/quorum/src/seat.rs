@@ -28,7 +28,6 @@ use serde::{Deserialize, Serialize};
 use self::bootstrap::Recovery;
 use self::peers::{Affiliation, PeerStatus, Peers, Presence};
 pub use self::storage::Directory;
-use crate::canary::planted;
 use crate::durable::{Configuration, DurableState, PastGeneration, Roster};
 use crate::machine::{Entry, StateMachine};
 use crate::replica::{LogIndex, Message, Replica};
@@ -160,10 +159,7 @@ impl<M: StateMachine> Seat<M> {
     /// `seed` has to differ from that of every other process.
     pub fn new(seat: u8, seats: u8, number: u64, seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let me = match planted!(RestartKeepsName) {
-            true => Voter::new(seat, 1, None, u64::from(seat)),
-            false => Voter::new(seat, number.max(1), None, rng.random()),
-        };
+        let me = Voter::new(seat, number.max(1), None, rng.random());
         Seat {
             me,
             seats,
@@ -650,9 +646,7 @@ impl<M: StateMachine> Seat<M> {
         self.phase = Phase::Free;
         self.waited_ticks = 0;
         self.wake();
-        if !planted!(ChangedMindKeepsName) {
-            self.renew_identity();
-        }
+        self.renew_identity();
     }
 
     /// Takes a name above its former ones and above the ceiling.

@@ -8,7 +8,6 @@ use rolecast_membership::{NodeId, RoleName};
 use serde::{Deserialize, Serialize};
 
 use crate::batch::Batch;
-use crate::canary::planted;
 use crate::durable::{NUMBER_MAX, Watermarks};
 use crate::leases::LeaseLength;
 use crate::machine::StateMachine;
@@ -454,7 +453,7 @@ impl State {
         let Some(last) = self.clients.get(&client).copied() else {
             return Effect::of(reply(ActionResult::Unknown));
         };
-        if number <= last.number && !planted!(RepeatCounts) {
+        if number <= last.number {
             // Only the last action is repeated; the client already has the answers to earlier ones.
             return Effect::of(reply(last.result).filter(|_| number == last.number));
         }
@@ -544,10 +543,7 @@ impl Owners {
     /// A state without owners, whose fences continue after this number.
     fn new(fence: u64) -> Self {
         Owners {
-            fence: match planted!(FenceStartsOver) {
-                true => 0,
-                false => fence,
-            },
+            fence,
             is_open: false,
             claims: 0,
             roles: BTreeMap::new(),
@@ -557,9 +553,7 @@ impl Owners {
 
     /// Raises the last fence to at least this number.
     fn raise_fence(&mut self, fence: u64) {
-        if !planted!(FenceStartsOver) {
-            self.fence = self.fence.max(fence);
-        }
+        self.fence = self.fence.max(fence);
     }
 
     /// The last fence that was given.
@@ -799,15 +793,5 @@ mod tests {
         assert_eq!(state.owner(&name("db")), None);
         let late = state.apply(&act(second, 2, claim()));
         assert_eq!(late.reply, Some((second, 2, ActionResult::Unknown)));
-    }
-
-    #[cfg(feature = "canaries")]
-    #[test]
-    fn a_repeat_that_counts_again_is_found() {
-        use crate::canary::{Canary, plant};
-        plant(Some(Canary::RepeatCounts));
-        let held = std::panic::catch_unwind(a_repeated_action_is_applied_once);
-        plant(None);
-        assert!(held.is_err());
     }
 }

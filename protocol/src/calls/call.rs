@@ -38,7 +38,7 @@ impl Calls {
             return Err(CallError::TooLarge { bytes, max });
         }
         let max = cx.limits.calls_max;
-        if self.len() >= max && !planted!(CallsUnbounded) {
+        if self.len() >= max {
             return Err(CallError::TooManyCalls { max });
         }
         let (node, epoch) = self
@@ -195,9 +195,6 @@ impl Calls {
     }
 
     pub(crate) fn cancel_call(&mut self, cx: &mut Context, call: CallId) {
-        if planted!(CancelIgnored) {
-            return;
-        }
         match self.remove(call).map(|call| call.kind) {
             Some(Kind::SingleCall(one)) => {
                 let withdrawn = one
@@ -285,8 +282,6 @@ impl Calls {
                 report_answer(cx, call, node, Answer::Unknown, last);
             } else if unsent.contains(&call) {
                 continue;
-            } else if planted!(UnknownRetried) {
-                self.retry(cx, call, node, Answer::Unknown);
             } else if self.remove_one_at(call, node).is_some() {
                 report_answer(cx, call, node, Answer::Unknown, true);
             }
@@ -332,9 +327,7 @@ impl Calls {
         wants_reply: bool,
         payload: Payload,
     ) {
-        let any = cx.group.roles.values().next().copied();
-        let any = any.filter(|_| planted!(CallMisrouted));
-        let registration = cx.group.own_role(role).or(any);
+        let registration = cx.group.own_role(role);
         // A stopping node leaves calls to other holders, since it might not finish them.
         // It still accepts its own calls, which it may need in order to answer a request.
         let refuses = cx.lifecycle.stopping && from.node != cx.me.id;
@@ -353,7 +346,7 @@ impl Calls {
         // An empty inbox accepts a call even if the call exceeds the inbox's limit.
         let full = kept.call_bytes > 0 && kept.call_bytes + bytes > cx.limits.inbox_bytes_max;
         let too_many_pending = wants_reply && self.pending.are_too_many(from);
-        if (full || too_many_pending) && !planted!(InboxUnbounded) {
+        if full || too_many_pending {
             self.refuse(cx, from, call, Refusal::Busy);
             return;
         }
@@ -477,9 +470,7 @@ impl Calls {
             self.pending.note_full(to.origin.node);
             return Err(ReplyError::Full);
         }
-        if !planted!(RequestStaysOpen) {
-            self.pending.remove(&to);
-        }
+        self.pending.remove(&to);
         // A draining node has to wait for this answer's acknowledgement too.
         cx.lifecycle.drained = false;
         match self.send_answer(cx, to.origin, to.call, answer, payload) {

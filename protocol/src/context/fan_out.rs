@@ -13,7 +13,6 @@ use crate::api::headers::Filter;
 use crate::api::{
     Delivery, FlowId, Gap, InboxId, Lagged, LargeEnd, Output, Seq, Started, Ticket, TicketKind,
 };
-use crate::canary::planted;
 use crate::context::{Context, Notice};
 use crate::group::patterns::Outlet;
 use crate::wire::FlowKey;
@@ -179,7 +178,7 @@ impl FanOut {
         }
         first.0 = first.0.max(start.first);
         let is_due = !std::mem::replace(&mut start.is_reported, true);
-        let started = (is_due && !planted!(LateInboxUntold)).then_some(Started {
+        let started = is_due.then_some(Started {
             origin: key.origin(),
             flow: key.flow,
             first: Seq(start.first),
@@ -270,7 +269,7 @@ impl Context {
         let inbox = &self.group.inboxes[&id];
         match &delivery {
             Delivery::Messages { batch, .. } if batch.has_requests() => {
-                if !inbox.role.is_pattern() || planted!(SubscriberAsked) {
+                if !inbox.role.is_pattern() {
                     parts.push(delivery);
                 }
             }
@@ -320,7 +319,7 @@ impl Context {
         if let Ok(index) = untaken.binary_search_by_key(&number, |untaken| untaken.number) {
             untaken[index].waiting.retain_mut(|(waiting, parts)| {
                 *parts -= usize::from(*waiting == inbox);
-                *parts > 0 && !planted!(TakenByFastestInbox)
+                *parts > 0
             });
         }
         self.release_taken(key);

@@ -45,17 +45,13 @@ impl Engine {
                 self.end_incarnation(now, identity.id, identity.epoch);
                 let flows = self.receiver.flows.values_mut();
                 flows.for_each(FlowIn::on_incarnation_over);
-                if !planted!(DownHoldsRoles) {
-                    self.remove_holder_of_all(identity.id);
-                }
+                self.remove_holder_of_all(identity.id);
                 self.cx.link_layer().end_idle(now, identity.id);
                 self.cx.links.stop_dialling(identity.id);
             }
             MembershipEvent::Renewed(identity) => self.on_renewed(now, identity),
             MembershipEvent::AliveAgain(node) => {
-                self.cx
-                    .links
-                    .set_may_be_stalled(node, !planted!(SuspectNotAwaited));
+                self.cx.links.set_may_be_stalled(node, true);
             }
             MembershipEvent::Suspected(_) | MembershipEvent::Superseded(_) => {}
         }
@@ -170,10 +166,8 @@ impl Engine {
             self.cx.fan_out.continue_flow(key, flow.first_epoch);
         }
         for inbox in self.cx.group.inboxes.keys().copied().collect::<Vec<_>>() {
-            if !planted!(RenewalUnreported) {
-                self.cx
-                    .deliver(inbox, Delivery::Gap(Gap::DeclaredDown { epoch: former }));
-            }
+            self.cx
+                .deliver(inbox, Delivery::Gap(Gap::DeclaredDown { epoch: former }));
         }
         self.cx.link_layer().send_hello_to_all();
         let linked = self.cx.links.linked();
@@ -254,8 +248,11 @@ impl Engine {
     ///
     /// A node that moved away and back has the same description, but other registrations.
     fn on_description_changed(&mut self, before: &Record, after: &Record) {
+        if planted!(MoveUnnoticed) {
+            return;
+        }
         let same = before.placed == after.placed;
-        if same && Description::of(before) == Description::of(after) || planted!(MoveUnnoticed) {
+        if same && Description::of(before) == Description::of(after) {
             return;
         }
         for role in after.roles.keys() {
@@ -273,8 +270,7 @@ impl Engine {
 
     fn change_registrations(&mut self, before: &Record, after: &Record) {
         let roles = before.roles.keys();
-        let dropped =
-            roles.filter(|role| !after.roles.contains_key(*role) && !planted!(DroppedRoleKept));
+        let dropped = roles.filter(|role| !after.roles.contains_key(*role));
         self.replace_registrations(before.identity.id, dropped.cloned().collect(), Some(after));
     }
 

@@ -126,7 +126,12 @@ impl Engine {
         if !self.cx.lifecycle.draining || self.cx.lifecycle.drained {
             return;
         }
-        if self.awaits_nothing() || planted!(DrainedEarly) {
+        if planted!(DrainedEarly) {
+            self.cx.lifecycle.drained = true;
+            self.cx.event(Event::Drained);
+            return;
+        }
+        if self.awaits_nothing() {
             self.cx.lifecycle.drained = true;
             self.cx.event(Event::Drained);
         }

@@ -17,7 +17,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::canary::planted;
 use crate::flow::KnownDestSet;
 use crate::flow::timer::{AntiEntropyTimer, Pace};
 use crate::wire::batch::BATCH_OVERHEAD_BYTES;
@@ -238,7 +237,7 @@ impl Retained {
     fn first_to_send(&self, now: Time, node: NodeId, epoch: Epoch, first: u64) -> u64 {
         match self.sent.get(&node) {
             Some(&(incarnation, upto, at)) if incarnation == epoch => {
-                let in_flight = now < at + RESEND_AFTER || planted!(PullAnsweredOnce);
+                let in_flight = now < at + RESEND_AFTER;
                 if in_flight {
                     first.max(upto + 1)
                 } else {

@@ -104,8 +104,7 @@ struct Report {
 
 impl Report {
     fn holds(&self, pending: &Pending) -> bool {
-        let counts = self.claim.from <= pending.first || planted!(HolderOfAnotherIncarnation);
-        counts && pending.last <= self.held
+        self.claim.from <= pending.first && pending.last <= self.held
     }
 
     fn knows(&self, pending: &Pending) -> bool {
@@ -353,7 +352,10 @@ impl Safety {
     }
 
     fn is_safe(&self, pending: &Pending) -> bool {
-        self.holders_of(pending) + usize::from(planted!(SafeOneShort)) >= self.k
+        if planted!(SafeOneShort) && self.holders_of(pending) + 1 == self.k {
+            return true;
+        }
+        self.holders_of(pending) >= self.k
             || self.reports.iter().any(|(&node, report)| {
                 // A node's claim does not cover messages that were sent while it was evicted.
                 let member = pending.set.member(node);
@@ -381,7 +383,7 @@ impl Safety {
 
     fn is_deliverable(&self, pending: &Pending, others: &impl PeerView) -> bool {
         let members = &pending.set.members;
-        if !self.is_small_set(&pending.set) || planted!(SafetyUnknown) {
+        if !self.is_small_set(&pending.set) {
             return true;
         }
         let knows = |member: &&DestMember| {
@@ -400,7 +402,7 @@ impl Safety {
     /// A member's report, if it comes from the incarnation that `member` names.
     fn report_of(&self, member: &DestMember) -> Option<&Report> {
         let report = self.reports.get(&member.node);
-        report.filter(|report| report.epoch == member.epoch || planted!(HolderOfAnotherIncarnation))
+        report.filter(|report| report.epoch == member.epoch)
     }
 
     fn holds(&self, member: &DestMember, pending: &Pending) -> bool {
@@ -512,7 +514,7 @@ impl Safety {
         let mut members = pending.set.members.iter();
         let patient = now < since + gap_after
             || (now < since + forget_after && members.any(|m| silent(m) || may_get_it(m)));
-        (!patient || planted!(HopelessAtOnce)).then_some(last)
+        (!patient).then_some(last)
     }
 
     /// Whether two consecutive batches have the same destination set and wait for the same condition.

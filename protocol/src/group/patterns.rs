@@ -83,12 +83,10 @@ impl Group {
     pub(crate) fn inboxes_for(&self, role: &RoleName) -> Vec<InboxId> {
         let patterns = role.patterns_in(&self.roles).map(|(_, own)| own);
         let all = self.roles.get(&role.base()).into_iter().chain(patterns);
-        let most = if planted!(SecondInboxSkipped) {
-            1
-        } else {
-            usize::MAX
-        };
-        all.map(|own| own.inbox).take(most).collect()
+        if planted!(SecondInboxSkipped) {
+            return all.map(|own| own.inbox).take(1).collect();
+        }
+        all.map(|own| own.inbox).collect()
     }
 }
 

@@ -351,10 +351,12 @@ impl LinkLayer<'_> {
             {
                 self.links.dial_soon(node);
             }
+            if planted!(IndirectLinkKept) {
+                continue;
+            }
             if self.links.is_long_idle(now, node, self.limits.link_idle)
                 && is_sound
                 && !has_pending_acks(node)
-                && !planted!(IndirectLinkKept)
             {
                 self.ask_to_close(now, node);
             }

@@ -142,9 +142,11 @@ impl Links {
 
     /// Schedules a dial after a link was lost, sooner if the link had stayed up for a while.
     pub(super) fn redial(&mut self, node: NodeId, now: Time, rng: &mut ChaCha8Rng) {
+        if planted!(RedialForgotten) {
+            return;
+        }
         if let Some(peer) = self.by_node.get_mut(&node)
             && peer.dial.addr.is_some()
-            && !planted!(RedialForgotten)
         {
             if peer
                 .linked_at

@@ -8,7 +8,6 @@ use rolecast_membership::{
 };
 
 use crate::api::{CloseReason, Event, LinkId, Output, StreamKind};
-use crate::canary::planted;
 use crate::context::Notice;
 use crate::link::connection::Path;
 use crate::link::route::{Carrier, InboundRoute};
@@ -137,9 +136,7 @@ impl LinkLayer<'_> {
     }
 
     pub(crate) fn on_written(&mut self, link: LinkId, stream_kind: StreamKind, bytes: usize) {
-        if let Some(node) = self.links.on_written(link, stream_kind, bytes)
-            && !planted!(PumpForgotten)
-        {
+        if let Some(node) = self.links.on_written(link, stream_kind, bytes) {
             self.links.pump(self.me.epoch, node, self.out);
             self.pump_over(node);
         }

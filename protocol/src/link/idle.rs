@@ -12,7 +12,6 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, Identity, Liveness, NodeId, Time};
 
 use crate::api::{CloseReason, LinkId, Output};
-use crate::canary::planted;
 use crate::link::connection::{Link, Path};
 use crate::link::dialling::Dial;
 use crate::link::route::Carrier;
@@ -227,11 +226,7 @@ impl Links {
             ..Dial::default()
         };
         self.by_link.remove(&id);
-        if planted!(IdleLinkTakenForDeath) {
-            peer.unlinked_since = Some(now);
-        } else {
-            self.awake_peers.remove(&node);
-        }
+        self.awake_peers.remove(&node);
         Some(id)
     }
 
@@ -294,9 +289,6 @@ impl Links {
         else {
             return;
         };
-        if planted!(IdleLinkNotWoken) {
-            return;
-        }
         closed.reopening = Some(now);
         if for_messages {
             let soon = now.since(closed.since) < EARLY_REOPEN;

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 
 use crate::api::{LinkId, Output, StreamKind};
-use crate::canary::planted;
 use crate::link::connection::{Link, Path};
 use crate::link::stream::StreamName;
 use crate::link::{Incoming, Links, Peer, Trial};
@@ -221,10 +220,7 @@ impl InboundRoute {
         frame: &RouteFrame,
     ) -> RouteOrder {
         let which = (head.incarnation, frame.route);
-        let is_old = |route: &InboundRoute| {
-            route.which() >= which || planted!(RouteTakenForOld) && route.number >= frame.route
-        };
-        if let Some(route) = heard.as_mut().filter(|route| is_old(route)) {
+        if let Some(route) = heard.as_mut().filter(|route| route.which() >= which) {
             return match route.which() == which {
                 true => route.count(now, frame),
                 false => RouteOrder::Stale,
@@ -671,18 +667,6 @@ impl Links {
         let trial = peer.trial.take_if(|trial| trial.hello.is_some())?;
         let mut link = Link::new(Path::Direct(trial.id));
         link.hello = trial.hello;
-        if planted!(SwitchNotResumed)
-            && let Some(before) = &mut peer.link
-        {
-            for (stream, before) in link
-                .send_state()
-                .streams
-                .iter_mut()
-                .zip(&before.send_state().streams)
-            {
-                stream.sending = before.sending;
-            }
-        }
         peer.link = Some(link);
         peer.linked_at = Some(trial.since);
         peer.unlinked_since = None;

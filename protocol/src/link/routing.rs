@@ -18,7 +18,6 @@ use bytes::Bytes;
 use rolecast_membership::{Identity, Input as MembershipInput, Liveness, NodeId, Time};
 
 use crate::api::StreamKind;
-use crate::canary::planted;
 use crate::context::Notice;
 use crate::group::is_over;
 use crate::link::route::{Carrier, Envelope, InboundRoute, ROUTE_TIMEOUT, RelayError, RouteOrder};
@@ -154,9 +153,6 @@ impl Routes<'_> {
         }
         hops.push(me);
         hops.reverse();
-        if planted!(RouteWithLoop) && hops.len() <= HOPS_MAX {
-            hops.insert(1, to);
-        }
         Some(hops)
     }
 }
@@ -222,8 +218,6 @@ impl LinkLayer<'_> {
         let Some(next) = head.next() else {
             return Ok(self.on_relay_at_destination(now, &head, body));
         };
-        let routed =
-            planted!(RelayDelivers).then(|| self.on_relay_at_destination(now, &head, body));
         let body = match self.membership.may(peer).is_guest() {
             true => self.confine(peer, &head.what, body),
             false => Some(body.clone()),
@@ -231,7 +225,7 @@ impl LinkLayer<'_> {
         if let Some(body) = body {
             self.relay_to_next_hop(head, next, body);
         }
-        Ok(routed.flatten())
+        Ok(None)
     }
 
     /// Strips what a guest says about other members, since the destination may be of a release that would believe it.
@@ -628,9 +622,7 @@ impl LinkLayer<'_> {
             return;
         }
         for node in self.links.passed_trials(now) {
-            if !planted!(LinkNeverTakenBack) {
-                self.switch_to_trial_link(now, node);
-            }
+            self.switch_to_trial_link(now, node);
         }
         self.give_up_routes(now);
         self.route_around_dead_links(now);

@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use rolecast_membership::{Epoch, NodeId, Time};
 
 use crate::api::{FlowId, Origin};
-use crate::canary::planted;
 use crate::context::Notice;
 use crate::link::route::Carrier;
 use crate::link::stream::{Cargo, OutFrame, Stream, StreamName};
@@ -108,9 +107,7 @@ impl Session {
 
     /// Whether the peer knows this version of a destination set, or is about to.
     pub(crate) fn knows_set(&self, key: FlowKey, version: u32) -> bool {
-        let flow = (key, 0)..=(key, u32::MAX);
         self.announced.contains(&(key, version))
-            || planted!(DestSetAnnouncedOnce) && self.announced.range(flow).next().is_some()
     }
 
     /// Records that this version of a destination set is announced to the peer.
@@ -388,9 +385,7 @@ impl LinkLayer<'_> {
         let session = peer.and_then(|peer| peer.session.as_mut());
         let released = session.map(|session| session.release_forwarded());
         for (key, upto) in released.unwrap_or_default() {
-            if !planted!(RelaysNotReleased) {
-                self.notify(Notice::Released { key, upto });
-            }
+            self.notify(Notice::Released { key, upto });
         }
     }
 

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use rolecast_membership::Time;
 
 use crate::api::{CallId, FlowId, StreamKind};
-use crate::canary::planted;
 use crate::wire::{DataHead, FlowKey, WireAnswer, encode_head};
 
 /// The streams of a session. Each has its own frame numbers, and its own transport stream on every link.
@@ -244,27 +243,8 @@ impl Stream {
     }
 
     fn rewind_queue(&mut self) -> u64 {
-        #[cfg(feature = "canaries")]
-        if planted!(ResendForgotten) || planted!(ResumeOneLate) {
-            return self.forget_unacknowledged();
-        }
         self.handed_to_link = 0;
         self.queue.front().map_or(self.next, |queued| queued.number)
-    }
-
-    /// Planted bugs: resumes without retransmitting any frame, or without retransmitting the first one.
-    #[cfg(feature = "canaries")]
-    fn forget_unacknowledged(&mut self) -> u64 {
-        let was_handed = |queued: &Queued| queued.number < self.handed;
-        let lost = self.queue.iter().take_while(|queued| was_handed(queued));
-        let forgotten = if planted!(ResumeOneLate) {
-            1
-        } else {
-            usize::MAX
-        };
-        self.handed_to_link = lost.take(forgotten).count();
-        let first = self.queue.get(self.handed_to_link);
-        first.map_or(self.next, |queued| queued.number)
     }
 
     /// Whether the peer can have received this many frames: all of them must have been handed to a link.
@@ -274,7 +254,6 @@ impl Stream {
 
     /// Records that the peer has received this many frames. Returns the cargo of the frames that this acknowledges for the first time.
     pub(crate) fn acknowledge(&mut self, received: u64) -> Vec<Cargo> {
-        let received = received.saturating_add(u64::from(planted!(SessionAckOneFar)));
         let upto = received.min(self.handed - 1);
         let mut arrived = Vec::new();
         let has = |queued: &Queued| queued.number + queued.count - 1 <= upto;
@@ -293,12 +272,12 @@ impl Stream {
 
     /// Whether the next frame does not directly follow the last one that was handed to the current link.
     pub(super) fn needs_resume(&self) -> bool {
-        self.needs_resume && !planted!(JumpUntold)
+        self.needs_resume
     }
 
     /// Replaces a frame with a no-op if it was never handed to a link. Returns whether it did.
     pub(crate) fn withdraw(&mut self, number: u64) -> bool {
-        if number < self.handed && !planted!(WithdrawnTooLate) {
+        if number < self.handed {
             return false;
         }
         let found = self
@@ -363,9 +342,7 @@ impl Stream {
                     Cargo::Own {
                         announces: true, ..
                     } => false,
-                    Cargo::Own { flow, upto, .. } => {
-                        upto <= acknowledged(flow) || planted!(OwnBatchesDropped)
-                    }
+                    Cargo::Own { flow, upto, .. } => upto <= acknowledged(flow),
                     Cargo::Plain | Cargo::Call(_) => false,
                 };
                 if let Cargo::Set { key, .. } = queued.frame.cargo {

@@ -124,7 +124,7 @@ impl Ordering {
             .iter()
             .filter(|&&(dep, upto)| !self.is_satisfied(cx, sender, receiver, dep, upto));
         let missing: Vec<(FlowKey, u64)> = missing.take(MISSING_MAX).copied().collect();
-        if !missing.is_empty() && !planted!(DependenciesIgnored) {
+        if !missing.is_empty() {
             self.causality.blocked.insert(key, last);
             // Pull many dependencies at once, since each may be unknown to all members and take a timeout to give up.
             let mut helpers = Helpers {
@@ -268,7 +268,7 @@ impl Ordering {
         let strange = strange.map_or(0, |strange| strange.last);
         let first = strange.max(self.given_up_unknown(key)) + 1;
         raise(&mut self.causality.given_up, key, upto);
-        if first <= upto && !planted!(GapUnreported) {
+        if first <= upto {
             let gap = Gap::Range {
                 origin: Origin {
                     node: key.origin,
@@ -358,7 +358,10 @@ pub(crate) fn next_dependencies(
     receiver: &Receiver,
     id: FlowId,
 ) -> Vec<Dep> {
-    if sender.flows[&id].mode.order != Order::Causal || planted!(DependenciesForgotten) {
+    if sender.flows[&id].mode.order != Order::Causal {
+        return Vec::new();
+    }
+    if planted!(DependenciesForgotten) {
         return Vec::new();
     }
     let mut given = delivered_vector(cx, sender, receiver, id);

@@ -10,7 +10,6 @@ use rolecast_membership::{Epoch, Membership, NodeId, Record, RoleName, Time};
 use crate::api::config::Limits;
 use crate::api::mode::Order;
 use crate::api::{Delivery, Event, FlowId, Gap, Origin, Seq};
-use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::safety::{PeerView, Safety};
 use crate::group::is_over;
@@ -385,9 +384,7 @@ fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
         first: Seq(first),
         last: Seq(last),
     };
-    if !planted!(GapUnreported) {
-        cx.deliver_to(&inbox, Delivery::Gap(gap));
-    }
+    cx.deliver_to(&inbox, Delivery::Gap(gap));
     for large in larges {
         cx.deliver_to(&inbox, Delivery::Unannounced { origin, large });
     }

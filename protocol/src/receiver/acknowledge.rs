@@ -97,11 +97,7 @@ impl FlowIn {
             false => self.untaken.first(),
         };
         // In an unordered flow, messages beyond a hole may have been delivered.
-        let furthest = self.early.last_upto(u64::MAX);
-        let complete = match furthest.filter(|_| planted!(AckOverHole)) {
-            Some((_, early)) if self.delivers_early() => early.last,
-            _ => self.marks.watermark,
-        };
+        let complete = self.marks.watermark;
         first.map_or(complete, |first| complete.min(first - 1))
     }
 
@@ -336,9 +332,6 @@ impl Receiver {
             flow: FlowId(u32::MAX),
         };
         let mut acks = Vec::new();
-        if planted!(AckNotRepeated) {
-            return;
-        }
         let flows = self.flows.range_mut(first..=last).map(|(_, flow)| flow);
         for flow in flows.filter(|flow| flow.own_epoch() == cx.me.epoch) {
             acks.push(flow.acknowledgement());

@@ -17,8 +17,7 @@ use crate::wire::{Dep, FlowKey, SEQ_MAX};
 impl FlowIn {
     /// Whether the batch `first..=last` was already received or given up.
     pub(super) fn is_duplicate(&self, first: u64, last: u64) -> bool {
-        let seen = self.held() + u64::from(planted!(DuplicateTooFar));
-        last <= seen || self.early.contains(first)
+        last <= self.held() || self.early.contains(first)
     }
 
     /// Resolves a batch's dependencies to flow keys, using this version of the destination set.
@@ -114,7 +113,10 @@ impl FlowIn {
             }
             let skip = u32::try_from(self.marks.watermark + 1 - first).unwrap_or(u32::MAX);
             let first = self.marks.watermark + 1;
-            self.marks.watermark = last - u64::from(planted!(WatermarkBehind));
+            self.marks.watermark = last;
+            if planted!(WatermarkBehind) {
+                self.marks.watermark -= 1;
+            }
             match &mut self.safety {
                 Some(safety) => safety.done(last),
                 None => self.missing_since = None,
@@ -156,9 +158,6 @@ impl FlowIn {
     fn pop_early(&mut self) -> Option<Ready> {
         let first = self.just_arrived.take()?;
         let (last, batch) = self.early.take_batch(first)?;
-        if planted!(EarlyForgotten) {
-            self.early.remove(first);
-        }
         Some(Ready {
             first,
             last,
@@ -225,10 +224,7 @@ impl FlowIn {
         if upto < first {
             return None;
         }
-        // The planted bug spares ranges that other members gave up: those would be given up in an endless loop.
-        if !planted!(GapNotKept) || self.is_given_up_by_others() {
-            self.marks.watermark = upto;
-        }
+        self.marks.watermark = upto;
         self.missing_since = None;
         if let Some(safety) = &mut self.safety {
             safety.give_up(upto);

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-#[cfg(feature = "canaries")]
-use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::api::{Delivery, Origin, Seq, Ticket, TicketKind};
@@ -76,42 +74,6 @@ impl Receiver {
                 None => cx.refuse_requests(origin, &batch),
             }
             self.ack_later(now, key);
-        }
-    }
-
-    /// Delivers a batch that was delivered before.
-    #[cfg(feature = "canaries")]
-    pub(super) fn deliver_duplicate(
-        &self,
-        cx: &mut Context,
-        key: FlowKey,
-        first: u64,
-        count: u32,
-        body: Bytes,
-    ) {
-        let inbox = self.flows.get(&key).and_then(|flow| flow.inbox());
-        if let (Some(inbox), Some(batch)) = (inbox, crate::wire::batch::Batch::parse(count, body)) {
-            let upto = first + u64::from(count) - 1;
-            let ticket = Ticket {
-                kind: TicketKind::Flow {
-                    key,
-                    upto,
-                    bytes: 0,
-                },
-            };
-            let origin = Origin {
-                node: key.origin,
-                epoch: key.epoch,
-            };
-            let first = Seq(first);
-            let delivery = Delivery::Messages {
-                origin,
-                flow: key.flow,
-                first,
-                batch,
-                ticket,
-            };
-            cx.deliver_to(&inbox, delivery);
         }
     }
 

@@ -8,7 +8,6 @@ use rolecast_membership::{Registration, Time};
 
 use crate::api::mode::Order;
 use crate::api::{FlowId, LargeEnd, Origin};
-use crate::canary::planted;
 use crate::context::{Context, Notice};
 use crate::link::session::Recipient;
 use crate::link::stream::Cargo;
@@ -128,9 +127,6 @@ impl FlowIn {
 impl Receiver {
     /// Ends an incoming large payload whose origin evicted this node because its program read too slowly.
     pub(super) fn on_evicted_from_large(&mut self, cx: &mut Context, key: FlowKey) {
-        if planted!(LargeLagUntold) {
-            return;
-        }
         self.end_incoming(cx, key, LargeEnd::Lagged);
     }
 

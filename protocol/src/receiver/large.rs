@@ -343,7 +343,7 @@ impl Receiver {
     /// They have no reader, so without this they would never be taken, and the origin would wait for them.
     pub(super) fn on_past_message(&mut self, cx: &mut Context, parent: FlowKey, body: &Bytes) {
         let note = Batch::parse(1, body.clone()).and_then(|batch| batch.as_note().copied());
-        let Some(Note::Large { flow, .. }) = note.filter(|_| !planted!(LargeOrphanKept)) else {
+        let Some(Note::Large { flow, .. }) = note else {
             return;
         };
         let key = FlowKey { flow, ..parent };
@@ -545,13 +545,10 @@ impl Receiver {
 
     /// Tells the reader that the rest of the payload will never arrive.
     pub(crate) fn cut_short(&mut self, cx: &mut Context, key: FlowKey) {
-        let end = match planted!(LargeCutIsComplete) {
-            true => LargeEnd::Complete,
-            false => LargeEnd::CutShort,
-        };
-        if !planted!(LargeCutUnreported) {
-            self.end_incoming(cx, key, end);
+        if planted!(LargeCutUnreported) {
+            return;
         }
+        self.end_incoming(cx, key, LargeEnd::CutShort);
     }
 
     /// Forgets the large payloads that are over and that no member has asked about for a while.

@@ -64,7 +64,7 @@ impl FlowIn {
             return self.evicted_gives_up_at(gap_after);
         };
         let since = self.missing_since?.max(dead_since);
-        if self.is_given_up_by_others() || planted!(GivenUpTooSoon) {
+        if self.is_given_up_by_others() {
             return Some(since);
         }
         Some(since + gap_after)
@@ -169,10 +169,11 @@ impl Receiver {
     pub(crate) fn report_missed(&self, cx: &mut Context, key: FlowKey, missed: Option<(u64, u64)>) {
         let inbox = self.flows.get(&key).and_then(FlowIn::inbox);
         if let (Some((first, last)), Some(inbox)) = (missed, inbox) {
-            let loss = self.loss(key, first, last + u64::from(planted!(GapTooLong)));
-            if !planted!(GapUnreported) {
-                cx.deliver_to(&inbox, loss);
+            if planted!(GapTooLong) {
+                cx.deliver_to(&inbox, self.loss(key, first, last + 1));
+                return;
             }
+            cx.deliver_to(&inbox, self.loss(key, first, last));
         }
     }
 

@@ -5,8 +5,6 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::mode::Mode;
 use crate::api::{FlowId, Origin};
-#[cfg(feature = "canaries")]
-use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::KnownDestSet;
 use crate::flow::dissemination::{self, Audience};
@@ -463,10 +461,6 @@ impl Receiver {
         if flow.is_duplicate(first, last) {
             if count == 1 && last <= flow.watermark() && !key.flow.is_large() {
                 self.on_past_message(cx, key, &body.bytes);
-            }
-            #[cfg(feature = "canaries")]
-            if planted!(DuplicateDelivered) {
-                self.deliver_duplicate(cx, key, first, count, body.bytes.clone());
             }
             return Ok(Acceptance::Ignored);
         }

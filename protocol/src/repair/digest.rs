@@ -16,7 +16,6 @@ use std::time::Duration;
 use rand::seq::SliceRandom;
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::canary::planted;
 use crate::context::Context;
 use crate::due::Due;
 use crate::flow::dissemination;
@@ -94,9 +93,6 @@ impl Repair {
         key: FlowKey,
         batch: RetainedBatch,
     ) {
-        if planted!(NotRetained) {
-            return;
-        }
         let window = cx.limits.flow_window_bytes + cx.limits.batch_bytes_max();
         let bytes_max = RETAINED_WINDOWS * window;
         if let Some(flow) = receiver.flows.get_mut(&key) {
@@ -158,9 +154,6 @@ impl Repair {
             if let Some(timer) = timer_mut(cx, sender, receiver, key) {
                 self.digests.reschedule(key, timer);
             }
-        }
-        if planted!(DigestsSilent) {
-            return;
         }
         digests.sort_by_key(|&(node, _)| node);
         cx.send_digests(&digests);
@@ -344,7 +337,6 @@ fn raise_stability(cx: &Context, receiver: &mut Receiver, key: FlowKey) {
     let Some(flow) = receiver.flows.get(&key) else {
         return;
     };
-    let one_high = u64::from(planted!(WatermarkOneHigh));
     let behind_holes = flow.ranges_beyond_holes();
     // If there are more holes than a digest has SACK ranges, only the origin knows whether members have the messages beyond all of them.
     let reported = behind_holes.as_ref().and_then(|behind| behind.last());
@@ -354,8 +346,7 @@ fn raise_stability(cx: &Context, receiver: &mut Receiver, key: FlowKey) {
     for member in other_members(cx, receiver, key) {
         let reported = flow.known_to_have(member.node, member.epoch);
         let mut reported = reported.max(member.start - 1);
-        let counts = reported > 0 || !planted!(WatermarkOfSome);
-        if reported < agreed && counts {
+        if reported < agreed {
             agreed = reported;
         }
         if let Some(behind) = &behind_holes
@@ -363,15 +354,16 @@ fn raise_stability(cx: &Context, receiver: &mut Receiver, key: FlowKey) {
         {
             reported = upto;
         }
-        if reported < stability && counts && !cx.is_over(member.node, member.epoch) {
+        if reported < stability && !cx.is_over(member.node, member.epoch) {
             stability = reported;
         }
         // `agreed` never exceeds `stability`, so neither watermark can rise.
-        if stability + one_high <= flow.retained.agreed() {
+        if stability <= flow.retained.agreed() {
             return;
         }
     }
-    let [stability, agreed] = [stability, agreed].map(|stability| upto.min(stability + one_high));
+    let stability = stability.min(upto);
+    let agreed = agreed.min(upto);
     if let Some(flow) = receiver.flows.get_mut(&key) {
         flow.retained.raise_agreed(agreed);
         flow.retained.raise_stability(stability);

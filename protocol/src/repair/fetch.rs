@@ -10,7 +10,6 @@ use rolecast_membership::{Epoch, NodeId, Time};
 
 use crate::api::Origin;
 use crate::api::mode::Order;
-use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::dissemination::{self, Interest};
 use crate::flow::retained::PullAnswer;
@@ -222,7 +221,7 @@ impl Repair {
         let claim = flow.claim().filter(|_| pull.last <= held);
         let knows_all = claim.is_some_and(|claim| claim.from <= pull.first);
         let known = known.filter(|_| knows_all).map(|known| known.set.clone());
-        if !may_answer || planted!(PullUnanswered) {
+        if !may_answer {
             return;
         }
         let wanted = flow.retained.answer_pull(now, node, epoch, pull, held);
@@ -367,8 +366,7 @@ pub(crate) fn pull(cx: &mut Context, node: NodeId, key: FlowKey, first: u64, las
 }
 
 fn send_pull(cx: &mut Context, node: NodeId, key: FlowKey, first: u64, last: u64, lacks_set: bool) {
-    let first = first + u64::from(planted!(PullOneLate));
-    if planted!(PullForgotten) || first > last {
+    if first > last {
         return;
     }
     let pull = Pull {

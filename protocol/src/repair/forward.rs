@@ -17,8 +17,6 @@ use crate::receiver::{FlowIn, Receiver};
 use crate::repair::Repair;
 use crate::sender::Sender;
 use crate::wire::batch::EncodedBatch;
-#[cfg(feature = "canaries")]
-use crate::wire::encode_head;
 use crate::wire::{DataHead, FlowKey, decode_data};
 
 /// A batch as it arrived from a peer.
@@ -63,10 +61,6 @@ impl Repair {
             return;
         };
         let keeps = flow.is_some_and(FlowIn::keeps);
-        #[cfg(feature = "canaries")]
-        if planted!(StrangersHeard) || planted!(StrangersInvented) {
-            forward_forged(cx, &known, numbers, body);
-        }
         let audience = dissemination::of(known.set.mode).forward_audience();
         let to_forward = (audience != Audience::None).then(|| known.clone());
         if keeps {
@@ -180,8 +174,7 @@ pub(crate) fn forward(
         cx.link_layer().enter_incarnation(member.node, member.epoch);
     }
     let mut awaited_peers = 0;
-    let forgotten = usize::from(planted!(RelayOneShort));
-    for member in targets.iter().skip(forgotten) {
+    for member in &targets {
         let to = Recipient {
             node: member.node,
             epoch: member.epoch,
@@ -212,43 +205,6 @@ pub(crate) fn forward(
     }
     for member in targets {
         sender.bound_session(cx, member.node, cx.limits.session_bytes_max);
-    }
-}
-
-/// Forwards a batch in the name of a node that never existed.
-#[cfg(feature = "canaries")]
-fn forward_forged(cx: &mut Context, known: &KnownDestSet, numbers: &BatchNumbers, body: &Bytes) {
-    if known.set.large.is_some() {
-        return;
-    }
-    let mut set = (*known.set).clone();
-    set.key.origin = NodeId::from_bytes([0x5a; 32]);
-    let &BatchNumbers {
-        version,
-        first,
-        count,
-        stability,
-        ..
-    } = numbers;
-    let (key, deps) = (set.key, Vec::new());
-    let encoded = encode_head(&DataHead::DestSet(set));
-    let head = DataHead::Batch {
-        key,
-        version,
-        first,
-        count,
-        stability,
-        deps,
-    };
-    for member in &known.set.members {
-        let to = Recipient {
-            node: member.node,
-            epoch: member.epoch,
-        };
-        if cx.links.is_linked(member.node) {
-            cx.announce(to, key, version, &encoded);
-            cx.push(to, &head, body.clone(), Cargo::Plain);
-        }
     }
 }
 

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use rolecast_membership::{Identity, NodeId, Time};
 
-use crate::canary::planted;
 use crate::context::{Context, TICK};
 use crate::flow::KnownDestSet;
 use crate::flow::dissemination::{self, ROUND_MAX};
@@ -53,9 +52,6 @@ fn may_arrive_in_time(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowI
 
 /// Whether a live node may still forward the missing messages of a dead origin's flow.
 fn may_arrive(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool {
-    if planted!(GivenUpTooSoon) {
-        return false;
-    }
     if flow.is_kept_by_origin() {
         return false;
     }
@@ -82,7 +78,7 @@ fn may_arrive(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bo
         let out_of_reach =
             cx.links.direct(id).is_none() && !cx.links.get(id).is_some_and(is_as_linked);
         // So may a suspect, whose link may have stalled.
-        let is_suspect = cx.group.membership.is_suspect(id) && !planted!(SuspectNotAwaited);
+        let is_suspect = cx.group.membership.is_suspect(id);
         // Wait for a node that has reported the messages: the answer to a pull may take long even over a working link.
         let unheard = || keeps && is_silent(cx, flow, id);
         id != origin && (out_of_reach || is_suspect || unheard() || flow.is_offered_by(id))
@@ -428,9 +424,6 @@ fn forget_dead_flows(
         if member.is_some_and(|member| member.record.identity.epoch == flow.key.epoch) {
             flow.dead_since = None;
             continue;
-        }
-        if planted!(RetainedGoesWithOrigin) {
-            flow.retained.raise_stability(flow.watermark());
         }
         if *flow.dead_since.get_or_insert(now) + cx.limits.forget_after <= now {
             forgotten.push(flow.key);

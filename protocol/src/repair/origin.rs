@@ -6,7 +6,6 @@
 use rolecast_membership::{NodeId, Time};
 
 use crate::api::FlowId;
-use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::dissemination;
 use crate::link::session::Recipient;
@@ -65,7 +64,7 @@ impl Repair {
         let mut gone = !is_addressed_to;
         let mut wanted = Vec::new();
         if keeps {
-            if !may_answer || planted!(PullUnanswered) {
+            if !may_answer {
                 return;
             }
             // A member that has dropped the role since may still be needed as one of the k holders.
@@ -131,9 +130,6 @@ pub(super) fn put_own_digests_of(
         claim: flow.safety.as_ref().map(|own| own.safety.claim()),
         forwarded_claims: Vec::new(),
     };
-    if planted!(OriginSilent) {
-        return;
-    }
     let targets = targets.into_iter();
     digests.extend(targets.map(|(node, start)| (node, digest.clone().since(start))));
 }

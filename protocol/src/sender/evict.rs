@@ -165,9 +165,10 @@ impl Sender {
         for batch in kept {
             cx.send_retained(Recipient { node, epoch }, key, batch);
         }
-        if !planted!(EvictedUntold) {
-            cx.announce(Recipient { node, epoch }, key, version, &announcement);
+        if planted!(EvictedUntold) {
+            return;
         }
+        cx.announce(Recipient { node, epoch }, key, version, &announcement);
     }
 
     /// Handles a `Rejoin`: an evicted member has taken what it had and asks to be readmitted.
@@ -243,7 +244,7 @@ impl Sender {
     /// In a `KeepLast` flow, lets the members that block it lag; returns whether the flow has room afterwards.
     pub(super) fn let_blockers_lag(&mut self, cx: &mut Context, id: FlowId) -> bool {
         let flow = self.flows.get(&id);
-        if !flow.is_some_and(|flow| flow.keeps_last()) || planted!(KeepLastWaits) {
+        if !flow.is_some_and(|flow| flow.keeps_last()) {
             return false;
         }
         for node in self.blockers(cx, id) {
@@ -320,14 +321,12 @@ impl Sender {
         first: u64,
         last: u64,
     ) {
-        if !planted!(SupersededUntold) {
-            cx.event(Event::Superseded {
-                flow: id,
-                node: to.node,
-                first: Seq(first),
-                last: Seq(last),
-            });
-        }
+        cx.event(Event::Superseded {
+            flow: id,
+            node: to.node,
+            first: Seq(first),
+            last: Seq(last),
+        });
         if to.node != cx.me.id {
             let head = DataHead::LeftOut {
                 flow: id,
@@ -367,10 +366,7 @@ impl Sender {
             stability,
             deps: Vec::new(),
         };
-        let headers = match planted!(KeptWithoutHeaders) {
-            true => String::new(),
-            false => batch.encoded_headers(),
-        };
+        let headers = batch.encoded_headers();
         let (prefix, body) = batch.parts();
         let frame = OutFrame {
             head: [&encode_head_with(&head, &headers)[..], &prefix[..]]

@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use rolecast_membership::{Epoch, NodeId, Record, RoleName};
 
 use crate::api::FlowId;
-use crate::canary::planted;
 use crate::context::Context;
 use crate::link::session::Recipient;
 use crate::sender::kept::Run;
@@ -98,7 +97,6 @@ impl FlowOut {
         wanted: u32,
         bytes_max: usize,
     ) -> Option<(Epoch, VecDeque<Run>)> {
-        let wanted = wanted.saturating_add(u32::from(planted!(ReplayTooLong)));
         let runs = self.history.last(wanted, bytes_max);
         let first = runs.front()?.first;
         let (holder, member) = self.members.active_of_mut(node)?;
@@ -144,9 +142,7 @@ impl Sender {
             cx.announce(Recipient { node, epoch }, key, version, &announcement);
         }
         for run in runs {
-            if !planted!(ReplayUnsent) {
-                self.send_kept(cx, id, Recipient { node, epoch }, version, run);
-            }
+            self.send_kept(cx, id, Recipient { node, epoch }, version, run);
         }
     }
 }
@@ -157,7 +153,7 @@ fn replay_wanted_by(cx: &Context, node: NodeId, role: &RoleName) -> u32 {
     let wanted = |record: &Record| {
         let held = record.oldest_registration(&base)?;
         // A node that moved into the scope after it registered gets no replay: its inbox began elsewhere and may already have these messages.
-        let begins = role.place().registration(record, held) == Some(held) || planted!(MoveReplays);
+        let begins = role.place().registration(record, held) == Some(held);
         let patterns = base.patterns_in(&record.replays);
         let mut asking = record
             .replays

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::api::headers::Headers;
-use crate::canary::planted;
 use crate::wire::batch::{BATCH_BYTES_FULL, Batch, BatchBuilder, SINGLE_BYTES_MIN};
 
 /// The last message of each key, among those sent since the first member began to lag.
@@ -54,9 +53,6 @@ impl KeptLast {
                 true => message.payload,
                 false => Bytes::copy_from_slice(&message.payload),
             };
-            if planted!(FirstKept) && self.by_key.contains_key(&key) {
-                continue;
-            }
             let headers = batch.headers_of(index);
             self.insert(
                 seq,

@@ -11,7 +11,6 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::error::{ChunkError, MulticastError};
 use crate::api::{Delivery, Event, FlowId, LargeEnd, Origin, Seq};
-use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::dissemination;
 use crate::group::patterns::Outlet;
@@ -150,9 +149,7 @@ impl Sender {
         // Members evicted from the parent flow do not get the announcement.
         holders.retain(|holder| !self.flows[&parent].is_evicted(holder));
         let mut flow = FlowOut::new(id, role, mode, cx.me.id, cx.me.epoch);
-        if !planted!(LargeNeverEvicts) {
-            flow.set_slow_policy(slow);
-        }
+        flow.set_slow_policy(slow);
         flow.set_holders(&holders);
         let oldest = self.oldest_large(cx).unwrap_or(id);
         flow.large = Some(Outgoing {
@@ -232,9 +229,6 @@ impl Sender {
         // The `End` note has no ticket, so acknowledge it here if the local program has already taken every chunk.
         let taken = self.flows[&id].acknowledged_by(cx.me.id);
         self.on_own_taken(cx, id, taken);
-        if planted!(LargeOverEarly) {
-            self.end_large_flow(cx, id);
-        }
         self.settle_flow(cx, id);
         Ok(())
     }

@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
-use crate::canary::planted;
 use crate::group::Holder;
 use crate::wire::dest_set::{UNDELIVERED_MAX, Undelivered};
 
@@ -109,7 +108,7 @@ impl Progress {
     pub(super) fn holds_window(&self) -> bool {
         match self.state {
             State::Active => true,
-            State::Evicted { .. } | State::Lagging { .. } => planted!(EvictedStillHoldsWindow),
+            State::Evicted { .. } | State::Lagging { .. } => false,
             State::Leaving { upto, .. } => self.acked < upto,
         }
     }

@@ -176,7 +176,7 @@ impl Sender {
                 },
             };
         }
-        if dissemination::origin_keeps(flow.mode) && !planted!(OriginKeepsNothing) {
+        if dissemination::origin_keeps(flow.mode) {
             flow.keep(now, key, first, last, head.clone(), body.clone());
         }
         // Every member gets the chunks of a large payload, so it needs the announcement even if it has given that up.
@@ -241,6 +241,9 @@ impl Sender {
         let Some(flow) = self.flows.get(&id) else {
             return false;
         };
+        if planted!(WindowIgnored) {
+            return true;
+        }
         let max = cx.limits.session_bytes_max;
         let is_full = |node| {
             let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
@@ -248,9 +251,8 @@ impl Sender {
         };
         let members = flow.members().map(|(node, _)| node);
         let full: Vec<NodeId> = members.filter(|&node| is_full(node)).collect();
-        let has_room = flow.has_room(window) || planted!(WindowIgnored);
         let stream = StreamName::of_flow(id);
-        if has_room
+        if flow.has_room(window)
             && full
                 .into_iter()
                 .all(|node| self.session_has_room(cx, node, stream))
@@ -267,12 +269,7 @@ impl Sender {
         let members = members.flat_map(|flow| flow.members());
         let windows = members.filter_map(|(node, _)| cx.links.get(node)?.window_bytes);
         let window = windows.chain([cx.limits.flow_window_bytes]).min();
-        let window = window.expect("there is one at least");
-        let keeps_last = self.flows.get(&id).is_some_and(FlowOut::keeps_last);
-        match planted!(LagsTooSoon) && keeps_last {
-            true => window / 2,
-            false => window,
-        }
+        window.expect("there is one at least")
     }
 
     /// The member that blocks a flow: the one with the fullest session if that exceeds the limit, otherwise the one with the lowest acknowledgement.
@@ -310,9 +307,6 @@ impl Sender {
         last: u64,
         batch: Batch,
     ) {
-        if planted!(OwnDeliveryForgotten) {
-            return;
-        }
         let role = &self.flows[&id].role;
         let Some(inbox) = cx.group.outlet(role) else {
             return;
@@ -420,9 +414,6 @@ impl Sender {
 
     /// Restarts every flow in this node's current incarnation.
     pub(crate) fn renew_flows(&mut self, cx: &mut Context) {
-        if planted!(RenewalKeepsFlows) {
-            return;
-        }
         for id in self.flows.keys().copied().collect::<Vec<_>>() {
             let (me, epoch) = (cx.me.id, cx.me.epoch);
             let flow = self.flows.get_mut(&id).expect("it is there");
@@ -451,7 +442,7 @@ impl Sender {
         let key = cx.own_key(id);
         let flow = self.flows.get_mut(&id).expect("it is open");
         let members_with_undelivered = flow.members_with_undelivered();
-        if members_with_undelivered.is_empty() || planted!(UndeliveredUnannounced) {
+        if members_with_undelivered.is_empty() {
             return;
         }
         let (version, announcement) = flow.announcement(key);
@@ -540,9 +531,7 @@ impl Sender {
             let flow = self.flows.get_mut(&id).expect("it was just found");
             flow.refused = false;
             flow.stop_eviction_timer();
-            if !planted!(WritableForgotten) {
-                cx.event(Event::Writable(id));
-            }
+            cx.event(Event::Writable(id));
         }
     }
 

@@ -54,11 +54,10 @@ impl FlowOut {
         if self.eviction.at.is_some() {
             return None;
         }
-        let after = match planted!(EvictedTooSoon) {
-            true => after / 2,
-            false => after,
-        };
         self.eviction.at = Some(now + after);
+        if planted!(EvictedTooSoon) {
+            self.eviction.at = Some(now + after / 2);
+        }
         self.eviction.at
     }
 

@@ -8,7 +8,6 @@
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::FlowId;
-use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::dissemination;
 use crate::flow::timer::CLOSE_AFTER;
@@ -57,11 +56,7 @@ impl FlowOut {
         // In a k-safe flow only acknowledgements count: a member that waits for safety needs digests from the members that retain the message.
         let counts = self.safety.is_none();
         let held = self.members.active().map(|(_, m)| m.held.max(m.acked));
-        let held = match planted!(WatermarkOfFastest) {
-            true => held.max(),
-            false => held.min(),
-        };
-        let held = held.filter(|_| counts);
+        let held = held.min().filter(|_| counts);
         held.map_or(self.settled, |held| held.max(self.settled))
     }
 

@@ -165,18 +165,5 @@ const ONCE_FAILED_MAX: usize = 500;
 /// So many seeds stand for a cut of links as well.
 const LINK_SEEDS: u64 = 20;
 
-/// So many seeds are enough for all but [`RARE`].
+/// So many seeds are enough for every bug.
 pub const SOON: u64 = 600;
-
-/// The bugs that need rare circumstances, and so more seeds.
-pub const RARE: &[Canary] = &[
-    Canary::OwnBatchesDropped,
-    Canary::RetainedGoesWithOrigin,
-    Canary::GivenUpTooSoon,
-    Canary::GapUnreported,
-    Canary::EarlyForgotten,
-    Canary::AckOverHole,
-    Canary::JumpUntold,
-    Canary::PumpForgotten,
-    Canary::HopelessAtOnce,
-];

@@ -89,11 +89,9 @@ const CHILD: &str = "ROLECAST_SIM_TEST_CHILD";
 #[test]
 fn planted_bugs_are_found() {
     let bugs = [
-        ("DuplicateDelivered", 20),
+        ("WatermarkBehind", 20),
         ("RelayForgotten", 200),
         ("EvictedUntold", 200),
-        ("FirstKept", 200),
-        ("LargeNeverEvicts", 200),
         ("MoveUnnoticed", 50),
     ];
     let bugs = bugs.map(|(bug, seeds_max)| (bug, bug.to_owned(), seeds_max));

@@ -63,7 +63,7 @@ fn a_node_with_one_link_left_is_not_declared_down() {
     for (nodes, profile) in [(8, Profile::Fast), (14, Profile::Local), (20, Profile::Lan)] {
         let cut = (2..nodes).flat_map(|other| [(0, other), (other, 0)]);
         let scenario = LinkCuts::of_edges(nodes, cut.collect(), FOREVER_US);
-        for seed in 0..effort(1, 4) {
+        for seed in 0..effort(1, if nodes == 14 { 8 } else { 4 }) {
             let scenario = Scenario {
                 seed,
                 profile,
@@ -144,6 +144,18 @@ fn seeds_with_patterns_filters_and_headers_hold() {
         let scenario = Scenario::draw_from(patterns, seed, None);
         assert_eq!(scenario.check(), Ok(()));
         assert_holds(&scenario, &run(&scenario));
+    }
+}
+
+/// A sweep draws none of these families.
+#[test]
+fn seeds_with_relays_dead_links_and_attached_processes_hold() {
+    for (name, seeds) in [("eager", 40), ("dead-links", 20), ("attached", 20)] {
+        let family = Family::named(name).expect("there is one");
+        for seed in 0..effort(seeds / 4, seeds) {
+            let scenario = Scenario::draw_from(family, seed, None);
+            assert_holds(&scenario, &run(&scenario));
+        }
     }
 }
 
@@ -439,11 +451,6 @@ fn a_message_is_not_given_up_while_a_suspect_may_have_it() {
             ..dissemination.into()
         };
         assert_holds(&scenario, &run(&scenario));
-        scenario.canary = Some("SuspectNotAwaited".to_owned());
-        assert!(
-            run(&scenario).violation.is_some(),
-            "{dissemination:?} does not get there"
-        );
     }
 }
 

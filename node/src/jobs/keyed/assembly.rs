@@ -16,7 +16,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Limits;
-use rolecast_queue::canary::{Canary, is_planted};
 use rolecast_queue::{DispatchQuery, DispatchReply, JobKey, Released, RunId};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep;
@@ -358,7 +357,7 @@ impl Assembly {
         let participant = state.participants.get(&submission);
         let has_parts = participant
             .is_some_and(|participant| participant.contribution != Contribution::Nothing);
-        self.lose_if(state, has_parts && !is_planted(Canary::WithdrawnCounts));
+        self.lose_if(state, has_parts);
     }
 
     /// Abandons the run if `is_lost`, unless it is about to end.
@@ -446,11 +445,10 @@ impl Assembly {
         let Some(chunks) = chunks else {
             return;
         };
-        participant.contribution =
-            match participant.is_conditional && !is_planted(Canary::WithdrawnCounts) {
-                true => Contribution::ConditionalParts,
-                false => Contribution::Parts,
-            };
+        participant.contribution = match participant.is_conditional {
+            true => Contribution::ConditionalParts,
+            false => Contribution::Parts,
+        };
         // The client has abandoned its earlier parts that the program has not read. One with a name is whole, and has been counted.
         let before = state.parts.len() as u64;
         state

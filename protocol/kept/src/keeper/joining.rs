@@ -14,7 +14,6 @@ use rand::RngExt as _;
 use rolecast_quorum::{LogIndex, Term};
 
 use super::{Keeper, Phase};
-use crate::canary::planted;
 use crate::peer::{Report, Standing, incarnation_of};
 use crate::query::{Recovery, Reply, Trouble};
 use crate::store::{Group, Membership};
@@ -115,7 +114,7 @@ impl Keeper {
         let terms = reports.map(|(_, it)| it.marks.terms.term);
         let highest = terms.filter(|term| self.is_possible(*term)).max();
         let may_write = matches!(own.standing, Standing::Voter | Standing::Learner);
-        if may_write && own.group.is_some() && !planted!(PromiseNotAdopted) {
+        if may_write && own.group.is_some() {
             self.store.terms.term = highest.unwrap_or_default();
         }
     }
@@ -123,10 +122,6 @@ impl Keeper {
     /// The group that this keeper may join; `None` if it is to found one.
     fn choose_group(&self, own: &Report, answers: &Answers) -> Result<Option<Group>, Trouble> {
         let Answers { reports, absent } = answers;
-        let is_voter = own.standing == Standing::Voter;
-        if is_voter && planted!(TrustsItsDisk) {
-            return Ok(own.group);
-        }
         let wait = || match own.group {
             Some(group) if own.standing == Standing::Resized => Trouble::Resized(group.seats),
             _ if absent.is_empty() => Trouble::NeedsRecovery,
@@ -144,9 +139,7 @@ impl Keeper {
             return Err(Trouble::Foreign);
         }
         let has_majority = answers.voters(group).count() > usize::from(self.config.seats) / 2;
-        let is_gone = |seat: &u8| {
-            self.peers.get(*seat).silent_ticks >= ABSENT_TICKS || planted!(ComparesWithMajority)
-        };
+        let is_gone = |seat: &u8| self.peers.get(*seat).silent_ticks >= ABSENT_TICKS;
         let may_join = match own.is_voter_of(group) {
             true => has_majority && absent.iter().all(is_gone),
             false => absent.is_empty() && (has_majority || answers.is_founding(group)),
@@ -187,7 +180,7 @@ impl Keeper {
         let (_, target) = *comparing.target.get_or_insert((group, best.marks.rank()));
         // If its source has gone, the best of the rest is all there is.
         let is_behind = own.marks.rank() < target.min(best.marks.rank());
-        if own.group != Some(group) || is_behind && !planted!(TrustsItsDisk) {
+        if own.group != Some(group) || is_behind {
             self.fetch_from(source, group);
             return Ok(Some(Trouble::CatchingUp));
         }

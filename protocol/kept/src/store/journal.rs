@@ -14,7 +14,6 @@ use std::io;
 use bytes::Bytes;
 
 use super::segments::Segments;
-use crate::canary::planted;
 
 pub(super) const HEADER_BYTES: u64 = 16;
 const RECORD_HEADER_BYTES: usize = 5;
@@ -205,9 +204,6 @@ impl Journal {
 
     /// The address of the first tag after this one.
     pub(super) fn next_tag(&mut self, after: u64) -> Option<u64> {
-        if planted!(DamageIsTornTail) {
-            return None;
-        }
         let (length, salt) = (self.segments.length, self.segments.salt);
         let numbers: Vec<u64> = self
             .segments

@@ -68,7 +68,10 @@ impl Segments {
                 Err(error) => return Err(error),
             }
         }
-        if self.end() > before && !planted!(DirectoryNotSynced) {
+        if planted!(DirectoryNotSynced) {
+            return Ok(self.end() >= until);
+        }
+        if self.end() > before {
             self.disk.sync_directory()?;
         }
         Ok(self.end() >= until)

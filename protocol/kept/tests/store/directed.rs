@@ -26,7 +26,7 @@ pub(crate) fn power_cut_after_an_answer(seed: u64) {
 }
 
 /// The one follower that has the message goes back in time, while the leader is away for some seconds.
-pub(crate) fn disk_goes_back_while_the_leader_is_away(seed: u64) {
+fn disk_goes_back_while_the_leader_is_away(seed: u64) {
     let (mut cluster, [leader, follower, _]) = founded(seed);
     let backup = cluster.nodes[follower].disk.lock().image();
     cluster.split(&[leader, follower]);
@@ -41,7 +41,7 @@ pub(crate) fn disk_goes_back_while_the_leader_is_away(seed: u64) {
 }
 
 /// One follower has synced an entry that the leader loses in a power cut, and the others go on without that follower.
-pub(crate) fn leader_loses_what_a_follower_has(seed: u64) {
+fn leader_loses_what_a_follower_has(seed: u64) {
     let (mut cluster, [leader, follower, _]) = founded(seed);
     cluster.split(&[leader, follower]);
     cluster.run_for(2_000);
@@ -56,7 +56,7 @@ pub(crate) fn leader_loses_what_a_follower_has(seed: u64) {
 }
 
 /// A voter forgets its vote, and helps the former leader to commit. Then the candidate gets its last vote.
-pub(crate) fn voter_forgets_its_vote(seed: u64) {
+fn voter_forgets_its_vote(seed: u64) {
     let (mut cluster, [leader, loyal, ..]) = founded::<5>(seed);
     let backups = Vec::from_iter(cluster.nodes.iter().map(|node| node.disk.lock().image()));
     // Each candidate reaches one voter, and the first vote decides who they are.
@@ -86,7 +86,7 @@ pub(crate) fn voter_forgets_its_vote(seed: u64) {
 }
 
 /// The only keeper finds a damaged frame before intact ones.
-pub(crate) fn bit_flips_in_the_only_copy(seed: u64) {
+fn bit_flips_in_the_only_copy(seed: u64) {
     let (mut cluster, [only]) = founded(seed);
     for payload in ["damaged", "confirmed"] {
         cluster.store("a", payload.as_bytes());

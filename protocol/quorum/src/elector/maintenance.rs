@@ -8,9 +8,7 @@ use rolecast_membership::{NodeId, Time};
 
 use super::{Elector, Output, PeerMessage};
 use crate::ages::Moment;
-use crate::canary::planted;
 use crate::catch_up::CatchUp;
-use crate::leases::LeaseLength;
 use crate::machine::StateMachine as _;
 use crate::query::{Health, Query, QueryReply, Status};
 use crate::replica::Replica;
@@ -100,10 +98,7 @@ impl Elector {
         };
         let state = replica.state();
         let gone = self.leases.expired(now, state.clients());
-        let longest = match planted!(LongLeaseForgotten) {
-            true => LeaseLength::DEFAULT,
-            false => self.seat.durable().inherited,
-        };
+        let longest = self.seat.durable().inherited;
         let opens = !state.is_open() && self.leases.are_settled(now, longest);
         let commands = gone.iter().copied().map(Command::Expire);
         let commands = commands.chain(opens.then_some(Command::Open));
@@ -126,7 +121,6 @@ impl Elector {
         let replica = self.seat.replica().filter(|replica| replica.is_drained());
         if let Some((replica, max_fence)) = replica.zip(self.seat.foreign_ceiling())
             && replica.state().is_raised_by(max_fence)
-            && !planted!(FenceStartsOver)
         {
             // It reports the fence as a client would, which every release understands. That client expires unused.
             let (node, nonce) = (NodeId::from_bytes([0; 32]), self.rng.random());

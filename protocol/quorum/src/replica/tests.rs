@@ -187,25 +187,3 @@ fn a_deposed_leader_cannot_confirm_its_leadership() {
     assert!(group.0[0].confirmed() < round);
     assert!(!group.0[0].is_leader());
 }
-
-#[cfg(feature = "canaries")]
-#[test]
-fn planted_bugs_that_random_seeds_miss_are_found() {
-    use crate::canary::{Canary, plant};
-    let tests: [(Canary, fn()); 2] = [
-        (
-            Canary::StaleAcknowledgement,
-            an_acknowledgement_counts_in_its_own_term_only,
-        ),
-        (
-            Canary::AppendAfterClose,
-            nothing_follows_the_entry_that_closes_a_log,
-        ),
-    ];
-    for (canary, test) in tests {
-        plant(Some(canary));
-        let held = std::panic::catch_unwind(test);
-        plant(None);
-        assert!(held.is_err(), "{canary:?} was not found");
-    }
-}

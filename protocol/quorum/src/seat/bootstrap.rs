@@ -11,7 +11,6 @@
 
 use super::peers::{Affiliation, Peer};
 use super::{Phase, Seat};
-use crate::canary::planted;
 use crate::durable::has_directory;
 use crate::machine::StateMachine;
 use crate::voter::{DirectoryId, Generation, Seats, Voter};
@@ -266,7 +265,7 @@ impl<M: StateMachine> Seat<M> {
                 config.succeeded_by(voters, trusts_seats),
                 config.members.len(),
             );
-            if back <= of / 2 && !planted!(RosterIgnored) {
+            if back <= of / 2 {
                 return Err(WaitReason::FormerMajority { back, of });
             }
         }

@@ -2,7 +2,6 @@
 
 use super::peers::Affiliation;
 use super::{Phase, Seat};
-use crate::canary::planted;
 use crate::machine::{Entry, StateMachine};
 use crate::voter::Voter;
 
@@ -36,12 +35,8 @@ impl<M: StateMachine> Seat<M> {
         let Some(next) = self.next_members(&group.members) else {
             return;
         };
-        let id = group.id;
         if let Phase::Member(group) = &mut self.phase {
-            group.replica.append([Entry::Reconfigure(next.clone())]);
-        }
-        if planted!(NextGroupTooEarly) {
-            self.enter_successor(id, next);
+            group.replica.append([Entry::Reconfigure(next)]);
         }
     }
 

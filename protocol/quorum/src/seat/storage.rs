@@ -4,7 +4,6 @@
 //! Fences, positions and long leases wait until a majority of the members has reserved them.
 
 use super::{Phase, Seat};
-use crate::canary::planted;
 use crate::durable::{Configuration, DurableState, Reserved};
 use crate::machine::StateMachine;
 use crate::voter::{DirectoryId, GroupId, Voter};
@@ -40,7 +39,7 @@ impl<M: StateMachine> Seat<M> {
     /// Whether the directory lacks members that this voter knows of.
     pub(crate) fn is_roster_unsynced(&self) -> bool {
         let lacks = |directory: &Directory| !directory.stored.roster.covers(&self.durable.roster);
-        self.directory.as_ref().is_some_and(lacks) && !planted!(RosterStoredLate)
+        self.directory.as_ref().is_some_and(lacks)
     }
 
     /// What this voter has stored.
@@ -106,10 +105,7 @@ impl<M: StateMachine> Seat<M> {
 
     /// The number that the next generation has to exceed.
     pub(super) fn ceiling(&self) -> u64 {
-        match planted!(CeilingIgnored) {
-            true => 0,
-            false => self.durable.ceiling,
-        }
+        self.durable.ceiling
     }
 
     /// Raises the ceiling and the longest lease as the group's state requires.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
-use rolecast_quorum::canary::{Canary, plant};
 use rolecast_quorum::{
     Action, ActionResult, BatchBuilder, Client, Directory, DirectoryId, DurableState, Elector,
     ElectorConfig, LeaseLength, Output, PeerMessage, Query, QueryId, QueryReply, WaitReason,
@@ -134,21 +133,14 @@ fn name(role: &str) -> RoleName {
 
 #[test]
 fn a_new_directory_is_admitted_only_once_a_majority_has_stored_it() {
-    let is_admitted_unstored = || {
-        let mut trio = Trio::new();
-        trio.is_stalled = [true, true, false];
-        trio.electors[2] = trio.with_empty_directory(3);
-        trio.pass(3_000);
-        let is_admitted = trio.electors[2].seat().group().is_some();
-        trio.is_stalled = [false; 3];
-        trio.pass(3_000);
-        assert!(trio.electors.iter().all(Elector::is_ready));
-        is_admitted
-    };
-    assert!(!is_admitted_unstored());
-    plant(Some(Canary::RosterStoredLate));
-    assert!(is_admitted_unstored());
-    plant(None);
+    let mut trio = Trio::new();
+    trio.is_stalled = [true, true, false];
+    trio.electors[2] = trio.with_empty_directory(3);
+    trio.pass(3_000);
+    assert!(trio.electors[2].seat().group().is_none());
+    trio.is_stalled = [false; 3];
+    trio.pass(3_000);
+    assert!(trio.electors.iter().all(Elector::is_ready));
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Voters on a network where everything goes wrong that may: they never disagree, and go on once it heals.
 
-mod canaries;
 mod chain;
 mod world;
+
+use rolecast_quorum::canary::{Canary, plant};
 
 use self::world::{Crashes, Faults, World};
 
@@ -60,4 +61,13 @@ fn voters_agree_without_crashes() {
 #[test]
 fn one_voter_decides_alone() {
     sweep(1, Crashes::Any);
+}
+
+#[test]
+fn a_planted_bug_is_found() {
+    let run = |seed| World::new(3, seed, Faults::ALL).run(STEPS);
+    plant(Some(Canary::QuorumOneShort));
+    let found = (0..20).find(|&seed| run(seed).is_err_and(|broken| broken.starts_with("fork")));
+    plant(None);
+    assert!(run(found.expect("some seed shows the bug")).is_ok());
 }

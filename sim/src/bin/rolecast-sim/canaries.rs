@@ -18,7 +18,7 @@ pub(crate) struct CanariesArgs {
     /// How many seeds are tried for each.
     #[arg(long, default_value_t = 10_000)]
     seeds: u64,
-    /// Leave out the bugs that need rare circumstances, and try few seeds for each of the others.
+    /// Try only 600 seeds for each.
     #[arg(long, conflicts_with_all = ["seeds", "canaries"])]
     short: bool,
     /// How many threads run seeds; one for each core if not given.
@@ -30,12 +30,10 @@ pub(crate) struct CanariesArgs {
 }
 
 pub(crate) fn canaries(args: &CanariesArgs) -> io::Result<ExitCode> {
-    let all = Canary::ALL.iter().copied();
-    let wanted: Vec<Canary> = match &args.canaries[..] {
-        [] => all
-            .filter(|bug| !args.short || !canary::RARE.contains(bug))
-            .collect(),
-        some => some.to_vec(),
+    let wanted = if args.canaries.is_empty() {
+        &Canary::ALL[..]
+    } else {
+        &args.canaries[..]
     };
     let seeds = match args.short {
         true => canary::SOON,
@@ -45,7 +43,7 @@ pub(crate) fn canaries(args: &CanariesArgs) -> io::Result<ExitCode> {
     let jobs = args.jobs.map_or(cores, usize::from);
     let mut out = anstream::stdout();
     let mut missed = 0;
-    for &canary in &wanted {
+    for &canary in wanted {
         let mut progress = Progress::new(io::stderr().is_terminal(), seeds, "seeds");
         let search = canary::search(canary, seeds, jobs, || progress.note(false));
         progress.clear();

@@ -14,7 +14,7 @@ use crate::check;
 type Log = Arc<Mutex<BTreeMap<String, u32>>>;
 
 /// What a test says of a job that had more attempts than its client allowed, or knows of.
-pub(super) const TOO_OFTEN: &str = "was tried too often";
+const TOO_OFTEN: &str = "was tried too often";
 
 /// A program that works on jobs, each of which takes some time, two at once.
 fn work(sim: &Sim, place: usize, node: Node, log: &Log) {
@@ -42,7 +42,7 @@ fn every_job_has_one_end_whatever_breaks() {
 }
 
 /// Workers crash, pause and are cut off while jobs come.
-pub(crate) async fn break_workers(sim: Sim) {
+async fn break_workers(sim: Sim) {
     let mut nodes = sim.start(6).await;
     sim.meet(&nodes).await;
     let log = Log::default();

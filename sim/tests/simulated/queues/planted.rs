@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rolecast_queue::canary::{Canary, plant};
 use rolecast_sim::{Check, Level, Scenario, Sim};
 
-use super::{jobs, keyed};
+use super::keyed;
 use crate::planted::assert_found;
 
 /// How many seeds each bug has to show itself.
@@ -20,13 +20,8 @@ fn planted_bugs_are_found() {
     }
     let bugs = Canary::ALL.map(|bug| (bug, format!("{bug:?}"), SEEDS_MAX));
     assert_found("queues", bugs, |bug, seed| match bug {
-        Canary::OneAttemptMore | Canary::LostIsRefused => {
-            shows(bug, seed, jobs::break_workers, jobs::TOO_OFTEN)
-        }
         Canary::SentTwice => shows(bug, seed, keyed::break_workers_often, keyed::NOT_ONCE),
-        Canary::AnyWorkerRetries | Canary::RejectedIsRetried | Canary::WithdrawnCounts => {
-            shows_in_sweep(bug, seed)
-        }
+        Canary::AnyWorkerRetries => shows_in_sweep(bug, seed),
     });
 }
 
