@@ -42,6 +42,7 @@ mod record;
 mod records;
 mod registry;
 mod revocations;
+mod schedule;
 mod seeds;
 mod settle;
 mod suspects;
@@ -72,5 +73,6 @@ pub use record::{
     Record, RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
 };
 pub use revocations::{REVOCATIONS_MAX, Revocation};
+pub use schedule::{Due, Schedule};
 pub use seeds::SEEDS_MAX;
 pub use time::Time;

@@ -51,7 +51,6 @@ pub use scenario::{plan, replay, words, workload};
 #[cfg(feature = "canaries")]
 pub use search::canary;
 pub use search::{exhaust, pool};
-pub use world::schedule::Schedule;
 
 /// The examples of the guide are run as they stand there.
 #[cfg(doctest)]

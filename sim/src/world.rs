@@ -20,7 +20,6 @@ mod places;
 mod probes;
 pub(crate) mod process;
 mod rest;
-pub(crate) mod schedule;
 mod sites;
 
 use std::collections::BTreeMap;
@@ -28,7 +27,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use rolecast_membership::{NodeId, RoleName, Time};
+use rolecast_membership::{NodeId, RoleName, Schedule, Time};
 use rolecast_protocol::{Engine, FlowId, InboxId, Input, StreamKind};
 
 use crate::check::inboxes::SentSoFar;
@@ -45,7 +44,6 @@ use crate::scenario::Scenario;
 use crate::scenario::plan::{Restart, Slot};
 use crate::world::network::{EndId, Network};
 use crate::world::process::{Process, State};
-use crate::world::schedule::Schedule;
 use links::Dial;
 use places::Place;
 

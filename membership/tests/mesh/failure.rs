@@ -18,7 +18,7 @@ fn crash_times(profile: Profile, places: usize, seeds: u64) -> (Duration, Durati
     for seed in 0..seeds {
         let mut net = Net::joined(Setup::new(seed, profile), places);
         net.run(Duration::from_millis(seed * 137));
-        let since = net.now;
+        let since = net.now();
         net.crash(1);
         let took = net
             .run_until(SECOND * 60, |net| net.all_know_all())
@@ -71,7 +71,7 @@ fn a_leave_is_known_at_once_and_told_from_a_crash() {
     for (places, loss) in [(2, 0), (5, 0), (100, 0), (100, 25)] {
         let mut net = Net::joined(Setup::new(2, Profile::Lan), places);
         net.set_loss(loss);
-        let since = net.now;
+        let since = net.now();
         net.leave(1);
         let gone = |net: &Net| {
             net.running()
@@ -92,7 +92,7 @@ fn a_leave_is_known_at_once_and_told_from_a_crash() {
 #[test]
 fn a_leave_gets_around_by_packets_alone() {
     let mut net = Net::joined(Setup::new(2, Profile::Lan), 30);
-    let since = net.now;
+    let since = net.now();
     net.drop_frames = true;
     net.leave(1);
     net.run(SECOND);
@@ -104,7 +104,7 @@ fn a_leave_gets_around_by_packets_alone() {
 #[test]
 fn a_leave_gets_around_by_frames_alone() {
     let mut net = Net::joined(Setup::new(2, Profile::Lan), 3);
-    let since = net.now;
+    let since = net.now();
     net.drop_datagrams = true;
     net.leave(1);
     net.run(SECOND);
@@ -151,7 +151,7 @@ fn loss_alone_gets_no_node_declared_down() {
         for seed in 0..seeds {
             let mut net = Net::joined(Setup::new(seed, Profile::Lan), places);
             net.set_loss(loss);
-            let since = net.now;
+            let since = net.now();
             net.run(SECOND * 120);
             let deaths = |event: &Event| matches!(event, Event::Down(_) | Event::Renewed(_));
             assert_eq!(

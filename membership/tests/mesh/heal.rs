@@ -32,7 +32,7 @@ fn heal(
                 "seed {seed}: it is split"
             );
         }
-        let since = net.now;
+        let since = net.now();
         net.heal();
         let took = net.run_until(SECOND * 120, |net| net.all_know_all());
         let took = took.unwrap_or_else(|| panic!("seed {seed}: a split of {places} never heals"));

@@ -12,7 +12,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn a_quick_restart_replaces_the_former_incarnation() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 5);
-        let since = net.now;
+        let since = net.now();
         net.crash(3);
         net.run(SECOND / 10);
         net.start(3, 2, &[0]);
@@ -37,7 +37,7 @@ fn a_late_restart_joins_anew() {
     net.crash(3);
     net.run_until(SECOND * 10, |net| net.all_know_all())
         .expect("its death is found out");
-    let since = net.now;
+    let since = net.now();
     net.start(3, 2, &[0]);
     net.run_until(SECOND * 4, |net| net.all_know_all())
         .expect("it is taken in");
@@ -56,7 +56,7 @@ fn a_restart_with_a_lower_epoch_overtakes_a_dead_later_incarnation() {
     net.crash(3);
     net.run_until(SECOND * 10, |net| net.all_know_all())
         .expect("its death is found out");
-    let since = net.now;
+    let since = net.now();
     net.start(3, 5, &[0]);
     let took = net
         .run_until(SECOND * 20, |net| net.all_know_all())
@@ -78,12 +78,12 @@ fn a_node_that_slept_too_long_comes_back_in_another_incarnation_with_its_roles()
         let registration = net
             .call(2, |node, now| node.take_up(now, role.clone()))
             .expect("few roles");
-        let since = net.now;
+        let since = net.now();
         net.pause(2, SECOND * 10);
         net.run(SECOND * 10);
         let down = |event: &Event| matches!(event, Event::Down(who) if who.id == id(2));
         assert_eq!(net.seen(since, down).len(), 4);
-        let since = net.now;
+        let since = net.now();
         let took = net
             .run_until(SECOND * 10, |net| net.all_know_all())
             .expect("it comes back");
@@ -109,7 +109,7 @@ fn a_node_that_slept_too_long_comes_back_in_another_incarnation_with_its_roles()
 fn a_short_stop_harms_no_node() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 5);
-        let since = net.now;
+        let since = net.now();
         net.pause(2, SECOND * 3);
         net.run(SECOND * 10);
         let harm = |event: &Event| matches!(event, Event::Down(_) | Event::Renewed(_));
@@ -136,7 +136,7 @@ fn a_short_stop_harms_no_node() {
 fn a_node_that_sleeps_on_its_suspicions_declares_no_peer_down() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 5);
-        let since = net.now;
+        let since = net.now();
         net.drop_datagrams = true;
         net.run(SECOND * 5 / 2);
         net.pause(2, SECOND * 10);
@@ -162,7 +162,7 @@ fn a_node_that_sleeps_on_its_suspicions_declares_no_peer_down() {
 fn of_two_processes_with_one_key_the_earlier_stops() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Local), 5);
-        let since = net.now;
+        let since = net.now();
         // The second process stands elsewhere in the test, but is the same node.
         let mut twin = net.view(3).record().clone();
         twin.identity.epoch = Epoch(7);
@@ -188,7 +188,7 @@ fn of_two_processes_with_one_key_the_earlier_stops() {
 fn of_two_processes_with_one_epoch_one_goes_on_with_another() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Local), 5);
-        let since = net.now;
+        let since = net.now();
         let mut twin = net.view(3).record().clone();
         twin.identity.addr = addr(99);
         net.replace_behind(3, twin, &[0]);

@@ -66,7 +66,7 @@ fn nodes_far_apart_get_along() {
         ..Setup::new(3, Profile::Wan)
     };
     let mut net = Net::joined(setup, 10);
-    let since = net.now;
+    let since = net.now();
     let role = RoleName::new("db:master").expect("a good name");
     net.call(2, |node, now| node.take_up(now, role))
         .expect("few roles");

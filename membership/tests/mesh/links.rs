@@ -71,7 +71,7 @@ impl Net {
             return;
         }
         let handshake = self.setup.latency * 4;
-        self.push(
+        self.schedule.put_after(
             handshake,
             Happening::LinkUp {
                 a: pair.0,
@@ -113,9 +113,9 @@ impl Net {
             after += self.setup.latency * 2 + Duration::from_millis(25);
         }
         let last = self.last_frame.entry((from, place)).or_default();
-        let at = (self.now + after).max(*last);
+        let at = (self.schedule.now() + after).max(*last);
         *last = at;
-        let after = at.since(self.now);
+        let after = at.since(self.schedule.now());
         self.arrive(
             after,
             place,
@@ -129,7 +129,7 @@ impl Net {
 
     pub(crate) fn arrive(&mut self, after: Duration, to: usize, arrival: Arrival) {
         if let Some(process) = self.nodes[to].as_ref().map(|node| node.process) {
-            self.push(
+            self.schedule.put_after(
                 after,
                 Happening::Arrival {
                     to,

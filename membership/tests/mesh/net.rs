@@ -9,7 +9,8 @@ use bytes::Bytes;
 use rand::SeedableRng as _;
 use rand::rngs::ChaCha8Rng;
 use rolecast_membership::{
-    Config, Epoch, Event, Identity, Input, Membership, NodeId, Output, Profile, Record, Time,
+    Config, Due, Epoch, Event, Identity, Input, Membership, NodeId, Output, Profile, Record,
+    Schedule, Time,
 };
 use siphasher::sip::SipHasher13;
 
@@ -70,7 +71,6 @@ pub(crate) struct Node {
     membership: Membership,
     /// Distinguishes the processes that ran at this place.
     pub(crate) process: u64,
-    timeout: Option<Time>,
     /// Until when the process is stopped.
     asleep: Option<Time>,
 }
@@ -85,7 +85,7 @@ pub(crate) struct Link {
 /// A mesh under test.
 pub(crate) struct Net {
     pub(crate) setup: Setup,
-    pub(crate) now: Time,
+    pub(crate) schedule: Schedule<Happening>,
     pub(crate) rng: ChaCha8Rng,
     pub(crate) nodes: Vec<Option<Node>>,
     pub(crate) processes: u64,
@@ -94,9 +94,6 @@ pub(crate) struct Net {
     pub(crate) linked: u64,
     /// When the last frame arrives on each link and direction, which keeps them in order.
     pub(crate) last_frame: BTreeMap<(usize, usize), Time>,
-    queue: BTreeMap<(Time, u64), Happening>,
-    pub(crate) queued: u64,
-    timeouts: BTreeSet<(Time, usize)>,
     /// The part of the mesh each node is in; only within a part do packets arrive.
     pub(crate) part: Vec<u32>,
     pub(crate) events: Vec<(Time, usize, Event)>,
@@ -139,16 +136,13 @@ impl Net {
         Net {
             rng: ChaCha8Rng::seed_from_u64(setup.seed ^ 0x6e65_7400),
             setup,
-            now: Time::from_millis(1_000),
+            schedule: Schedule::starting_at(Time::from_millis(1_000)),
             nodes: (0..=places).map(|_| None).collect(),
             processes: 0,
             links: BTreeMap::new(),
             dialling: BTreeSet::new(),
             linked: 0,
             last_frame: BTreeMap::new(),
-            queue: BTreeMap::new(),
-            queued: 0,
-            timeouts: BTreeSet::new(),
             part: vec![0; places + 1],
             events: Vec::new(),
             trace: SipHasher13::new(),
@@ -199,11 +193,10 @@ impl Net {
             profile: self.setup.profile,
         };
         let seed = self.setup.seed.wrapping_mul(1_000_003) ^ self.processes;
-        let membership = Membership::new(config, seed, self.now);
+        let membership = Membership::new(config, seed, self.schedule.now());
         self.nodes[index] = Some(Node {
             membership,
             process: self.processes,
-            timeout: None,
             asleep: None,
         });
         self.drain(index);
@@ -211,7 +204,7 @@ impl Net {
 
     /// Ends a process; its peers see their links stand until they time out.
     pub(crate) fn crash(&mut self, index: usize) {
-        self.forget_timeout(index);
+        self.schedule.set_timeout(index, None);
         self.nodes[index] = None;
         let links: Vec<_> = self
             .links
@@ -223,12 +216,13 @@ impl Net {
             .map(|(pair, link)| (*pair, *link))
             .collect();
         for ((a, b), link) in checks {
-            self.push(IDLE_TIMEOUT, Happening::LinkCheck { a, b, link });
+            self.schedule
+                .put_after(IDLE_TIMEOUT, Happening::LinkCheck { a, b, link });
         }
     }
 
     pub(crate) fn leave(&mut self, index: usize) {
-        let now = self.now;
+        let now = self.schedule.now();
         self.node(index).leave(now);
         self.drain(index);
         // The farewell is in flight; what does not arrive before the end of the process is lost.
@@ -237,11 +231,9 @@ impl Net {
 
     /// Stops a process for a while, as a debugger or a busy host does.
     pub(crate) fn pause(&mut self, index: usize, time: Duration) {
-        let until = self.now + time;
+        let until = self.schedule.now() + time;
         self.nodes[index].as_mut().expect("it runs").asleep = Some(until);
-        self.forget_timeout(index);
-        self.timeouts.insert((until, index));
-        self.nodes[index].as_mut().expect("it runs").timeout = Some(until);
+        self.schedule.set_timeout(index, Some(until));
     }
 
     /// Splits the mesh: nodes in different parts do not hear each other.
@@ -255,7 +247,8 @@ impl Net {
             .map(|(pair, link)| (*pair, *link))
             .collect();
         for ((a, b), link) in links {
-            self.push(IDLE_TIMEOUT, Happening::LinkCheck { a, b, link });
+            self.schedule
+                .put_after(IDLE_TIMEOUT, Happening::LinkCheck { a, b, link });
         }
     }
 
@@ -283,7 +276,7 @@ impl Net {
     /// Starts a second process with the key of this place; the first one goes on at the place beside the mesh.
     pub(crate) fn replace_behind(&mut self, index: usize, record: Record, seeds: &[usize]) {
         let displaced = self.displaced();
-        self.forget_timeout(index);
+        self.schedule.set_timeout(index, None);
         self.nodes[displaced] = self.nodes[index].take();
         self.displaced_from = Some(index);
         let links = std::mem::take(&mut self.links);
@@ -331,7 +324,7 @@ impl Net {
         index: usize,
         call: impl FnOnce(&mut Membership, Time) -> R,
     ) -> R {
-        let now = self.now;
+        let now = self.schedule.now();
         let result = call(self.node(index), now);
         self.drain(index);
         result
@@ -368,9 +361,7 @@ impl Net {
     }
 
     pub(crate) fn run(&mut self, time: Duration) {
-        let end = self.now + time;
-        self.advance(end, |_| false);
-        self.now = end;
+        self.run_until(time, |_| false);
     }
 
     /// Runs until it holds, and says how long that took; `None` if it does not hold within `time`.
@@ -379,9 +370,27 @@ impl Net {
         time: Duration,
         holds: impl Fn(&Net) -> bool,
     ) -> Option<Duration> {
-        let start = self.now;
-        self.advance(start + time, holds)
-            .then(|| self.now.since(start))
+        let start = self.schedule.now();
+        let mut checked = start;
+        loop {
+            // Conditions are looked at once per millisecond: they cost more than the nodes.
+            let last = self.schedule.now();
+            if last.since(checked) >= Duration::from_millis(1) {
+                checked = last;
+                if holds(self) {
+                    return Some(last.since(start));
+                }
+            }
+            match self.schedule.take_until(start + time) {
+                Some(Due::Event(happening)) => self.happen(happening),
+                Some(Due::Timeout(index)) => self.wake(index),
+                None => return holds(self).then(|| last.since(start)),
+            }
+        }
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.schedule.now()
     }
 
     /// A hash over everything that came out.
@@ -398,50 +407,18 @@ impl Net {
         events.map(|(at, index, _)| (*at, *index)).collect()
     }
 
-    pub(crate) fn advance(&mut self, end: Time, holds: impl Fn(&Net) -> bool) -> bool {
-        let mut checked = self.now;
-        loop {
-            // Conditions are looked at once per millisecond: they cost more than the nodes.
-            if self.now.since(checked) >= Duration::from_millis(1) {
-                checked = self.now;
-                if holds(self) {
-                    return true;
-                }
-            }
-            let arrival = self.queue.first_key_value().map(|((at, _), _)| *at);
-            let timeout = self.timeouts.first().map(|(at, _)| *at);
-            let Some(next) = arrival
-                .into_iter()
-                .chain(timeout)
-                .min()
-                .filter(|next| *next <= end)
-            else {
-                return holds(self);
-            };
-            self.now = self.now.max(next);
-            if arrival == Some(next) {
-                let (_, happening) = self.queue.pop_first().expect("it was just seen");
-                self.happen(happening);
-            } else {
-                let (_, index) = self.timeouts.pop_first().expect("it was just seen");
-                self.wake(index);
-            }
-        }
-    }
-
     pub(crate) fn wake(&mut self, index: usize) {
         let Some(node) = self.nodes[index].as_mut() else {
             return;
         };
-        node.timeout = None;
         node.asleep = None;
         let asked = node.membership.poll_timeout().expect("it is awake");
-        assert!(asked <= self.now, "woken for something");
+        assert!(asked <= self.schedule.now(), "woken for something");
         self.input(index, Input::Timeout);
         if let Some(node) = &self.nodes[index] {
             let next = node.membership.poll_timeout();
             assert!(
-                next.is_none_or(|next| next > self.now),
+                next.is_none_or(|next| next > self.schedule.now()),
                 "a timeout must make progress"
             );
         }
@@ -460,8 +437,8 @@ impl Net {
                 }
                 if let Some(until) = node.asleep {
                     // What arrives meanwhile waits in the socket's buffer.
-                    let wait = until.since(self.now) + Duration::from_micros(1);
-                    self.push(
+                    let wait = until.since(self.schedule.now()) + Duration::from_micros(1);
+                    self.schedule.put_after(
                         wait,
                         Happening::Arrival {
                             to,
@@ -496,19 +473,14 @@ impl Net {
             self.record(index, &output);
             self.carry_out(index, output);
         }
-        self.forget_timeout(index);
-        let Some(node) = self.nodes[index].as_mut() else {
-            return;
-        };
-        node.timeout = node.asleep.or(node.membership.poll_timeout());
-        if let Some(timeout) = node.timeout {
-            self.timeouts.insert((timeout.max(self.now), index));
-            node.timeout = Some(timeout.max(self.now));
-        }
+        let node = self.nodes[index].as_ref();
+        let timeout = node.and_then(|node| node.asleep.or(node.membership.poll_timeout()));
+        let timeout = timeout.map(|at| at.max(self.schedule.now()));
+        self.schedule.set_timeout(index, timeout);
     }
 
     fn record(&mut self, index: usize, output: &Output) {
-        self.trace.write_u64(self.now.as_micros());
+        self.trace.write_u64(self.schedule.now().as_micros());
         self.trace.write_usize(index);
         match output {
             Output::Datagram { to, bytes } => {
@@ -531,15 +503,6 @@ impl Net {
         }
     }
 
-    pub(crate) fn forget_timeout(&mut self, index: usize) {
-        if let Some(timeout) = self.nodes[index]
-            .as_mut()
-            .and_then(|node| node.timeout.take())
-        {
-            self.timeouts.remove(&(timeout, index));
-        }
-    }
-
     pub(crate) fn carry_out(&mut self, from: usize, output: Output) {
         match output {
             Output::Moved { .. } | Output::Refused(..) => unreachable!("no node is restricted"),
@@ -549,10 +512,11 @@ impl Net {
                 if let Event::Joined(record) = &*event
                     && self.is_indirect(from, record)
                 {
-                    let (now, input) = (self.now, Input::PeerIndirect(record.identity.id));
+                    let (now, input) =
+                        (self.schedule.now(), Input::PeerIndirect(record.identity.id));
                     self.node(from).handle(now, input);
                 }
-                self.events.push((self.now, from, *event));
+                self.events.push((self.schedule.now(), from, *event));
                 if superseded {
                     self.crash(from);
                 }
@@ -586,11 +550,5 @@ impl Net {
             && own.daemon() != Some(id)
             && other.daemon() != Some(own.identity.id)
             && !is_linked
-    }
-
-    pub(crate) fn push(&mut self, after: Duration, happening: Happening) {
-        self.queued += 1;
-        self.queue
-            .insert((self.now + after, self.queued), happening);
     }
 }

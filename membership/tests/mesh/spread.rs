@@ -20,7 +20,7 @@ fn role_change_times(loss_percent: u32) -> (Duration, Duration) {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 100);
         net.set_loss(loss_percent);
         for place in [3, 21, 60, 99] {
-            let since = net.now;
+            let since = net.now();
             net.call(place, |node, now| node.take_up(now, role("db:master")))
                 .expect("few roles");
             times.push(all_learn(&mut net, place));

@@ -1,14 +1,13 @@
 //! A few engines, joined by links that can be cut.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{
-    Epoch, Event as MembershipEvent, Identity, NodeId, Profile, Record, Time,
+    Due, Epoch, Event as MembershipEvent, Identity, NodeId, Profile, Record, Schedule, Time,
 };
 
 use crate::api::config::{Config, Limits};
@@ -18,7 +17,7 @@ use crate::engine::Engine;
 /// A few engines, joined by links with one millisecond of latency.
 #[derive(Default)]
 pub(crate) struct Net {
-    pub(crate) now: Time,
+    pub(crate) schedule: Schedule<Happening>,
     /// By the place where they run, which is the last number of their address.
     pub(crate) engines: BTreeMap<u8, Engine>,
     /// Which key the engine at a place has: usually the one with the place's number.
@@ -26,9 +25,6 @@ pub(crate) struct Net {
     /// The far end of each link.
     pub(crate) links: BTreeMap<LinkId, (u8, LinkId)>,
     last_link: u64,
-    events: BinaryHeap<Reverse<(Time, u64)>>,
-    due: BTreeMap<u64, Due>,
-    last_event: u64,
     /// Pairs that cannot reach each other.
     pub(crate) cut: BTreeSet<(u8, u8)>,
     /// Pairs between which packets vanish, so that a dial takes as long to fail as the transport waits for an answer.
@@ -58,7 +54,7 @@ pub(crate) struct Net {
 }
 
 /// A scheduled event.
-pub(crate) enum Due {
+pub(crate) enum Happening {
     Input(u8, Input),
     Connect(u8, u8),
     Frame(LinkId, StreamKind, Bytes),
@@ -101,56 +97,36 @@ impl Net {
             canary: None,
         };
         self.keys.insert(node, key);
-        self.engines
-            .insert(node, Engine::new(config, u64::from(node), self.now));
+        self.engines.insert(
+            node,
+            Engine::new(config, u64::from(node), self.schedule.now()),
+        );
         self.drain(node);
     }
 
     /// Crashes a node, which also ends its links.
     pub(crate) fn crash(&mut self, node: u8) {
         self.engines.remove(&node);
+        self.schedule.set_timeout(node.into(), None);
         self.break_links(|a, b| a == node || b == node);
-    }
-
-    pub(crate) fn at(&mut self, after: Duration, due: Due) {
-        self.last_event += 1;
-        self.events
-            .push(Reverse((self.now + after, self.last_event)));
-        self.due.insert(self.last_event, due);
     }
 
     /// Runs for the given time.
     pub(crate) fn run(&mut self, duration: Duration) {
-        let end = self.now + duration;
-        loop {
-            let timeout = self
-                .engines
-                .iter()
-                .filter_map(|(&node, engine)| engine.poll_timeout().map(|at| (at, node)))
-                .min();
-            let event = self.events.peek().map(|Reverse((at, _))| *at);
-            match (event, timeout) {
-                (Some(at), timeout) if at <= end && timeout.is_none_or(|(t, _)| at <= t) => {
-                    let Reverse((at, number)) = self.events.pop().expect("it was peeked");
-                    self.now = self.now.max(at);
-                    let due = self.due.remove(&number).expect("it is due once");
-                    self.happen(due);
-                }
-                (_, Some((at, node))) if at <= end => {
-                    self.now = self.now.max(at);
-                    self.input(node, Input::Timeout);
-                }
-                _ => break,
+        let end = self.schedule.now() + duration;
+        while let Some(due) = self.schedule.take_until(end) {
+            match due {
+                Due::Event(happening) => self.happen(happening),
+                Due::Timeout(node) => self.input(node as u8, Input::Timeout),
             }
         }
-        self.now = end;
     }
 
-    fn happen(&mut self, due: Due) {
-        match due {
-            Due::Input(node, input) => self.input(node, input),
-            Due::Connect(a, b) => self.connect(a, b),
-            Due::Frame(link, stream_kind, bytes) => {
+    fn happen(&mut self, happening: Happening) {
+        match happening {
+            Happening::Input(node, input) => self.input(node, input),
+            Happening::Connect(a, b) => self.connect(a, b),
+            Happening::Frame(link, stream_kind, bytes) => {
                 // The link may have broken while the frame was in flight.
                 let Some(&(to, far)) = self.links.get(&link) else {
                     return;
@@ -171,7 +147,7 @@ impl Net {
 
     fn input(&mut self, node: u8, input: Input) {
         if let Some(engine) = self.engines.get_mut(&node) {
-            engine.handle(self.now, input);
+            engine.handle(self.schedule.now(), input);
             self.drain(node);
         }
     }
@@ -227,9 +203,9 @@ impl Net {
         }) else {
             return LATENCY;
         };
-        let busy = self.busy.entry(route).or_insert(self.now);
-        *busy = self.now.max(*busy) + each;
-        busy.since(self.now)
+        let busy = self.busy.entry(route).or_insert(self.schedule.now());
+        *busy = self.schedule.now().max(*busy) + each;
+        busy.since(self.schedule.now())
     }
 
     fn is_mute(&self, a: u8, b: u8) -> bool {
@@ -273,9 +249,11 @@ impl Net {
                     let to = v4.ip().octets()[3];
                     *self.dials.entry((node, to)).or_default() += 1;
                     if self.silent.contains(&(node.min(to), node.max(to))) {
-                        self.at(SILENCE, Due::Input(node, Input::DialFailed { addr }));
+                        self.schedule
+                            .put_after(SILENCE, Happening::Input(node, Input::DialFailed { addr }));
                     } else {
-                        self.at(LATENCY, Due::Connect(node, to));
+                        self.schedule
+                            .put_after(LATENCY, Happening::Connect(node, to));
                     }
                 }
                 Output::Close { link, reason } => {
@@ -289,9 +267,9 @@ impl Net {
                     if let Some(&(to, far)) = self.links.get(&link)
                         && !self.is_mute(node, to)
                     {
-                        self.at(
+                        self.schedule.put_after(
                             LATENCY,
-                            Due::Input(to, Input::Datagram { link: far, bytes }),
+                            Happening::Input(to, Input::Datagram { link: far, bytes }),
                         );
                     }
                 }
@@ -308,12 +286,14 @@ impl Net {
                             stream_kind,
                             bytes: bytes.len(),
                         };
-                        self.at(Duration::ZERO, Due::Input(node, written));
+                        self.schedule
+                            .put_after(Duration::ZERO, Happening::Input(node, written));
                     }
                     let to = self.links.get(&link).map(|&(to, _)| to);
                     if !to.is_some_and(|to| self.is_mute(node, to)) {
                         let after = self.takes(node, link, stream_kind);
-                        self.at(after, Due::Frame(link, stream_kind, bytes));
+                        self.schedule
+                            .put_after(after, Happening::Frame(link, stream_kind, bytes));
                     }
                 }
                 Output::Deliver { inbox, delivery } => self.show_delivery(node, inbox, delivery),
@@ -330,6 +310,11 @@ impl Net {
                 }
             }
         }
+        let timeout = self
+            .engines
+            .get_mut(&node)
+            .and_then(|engine| engine.poll_timeout());
+        self.schedule.set_timeout(node.into(), timeout);
     }
 }
 

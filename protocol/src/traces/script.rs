@@ -9,7 +9,7 @@ use rolecast_membership::{Description, Place, RoleName, Time};
 use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
 use crate::api::{CallId, CallKind, FlowId, Input, Pick, Refusal, StreamKind, Target};
 use crate::engine::Engine;
-use crate::traces::net::{Due, LATENCY, Net};
+use crate::traces::net::{Happening, LATENCY, Net};
 use crate::wire::batch::{Batch, BatchBuilder};
 
 /// One line of a script.
@@ -150,7 +150,8 @@ impl Net {
                 let waiting = self.stopped.remove(&(words.node(1), inbox));
                 for ticket in waiting.expect("it was stopped") {
                     let consumed = Input::Consumed { ticket };
-                    self.at(Duration::ZERO, Due::Input(words.node(1), consumed));
+                    self.schedule
+                        .put_after(Duration::ZERO, Happening::Input(words.node(1), consumed));
                 }
             }
             _ => self.multicast_command(words),
@@ -233,7 +234,7 @@ impl Net {
     /// Lets a node's application do something; what follows shows when the node is drained.
     fn act<T>(&mut self, node: u8, act: impl FnOnce(&mut Engine, Time) -> T) -> T {
         let engine = self.engines.get_mut(&node).expect("it runs");
-        act(engine, self.now)
+        act(engine, self.schedule.now())
     }
 
     fn say(&mut self, line: &str) {
@@ -431,7 +432,8 @@ impl Net {
         let links = &self.links;
         let between = |&(_, &(to, far)): &(_, &(u8, _))| to == b && links[&far].0 == a;
         let (&link, _) = links.iter().find(between).expect("they are linked");
-        self.at(LATENCY, Due::Frame(link, stream_kind, bytes.into()));
+        self.schedule
+            .put_after(LATENCY, Happening::Frame(link, stream_kind, bytes.into()));
     }
 }
 

@@ -9,7 +9,7 @@ use rolecast_membership::{Event as MembershipEvent, NodeId};
 use crate::api::{
     Delivery, Event, Gap, InboxId, Input, LagReason, Lagged, ReplyTo, Started, StreamKind,
 };
-use crate::traces::net::{Due, Net};
+use crate::traces::net::{Happening, Net};
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::digest::{Claim, FlowDigest, GoneReason, Pull, Span};
 use crate::wire::relay::{RelayHead, Relayed};
@@ -84,7 +84,10 @@ impl Net {
         let Some(ticket) = ticket else { return };
         match self.stopped.get_mut(&(node, inbox)) {
             Some(waiting) => waiting.push(ticket),
-            None => self.at(Duration::ZERO, Due::Input(node, Input::Consumed { ticket })),
+            None => self.schedule.put_after(
+                Duration::ZERO,
+                Happening::Input(node, Input::Consumed { ticket }),
+            ),
         }
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use rolecast::simulation::Witness;
 use rolecast::{Limits, MeshSecret, Node};
-use rolecast_membership::{RoleName, Time};
+use rolecast_membership::{RoleName, Schedule, Time};
 
 use super::electorate::Electorate;
 use super::journal::Journal;
@@ -35,7 +35,6 @@ use crate::scenario::plan::{Restart, Slot};
 use crate::scenario::workload::Workload;
 use crate::scenario::{Level, Scenario};
 use crate::world::process::address;
-use crate::world::schedule::Schedule;
 
 /// Something that is to happen.
 #[derive(Clone, Debug)]

@@ -7,13 +7,12 @@ use std::io::{self, Write as _};
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
+use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
     Attempted, Config, ConsumerId, Delivery, Envelope, Expiry, Keeper, KeeperStatus, Now,
     OpenError, Output, Query, QueryId, Reply, Trouble,
 };
-use rolecast_membership::{May, NodeId, Time};
-
-use rolecast_kept::simulated::SimDisk;
+use rolecast_membership::{Due, May, NodeId, Schedule, Time};
 
 /// The node from which queries come, unless a test chooses another.
 pub(crate) const CLIENT: NodeId = NodeId::from_bytes([7; 32]);
@@ -34,9 +33,9 @@ pub(crate) struct Cluster {
     /// The hash of the state at each index; `None` while a recovery gives indexes another meaning.
     pub(crate) states: Option<BTreeMap<u64, u64>>,
     pub(crate) turns: u64,
-    /// What is under way to a node, by its arrival and a serial number.
-    in_flight: BTreeMap<(u64, u64), (usize, Input)>,
-    serial: u64,
+    /// What is under way to each node, and when its driver takes its next turn.
+    schedule: Schedule<(usize, Input)>,
+    queries: u64,
 }
 
 /// A machine. Its index is its seat minus one.
@@ -104,8 +103,8 @@ impl Cluster {
             events: VecDeque::new(),
             states: Some(BTreeMap::new()),
             turns: 0,
-            in_flight: BTreeMap::new(),
-            serial: 0,
+            schedule: Schedule::default(),
+            queries: 0,
         };
         cluster.resize(seats);
         cluster
@@ -113,6 +112,9 @@ impl Cluster {
 
     /// Changes the number of seats that keepers are started with.
     pub(crate) fn resize(&mut self, seats: usize) {
+        for node in seats..self.nodes.len() {
+            self.schedule.set_timeout(node, None);
+        }
         self.nodes.resize_with(seats, || Node {
             disk: SimDisk::new(self.rng.random()),
             keeper: None,
@@ -203,7 +205,8 @@ impl Cluster {
 
     /// Sends a query that arrives after a delay.
     pub(crate) fn query(&mut self, node: usize, query: Query, delay_ms: u64) -> QueryId {
-        let id = QueryId(self.serial);
+        self.queries += 1;
+        let id = QueryId(self.queries);
         self.send(node, Input::Query(id, self.client, query), delay_ms);
         id
     }
@@ -219,17 +222,16 @@ impl Cluster {
 
     /// Does the next thing; returns false if there is nothing to do up to that time.
     pub(crate) fn step(&mut self, until_ms: u64) -> bool {
-        let arrival = self.in_flight.keys().next().map(|(at, _)| (*at, None));
-        let turns = (self.all()).filter_map(|node| Some((self.nodes[node].due_ms()?, Some(node))));
-        let next = turns.chain(arrival).min().filter(|(at, _)| *at <= until_ms);
-        self.now_ms = self.now_ms.max(next.map_or(until_ms, |(at, _)| at));
-        match next {
+        for (index, node) in self.nodes.iter().enumerate() {
+            self.schedule
+                .set_timeout(index, node.due_ms().map(Time::from_millis));
+        }
+        let due = self.schedule.take_until(Time::from_millis(until_ms));
+        self.now_ms = self.schedule.now().as_micros() / 1_000;
+        match due {
             None => return false,
-            Some((_, None)) => {
-                let (_, (node, input)) = self.in_flight.pop_first().expect("it was the next");
-                self.give(node, input);
-            }
-            Some((_, Some(node))) => match self.turn(node) {
+            Some(Due::Event((node, input))) => self.give(node, input),
+            Some(Due::Timeout(node)) => match self.turn(node) {
                 Ok(()) => self.carry_out(node),
                 Err(error) => self.on_error(node, &error),
             },
@@ -320,9 +322,8 @@ impl Cluster {
     }
 
     fn send(&mut self, node: usize, input: Input, delay_ms: u64) {
-        let key = (self.now_ms + delay_ms, self.serial);
-        self.in_flight.insert(key, (node, input));
-        self.serial += 1;
+        let at = Time::from_millis(self.now_ms + delay_ms);
+        self.schedule.put(at, (node, input));
     }
 
     /// Only an injected fault may stop a keeper, or a disk that is too full to begin a store.

@@ -33,7 +33,7 @@ fn stored(version: u32) -> Image {
 #[test]
 fn a_store_of_version_1_opens_whole() {
     let mut cluster = Cluster::new(1, BYTES_MAX, 1);
-    cluster.now_ms = 60_000;
+    cluster.run_for(60_000);
     cluster.replace_disk(0, stored(1));
     // The same was done before the last checkpoint and after it.
     for name in ["checkpointed", "logged"] {
@@ -85,7 +85,7 @@ fn a_store_of_version_1_opens_whole() {
 #[test]
 fn a_store_of_version_2_opens_whole() {
     let mut cluster = Cluster::new(1, BYTES_MAX, 1);
-    cluster.now_ms = 60_000;
+    cluster.run_for(60_000);
     cluster.replace_disk(0, stored(2));
     // The same was done before the last checkpoint and after it, in an era that has just begun.
     for (name, status) in ["checkpointed", "logged"].into_iter().zip(cluster.roles()) {
@@ -132,7 +132,7 @@ fn a_store_of_version_2_opens_whole() {
 fn a_store_of_version_1_is_upgraded_whatever_moment_the_power_fails() {
     for changes in 0..24 {
         let mut cluster = Cluster::new(1, BYTES_MAX, changes.into());
-        cluster.now_ms = 60_000;
+        cluster.run_for(60_000);
         cluster.states = None;
         cluster.nodes[0].disk.lock().restore(stored(1));
         cluster.nodes[0].disk.lock().fails_after = Some(changes);

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 use rolecast_kept::{BYTES_MIN, Query, QueryId, Reply};
+use rolecast_membership::{Schedule, Time};
 
 use self::faults::Faults;
 use self::ledger::{Ledger, ROLES};
@@ -29,6 +30,7 @@ pub(crate) struct World {
     faults: Faults,
     senders: Vec<Sender>,
     feeds: Feeds,
+    feeds_opened: u64,
     /// How many of the consumers that stay have been created. Senders wait for all.
     subscribed: usize,
     /// The usual size of a payload.
@@ -37,8 +39,7 @@ pub(crate) struct World {
     is_draining: bool,
     asked: BTreeMap<QueryId, Asked>,
     last_reply: Option<Reply>,
-    timers: BTreeMap<(u64, u64), Timer>,
-    serial: u64,
+    timers: Schedule<Timer>,
     /// How often each thing has happened.
     counts: BTreeMap<&'static str, u64>,
 }
@@ -72,13 +73,13 @@ impl World {
             faults,
             senders: (0..SENDERS).map(|_| Sender::default()).collect(),
             feeds: Feeds::default(),
+            feeds_opened: 0,
             subscribed: 0,
             payload_bytes,
             is_draining: false,
             asked: BTreeMap::new(),
             last_reply: None,
-            timers: BTreeMap::new(),
-            serial: 0,
+            timers: Schedule::default(),
             counts: BTreeMap::new(),
         };
         world.after(0, Timer::Fault);
@@ -178,12 +179,14 @@ impl World {
     }
 
     fn step(&mut self, until_ms: u64) -> bool {
-        let timer_ms = self.timers.keys().next().map_or(u64::MAX, |(at, _)| *at);
+        let timer_at = self.timers.next_event_at();
+        let timer_ms = timer_at.map_or(u64::MAX, |at| at.as_micros() / 1_000);
         if !self.cluster.step(until_ms.min(timer_ms)) {
             if timer_ms > until_ms {
                 return false;
             }
-            match self.timers.pop_first().expect("it was due").1 {
+            let (_, timer) = self.timers.take_next().expect("it was due");
+            match timer {
                 Timer::Fault => self.inject(),
                 Timer::Operator => self.operate(),
                 Timer::Send { sender, round } => self.send(sender, round),
@@ -275,8 +278,8 @@ impl World {
     }
 
     fn after(&mut self, ms: u64, timer: Timer) {
-        self.serial += 1;
-        (self.timers).insert((self.cluster.now_ms + ms, self.serial), timer);
+        self.timers
+            .put(Time::from_millis(self.cluster.now_ms + ms), timer);
     }
 
     fn count(&mut self, what: &'static str) {

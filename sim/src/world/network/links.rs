@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use rolecast_membership::Time;
+use rolecast_membership::{Schedule, Time};
 use rolecast_protocol::LinkId;
 
 use super::{End, EndId, EndState, Link, Network, Party};
 use crate::world::Happening;
-use crate::world::schedule::Schedule;
 
 /// What a dial that reached the other end comes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,13 +4,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::Time;
+use rolecast_membership::{Schedule, Time};
 use rolecast_protocol::{LinkId, StreamKind};
 
 use super::{EndId, EndState, Network};
 use crate::report::film::Stamp;
 use crate::world::Happening;
-use crate::world::schedule::Schedule;
 
 /// A frame in flight.
 #[derive(Debug)]

@@ -40,9 +40,9 @@ impl Feeds {
 
 impl World {
     pub(super) fn on_feed(&mut self, node: usize, consumer: ConsumerId) {
-        self.serial += 1;
+        self.feeds_opened += 1;
         let feed = Feed {
-            serial: self.serial,
+            serial: self.feeds_opened,
             ..Feed::default()
         };
         let before = self.feeds.0.insert((node, consumer.clone()), feed);

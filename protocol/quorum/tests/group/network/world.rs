@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
+use rolecast_membership::{Schedule, Time};
 use rolecast_quorum::{Envelope, Seat};
 
 use super::chain::{Chain, Link};
@@ -51,10 +52,9 @@ pub(crate) struct World {
     rng: ChaCha8Rng,
     now: u64,
     seats: Vec<Option<Seat<Chain>>>,
-    /// Messages in flight, by when they arrive.
-    in_flight: BTreeMap<(u64, u64), Sent>,
+    /// A step counts as a millisecond.
+    in_flight: Schedule<Sent>,
     old: Vec<Sent>,
-    envelopes: u64,
     cut: Vec<Vec<bool>>,
     commands: u64,
     /// The hash that the first voter to come there had at each index.
@@ -72,9 +72,8 @@ impl World {
             rng: ChaCha8Rng::seed_from_u64(seed),
             now: 1,
             seats: (0..seats).map(|_| None).collect(),
-            in_flight: BTreeMap::new(),
+            in_flight: Schedule::default(),
             old: Vec::new(),
-            envelopes: 0,
             cut: vec![vec![false; seats]; seats],
             commands: 0,
             agreed: BTreeMap::new(),
@@ -134,11 +133,8 @@ impl World {
 
     fn step(&mut self) -> Result<(), String> {
         self.now += 1;
-        while let Some(entry) = self.in_flight.first_entry() {
-            if entry.key().0 > self.now {
-                break;
-            }
-            let (to, envelope) = entry.remove();
+        let now = Time::from_millis(self.now);
+        while let Some((to, envelope)) = self.in_flight.take_event_until(now) {
             if let Some(seat) = &mut self.seats[to] {
                 seat.handle(envelope);
                 self.carry(to)?;
@@ -288,9 +284,8 @@ impl World {
     }
 
     fn send(&mut self, delay: u64, envelope: Sent) {
-        self.envelopes += 1;
         self.in_flight
-            .insert((self.now + delay, self.envelopes), envelope);
+            .put(Time::from_millis(self.now + delay), envelope);
     }
 
     fn below(&mut self, count: usize) -> usize {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
-use rolecast_membership::{Epoch, NodeId, RoleName, Time};
+use rolecast_membership::{Epoch, NodeId, RoleName, Schedule, Time};
 use rolecast_quorum::{
     BatchBuilder, BatchId, Claimant, ClientEvent, Directory, DurableState, Elector, ElectorConfig,
     Grant, LeaseLength, Output, PeerMessage, QueryId, QueryReply, Receiver, Request, Timing,
@@ -64,6 +64,13 @@ impl Shape {
             Timing::NEAR
         }
     }
+}
+
+/// An event for one process of a machine.
+struct Arrival {
+    machine: usize,
+    process: u64,
+    event: Event,
 }
 
 /// What reaches a machine.
@@ -127,8 +134,7 @@ pub(crate) struct World {
     /// When spares were last seen running.
     spares_ran_at: Option<Instant>,
     machines: Vec<Machine>,
-    events: BTreeMap<(Instant, u64), (usize, u64, Event)>,
-    count: u64,
+    schedule: Schedule<Arrival>,
     cut: Vec<Vec<bool>>,
     heals: bool,
     /// The last fence of each role, with its owner.
@@ -169,8 +175,7 @@ impl World {
             spares_ran_at: None,
             messages: 0,
             mistakes: BTreeMap::new(),
-            events: BTreeMap::new(),
-            count: 0,
+            schedule: Schedule::default(),
             cut: vec![vec![false; machines]; machines],
             heals: false,
             fences: BTreeMap::new(),
@@ -276,13 +281,13 @@ impl World {
     }
 
     fn go_to(&mut self, end: Instant) -> Result<(), String> {
-        while let Some(entry) = self.events.first_entry() {
-            let (at, _) = *entry.key();
-            if at > end {
-                break;
-            }
-            let (machine, process, event) = entry.remove();
-            self.now = self.now.max(at);
+        while let Some(arrival) = self.schedule.take_event_until(Time::from_micros(end)) {
+            let Arrival {
+                machine,
+                process,
+                event,
+            } = arrival;
+            self.now = self.schedule.now().as_micros();
             let paused_until = self.machines[machine].paused_until;
             if paused_until > self.now {
                 self.put(paused_until, machine, process, event);
@@ -649,9 +654,12 @@ impl World {
     }
 
     fn put(&mut self, at: Instant, machine: usize, process: u64, event: Event) {
-        self.count += 1;
-        self.events
-            .insert((at, self.count), (machine, process, event));
+        let arrival = Arrival {
+            machine,
+            process,
+            event,
+        };
+        self.schedule.put(Time::from_micros(at), arrival);
     }
 }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
-use rolecast_membership::Time;
+use rolecast_membership::{Due, Schedule, Time};
 
 pub(crate) use detector::{Act, Detector, Heard, Place};
 pub(crate) use own::{Fast, Lan, Own, Wan};
@@ -31,13 +31,10 @@ use links::{Leg, Links};
 
 /// A network in which failure detectors run.
 pub(crate) struct Swarm<D> {
-    now: Time,
+    schedule: Schedule<Happening>,
     rng: Xoshiro256PlusPlus,
     nodes: Vec<Node<D>>,
     links: Links,
-    queue: BTreeMap<(Time, u64), Happening>,
-    queued: u64,
-    timeouts: BTreeSet<(Time, Place)>,
     /// How many of a hundred packets are lost.
     loss_percent: u32,
     /// Only within a part does anything arrive.
@@ -64,7 +61,6 @@ struct Spreading {
 struct Node<D> {
     /// `None` after a crash.
     detector: Option<D>,
-    timeout: Option<Time>,
     /// What arrived while the process was blocked.
     mailbox: VecDeque<Arrival>,
     /// What it wanted to send while it was deaf.
@@ -205,13 +201,10 @@ impl<D: Detector> Swarm<D> {
     pub(crate) fn at_rest(size: usize, seed: u64) -> Self {
         let now = Time::from_millis(1_000);
         let mut swarm = Swarm {
-            now,
+            schedule: Schedule::starting_at(now),
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             nodes: Vec::new(),
             links: Links::new(size),
-            queue: BTreeMap::new(),
-            queued: 0,
-            timeouts: BTreeSet::new(),
             loss_percent: 0,
             parts: vec![0; size],
             views: Views::new(size),
@@ -227,7 +220,6 @@ impl<D: Detector> Swarm<D> {
             swarm.views.live(place, detector.incarnation());
             swarm.nodes.push(Node {
                 detector: Some(detector),
-                timeout: None,
                 mailbox: VecDeque::new(),
                 outbox: VecDeque::new(),
                 slow: None,
@@ -274,11 +266,10 @@ impl<D: Detector> Swarm<D> {
         let node = &mut self.nodes[place];
         node.detector = None;
         node.mailbox.clear();
-        if let Some(timeout) = node.timeout.take() {
-            self.timeouts.remove(&(timeout, place));
-        }
+        self.schedule.set_timeout(place, None);
         self.views.live(place, 0);
-        self.push(LINK_IDLE, Happening::IdleLinks(place));
+        self.schedule
+            .put_after(LINK_IDLE, Happening::IdleLinks(place));
     }
 
     /// Ends a process and restarts it at once with the same key, in its next incarnation and knowing only its seed.
@@ -291,7 +282,7 @@ impl<D: Detector> Swarm<D> {
             self.views.see(place, other, 0);
         }
         let random = self.rng.random();
-        self.nodes[place].detector = Some(D::new(place, incarnation, size, random, self.now));
+        self.nodes[place].detector = Some(D::new(place, incarnation, size, random, self.now()));
         self.views.live(place, incarnation);
         self.drain(place);
         self.meet(place, seed);
@@ -303,7 +294,8 @@ impl<D: Detector> Swarm<D> {
             *part = part_of(place);
         }
         for place in 0..self.nodes.len() {
-            self.push(LINK_IDLE, Happening::IdleLinks(place));
+            self.schedule
+                .put_after(LINK_IDLE, Happening::IdleLinks(place));
         }
     }
 
@@ -326,13 +318,14 @@ impl<D: Detector> Swarm<D> {
             until,
         };
         self.nodes[place].slow = Some(slow);
-        self.push(Duration::ZERO, Happening::Block(place));
+        self.schedule
+            .put_after(Duration::ZERO, Happening::Block(place));
     }
 
     /// The time of the simulation.
     #[must_use]
     pub(crate) fn now(&self) -> Time {
-        self.now
+        self.schedule.now()
     }
 
     /// Whether each node that runs knows exactly the others that run, in the incarnations they have.
@@ -349,7 +342,7 @@ impl<D: Detector> Swarm<D> {
 
     /// Takes up or drops a role at this place, and watches who hears of it.
     pub(crate) fn change_role(&mut self, place: Place) {
-        let now = self.now;
+        let now = self.now();
         let detector = self.nodes[place].detector.as_mut().expect("it runs");
         let version = detector.change_role(now);
         let change = Spreading {
@@ -370,9 +363,7 @@ impl<D: Detector> Swarm<D> {
 
     /// Runs for this long.
     pub(crate) fn run(&mut self, time: Duration) {
-        let end = self.now + time;
-        self.advance(end, |_| false);
-        self.now = end;
+        self.run_until(time, |_| false);
     }
 
     /// Runs until it holds, and says how long that took; `None` if it does not within `time`.
@@ -381,32 +372,14 @@ impl<D: Detector> Swarm<D> {
         time: Duration,
         holds: impl Fn(&Self) -> bool,
     ) -> Option<Duration> {
-        let start = self.now;
-        let end = start + time;
-        self.advance(end, holds).then(|| self.now.since(start))
-    }
-
-    fn advance(&mut self, end: Time, holds: impl Fn(&Self) -> bool) -> bool {
-        loop {
-            if holds(self) {
-                return true;
-            }
-            let arrival = self.queue.first_key_value().map(|((at, _), _)| *at);
-            let timeout = self.timeouts.first().map(|(at, _)| *at);
-            let due = arrival.into_iter().chain(timeout).min();
-            let Some(next) = due.filter(|next| *next <= end) else {
-                return false;
-            };
-            self.now = self.now.max(next);
-            if arrival == Some(next) {
-                let (_, happening) = self.queue.pop_first().expect("it was just seen");
-                self.happen(happening);
-            } else {
-                let (_, place) = self.timeouts.pop_first().expect("it was just seen");
-                self.nodes[place].timeout = None;
-                self.hear(place, Heard::Timeout);
+        let start = self.now();
+        while !holds(self) {
+            match self.schedule.take_until(start + time)? {
+                Due::Event(happening) => self.happen(happening),
+                Due::Timeout(place) => self.hear(place, Heard::Timeout),
             }
         }
+        Some(self.now().since(start))
     }
 
     fn happen(&mut self, happening: Happening) {
@@ -429,14 +402,17 @@ impl<D: Detector> Swarm<D> {
     }
 
     fn block(&mut self, place: Place) {
+        let now = self.now();
         let node = &mut self.nodes[place];
-        let Some(slow) = node.slow.filter(|slow| self.now < slow.until) else {
+        let Some(slow) = node.slow.filter(|slow| now < slow.until) else {
             return;
         };
-        node.blocked = Some(self.now);
+        node.blocked = Some(now);
         self.drain(place);
-        self.push(slow.anomaly, Happening::Unblock(place));
-        self.push(LINK_IDLE, Happening::IdleLinks(place));
+        self.schedule
+            .put_after(slow.anomaly, Happening::Unblock(place));
+        self.schedule
+            .put_after(LINK_IDLE, Happening::IdleLinks(place));
     }
 
     /// Sends and handles what waited, and then runs whatever is due.
@@ -452,12 +428,12 @@ impl<D: Detector> Swarm<D> {
             self.arrive(place, arrival);
         }
         self.drain(place);
-        self.push(INTERVAL, Happening::Block(place));
+        self.schedule.put_after(INTERVAL, Happening::Block(place));
     }
 
     /// Gives something to a process, and carries out what follows.
     fn hear(&mut self, place: Place, heard: Heard) {
-        let now = self.now;
+        let now = self.now();
         if let Some(detector) = self.nodes[place].detector.as_mut() {
             detector.handle(now, heard);
             self.drain(place);
@@ -470,19 +446,11 @@ impl<D: Detector> Swarm<D> {
         {
             self.carry_out(place, act);
         }
-        let node = &mut self.nodes[place];
+        let node = &self.nodes[place];
         let wanted = node.detector.as_ref().and_then(Detector::deadline);
         let stopped = node.is(Slowness::Stopped);
-        let wanted = wanted.filter(|_| !stopped).map(|at| at.max(self.now));
-        if wanted != node.timeout {
-            if let Some(timeout) = node.timeout.take() {
-                self.timeouts.remove(&(timeout, place));
-            }
-            if let Some(timeout) = wanted {
-                self.timeouts.insert((timeout, place));
-            }
-            node.timeout = wanted;
-        }
+        let wanted = wanted.filter(|_| !stopped).map(|at| at.max(self.now()));
+        self.schedule.set_timeout(place, wanted);
     }
 
     fn carry_out(&mut self, from: Place, act: Act) {
@@ -516,18 +484,12 @@ impl<D: Detector> Swarm<D> {
                 {
                     change.heard_by.insert(from);
                     if change.heard_by.len() == self.nodes.len() - 1 {
-                        self.spread.push(self.now.since(change.since));
+                        self.spread.push(self.schedule.now().since(change.since));
                         self.spreading.remove(&who);
                     }
                 }
             }
         }
-    }
-
-    fn push(&mut self, after: Duration, happening: Happening) {
-        self.queued += 1;
-        self.queue
-            .insert((self.now + after, self.queued), happening);
     }
 }
 

@@ -121,7 +121,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     pub(super) fn dial(&mut self, from: Place, to: Place) {
-        let now = self.now;
+        let now = self.now();
         let link = self.links.pair(from, to);
         if from == to
             || link.up[usize::from(from > to)]
@@ -153,7 +153,8 @@ impl<D: Detector> Swarm<D> {
         if self.parts[from] == self.parts[to] && !self.is_lost() {
             let after = self.latency();
             let arrival = Arrival::Datagram { from, bytes };
-            self.push(after, Happening::Arrival { to, arrival });
+            self.schedule
+                .put_after(after, Happening::Arrival { to, arrival });
         }
     }
 
@@ -193,11 +194,12 @@ impl<D: Detector> Swarm<D> {
         while self.is_lost() {
             after += LATENCY * 2 + RETRANSMISSION;
         }
-        let now = self.now;
+        let now = self.now();
         let last = &mut self.links.pair(from, to).last_frame[usize::from(from > to)];
         *last = (*last).max(now + after);
         let after = last.since(now);
-        self.push(after, Happening::Arrival { to, arrival });
+        self.schedule
+            .put_after(after, Happening::Arrival { to, arrival });
     }
 
     pub(super) fn arrive(&mut self, to: Place, arrival: Arrival) {
@@ -257,7 +259,7 @@ impl<D: Detector> Swarm<D> {
     pub(super) fn close_idle_links(&mut self, place: Place) {
         let gone = |swarm: &Self, place: Place| {
             let node = &swarm.nodes[place];
-            let blocked = |since: Time| swarm.now.since(since) >= LINK_IDLE;
+            let blocked = |since: Time| swarm.now().since(since) >= LINK_IDLE;
             node.detector.is_none() || node.blocked.is_some_and(blocked)
         };
         for peer in (0..self.nodes.len()).filter(|peer| *peer != place) {
@@ -283,7 +285,8 @@ impl<D: Detector> Swarm<D> {
                         peer: other,
                         link: number,
                     };
-                    self.push(Duration::ZERO, Happening::Arrival { to: end, arrival });
+                    self.schedule
+                        .put_after(Duration::ZERO, Happening::Arrival { to: end, arrival });
                 }
             }
         }

@@ -1,9 +1,10 @@
-//! What happens next: events in virtual time.
+//! The scheduler of every simulated network: events and the timeouts of nodes, in virtual time.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::time::Duration;
 
-use rolecast_membership::Time;
+use crate::Time;
 
 /// Events that are due, in the order of their time; those of the same time in the order in which they were put in.
 ///
@@ -21,6 +22,18 @@ pub struct Schedule<E> {
     free: Vec<u32>,
     inserted: u64,
     now: Time,
+    /// The timeout of each node that has one, and the same by time.
+    timeouts: BTreeMap<usize, Time>,
+    timeouts_by_time: BTreeSet<(Time, usize)>,
+}
+
+/// What happens next.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Due<E> {
+    /// An event that was put in.
+    Event(E),
+    /// The timeout of the node with this index.
+    Timeout(usize),
 }
 
 /// In the order in which they come.
@@ -49,12 +62,23 @@ impl<E> Default for Schedule<E> {
             free: Vec::new(),
             inserted: 0,
             now: Time::ZERO,
+            timeouts: BTreeMap::new(),
+            timeouts_by_time: BTreeSet::new(),
         }
     }
 }
 
 impl<E> Schedule<E> {
-    /// The time of the event taken out last.
+    /// An empty schedule whose time starts at `now`.
+    #[must_use]
+    pub fn starting_at(now: Time) -> Self {
+        Schedule {
+            now,
+            ..Schedule::default()
+        }
+    }
+
+    /// The virtual time.
     #[must_use]
     pub fn now(&self) -> Time {
         self.now
@@ -86,6 +110,26 @@ impl<E> Schedule<E> {
         }
     }
 
+    /// Puts an event in that is due after a delay.
+    pub fn put_after(&mut self, delay: Duration, event: E) {
+        self.put(self.now + delay, event);
+    }
+
+    /// Replaces the timeout of a node. Each node has at most one.
+    pub fn set_timeout(&mut self, node: usize, at: Option<Time>) {
+        let before = match at {
+            Some(at) => self.timeouts.insert(node, at),
+            None => self.timeouts.remove(&node),
+        };
+        if before == at {
+            return;
+        }
+        if let Some(before) = before {
+            self.timeouts_by_time.remove(&(before, node));
+        }
+        self.timeouts_by_time.extend(at.map(|at| (at, node)));
+    }
+
     fn keep(&mut self, event: E) -> u32 {
         if let Some(place) = self.free.pop() {
             self.events[place as usize] = Some(event);
@@ -95,18 +139,45 @@ impl<E> Schedule<E> {
         u32::try_from(self.events.len() - 1).expect("fewer events wait than 2^32")
     }
 
-    /// Takes out the next event, and moves time on to it.
-    pub fn take_next(&mut self) -> Option<(Time, E)> {
+    /// When the next event is due.
+    pub fn next_event_at(&mut self) -> Option<Time> {
         if self.near.is_empty() {
             let (moment, entries) = self.far.pop_first()?;
             self.near_until = Time::from_micros((moment + 1).saturating_mul(MOMENT_US));
             self.near = entries.into();
         }
+        self.near.peek().map(|Reverse(entry)| entry.at)
+    }
+
+    /// Takes out the next event, and moves time on to it.
+    pub fn take_next(&mut self) -> Option<(Time, E)> {
+        self.next_event_at()?;
         let Reverse(Entry { at, place, .. }) = self.near.pop()?;
         self.now = at;
         self.free.push(place);
         let event = self.events[place as usize].take();
         Some((at, event.expect("it was kept until its time")))
+    }
+
+    /// Takes out the next event if it is due by `end`, and moves time on to it. Otherwise it moves time on to `end`.
+    pub fn take_event_until(&mut self, end: Time) -> Option<E> {
+        if self.next_event_at().is_some_and(|at| at <= end) {
+            return self.take_next().map(|(_, event)| event);
+        }
+        self.now = self.now.max(end);
+        None
+    }
+
+    /// As [`take_event_until`](Self::take_event_until), with timeouts. At the same time, events come first, and then timeouts by node.
+    pub fn take_until(&mut self, end: Time) -> Option<Due<E>> {
+        let timeout = self.timeouts_by_time.first().copied();
+        let timeout = timeout.filter(|&(at, _)| at <= end);
+        if let Some(event) = self.take_event_until(timeout.map_or(end, |(at, _)| at)) {
+            return Some(Due::Event(event));
+        }
+        let (_, node) = timeout?;
+        self.set_timeout(node, None);
+        Some(Due::Timeout(node))
     }
 }
 
@@ -138,5 +209,23 @@ mod tests {
         assert_eq!(order, "aAbcdef");
         assert_eq!(schedule.now(), Time::from_micros(far));
         assert!(schedule.is_empty());
+    }
+
+    #[test]
+    fn a_node_has_one_timeout_which_comes_after_the_events_of_its_time() {
+        let at = Time::from_millis;
+        let mut schedule = Schedule::default();
+        schedule.set_timeout(2, Some(at(1)));
+        schedule.set_timeout(2, Some(at(20)));
+        schedule.set_timeout(1, Some(at(20)));
+        schedule.set_timeout(0, Some(at(5)));
+        schedule.set_timeout(0, None);
+        schedule.put(at(20), 'a');
+        schedule.put(at(40), 'b');
+        assert_eq!(schedule.take_until(at(10)), None);
+        assert_eq!(schedule.now(), at(10));
+        let due: Vec<_> = std::iter::from_fn(|| schedule.take_until(at(30))).collect();
+        assert_eq!(due, [Due::Event('a'), Due::Timeout(1), Due::Timeout(2)]);
+        assert_eq!(schedule.now(), at(30));
     }
 }
