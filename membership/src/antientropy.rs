@@ -11,8 +11,9 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use crate::NodeId;
+use crate::entry::Entry;
 use crate::frame::{Frame, Range};
-use crate::registry::{Entry, Registry};
+use crate::registry::Registry;
 
 /// The range of all ids.
 pub(crate) const ALL_IDS: RangeInclusive<NodeId> =
@@ -128,7 +129,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::registry::Digest;
+    use crate::entry::Digest;
     use crate::{Epoch, Identity, Record};
 
     fn record(id: u16, version: u64) -> Record {

@@ -227,6 +227,25 @@ const ENTRIES_MAX: usize = 64;
 /// The last second of the year 9999, where the dates of certificates end.
 const EXPIRY_MAX: u64 = 253_402_300_799;
 
+/// A credential that is revoked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Revocation {
+    /// The credential's id.
+    pub id: CredentialId,
+    /// Its name; empty if it was revoked by its id alone.
+    pub name: String,
+}
+
+impl Revocation {
+    /// The revocation of a credential. A text that is no name is left out.
+    #[must_use]
+    pub fn new(id: CredentialId, name: &str) -> Self {
+        let name = if is_name(name) { name } else { "" }.to_owned();
+        Revocation { id, name }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

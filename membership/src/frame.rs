@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::incarnations::NodeEpoch;
+use crate::credential::Revocation;
+use crate::entry::{Digest, Entry};
+use crate::id::NodeEpoch;
 use crate::record::RECORD_BYTES_MAX;
-use crate::registry::{Digest, Entry};
-use crate::revocations::Revocation;
 use crate::{Epoch, Identity, NodeId};
 
 /// The largest frame, in bytes.
@@ -171,7 +171,7 @@ mod tests {
     use serde::Serialize;
 
     use super::*;
-    use crate::registry::Stamp;
+    use crate::entry::Stamp;
 
     fn node() -> impl Strategy<Value = NodeId> {
         any::<[u8; 32]>().prop_map(NodeId::from_bytes)

@@ -11,9 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::budget::Budget;
+use crate::entry::Entry;
+use crate::packet::Doubt;
 use crate::packet::{News, PacketBuilder};
-use crate::registry::Entry;
-use crate::suspicion::Doubt;
 use crate::{NodeId, Time};
 
 /// Records up to this size, in bytes, travel in datagrams; of larger ones only a hint does.
@@ -173,8 +173,8 @@ fn news(entry: Entry, encoded: &[u8]) -> Bytes {
 mod tests {
     use super::*;
     use crate::Epoch;
+    use crate::entry::Stamp;
     use crate::packet::{Packet, Side};
-    use crate::registry::Stamp;
 
     fn entry(number: u8, version: u64) -> Entry {
         let stamp = Stamp {

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use foca::{Member as SwimMember, Message, State};
 
 use crate::codec::{parse, restore, shorten};
+use crate::entry::Entry;
 use crate::frame::{Frame, Gone, PULL_MAX};
 use crate::id::SwimId;
 use crate::membership::Membership;
 use crate::packet::{News, Packet, PacketBuilder};
 use crate::random::sample;
-use crate::registry::Entry;
 use crate::{Epoch, NodeId, Output, Record, Time};
 
 /// A guest that has had no daemon for so many probe periods considers every member down, as they consider it.
@@ -62,7 +62,7 @@ impl Membership {
             );
             is_about_itself.then(|| shorten(&parsed.keep(|update| update.id().id() == guest)))
         });
-        let swim = swim.filter(|swim| swim.len() <= crate::tempo::SWIM_BYTES_MAX);
+        let swim = swim.filter(|swim| swim.len() <= crate::packet::SWIM_BYTES_MAX);
         let mut confined = PacketBuilder::new(packet.side, &swim.unwrap_or_default());
         // Another node would have no certificate to compare the record with.
         let is_own =

@@ -176,6 +176,20 @@ impl foca::Identity for SwimId {
     }
 }
 
+/// One incarnation of a node, without an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct NodeEpoch {
+    pub(crate) id: NodeId,
+    pub(crate) epoch: Epoch,
+}
+
+impl NodeEpoch {
+    pub(crate) fn of(identity: Identity) -> Self {
+        let Identity { id, epoch, .. } = identity;
+        NodeEpoch { id, epoch }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

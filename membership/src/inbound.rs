@@ -5,17 +5,15 @@ use std::time::Duration;
 use foca::{Member as SwimMember, Message, State};
 
 use crate::codec::{Parsed, parse, restore};
+use crate::entry::{Entry, Stamp};
 use crate::frame::{Frame, PULL_MAX};
 use crate::id::SwimId;
+use crate::membership::MEMBERS_MAX;
 use crate::membership::{Membership, Phase};
 use crate::packet::{News, Packet, PacketBuilder, Side};
 use crate::peers::HAIL_PAUSE_MIN;
-use crate::registry::{Entry, Stamp};
 use crate::swim::LEFT;
 use crate::{Identity, NodeId, Output, antientropy};
-
-/// The most members that are admitted, whatever peers send.
-pub(crate) const MEMBERS_MAX: usize = 8_192;
 
 /// Between two exchanges, at most this many peers are sent a digest when they connect.
 ///
@@ -283,9 +281,9 @@ mod tests {
 
     use super::*;
     use crate::codec::{packet, shorten};
+    use crate::entry::Digest;
     use crate::frame::{ANSWER_BYTES_MAX, Gone};
-    use crate::incarnations::NodeEpoch;
-    use crate::registry::Digest;
+    use crate::id::NodeEpoch;
     use crate::tombs::TOMBS_MAX;
     use crate::{Config, Epoch, Event, Input, Profile, Record, Time};
 

@@ -6,30 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use serde::{Deserialize, Serialize};
-
 use crate::frame::{Frame, PULL_MAX};
+use crate::id::NodeEpoch;
 use crate::membership::Membership;
-use crate::{Epoch, Identity, NodeId, Output, Time};
+use crate::{Epoch, NodeId, Output, Time};
 
 /// The most nodes for which an incarnation is remembered.
 const NODES_MAX: usize = 16_384;
 /// The most incarnations with a pending request.
 const ASKED_MAX: usize = 16_384;
-
-/// One incarnation of a node, without an address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct NodeEpoch {
-    pub(crate) id: NodeId,
-    pub(crate) epoch: Epoch,
-}
-
-impl NodeEpoch {
-    pub(crate) fn of(identity: Identity) -> Self {
-        let Identity { id, epoch, .. } = identity;
-        NodeEpoch { id, epoch }
-    }
-}
 
 /// Known incarnations beside those of members and tombstones.
 #[derive(Debug, Default)]

@@ -18,6 +18,7 @@ pub mod canary;
 mod codec;
 mod credential;
 mod daemon;
+mod entry;
 mod frame;
 #[cfg(test)]
 mod fuzz;
@@ -41,6 +42,7 @@ mod random;
 mod record;
 mod records;
 mod registry;
+mod restrictions;
 mod revocations;
 mod schedule;
 mod seeds;
@@ -57,7 +59,7 @@ mod watching;
 
 pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
 pub use credential::{
-    CredentialId, CredentialInfo, ParseCredentialIdError, Right, Rights, SecretId,
+    CredentialId, CredentialInfo, ParseCredentialIdError, Revocation, Right, Rights, SecretId,
 };
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use may::{
@@ -72,7 +74,7 @@ pub use record::{
     Attached, LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX,
     Record, RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
 };
-pub use revocations::{REVOCATIONS_MAX, Revocation};
+pub use revocations::REVOCATIONS_MAX;
 pub use schedule::{Due, Schedule};
 pub use seeds::SEEDS_MAX;
 pub use time::Time;

@@ -419,3 +419,6 @@ impl Membership {
 const FAREWELLS_MAX: usize = 128;
 /// The capacity that the empty output queue may keep.
 const OUTPUTS_ROOM: usize = 64;
+
+/// The most members that are admitted, whatever peers send.
+pub(crate) const MEMBERS_MAX: usize = 8_192;

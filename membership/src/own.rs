@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::entry::{Entry, Stamp};
 use crate::frame::Frame;
 use crate::gossip::NEWS_BYTES_MAX;
 use crate::id::SwimId;
-use crate::registry::{Entry, Stamp};
 use crate::{
     Event, May, Membership, NodeId, Output, ROLES_MAX, Record, RecordError, Registration, RoleName,
     SecretId, Service, Time, UNREACHABLE_MAX,

@@ -9,14 +9,28 @@
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
-use crate::NodeId;
-use crate::registry::{Digest, Entry};
-use crate::suspicion::Doubt;
-use crate::tempo::DATAGRAM_BYTES_MAX;
+use crate::entry::{Digest, Entry};
+use crate::{Epoch, NodeId};
 
+/// The largest datagram, in bytes: below what QUIC carries at its least path MTU of 1,200.
+pub(crate) const DATAGRAM_BYTES_MAX: usize = 1_100;
+/// How much of a datagram SWIM gets, in bytes; the rest is the envelope.
+///
+/// `foca` asserts that it never changes.
+pub(crate) const SWIM_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - ENVELOPE_BYTES;
 /// What a datagram has beside SWIM's packet and the news.
-pub(crate) const ENVELOPE_BYTES: usize = 13;
+const ENVELOPE_BYTES: usize = 13;
 const KIND: u8 = 3;
+
+/// The nodes whose own probes of a member failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Doubt {
+    pub(crate) id: NodeId,
+    pub(crate) epoch: Epoch,
+    pub(crate) incarnation: foca::Incarnation,
+    /// The heads of their ids, each once.
+    pub(crate) accusers: Vec<u64>,
+}
 
 /// A part of the mesh, as one of its nodes sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +127,7 @@ pub(crate) struct PacketBuilder {
 impl PacketBuilder {
     /// Begins with SWIM's packet, which may be empty.
     pub(crate) fn new(side: Side, swim: &[u8]) -> Self {
-        debug_assert!(swim.len() <= crate::tempo::SWIM_BYTES_MAX);
+        debug_assert!(swim.len() <= crate::packet::SWIM_BYTES_MAX);
         let mut bytes = Vec::with_capacity(ENVELOPE_BYTES + swim.len());
         bytes.put_u8(KIND);
         bytes.put_u16(side.live);
@@ -155,7 +169,7 @@ mod tests {
 
     use super::*;
     use crate::Epoch;
-    use crate::registry::Stamp;
+    use crate::entry::Stamp;
 
     proptest! {
         #[test]

@@ -7,13 +7,13 @@ use rand::RngExt as _;
 
 use crate::antientropy::{self, ALL_IDS};
 use crate::codec::ping_number;
+use crate::entry::{Digest, Entry, Stamp};
 use crate::frame::{ANSWER_BYTES_MAX, Frame, PULL_MAX};
 use crate::id::SwimId;
-use crate::inbound::MEMBERS_MAX;
+use crate::membership::MEMBERS_MAX;
 use crate::membership::{Membership, Phase};
 use crate::packet::{News, PacketBuilder};
 use crate::random::{jitter, sample};
-use crate::registry::{Digest, Entry, Stamp};
 use crate::tempo::transmissions;
 use crate::wants::Ask;
 use crate::{Event, NodeId, Output, Record};

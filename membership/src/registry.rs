@@ -1,60 +1,15 @@
 //! The store of records: this node's own and those of the live members.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::Hasher as _;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use rand::{Rng, RngExt as _};
-use serde::{Deserialize, Serialize};
-use siphasher::sip::SipHasher13;
 
+use crate::entry::{Digest, Entry, Stamp};
 use crate::packet::Side;
 use crate::random::sample;
-use crate::{Epoch, Liveness, Member, NodeId, Record};
-
-/// The age of a record, ordered by epoch and then by version.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub(crate) struct Stamp {
-    pub(crate) epoch: Epoch,
-    pub(crate) version: u64,
-}
-
-impl Stamp {
-    pub(crate) fn of(record: &Record) -> Self {
-        Stamp {
-            epoch: record.identity.epoch,
-            version: record.version,
-        }
-    }
-}
-
-/// Identifies one version of one node's record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct Entry {
-    pub(crate) id: NodeId,
-    pub(crate) stamp: Stamp,
-}
-
-impl Entry {
-    fn of(record: &Record) -> Self {
-        Entry {
-            id: record.identity.id,
-            stamp: Stamp::of(record),
-        }
-    }
-
-    /// The entry's part of the digest.
-    fn hash(&self) -> u64 {
-        let mut hasher = SipHasher13::new();
-        hasher.write(self.id.as_bytes());
-        hasher.write(&self.stamp.epoch.0.to_le_bytes());
-        hasher.write(&self.stamp.version.to_le_bytes());
-        hasher.finish()
-    }
-}
+use crate::{Liveness, Member, NodeId, Record};
 
 /// A record with its encoding, which is passed on as it came.
 struct Held {
@@ -77,24 +32,6 @@ impl Held {
 
     fn entry(&self) -> Entry {
         Entry::of(&self.member.record)
-    }
-}
-
-/// A summary of a set of records.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Digest {
-    /// The wrapping sum of the hashes of their entries.
-    pub(crate) sum: u64,
-    /// How many entries there are.
-    pub(crate) count: u32,
-}
-
-impl Digest {
-    fn add(self, hash: u64) -> Self {
-        Digest {
-            sum: self.sum.wrapping_add(hash),
-            count: self.count.saturating_add(1),
-        }
     }
 }
 

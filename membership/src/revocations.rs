@@ -5,9 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
-use crate::credential::{CredentialId, is_name};
+use crate::credential::{CredentialId, Revocation};
 use crate::frame::Frame;
 use crate::id::SwimId;
 use crate::membership::Membership;
@@ -15,25 +13,6 @@ use crate::{NodeId, Time};
 
 /// The most revocations that a node remembers. All of them fit into one frame.
 pub const REVOCATIONS_MAX: usize = 2_048;
-
-/// A credential that is revoked.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Revocation {
-    /// The credential's id.
-    pub id: CredentialId,
-    /// Its name; empty if it was revoked by its id alone.
-    pub name: String,
-}
-
-impl Revocation {
-    /// The revocation of a credential. A text that is no name is left out.
-    #[must_use]
-    pub fn new(id: CredentialId, name: &str) -> Self {
-        let name = if is_name(name) { name } else { "" }.to_owned();
-        Revocation { id, name }
-    }
-}
 
 #[derive(Default)]
 pub(crate) struct Revocations {

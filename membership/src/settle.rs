@@ -6,12 +6,12 @@ use bytes::Bytes;
 use foca::Member as SwimMember;
 
 use crate::codec::{gossip_for, is_gossip, parse, shorten};
+use crate::entry::{Entry, Stamp};
+use crate::id::NodeEpoch;
 use crate::id::SwimId;
-use crate::incarnations::NodeEpoch;
 use crate::membership::{Membership, Phase};
+use crate::packet::Doubt;
 use crate::packet::PacketBuilder;
-use crate::registry::{Entry, Stamp};
-use crate::suspicion::Doubt;
 use crate::swim::{LEFT, is_active};
 use crate::{Event, Identity, NodeId, Output};
 

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foca::{Incarnation, Timer};
-use serde::{Deserialize, Serialize};
 
 use crate::id::SwimId;
-use crate::{Epoch, NodeId, Time};
+use crate::packet::Doubt;
+use crate::{NodeId, Time};
 
 /// How many confirmations make a suspicion as short as it gets (Lifeguard's K).
 pub(crate) const CONFIRMATIONS_MAX: usize = 3;
@@ -19,16 +19,6 @@ pub(crate) const CONFIRMATIONS_MAX: usize = 3;
 const UNHEARD: u32 = 2;
 /// How many accusers are named: the first, and those that confirm it.
 const ACCUSERS_MAX: usize = CONFIRMATIONS_MAX + 1;
-
-/// The nodes whose own probes of a member failed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Doubt {
-    pub(crate) id: NodeId,
-    pub(crate) epoch: Epoch,
-    pub(crate) incarnation: Incarnation,
-    /// The heads of their ids, each once.
-    pub(crate) accusers: Vec<u64>,
-}
 
 /// A suspicion of this node's own.
 struct Suspicion {

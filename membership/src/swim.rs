@@ -17,7 +17,8 @@ use rand::rngs::ChaCha8Rng;
 use crate::codec::{PacketCodec, packet_of};
 use crate::health::Health;
 use crate::id::SwimId;
-use crate::suspicion::{Doubt, Patience, Suspicions};
+use crate::packet::Doubt;
+use crate::suspicion::{Patience, Suspicions};
 use crate::tempo::Tempo;
 use crate::{Identity, NodeId, Time};
 

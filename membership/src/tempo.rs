@@ -4,14 +4,8 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use crate::Profile;
+use crate::packet::SWIM_BYTES_MAX;
 use crate::suspicion::{CONFIRMATIONS_MAX, Patience};
-
-/// The largest datagram, in bytes: below what QUIC carries at its least path MTU of 1,200.
-pub(crate) const DATAGRAM_BYTES_MAX: usize = 1_100;
-/// How much of a datagram SWIM gets, in bytes; the rest is the envelope.
-///
-/// `foca` asserts that it never changes.
-pub(crate) const SWIM_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - crate::packet::ENVELOPE_BYTES;
 
 /// The periods of one profile.
 ///

@@ -12,9 +12,9 @@ use rand::Rng;
 
 use crate::codec::packet;
 use crate::frame::Gone;
+use crate::id::NodeEpoch;
 use crate::id::SwimId;
-use crate::inbound::MEMBERS_MAX;
-use crate::incarnations::NodeEpoch;
+use crate::membership::MEMBERS_MAX;
 use crate::membership::Membership;
 use crate::packet::Side;
 use crate::random::jitter;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::registry::{Entry, Stamp};
+use crate::entry::{Entry, Stamp};
 use crate::{NodeId, Time};
 
 /// The most wants that come from hints alone.

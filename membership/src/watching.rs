@@ -12,10 +12,11 @@ use foca::{Member as SwimMember, Message, State};
 use rand::RngExt as _;
 
 use crate::codec::shorten;
+use crate::entry::Digest;
 use crate::id::SwimId;
 use crate::membership::Membership;
 use crate::packet::{News, PacketBuilder};
-use crate::registry::{Digest, Registry};
+use crate::registry::Registry;
 use crate::suspicion::CONFIRMATIONS_MAX;
 use crate::swim::is_active;
 use crate::{Liveness, NodeId, Output, Time};

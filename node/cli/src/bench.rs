@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use rolecast::Dissemination;
-use rolecast_gateway::units::parse_bytes;
+use rolecast_usage::units::parse_bytes;
 
 use crate::bench::part::runtime;
 use crate::bench::plan::{Apart, Plan, Promise, Scenario, System};

@@ -6,8 +6,8 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use rolecast_gateway::units::parse_bytes;
 use rolecast_host::{Program, check_order, default_socket, find_socket};
+use rolecast_usage::units::parse_bytes;
 use serde::de::{DeserializeOwned, IntoDeserializer as _};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
@@ -17,9 +17,9 @@ use crate::config_text::{decode, line_at, syntax_problem};
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
 use crate::http::HttpOptions;
-use crate::kept::StoreOptions;
 use crate::nearest::nearest;
 use crate::node_options::MeshProfile;
+use crate::store_options::StoreOptions;
 use crate::trust::TrustFiles;
 
 /// What a configuration file says; everything may be left out.

@@ -1,6 +1,6 @@
 //! `rolecast credential`: letting a client in with less than the secret, and shutting it out again.
 
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -12,17 +12,14 @@ use serde_json::json;
 use crate::duration::parse_duration;
 use crate::failure::Failure;
 use crate::human::number_of;
-use crate::lines::is_utf_16;
 use crate::node_options::{NodeOptions, Part};
 use crate::output::Output;
 use crate::secret::write_new;
 use crate::secret_source::SecretSource;
 use crate::session::{OnInterrupt, with_node};
 use crate::table::{Cell, Table};
+use crate::trust::read_credential;
 use crate::view::{View, find_mesh};
-
-/// The environment variable that names the file with a credential.
-pub(crate) const CREDENTIAL_FILE_VARIABLE: &str = "ROLECAST_CREDENTIAL_FILE";
 
 /// What `rolecast credential` is told.
 #[derive(Debug, Args)]
@@ -87,29 +84,10 @@ struct MeshOptions {
 pub(crate) fn run(args: CredentialArgs, output: &Output) -> Result<(), Failure> {
     match args.command {
         CredentialCommand::New(args) => issue(args, output),
-        CredentialCommand::Show { file } => show(&read(&file)?, None, output),
+        CredentialCommand::Show { file } => show(&read_credential(&file)?, None, output),
         CredentialCommand::Revoke { which, mesh } => revoke(&which, &mesh, output),
         CredentialCommand::Revoked(mesh) => list(&mesh, output),
     }
-}
-
-/// Reads a credential's file.
-pub(crate) fn read(path: &Path) -> Result<Credential, Failure> {
-    let (shown, mut bytes) = (path.display(), Vec::new());
-    let read =
-        std::fs::File::open(path).and_then(|file| file.take(1 << 20).read_to_end(&mut bytes));
-    read.map_err(|error| {
-        Failure::usage(format!(
-            "the credential file {shown} cannot be read: {error}"
-        ))
-    })?;
-    if is_utf_16(&bytes) {
-        return Err(Failure::usage(format!(
-            "the credential file {shown} is text in UTF-16: save it as UTF-8"
-        )));
-    }
-    let parsed = String::from_utf8_lossy(&bytes).parse();
-    parsed.map_err(|error| Failure::usage(format!("{shown}: {error}")))
 }
 
 fn issue(args: NewArgs, output: &Output) -> Result<(), Failure> {
@@ -191,7 +169,7 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
             )));
         }
         Err(_) => {
-            let credential = read(Path::new(which))?;
+            let credential = read_credential(Path::new(which))?;
             let info = credential.info();
             (
                 Revocation::new(info.id, &info.name),

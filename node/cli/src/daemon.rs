@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf, absolute};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
@@ -169,12 +169,6 @@ fn for_gateway(socket: PathBuf) -> AskDaemon {
             Ok(programs.iter().map(|program| json!(program)).collect())
         })
     })
-}
-
-/// The daemon has another working directory than a command, and its programs have a third.
-pub(crate) fn whole_path(path: &Path) -> Result<PathBuf, Failure> {
-    absolute(path)
-        .map_err(|error| Failure::usage(format!("the path {path:?} cannot be used: {error}")))
 }
 
 /// Events that wait to be shown; further ones are dropped.

@@ -7,7 +7,6 @@ use std::path::{Component, Path, PathBuf};
 use rolecast_host::{Settings, default_directory, default_socket};
 
 use crate::config_file::ConfigFile;
-use crate::daemon::whole_path;
 use crate::failure::Failure;
 
 /// Where the configuration is.
@@ -115,4 +114,10 @@ fn parent(file: &Path) -> &Path {
 /// The path with the links to its directory followed; the file itself may stay a link.
 fn resolved(file: &Path) -> Option<PathBuf> {
     Some(parent(file).canonicalize().ok()?.join(file.file_name()?))
+}
+
+/// The daemon has another working directory than a command, and its programs have a third.
+pub(crate) fn whole_path(path: &Path) -> Result<PathBuf, Failure> {
+    std::path::absolute(path)
+        .map_err(|error| Failure::usage(format!("the path {path:?} cannot be used: {error}")))
 }

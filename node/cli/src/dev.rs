@@ -11,8 +11,8 @@ use nix::fcntl::{Flock, FlockArg};
 use rolecast::MeshSecret;
 use rolecast_host::{development_socket, find_socket, user_state_directory};
 
-use crate::daemon::whole_path;
 use crate::daemon_config::DaemonConfig;
+use crate::daemon_config::whole_path;
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
 use crate::http::HttpOptions;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub(crate) use rolecast_gateway::units::parse_duration;
+pub(crate) use rolecast_usage::units::parse_duration;
 
 /// Shows a duration with three digits or so: `0.42 ms`, `17 ms`, `3.2 s`.
 pub(crate) fn show_duration(duration: Duration) -> String {

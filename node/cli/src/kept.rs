@@ -9,7 +9,6 @@ mod recover;
 mod rewind;
 mod sending;
 mod status;
-mod store;
 mod tickets;
 
 use std::time::Duration;
@@ -27,7 +26,6 @@ use self::reading::{DeadArgs, ReadArgs};
 use self::recover::RecoverArgs;
 use self::rewind::RewindArgs;
 pub(crate) use self::sending::{KeepOptions, KeptSend, SendOptions};
-pub(crate) use self::store::StoreOptions;
 pub(crate) use self::tickets::{ResultArgs, run_result, submit};
 use crate::duration::parse_duration;
 use crate::failure::Failure;

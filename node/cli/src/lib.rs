@@ -14,6 +14,7 @@ mod completions;
 mod config_file;
 mod config_programs;
 mod config_text;
+mod confirm;
 mod credential;
 mod daemon;
 mod daemon_config;
@@ -65,6 +66,7 @@ mod send;
 mod session;
 mod shell;
 mod singles;
+mod store_options;
 mod style;
 mod submit;
 mod subscriptions;
@@ -93,10 +95,23 @@ pub fn main() -> ExitCode {
         Err((failure, output)) => return output.fail(&failure),
     };
     let output = Output::new(cli.json);
-    log::init(cli.verbose, &cli.command);
+    log::init(cli.verbose, log_options(&cli.command));
     match run(cli.command, cli.verbose, &output) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output.fail(&failure),
+    }
+}
+
+fn log_options(command: &Command) -> log::Options {
+    log::Options {
+        muted: match command {
+            // These make their own stores, so an empty one is no sign of a wrong path.
+            Command::Dev(_) | Command::Bench(_) => Some("rolecast::kept::first_start"),
+            // It warns of evicted ids in its own words.
+            Command::Send(_) => Some("rolecast::kept::ids"),
+            _ => None,
+        },
+        shares_stderr: matches!(command, Command::Lock(_) | Command::Work(_)),
     }
 }
 

@@ -7,11 +7,19 @@ use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
-use crate::args::Command;
 use crate::output::Output;
 
+/// How one command logs.
+#[derive(Clone, Copy)]
+pub(crate) struct Options {
+    /// A target whose lines are left out unless [`LOG_VARIABLE`] asks for them.
+    pub(crate) muted: Option<&'static str>,
+    /// Whether the user's program writes to the same pipe. The command must not be held up when that program fills it.
+    pub(crate) shares_stderr: bool,
+}
+
 /// Starts to log: warnings, and more for every `-v`; [`LOG_VARIABLE`] says it in detail.
-pub(crate) fn init(verbose: u8, command: &Command) {
+pub(crate) fn init(verbose: u8, options: Options) {
     let said = std::env::var(LOG_VARIABLE).unwrap_or_default();
     let said = Some(said).filter(|said| !said.trim().is_empty());
     let said = said.and_then(|said| match EnvFilter::try_new(&said) {
@@ -24,21 +32,13 @@ pub(crate) fn init(verbose: u8, command: &Command) {
             None
         }
     });
-    let filter = said.unwrap_or_else(|| match command {
-        // These make their own stores, so an empty one is no sign of a wrong path.
-        Command::Dev(_) | Command::Bench(_) => EnvFilter::new(format!(
-            "{},rolecast::kept::first_start=off",
-            filter(verbose)
-        )),
-        // It warns of evicted ids in its own words.
-        Command::Send(_) => EnvFilter::new(format!("{},rolecast::kept::ids=off", filter(verbose))),
-        _ => EnvFilter::new(filter(verbose)),
+    let filter = said.unwrap_or_else(|| match options.muted {
+        Some(target) => EnvFilter::new(format!("{},{target}=off", filter(verbose))),
+        None => EnvFilter::new(filter(verbose)),
     });
-    // These must not be held up when the user's program fills the pipe.
-    let shares_stderr = matches!(command, Command::Lock(_) | Command::Work(_));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(match shares_stderr {
+        .with_writer(match options.shares_stderr {
             true => Detached::start(),
             false => BoxMakeWriter::new(io::stderr),
         })

@@ -9,15 +9,15 @@ use rolecast_host::{Mesh, find_socket};
 use serde::Deserialize;
 
 use crate::config_file::ConfigFile;
-use crate::credential::CREDENTIAL_FILE_VARIABLE;
 use crate::daemon_config::DaemonConfig;
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
 use crate::http::HttpOptions;
-use crate::kept::StoreOptions;
 use crate::output::Output;
 use crate::own_key::OwnKey;
 use crate::secret_source::{SECRET_FILE_VARIABLE, SECRET_VARIABLE};
+use crate::store_options::StoreOptions;
+use crate::trust::CREDENTIAL_FILE_VARIABLE;
 use crate::trust::{CertificateFiles, Trust, TrustFiles};
 
 /// Options of every command that joins a mesh.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::config_file::ConfigFile;
-use crate::daemon::whole_path;
+use crate::daemon_config::whole_path;
 use crate::failure::Failure;
 use crate::human;
 use crate::interrupt::Interrupt;

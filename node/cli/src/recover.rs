@@ -1,11 +1,10 @@
 //! `rolecast electors recover`: founds a new group when the majority of the electors is gone for good.
 
-use std::io::{self, IsTerminal as _};
-
 use clap::Args;
 use rolecast::{ElectorState, Node, RecoverError};
 use serde_json::json;
 
+use crate::confirm::confirm;
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -48,25 +47,6 @@ pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Res
         if seats.len() == 1 { "seat" } else { "seats" },
         seats.join(", ")
     ))
-}
-
-/// Whether a person at a terminal runs the command.
-pub(crate) fn can_ask(output: &Output) -> bool {
-    !output.is_json() && io::stdin().is_terminal()
-}
-
-/// Fails unless the person at the terminal types yes. A script is not asked.
-pub(crate) async fn confirm(question: &str, output: &Output) -> Result<(), Failure> {
-    if !can_ask(output) {
-        return Ok(());
-    }
-    output.note(question);
-    let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next()).await;
-    let answer = answer.ok().flatten().and_then(Result::ok);
-    match answer.is_some_and(|answer| answer.trim().eq_ignore_ascii_case("yes")) {
-        true => Ok(()),
-        false => Err(Failure::failed("nothing was changed")),
-    }
 }
 
 const EXAMPLES: &str = "Example:

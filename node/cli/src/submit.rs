@@ -13,7 +13,7 @@ use rolecast::{
     Bytes, ElectorInfo, ElectorState, JobError, JobResult, KeyedJob, Limits, Node, Submit,
 };
 use rolecast_gateway::describe::add_payload;
-use rolecast_gateway::units::parse_back_off;
+use rolecast_usage::units::parse_back_off;
 use serde_json::json;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};

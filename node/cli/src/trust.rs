@@ -1,13 +1,14 @@
 //! How a node proves that it belongs to the mesh: with the mesh secret, a credential or certificates.
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use rolecast::NodeBuilder;
+use rolecast::{Credential, NodeBuilder};
 
-use crate::credential::{self, CREDENTIAL_FILE_VARIABLE};
 use crate::failure::Failure;
 use crate::human;
+use crate::lines::is_utf_16;
 use crate::secret_source::SecretSource;
 
 /// The files of a node with a certificate of the user's own CA.
@@ -111,7 +112,7 @@ impl Trust {
                 };
                 Ok((builder, found.warning))
             }
-            Trust::Credential(path) => match credential::read(path)? {
+            Trust::Credential(path) => match read_credential(path)? {
                 _ if path.is_file() => Ok((builder.credential_file(path), None)),
                 credential => Ok((builder.credential(credential), None)),
             },
@@ -172,6 +173,28 @@ impl CertificateFiles {
             ))),
         }
     }
+}
+
+/// The environment variable that names the file with a credential.
+pub(crate) const CREDENTIAL_FILE_VARIABLE: &str = "ROLECAST_CREDENTIAL_FILE";
+
+/// Reads a credential's file.
+pub(crate) fn read_credential(path: &Path) -> Result<Credential, Failure> {
+    let (shown, mut bytes) = (path.display(), Vec::new());
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(1 << 20).read_to_end(&mut bytes));
+    read.map_err(|error| {
+        Failure::usage(format!(
+            "the credential file {shown} cannot be read: {error}"
+        ))
+    })?;
+    if is_utf_16(&bytes) {
+        return Err(Failure::usage(format!(
+            "the credential file {shown} is text in UTF-16: save it as UTF-8"
+        )));
+    }
+    let parsed = String::from_utf8_lossy(&bytes).parse();
+    parsed.map_err(|error| Failure::usage(format!("{shown}: {error}")))
 }
 
 #[cfg(test)]

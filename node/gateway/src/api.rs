@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::arrivals::Arrivals;
 use crate::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, event};
-use crate::body::{self, Body, full, pieces};
+use crate::body::{self, BODY_BYTES_MAX, Body, full, pieces};
 use crate::budget::MemoryBudget;
 use crate::claims::{ClaimOptions, Claims};
 use crate::clients::Clients;
@@ -35,12 +35,10 @@ use crate::programs::Programs;
 use crate::public_url::PublicUrl;
 use crate::query::{Query, WHERE, decode};
 use crate::readers::Readers;
-use crate::tenants::Tenant;
+use crate::tenant::Tenant;
 use crate::tickets::Tickets;
 use crate::{headers, queues, sending, submitting};
 
-/// The largest buffered body. It matches the node's default message size limit.
-pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
 /// The longest that a request waits for a job or a ticket.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The limit on the backlogs of all roles together.

@@ -9,9 +9,10 @@ use crate::backlog::{Recipient, event};
 use crate::budget::MemoryBudget;
 use crate::describe::{self, MessageLine, is_to_all, unix_ms};
 use crate::hub::Hub;
+use crate::ids::next_id;
 use crate::payloads::{Audience, Payloads};
-use crate::requests::{Requests, next_id};
-use crate::tenants::Tenant;
+use crate::requests::Requests;
+use crate::tenant::Tenant;
 
 /// A longer payload, or one of unknown length, is not inlined: the reader fetches it.
 const LARGE_BYTES_MAX: u64 = 8 << 20;

@@ -143,3 +143,6 @@ pub(crate) fn read_failed(error: &io::Error) -> Problem {
         format!("cannot read the body: {error}"),
     )
 }
+
+/// The largest buffered body. It matches the node's default message size limit.
+pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;

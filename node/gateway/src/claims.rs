@@ -26,10 +26,10 @@ use crate::arrivals::{Arrivals, role_event};
 use crate::backlog::{Recipient, backlog_id_of, event};
 use crate::describe::{self, unix_ms};
 use crate::hub::{Events, Hub, Next};
+use crate::ids::next_id;
 use crate::problem::Problem;
 use crate::query::Query;
 use crate::readers::retry_while_held;
-use crate::requests::next_id;
 
 /// The limit on concurrent claims.
 const CLAIMS_MAX: usize = 4_096;

@@ -21,7 +21,8 @@ use crate::clients::ClientEntry;
 use crate::guard::{Guard, bearer};
 use crate::problem::Problem;
 use crate::socket::{PendingHandoffs, WriteTimeout};
-use crate::tenants::{Scope, Tenant, Tenants};
+use crate::tenant::Tenant;
+use crate::tenants::{Scope, Tenants};
 
 /// How long a client may take to send a request's headers. It is also the idle timeout.
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(60);

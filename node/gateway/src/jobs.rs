@@ -13,10 +13,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::budget::MemoryBudget;
-use crate::kept::Presence;
+use crate::ids::next_id;
 use crate::pollers::{Offer, Poller, serve};
 use crate::problem::Problem;
-use crate::requests::next_id;
 
 /// The limit on jobs that workers hold.
 const JOBS_MAX: usize = 4_096;
@@ -145,7 +144,7 @@ impl Jobs {
         self: &Arc<Self>,
         queue: &RoleName,
         options: TakeOptions,
-        presence: Option<Arc<Presence>>,
+        presence: impl Send + 'static,
         describe: impl FnOnce(u64, &Job) -> T,
     ) -> Result<Option<(Handoff, T)>, Problem> {
         if self.taken().len() >= JOBS_MAX {

@@ -20,7 +20,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use rolecast::{Kept, KeptError};
 use tokio::time::{Instant, timeout};
 
-pub(crate) use self::consumers::{ConsumerTake, Presence};
+pub(crate) use self::consumers::ConsumerTake;
 pub(crate) use self::resources::methods;
 pub(crate) use self::storing::KeepOptions;
 use crate::api::Api;

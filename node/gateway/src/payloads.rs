@@ -9,12 +9,12 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode, Version};
 use rolecast::{Headers, LargeMessage, PayloadError};
 
-use crate::api::BODY_BYTES_MAX;
+use crate::body::BODY_BYTES_MAX;
 use crate::body::{Body, full, pieces};
 use crate::budget::MemoryBudget;
 use crate::headers::to_fields;
+use crate::ids::next_id;
 use crate::problem::Problem;
-use crate::requests::next_id;
 use crate::spool::{Chunks, LATECOMER_WAIT, Spool};
 
 /// How long a payload can be fetched.

@@ -6,9 +6,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
+use rolecast_usage::units::parse_time;
 
 use crate::problem::Problem;
-use crate::units::parse_time;
 
 /// The only parameter that may be repeated.
 pub(crate) const WHERE: &str = "where";

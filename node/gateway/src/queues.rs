@@ -6,16 +6,17 @@ use hyper::Response;
 use hyper::body::Incoming;
 use hyper::header::{HeaderMap, HeaderName};
 use rolecast::{Job, RoleName};
+use rolecast_usage::units::{parse_duration, parse_rate};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use crate::api::{Api, BODY_BYTES_MAX, Handled, WAIT_MAX, accepts, no_content, object, raw};
+use crate::api::{Api, Handled, WAIT_MAX, accepts, no_content, object, raw};
+use crate::body::BODY_BYTES_MAX;
 use crate::body::{self, Body};
 use crate::jobs::{Handoff, JobEnd, TakeOptions, WAIT_MIN};
 use crate::kept::ConsumerTake;
 use crate::problem::Problem;
 use crate::query::{Query, WHERE};
-use crate::units::{parse_duration, parse_rate};
 use crate::{describe, kept};
 
 /// The heartbeat timeout of a worker that does not set `alive`.
@@ -62,7 +63,7 @@ impl Api {
         let taken = async {
             match &mut consumer {
                 Some(consumer) => self.take_kept(consumer, options, describe).await,
-                None => self.jobs.take(&queue, options, None, describe).await,
+                None => self.jobs.take(&queue, options, (), describe).await,
             }
         };
         let taken = tokio::select! {

@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep};
 use crate::arrivals::Arrivals;
 use crate::backlog::{RECONNECT_GRACE, event};
 use crate::hub::{Events, Hub, Next};
+use crate::ids::next_id;
 use crate::problem::Problem;
-use crate::requests::next_id;
 
 /// The limit on roles that are held for readers.
 const ROLES_MAX: usize = 1_024;

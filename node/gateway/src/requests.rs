@@ -10,14 +10,6 @@ use tokio::sync::oneshot;
 /// The limit on waiting requests; more are refused.
 const REQUESTS_MAX: usize = 65_536;
 
-/// Returns a random id, so that a client with limited rights cannot guess it, and a late reply cannot match another request.
-pub(crate) fn next_id() -> u64 {
-    let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
-    let bytes = bytes.expect("an operating system without entropy can run no TLS");
-    // 53 bits are exact in JSON.
-    u64::from_le_bytes(bytes.expose()) >> 11
-}
-
 /// A reply, and the channel that reports whether it was sent.
 #[derive(Debug)]
 struct Reply {

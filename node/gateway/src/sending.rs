@@ -13,7 +13,8 @@ use rolecast::{
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::api::{Api, BODY_BYTES_MAX, object, payload_response};
+use crate::api::{Api, object, payload_response};
+use crate::body::BODY_BYTES_MAX;
 use crate::body::{self, Body};
 use crate::describe;
 use crate::headers::from_fields;

@@ -26,7 +26,8 @@ use crate::guard::Guard;
 use crate::programs::{AskDaemon, LogRefusal, Programs};
 use crate::public_url::PublicUrl;
 use crate::socket::enable_keepalive;
-use crate::tenants::{Host, Tenants};
+use crate::tenant::Host;
+use crate::tenants::Tenants;
 
 /// How many requests may wait for a job's result, a reply or a receipt; more are refused.
 const CALLERS_MAX: usize = 4_096;

@@ -14,19 +14,20 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
 use rolecast::{Headers, KeyedJob, Queue, RoleName, Submit, TicketState};
+use rolecast_usage::units::parse_back_off;
 use serde_json::json;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::api::{Api, BODY_BYTES_MAX, WAIT_MAX, object, payload_response};
+use crate::api::{Api, WAIT_MAX, object, payload_response};
+use crate::body::BODY_BYTES_MAX;
 use crate::body::{self, Body};
 use crate::headers::from_fields;
 use crate::kept::KeepOptions;
 use crate::problem::{PART_NOT_KEPT, Problem};
 use crate::query::Query;
 use crate::tickets::{Outcome, PendingJob, TicketStatus, Tickets, compact};
-use crate::units::parse_back_off;
 
 /// A part up to this size is buffered, and sent again if its job starts over.
 const BUFFERED_PART_BYTES_MAX: usize = 1 << 20;

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::ids::next_id;
 use crate::problem::Problem;
-use crate::requests::next_id;
 
 /// The limit on unfinished jobs with tickets, and on stored outcomes.
 const TICKETS_MAX: usize = 65_536;

@@ -1,6 +1,8 @@
-//! Parses a command line with clap, and condenses a usage error into one sentence.
+//! Reads what people type: command lines, whose errors become one sentence, and the [`units`] in flags, files and URLs.
 //!
-//! The commands `rolecast` and `rolecast-sim` share this crate; it changes without notice.
+//! The two commands and the gateway share this crate; it changes without notice.
+
+pub mod units;
 
 use std::ffi::OsString;
 

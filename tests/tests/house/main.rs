@@ -142,8 +142,8 @@ fn crates_depend_on_each_other_one_way() {
                 "rolecast-transport",
             ],
         ),
-        ("rolecast-gateway", &["rolecast"]),
-        ("rolecast-usage", &[]),
+        ("rolecast-gateway", &["rolecast", "rolecast-usage"]),
+        ("rolecast-usage", &["rolecast"]),
         (SUPPORT, &[]),
         (
             "rolecast-instructions",
@@ -170,6 +170,7 @@ fn crates_depend_on_each_other_one_way() {
                 "rolecast-membership",
                 "rolecast-protocol",
                 "rolecast-queue",
+                "rolecast-quorum",
                 "rolecast-usage",
             ],
         ),

@@ -10,7 +10,7 @@ use rolecast::{
     Worker,
 };
 use rolecast_gateway::describe::role_names;
-use rolecast_gateway::units::{parse_back_off, parse_since};
+use rolecast_usage::units::{parse_back_off, parse_since};
 use serde_json::json;
 
 use super::joining::failure;

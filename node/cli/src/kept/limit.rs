@@ -2,7 +2,7 @@
 
 use clap::Args;
 use rolecast::{Node, RoleName};
-use rolecast_gateway::units::parse_bytes;
+use rolecast_usage::units::parse_bytes;
 use serde_json::json;
 
 use super::joining::{failure, one_role};

@@ -8,10 +8,10 @@ use rolecast_gateway::describe;
 
 use super::joining::failure;
 use super::messages;
+use crate::confirm::{can_ask, confirm};
 use crate::failure::Failure;
 use crate::human;
 use crate::output::Output;
-use crate::recover::{can_ask, confirm};
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args};
 use rolecast::{KeptStart, Node, RoleName};
-use rolecast_gateway::units::parse_since;
+use rolecast_usage::units::parse_since;
 use serde_json::json;
 
 use super::joining::{failure, one_role};

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use hyper::header::{HeaderMap, HeaderValue};
 use rolecast::{Admission, Filter, Kept, KeptError, KeptStart, RoleName, Subscribe};
+use rolecast_usage::units::{parse_back_off, parse_since};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::PATIENCE;
@@ -18,7 +19,6 @@ use crate::headers;
 use crate::problem::Problem;
 use crate::query::{Query, WHERE};
 use crate::submitting::set;
-use crate::units::{parse_back_off, parse_since};
 
 /// How long a `take` relies on an earlier one to have created its consumer. Another node may forget the consumer meanwhile.
 const SUBSCRIBED_FOR: Duration = Duration::from_secs(2);

@@ -4,6 +4,7 @@ use hyper::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use rolecast::{Kept, KeptError, KeptMessage, Purge, SendAgain};
+use rolecast_usage::units::parse_bytes;
 use serde_json::{Value, json};
 
 use super::consumers::parse_start;
@@ -13,7 +14,6 @@ use crate::body::Body;
 use crate::problem::Problem;
 use crate::query::{Query, WHERE};
 use crate::submitting::set;
-use crate::units::parse_bytes;
 use crate::{describe, headers};
 
 const LIMIT_DEFAULT: usize = 100;

@@ -11,7 +11,8 @@ use time::format_description::well_known::Rfc3339;
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// Reads `500ms`, `2s`, `1.5s`, `3m`, `1h`, `7d`, or a plain number of seconds; zero too.
-pub(crate) fn parse_time(text: &str) -> Option<Duration> {
+#[must_use]
+pub fn parse_time(text: &str) -> Option<Duration> {
     let text = text.trim();
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let seconds_per_unit = match &text[digits.len()..] {

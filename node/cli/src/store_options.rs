@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use rolecast::{DEFAULT_STORE_MAX, NodeBuilder};
-use rolecast_gateway::units::parse_bytes;
+use rolecast_usage::units::parse_bytes;
 
 use crate::failure::Failure;
 
