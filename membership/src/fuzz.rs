@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_test_support::fuzz;
 
-use crate::codec;
-use crate::frame::Frame;
 use crate::id::SwimId;
-use crate::packet::Packet;
+use crate::wire::codec;
+use crate::wire::frame::Frame;
+use crate::wire::packet::Packet;
 use crate::{
     Config, Epoch, Identity, Input, Membership, NodeId, Output, Profile, Record, RoleName, Time,
 };

@@ -11,70 +11,40 @@
 //! An *incarnation* is one run of a node, numbered by its [`Epoch`].
 //! SWIM's *incarnation number* (`foca::Incarnation`) counts within one such run, and rises when the node refutes a suspicion.
 
-mod antientropy;
 mod api;
 mod budget;
 pub mod canary;
-mod codec;
-mod credential;
-mod daemon;
-mod entry;
-mod frame;
+mod dissemination;
 #[cfg(test)]
 mod fuzz;
-mod gossip;
-mod guests;
-mod health;
 mod id;
-mod inbound;
-mod incarnations;
-mod may;
+mod links;
 mod membership;
-mod orphans;
-mod own;
-mod packet;
-mod patterns;
-mod peers;
-mod place;
-mod planting;
-mod probing;
 mod random;
 mod record;
-mod records;
-mod registry;
-mod restrictions;
-mod revocations;
-mod schedule;
-mod seeds;
-mod settle;
-mod suspects;
-mod suspicion;
+mod simulation;
 mod swim;
-mod tempo;
 mod time;
-mod tombs;
-mod twins;
-mod wants;
-mod watching;
+mod wire;
 
 pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
-pub use credential::{
+pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
+pub use links::seeds::SEEDS_MAX;
+pub use membership::Membership;
+pub use membership::own::Description;
+pub use membership::revocations::REVOCATIONS_MAX;
+pub use record::credential::{
     CredentialId, CredentialInfo, ParseCredentialIdError, Revocation, Right, Rights, SecretId,
 };
-pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
-pub use may::{
+pub use record::may::{
     BACKLOG_PREFIX, CONSUMER_PREFIX, DISPATCHER_PREFIX, KEEPER_PREFIX, May, START_PREFIX,
     STOP_PREFIX, WORKER_PREFIX,
 };
-pub use membership::Membership;
-pub use own::Description;
-pub use patterns::INTERNAL_PREFIX;
-pub use place::{Place, Placed};
+pub use record::patterns::INTERNAL_PREFIX;
+pub use record::place::{Place, Placed};
 pub use record::{
     Attached, LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX,
     Record, RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
 };
-pub use revocations::REVOCATIONS_MAX;
-pub use schedule::{Due, Schedule};
-pub use seeds::SEEDS_MAX;
+pub use simulation::schedule::{Due, Schedule};
 pub use time::Time;

@@ -1,5 +1,21 @@
 //! The membership of one node: its entry points and its clock.
 
+mod daemon;
+mod guests;
+mod inbound;
+mod incarnations;
+mod orphans;
+pub(crate) mod own;
+mod probing;
+mod records;
+mod restrictions;
+pub(crate) mod revocations;
+mod settle;
+mod suspects;
+mod tombs;
+mod twins;
+mod watching;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,26 +24,26 @@ use bytes::Bytes;
 use foca::{Member as SwimMember, Message, State};
 use rand::rngs::ChaCha8Rng;
 
-use crate::codec::{packet, shorten};
-use crate::daemon::Downstream;
-use crate::frame::Frame;
-use crate::gossip::Gossip;
-use crate::guests::Guest;
+use self::daemon::Downstream;
+use self::guests::Guest;
+use self::incarnations::KnownIncarnations;
+use self::orphans::Handshakes;
+use self::probing::Probes;
+use self::revocations::Revocations;
+use self::tombs::Tombs;
+use self::watching::Heartbeats;
+use crate::dissemination::gossip::Gossip;
+use crate::dissemination::registry::Registry;
+use crate::dissemination::wants::Wants;
 use crate::id::SwimId;
-use crate::incarnations::KnownIncarnations;
-use crate::orphans::Handshakes;
-use crate::packet::PacketBuilder;
-use crate::peers::Peers;
-use crate::probing::Probes;
+use crate::links::peers::Peers;
+use crate::links::seeds::Seeds;
 use crate::random::{fork, jitter, sample};
-use crate::registry::Registry;
-use crate::revocations::Revocations;
-use crate::seeds::Seeds;
+use crate::swim::tempo::Tempo;
 use crate::swim::{LEFT, Swim};
-use crate::tempo::Tempo;
-use crate::tombs::Tombs;
-use crate::wants::Wants;
-use crate::watching::Heartbeats;
+use crate::wire::codec::{packet, shorten};
+use crate::wire::frame::Frame;
+use crate::wire::packet::PacketBuilder;
 use crate::{Config, Epoch, Event, Input, May, Member, NodeId, Output, Record, Time};
 
 /// The membership of one node.

@@ -1,5 +1,10 @@
 //! The record that a node publishes about itself, and the names of roles.
 
+pub(crate) mod credential;
+pub(crate) mod may;
+pub(crate) mod patterns;
+pub(crate) mod place;
+
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,10 +14,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::credential::{CredentialInfo, SecretId};
-use crate::may::{May, UNRESTRICTED};
-use crate::patterns::Subscriptions;
-use crate::place::Placed;
+use self::credential::{CredentialInfo, SecretId};
+use self::may::{May, UNRESTRICTED};
+use self::patterns::Subscriptions;
+use self::place::Placed;
 use crate::{Identity, NodeId};
 
 /// The longest role name, in bytes.

@@ -4,6 +4,10 @@
 //! All of that is collected in [`Effects`], so that nothing happens while `foca` runs.
 //! No error of `foca` stops anything: it means that one packet was lost, which SWIM survives.
 
+pub(crate) mod health;
+pub(crate) mod suspicion;
+pub(crate) mod tempo;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,12 +18,12 @@ use foca::{
 };
 use rand::rngs::ChaCha8Rng;
 
-use crate::codec::{PacketCodec, packet_of};
-use crate::health::Health;
+use self::health::Health;
+use self::suspicion::{Patience, Suspicions};
+use self::tempo::Tempo;
 use crate::id::SwimId;
-use crate::packet::Doubt;
-use crate::suspicion::{Patience, Suspicions};
-use crate::tempo::Tempo;
+use crate::wire::codec::{PacketCodec, packet_of};
+use crate::wire::packet::Doubt;
 use crate::{Identity, NodeId, Time};
 
 /// The SWIM incarnation number of a member that left gracefully.
@@ -570,7 +574,7 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::codec::{packet, parse};
+    use crate::wire::codec::{packet, parse};
     use crate::{Epoch, Profile};
 
     fn node(number: u8) -> SwimId {

@@ -7,25 +7,25 @@ use clap::{ArgAction, Parser, Subcommand};
 
 use crate::bench::BenchArgs;
 use crate::completions::CompletionsArgs;
-use crate::credential::CredentialArgs;
 use crate::demo::{ActorArgs, DemoArgs};
-use crate::dev::DevArgs;
 use crate::electors::ElectorsArgs;
+use crate::electors::lock::LockArgs;
+use crate::electors::owners::OwnersArgs;
+use crate::host::dev::DevArgs;
+use crate::host::node::NodeArgs;
+use crate::host::program_logs::LogsArgs;
+use crate::host::programs::{DeployArgs, HostOptions, ProgramArgs, ProgramsArgs, SwitchArgs};
+use crate::jobs::queues::QueuesArgs;
+use crate::jobs::submit::SubmitArgs;
+use crate::jobs::work::WorkArgs;
 use crate::kept::{KeptArgs, ResultArgs};
-use crate::listen::ListenArgs;
-use crate::lock::LockArgs;
-use crate::members::MembersArgs;
-use crate::node::NodeArgs;
-use crate::operator::OperatorArgs;
-use crate::owners::OwnersArgs;
-use crate::program_logs::LogsArgs;
-use crate::programs::{DeployArgs, HostOptions, ProgramArgs, ProgramsArgs, SwitchArgs};
-use crate::queues::QueuesArgs;
-use crate::request::RequestArgs;
-use crate::secret::SecretArgs;
-use crate::send::{BroadcastArgs, SendArgs};
-use crate::submit::SubmitArgs;
-use crate::work::WorkArgs;
+use crate::keys::credential::CredentialArgs;
+use crate::keys::operator::OperatorArgs;
+use crate::keys::secret::SecretArgs;
+use crate::mesh::members::MembersArgs;
+use crate::messaging::listen::ListenArgs;
+use crate::messaging::request::RequestArgs;
+use crate::messaging::send::{BroadcastArgs, SendArgs};
 
 /// Publish/subscribe, request/reply, leader election and job queues without a broker
 #[derive(Debug, Parser)]

@@ -40,10 +40,10 @@ use rolecast_usage::units::parse_bytes;
 use crate::bench::part::runtime;
 use crate::bench::plan::{Apart, Plan, Promise, Scenario, System};
 use crate::bench::result::{Measured, check_lost, compare};
-use crate::duration::parse_duration;
-use crate::failure::Failure;
-use crate::output::Output;
-use crate::progress::Progress;
+use crate::terminal::duration::parse_duration;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
+use crate::terminal::progress::Progress;
 
 /// What `rolecast bench` is told.
 #[derive(Debug, Args)]

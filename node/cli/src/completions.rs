@@ -5,8 +5,8 @@ use clap::{Arg, Args, ValueEnum, ValueHint};
 use clap_complete::{Shell, generate};
 
 use crate::args::Cli;
-use crate::failure::Failure;
-use crate::output::Output;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
 
 /// The arguments of `rolecast completions`.
 #[derive(Debug, Args)]

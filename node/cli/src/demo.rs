@@ -24,12 +24,12 @@ use crate::demo::orders::Fault;
 use crate::demo::parts::Parts;
 use crate::demo::story::Story;
 use crate::demo::verdict::{Evidence, Promise, judge};
-use crate::duration::{parse_duration, show_duration};
-use crate::failure::Failure;
-use crate::interrupt::Interrupt;
-use crate::log;
-use crate::output::Output;
-use crate::session::{in_runtime, interrupted};
+use crate::mesh::session::{in_runtime, interrupted};
+use crate::terminal::duration::{parse_duration, show_duration};
+use crate::terminal::failure::Failure;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::log;
+use crate::terminal::output::Output;
 
 /// What `rolecast demo` is told.
 #[derive(Debug, Args)]

@@ -1,5 +1,9 @@
 //! `rolecast electors`: who decides who owns a role, and which position a message has.
 
+pub(crate) mod lock;
+pub(crate) mod owners;
+mod recover;
+
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -10,18 +14,18 @@ use rolecast_gateway::describe;
 use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::duration::parse_duration;
-use crate::elector_number::SEAT_ROLES;
-use crate::failure::Failure;
-use crate::human;
-use crate::node_options::{NodeOptions, Part};
-use crate::obstacles::refusal;
-use crate::output::Output;
-use crate::recover::{self, RecoverArgs};
-use crate::session::{OnInterrupt, with_node};
-use crate::style::{BAD, DIM, GOOD, NAME, WARNING};
-use crate::table::{Cell, Table};
-use crate::view::View;
+use self::recover::RecoverArgs;
+use crate::mesh::obstacles::refusal;
+use crate::mesh::session::{OnInterrupt, with_node};
+use crate::mesh::view::View;
+use crate::settings::elector_number::SEAT_ROLES;
+use crate::settings::node_options::{NodeOptions, Part};
+use crate::terminal::duration::parse_duration;
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::output::Output;
+use crate::terminal::style::{BAD, DIM, GOOD, NAME, WARNING};
+use crate::terminal::table::{Cell, Table};
 
 /// What `rolecast electors` is told.
 #[derive(Debug, Args)]

@@ -27,12 +27,12 @@ use self::recover::RecoverArgs;
 use self::rewind::RewindArgs;
 pub(crate) use self::sending::{KeepOptions, KeptSend, SendOptions};
 pub(crate) use self::tickets::{ResultArgs, run_result, submit};
-use crate::duration::parse_duration;
-use crate::failure::Failure;
-use crate::headers::{parse_filter, warn_of_doubtful};
-use crate::human;
-use crate::node_options::NodeOptions;
-use crate::output::Output;
+use crate::settings::node_options::NodeOptions;
+use crate::terminal::duration::parse_duration;
+use crate::terminal::failure::Failure;
+use crate::terminal::headers::{parse_filter, warn_of_doubtful};
+use crate::terminal::human;
+use crate::terminal::output::Output;
 
 /// What `rolecast kept` is told.
 #[derive(Debug, Args)]

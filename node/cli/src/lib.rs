@@ -2,87 +2,38 @@
 //!
 //! It is a library only so that the tests of another package can have the same program.
 
-mod acknowledgements;
-mod address;
-mod answerer;
 mod args;
-mod arrival_lines;
-mod arrivals;
 mod bench;
-mod claims;
+mod children;
 mod completions;
-mod config_file;
-mod config_programs;
-mod config_text;
-mod confirm;
-mod credential;
-mod daemon;
-mod daemon_config;
 mod demo;
-mod dev;
-mod duration;
-mod elector_number;
 mod electors;
-mod failure;
-mod headers;
-mod http;
-mod http_tokens;
-mod human;
-mod in_one_order;
-mod in_order;
-mod interrupt;
-mod job_log;
+mod host;
+mod jobs;
 mod kept;
-mod larges;
-mod lines;
-mod listen;
-mod lock;
-mod log;
-mod members;
-mod mesh_log;
-mod messages;
-mod nearest;
-mod node;
-mod node_options;
-mod obstacles;
-mod operator;
-mod orphans;
-mod other_hosts;
-mod output;
-mod own_key;
-mod owners;
+mod keys;
+mod mesh;
+mod messaging;
 mod parse;
-mod pipeline;
-mod program_logs;
-mod programs;
-mod progress;
-mod queues;
-mod recover;
-mod replay;
-mod request;
-mod secret;
-mod secret_source;
-mod send;
-mod session;
-mod shell;
-mod singles;
-mod store_options;
-mod style;
-mod submit;
-mod subscriptions;
-mod table;
-mod tally;
-mod trust;
-mod view;
-mod work;
+mod receiving;
+mod sending;
+mod settings;
+mod terminal;
 
 use std::process::ExitCode;
 
 use rolecast_host::control::Action;
 
 use crate::args::Command;
-use crate::failure::Failure;
-use crate::output::Output;
+use crate::electors::{lock, owners};
+use crate::host::{dev, node, program_logs, programs};
+use crate::jobs::{queues, submit, work};
+use crate::keys::{credential, operator, secret};
+use crate::mesh::members;
+use crate::messaging::{listen, request, send};
+use crate::terminal::failure::Failure;
+use crate::terminal::log;
+use crate::terminal::output::Output;
 
 /// Runs the command with the arguments of this process.
 #[must_use]

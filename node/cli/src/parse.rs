@@ -1,8 +1,8 @@
 //! From the words of the command line to a command, or to one sentence that says what is wrong with them.
 
 use crate::args::Cli;
-use crate::failure::Failure;
-use crate::output::Output;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
 
 /// The command line; help and version are printed here, and end the process.
 ///

@@ -1,5 +1,12 @@
 //! Routes requests, and serves the read-only resources.
 
+pub(crate) mod clients;
+mod kept;
+mod page;
+mod queues;
+mod sending;
+mod submitting;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,26 +25,26 @@ use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::arrivals::Arrivals;
-use crate::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, event};
-use crate::body::{self, BODY_BYTES_MAX, Body, full, pieces};
-use crate::budget::MemoryBudget;
-use crate::claims::{ClaimOptions, Claims};
-use crate::clients::Clients;
+use self::clients::Clients;
+use self::kept::{KeepOptions, KeeperCache};
+use self::page::page;
+use crate::daemon::programs::Programs;
+use crate::daemon::tenant::Tenant;
 use crate::describe::{self, unix_ms};
-use crate::hub::{Events, Hub};
+use crate::http::body::{self, BODY_BYTES_MAX, Body, full, pieces};
+use crate::http::budget::MemoryBudget;
+use crate::http::headers;
+use crate::http::problem::Problem;
+use crate::http::public_url::PublicUrl;
+use crate::http::query::{Query, WHERE, decode};
+use crate::jobs::tickets::Tickets;
 use crate::jobs::{Handoff, Jobs};
-use crate::kept::{self, KeepOptions, KeeperCache};
 use crate::metrics::{self, Counters, Gauges};
-use crate::page::page;
-use crate::problem::Problem;
-use crate::programs::Programs;
-use crate::public_url::PublicUrl;
-use crate::query::{Query, WHERE, decode};
-use crate::readers::Readers;
-use crate::tenant::Tenant;
-use crate::tickets::Tickets;
-use crate::{headers, queues, sending, submitting};
+use crate::streams::arrivals::Arrivals;
+use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, event};
+use crate::streams::claims::{ClaimOptions, Claims};
+use crate::streams::hub::{Events, Hub};
+use crate::streams::readers::Readers;
 
 /// The longest that a request waits for a job or a ticket.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -534,7 +541,7 @@ impl Api {
     }
 }
 
-const DESCRIPTION: &str = include_str!("openapi.json");
+const DESCRIPTION: &str = include_str!("api/openapi.json");
 
 /// The methods that a resource allows; `None` if there is no such resource.
 fn methods(path: &[&str]) -> Option<&'static str> {

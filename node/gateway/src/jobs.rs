@@ -2,6 +2,9 @@
 //!
 //! A worker has no connection while it works, so it sends heartbeats: a job without one for too long has failed.
 
+mod pollers;
+pub(crate) mod tickets;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,10 +15,10 @@ use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::budget::MemoryBudget;
-use crate::ids::next_id;
-use crate::pollers::{Offer, Poller, serve};
-use crate::problem::Problem;
+use self::pollers::{Offer, Poller, serve};
+use crate::http::budget::MemoryBudget;
+use crate::http::ids::next_id;
+use crate::http::problem::Problem;
 
 /// The limit on jobs that workers hold.
 const JOBS_MAX: usize = 4_096;

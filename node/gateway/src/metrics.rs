@@ -1,6 +1,7 @@
 //! The Prometheus endpoint: the node's own metrics, and those of queues, electors, keepers and this gateway.
 
 mod kept;
+pub(crate) mod recorder;
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -10,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use rolecast::{ElectorInfo, ElectorState, Node, QueueInfo};
 use serde_json::Value;
 
-use crate::recorder::{self, Family, Kind, Registry};
+use self::recorder::{Family, Kind, Registry};
 
 /// How many vanished queues keep their counters.
 const QUEUES_MAX: usize = 10_000;

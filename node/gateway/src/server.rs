@@ -1,5 +1,9 @@
 //! The listeners, their connection limits, and draining.
 
+mod connection;
+mod socket;
+mod tenants;
+
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -20,14 +24,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use self::connection::{Connection, HEADER_TIMEOUT};
+use self::socket::enable_keepalive;
+use self::tenants::Tenants;
 use crate::api::Api;
-use crate::connection::{Connection, HEADER_TIMEOUT};
-use crate::guard::Guard;
-use crate::programs::{AskDaemon, LogRefusal, Programs};
-use crate::public_url::PublicUrl;
-use crate::socket::enable_keepalive;
-use crate::tenant::Host;
-use crate::tenants::Tenants;
+use crate::auth::guard::Guard;
+use crate::daemon::programs::{AskDaemon, LogRefusal, Programs};
+use crate::daemon::tenant::Host;
+use crate::http::public_url::PublicUrl;
 
 /// How many requests may wait for a job's result, a reply or a receipt; more are refused.
 const CALLERS_MAX: usize = 4_096;

@@ -26,7 +26,7 @@ use crate::bench::payload::Stray;
 use crate::bench::plan::Scenario;
 use crate::bench::words::{Access, Job, Part, Word};
 use crate::bench::{publish, roundtrip, subscribe};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// A certificate that the processes of one benchmark share.
 pub(crate) fn access() -> Result<Access, Failure> {

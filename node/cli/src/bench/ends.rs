@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::bench::payload::Stray;
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// The sending end of a fan-out.
 pub(crate) trait Sink {

@@ -8,7 +8,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
 use crate::bench::words::{Job, Order, Part, Word};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// One process; it is killed when this is dropped.
 pub(crate) struct Process {

@@ -7,7 +7,7 @@ use tokio::time::Duration;
 use crate::bench::histogram::Histogram;
 use crate::bench::payload::{Sequence, Stray, stamp_ns};
 use crate::bench::usage::now_ns;
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// What came from each node.
 pub(crate) struct FromAll {

@@ -7,7 +7,7 @@ use crate::bench::ends::{Caller, Replier};
 use crate::bench::part::Desk;
 use crate::bench::plan::{Jobs, Plan};
 use crate::bench::roundtrip;
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Submits jobs, or parts of keyed ones, so many at once.
 pub(crate) async fn submit(

@@ -13,11 +13,11 @@ use crate::bench::result::{median, rounded};
 use crate::bench::table::grouped;
 use crate::bench::usage::{Usage, now_ns, open_sockets};
 use crate::bench::words::{Access, Part, Tally, Word};
-use crate::duration::show_duration;
-use crate::failure::Failure;
-use crate::output::Output;
-use crate::progress::Progress;
-use crate::style::{DIM, HEADING};
+use crate::terminal::duration::show_duration;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
+use crate::terminal::progress::Progress;
+use crate::terminal::style::{DIM, HEADING};
 
 /// One line of JSON.
 #[derive(Debug, Serialize)]

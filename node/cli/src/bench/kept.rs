@@ -20,11 +20,11 @@ use crate::bench::plan::{Plan, Scenario, System};
 use crate::bench::result::{check_lost, rounded};
 use crate::bench::table::grouped;
 use crate::bench::words::{Access, Job, Order, Part, Word};
-use crate::failure::Failure;
-use crate::interrupt::Interrupt;
-use crate::output::Output;
-use crate::progress::Progress;
-use crate::style::{DIM, HEADING};
+use crate::terminal::failure::Failure;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::Output;
+use crate::terminal::progress::Progress;
+use crate::terminal::style::{DIM, HEADING};
 
 /// What `rolecast bench kept` is told.
 #[derive(Debug, Args)]

@@ -11,8 +11,8 @@ use crate::bench::plan::{Plan, Scenario, System};
 use crate::bench::result::Measured;
 use crate::bench::usage::Traffic;
 use crate::bench::words::{Access, Job, Order, Part, Tally, Word};
-use crate::failure::Failure;
-use crate::progress::Progress;
+use crate::terminal::failure::Failure;
+use crate::terminal::progress::Progress;
 
 /// Starts the processes, lets them work, and ends them.
 pub(crate) async fn measure(plan: Plan, progress: &Progress) -> Result<Measured, Failure> {

@@ -12,7 +12,7 @@ use crate::bench::payload::Stray;
 use crate::bench::plan::{Crowd, Plan, Scenario, System};
 use crate::bench::words::{Access, Job, Part, Word};
 use crate::bench::{jobs, join, kept, peer, publish, roundtrip, senders, stream, subscribe};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Takes part as a node.
 pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {

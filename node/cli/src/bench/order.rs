@@ -13,10 +13,10 @@ use crate::bench::result::{Measured, PerSecond, Times, check_lost, median, round
 use crate::bench::table::grouped;
 use crate::bench::usage::Usage;
 use crate::bench::words::{Access, Order, Part, Tally, Word};
-use crate::failure::Failure;
-use crate::output::Output;
-use crate::progress::Progress;
-use crate::style::{DIM, HEADING};
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
+use crate::terminal::progress::Progress;
+use crate::terminal::style::{DIM, HEADING};
 
 /// What `rolecast bench order` is told.
 #[derive(Clone, Copy, Debug, Args)]

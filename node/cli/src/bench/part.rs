@@ -10,7 +10,7 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use crate::bench::plan::System;
 use crate::bench::words::{Order, Word};
 use crate::bench::{ceiling, mesh};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Takes part in a benchmark as the orders on standard input say; does not return before the coordinator closes it.
 pub(crate) fn run() -> Result<(), Failure> {

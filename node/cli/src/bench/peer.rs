@@ -13,7 +13,7 @@ use crate::bench::plan::{Plan, Scenario};
 use crate::bench::publish::report_progress;
 use crate::bench::usage::{Usage, now_ns};
 use crate::bench::words::{Order, Tally, Word};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Sends and receives the warm-up, and on order what is measured.
 pub(crate) async fn run(

@@ -10,7 +10,7 @@ use crate::bench::payload::Payloads;
 use crate::bench::plan::{Plan, Scenario};
 use crate::bench::usage::{Usage, now_ns};
 use crate::bench::words::{Tally, Word};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Sends the warm-up, and on order what is measured.
 pub(crate) async fn run(sink: &mut impl Sink, plan: &Plan, desk: &mut Desk) -> Result<(), Failure> {

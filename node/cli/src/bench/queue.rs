@@ -9,10 +9,10 @@ use crate::bench::measure::measure;
 use crate::bench::plan::{Jobs, Plan, Scenario, System};
 use crate::bench::result::{Measured, PerSecond, check_lost, median, rounded};
 use crate::bench::table::grouped;
-use crate::failure::Failure;
-use crate::output::Output;
-use crate::progress::Progress;
-use crate::style::{DIM, HEADING};
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
+use crate::terminal::progress::Progress;
+use crate::terminal::style::{DIM, HEADING};
 
 /// What `rolecast bench queue` is told.
 #[derive(Clone, Copy, Debug, Args)]

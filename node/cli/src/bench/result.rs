@@ -6,7 +6,7 @@ use crate::bench::histogram::Histogram;
 use crate::bench::plan::{Jobs, Plan, Scenario};
 use crate::bench::usage::Traffic;
 use crate::bench::words::Tally;
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// One line of JSON.
 #[derive(Clone, Debug, Serialize)]

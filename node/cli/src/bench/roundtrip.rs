@@ -13,7 +13,7 @@ use crate::bench::plan::Plan;
 use crate::bench::publish::{PROGRESS_EVERY, report_progress};
 use crate::bench::usage::{Usage, now_ns};
 use crate::bench::words::{Tally, Word};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Sends requests, each caller one after the other and all callers at once.
 pub(crate) async fn ask<C: Caller>(

@@ -8,10 +8,10 @@ use crate::bench::measure;
 use crate::bench::plan::{Plan, Promise, Scenario, System};
 use crate::bench::result::{Measured, check_lost, rounded};
 use crate::bench::table::grouped;
-use crate::failure::Failure;
-use crate::output::Output;
-use crate::progress::Progress;
-use crate::style::{BAD, DIM, HEADING};
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
+use crate::terminal::progress::Progress;
+use crate::terminal::style::{BAD, DIM, HEADING};
 
 /// What is measured.
 #[derive(Clone, Copy)]

@@ -22,7 +22,7 @@ use crate::bench::plan::{Crowd, Plan};
 use crate::bench::publish::{report_progress, send_at};
 use crate::bench::usage::{Usage, now_ns};
 use crate::bench::words::{Order, Tally, Word};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Waits until messages can be put in order, so that a role begins where the first one is.
 pub(crate) async fn await_leader(node: &Node) -> Result<(), Failure> {

@@ -14,7 +14,7 @@ use crate::bench::plan::Plan;
 use crate::bench::publish::report_progress;
 use crate::bench::usage::{Usage, now_ns};
 use crate::bench::words::{Tally, Word};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Sends a short one, and on order the one that is measured.
 pub(crate) async fn publish(

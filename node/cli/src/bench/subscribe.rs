@@ -12,7 +12,7 @@ use crate::bench::payload::{Sequence, Stray, stamp_ns};
 use crate::bench::plan::Plan;
 use crate::bench::usage::{Usage, now_ns};
 use crate::bench::words::{Order, Tally, Word};
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// Receives the warm-up and what is measured, and says what came of it.
 pub(crate) async fn run(

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::bench::result::{Measured, Pace, PerSecond};
-use crate::style::{BAD, DIM, GOOD, HEADING};
+use crate::terminal::style::{BAD, DIM, GOOD, HEADING};
 
 /// A title and one figure a line.
 pub(crate) fn table(measured: &Measured) -> String {

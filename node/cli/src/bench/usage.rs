@@ -4,7 +4,7 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// What a process has used since it started.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

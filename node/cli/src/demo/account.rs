@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::demo::verdict::{Evidence, Flow, Promise};
-use crate::failure::Failure;
-use crate::human;
-use crate::output::Output;
-use crate::style::{BAD, DIM, GOOD, HEADING, NAME};
-use crate::table::{Cell, Table};
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::output::Output;
+use crate::terminal::style::{BAD, DIM, GOOD, HEADING, NAME};
+use crate::terminal::table::{Cell, Table};
 
 /// Tells the story as it goes.
 pub(crate) struct Account<'a> {

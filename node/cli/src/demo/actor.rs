@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 
 use crate::demo::journal::{Journal, write_payload};
 use crate::demo::orders::{Answer, Order, Report, SECRET_VARIABLE};
-use crate::failure::Failure;
-use crate::session::in_runtime;
+use crate::mesh::session::in_runtime;
+use crate::terminal::failure::Failure;
 
 /// What a node of the demo is told at its start; the rest comes as orders.
 #[derive(Debug, Args)]

@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::demo::orders::{Order, Report, SECRET_VARIABLE};
-use crate::failure::Failure;
-use crate::log::LOG_VARIABLE;
+use crate::terminal::failure::Failure;
+use crate::terminal::log::LOG_VARIABLE;
 
 /// All processes, and what was heard from them.
 pub(crate) struct Cast {

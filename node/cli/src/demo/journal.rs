@@ -7,7 +7,7 @@ use rolecast::{Gap, Message};
 use serde::{Deserialize, Serialize};
 
 use crate::demo::orders::Fault;
-use crate::human;
+use crate::terminal::human;
 
 /// What was delivered from one origin to one role, in the order in which it was delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,9 +14,9 @@ use crate::demo::cast::{Cast, Going, name};
 use crate::demo::orders::{Fault, Order, Report};
 use crate::demo::parts::{FEED, FIRST_LEDGER, LEDGER, ORACLE, Parts, names};
 use crate::demo::verdict::{Evidence, Promise};
-use crate::duration::show_duration;
-use crate::failure::Failure;
-use crate::human;
+use crate::terminal::duration::show_duration;
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
 
 /// One performance.
 pub(crate) struct Story<'a> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::demo::journal::JournalEntry;
-use crate::human;
+use crate::terminal::human;
 
 /// Everything that is known at the end.
 #[derive(Clone, Debug, Default)]

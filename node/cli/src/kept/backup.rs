@@ -9,9 +9,9 @@ use serde_json::json;
 use super::joining::failure;
 use super::status::size;
 use super::{messages, show_namesake};
-use crate::failure::Failure;
-use crate::output::Output;
-use crate::progress::Progress;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
+use crate::terminal::progress::Progress;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

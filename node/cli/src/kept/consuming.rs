@@ -16,11 +16,11 @@ use serde_json::json;
 use super::joining::failure;
 use super::reading::Line;
 use super::status::settings_of;
-use crate::failure::Failure;
-use crate::human;
-use crate::interrupt::Interrupt;
-use crate::output::Output;
-use crate::style::{DIM, NAME};
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::Output;
+use crate::terminal::style::{DIM, NAME};
 
 /// Which consumer a command works for. A setting that is not given stays as it was.
 #[derive(Clone, Debug, Args)]

@@ -5,13 +5,13 @@ use std::time::Duration;
 use rolecast::{KeptError, MemberInfo, Node, RoleName};
 use tokio::time::Instant;
 
-use crate::failure::Failure;
-use crate::human;
-use crate::node_options::{NodeOptions, Part};
-use crate::obstacles::refusal;
-use crate::output::Output;
-use crate::session::{OnInterrupt, with_node};
-use crate::view::View;
+use crate::mesh::obstacles::refusal;
+use crate::mesh::session::{OnInterrupt, with_node};
+use crate::mesh::view::View;
+use crate::settings::node_options::{NodeOptions, Part};
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::output::Output;
 
 /// Checks the name of a role that is to have kept messages.
 pub(crate) fn one_role(name: &str) -> Result<RoleName, String> {

@@ -8,8 +8,8 @@ use serde_json::json;
 use super::joining::{failure, one_role};
 use super::show_namesake;
 use super::status::size;
-use crate::failure::Failure;
-use crate::output::Output;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -7,10 +7,11 @@ use serde_json::{Value, json};
 
 use super::joining::{failure, one_role};
 use super::messages;
-use crate::failure::Failure;
-use crate::output::Output;
-use crate::style::{BAD, DIM, NAME};
-use crate::{headers, human};
+use crate::terminal::failure::Failure;
+use crate::terminal::headers;
+use crate::terminal::human;
+use crate::terminal::output::Output;
+use crate::terminal::style::{BAD, DIM, NAME};
 
 #[derive(Debug, Args)]
 pub(super) struct ReadArgs {

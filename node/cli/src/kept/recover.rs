@@ -8,10 +8,10 @@ use rolecast_gateway::describe;
 
 use super::joining::failure;
 use super::messages;
-use crate::confirm::{can_ask, confirm};
-use crate::failure::Failure;
-use crate::human;
-use crate::output::Output;
+use crate::terminal::confirm::{can_ask, confirm};
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::output::Output;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

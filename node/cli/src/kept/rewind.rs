@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::joining::{failure, one_role};
 use super::{messages, no_consumer, show_namesake};
-use crate::failure::Failure;
-use crate::output::Output;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, group = ArgGroup::new("start").requires("role"))]

@@ -14,17 +14,17 @@ use tokio::time::sleep;
 
 use super::joining::{find_keepers, not_stored, storing_problem};
 use super::messages;
-use crate::duration::{parse_duration, show_duration};
-use crate::failure::Failure;
-use crate::human;
-use crate::interrupt::Interrupt;
-use crate::messages::Messages;
-use crate::node_options::{NodeOptions, Part};
-use crate::output::Output;
-use crate::pipeline::{self, Wording, unless_closed};
-use crate::session::{OnInterrupt, interrupted, with_node};
-use crate::style::{GOOD, NAME};
-use crate::tally::rate;
+use crate::mesh::session::{OnInterrupt, interrupted, with_node};
+use crate::sending::messages::Messages;
+use crate::sending::pipeline::{self, Wording, unless_closed};
+use crate::sending::tally::rate;
+use crate::settings::node_options::{NodeOptions, Part};
+use crate::terminal::duration::{parse_duration, show_duration};
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::Output;
+use crate::terminal::style::{GOOD, NAME};
 
 /// What messages and jobs on disk have in common.
 #[derive(Clone, Debug, Args)]

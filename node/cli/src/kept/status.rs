@@ -8,12 +8,12 @@ use serde_json::json;
 
 use super::joining::failure;
 use super::messages;
-use crate::failure::Failure;
-use crate::headers::conditions;
-use crate::human;
-use crate::output::Output;
-use crate::style::{BAD, DIM, GOOD, NAME, WARNING};
-use crate::table::{Cell, Table};
+use crate::terminal::failure::Failure;
+use crate::terminal::headers::conditions;
+use crate::terminal::human;
+use crate::terminal::output::Output;
+use crate::terminal::style::{BAD, DIM, GOOD, NAME, WARNING};
+use crate::terminal::table::{Cell, Table};
 
 /// Shows one role, or all of them and the keepers. If the store does not answer, the keepers show why.
 pub(super) async fn show(

@@ -10,13 +10,13 @@ use tokio::time::{sleep, timeout};
 
 use super::joining::{failure, one_role, storing_problem, visit};
 use super::sending::KeepOptions;
-use crate::duration::parse_duration;
-use crate::failure::Failure;
-use crate::human;
-use crate::interrupt::Interrupt;
-use crate::node_options::NodeOptions;
-use crate::output::Output;
-use crate::style::{DIM, NAME};
+use crate::settings::node_options::NodeOptions;
+use crate::terminal::duration::parse_duration;
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::Output;
+use crate::terminal::style::{DIM, NAME};
 
 /// What `rolecast result` is told.
 #[derive(Debug, Args)]

@@ -8,7 +8,7 @@ use rolecast::{ConsumerInfo, KeeperInfo, KeptInfo, Node};
 use tokio::time::timeout;
 
 use super::{Counters, MetricWriter};
-use crate::recorder::Kind;
+use crate::metrics::recorder::Kind;
 
 /// How long a scrape waits for the leading keeper.
 const ROLES_WITHIN: Duration = Duration::from_secs(3);

@@ -12,7 +12,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use super::{CHUNKS, Deframer, failed};
 use crate::bench::ends::{Caller, Replier};
 use crate::bench::payload::Stray;
-use crate::failure::Failure;
+use crate::terminal::failure::Failure;
 
 /// The number of the caller, in front of every request and reply.
 const NUMBER: usize = 4;

@@ -9,8 +9,8 @@ use crate::demo::cast::name;
 use crate::demo::orders::{Answer, Order, Report};
 use crate::demo::parts::ORACLE;
 use crate::demo::verdict::Promise;
-use crate::duration::show_duration;
-use crate::failure::Failure;
+use crate::terminal::duration::show_duration;
+use crate::terminal::failure::Failure;
 
 impl Story<'_> {
     /// One node asks any one holder of a role, and then all.

@@ -11,8 +11,8 @@ use crate::demo::journal::JournalEntry;
 use crate::demo::orders::{Order, Report};
 use crate::demo::parts::names;
 use crate::demo::verdict::{Evidence, Flow, NodeJournal, Promise, judge};
-use crate::failure::Failure;
-use crate::human;
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
 
 impl Story<'_> {
     /// Collects the journals until they agree, or patience ends.

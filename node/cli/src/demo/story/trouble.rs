@@ -10,9 +10,9 @@ use crate::demo::cast::{Going, name};
 use crate::demo::orders::{Order, Report};
 use crate::demo::parts::{FEED, FIRST_LEDGER, LEDGER, LIAR, Parts, SECOND_LEDGER};
 use crate::demo::verdict::{Flow, Holders};
-use crate::duration::show_duration;
-use crate::failure::Failure;
-use crate::human;
+use crate::terminal::duration::show_duration;
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
 
 impl Story<'_> {
     /// A role moves from one node to another while messages to it are in flight.

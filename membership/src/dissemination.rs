@@ -1,0 +1,6 @@
+//! The records of the members, and the state with which they spread: gossip, fetches and anti-entropy.
+
+pub(crate) mod antientropy;
+pub(crate) mod gossip;
+pub(crate) mod registry;
+pub(crate) mod wants;

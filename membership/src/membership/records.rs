@@ -1,0 +1,293 @@
+//! Dissemination of records: by gossip, by fetching, and by anti-entropy, which finds whatever was missed.
+//!
+//! *Invariant: a record is kept only while SWIM considers that incarnation of its node alive.*
+
+use bytes::Bytes;
+use rand::RngExt as _;
+
+use crate::dissemination::antientropy::{self, ALL_IDS};
+use crate::dissemination::wants::Ask;
+use crate::id::SwimId;
+use crate::membership::MEMBERS_MAX;
+use crate::membership::{Membership, Phase};
+use crate::random::{jitter, sample};
+use crate::swim::tempo::transmissions;
+use crate::wire::codec::ping_number;
+use crate::wire::entry::{Digest, Entry, Stamp};
+use crate::wire::frame::{ANSWER_BYTES_MAX, Frame, PULL_MAX};
+use crate::wire::packet::{News, PacketBuilder};
+use crate::{Event, NodeId, Output, Record};
+
+/// How often a watched process sends a rumour to its daemon.
+const TRANSMISSIONS_TO_DAEMON: u8 = 4;
+
+impl Membership {
+    /// Accepts a record if it is newer than the known one and its incarnation is not declared down.
+    ///
+    /// `news` means that the record came by gossip and is gossiped on; so is a record that comes from its own node.
+    pub(crate) fn on_record(&mut self, from: NodeId, encoded: &[u8], news: bool) {
+        if self.phase == Phase::Over {
+            return;
+        }
+        let Some((identity, version)) = Record::peek(encoded) else {
+            return;
+        };
+        let entry = Entry {
+            id: identity.id,
+            stamp: Stamp {
+                epoch: identity.epoch,
+                version,
+            },
+        };
+        if entry.id == self.swim.identity().id() {
+            self.on_own_record(identity, version);
+            return;
+        }
+        if !self.is_wanted(entry) {
+            // Anti-entropy sends only records of live nodes, so the sender is a witness that this one is alive.
+            self.tombs.doubt(self.now, from, entry.id, identity.epoch);
+            return;
+        }
+        let Some(record) = Record::decode(encoded) else {
+            return;
+        };
+        if !self.believes(from, &record) {
+            if entry.id != from {
+                // The record is fetched from another peer.
+                self.on_hint(entry.id, entry, news);
+            } else {
+                self.note_refusal(&record);
+            }
+            return;
+        }
+        if self.live_epoch(entry.id) != Some(identity.epoch) {
+            // The record itself announces the member, so SWIM need not gossip it too.
+            self.swim.admit(self.now, SwimId(identity));
+            self.settle();
+        }
+        if self.live_epoch(entry.id) == Some(identity.epoch) {
+            let is_news =
+                news && !self.is_watched || from == entry.id && self.peers.daemon != Some(from);
+            self.accept(record, Bytes::copy_from_slice(encoded), is_news);
+        }
+    }
+
+    /// Whether a record would be accepted.
+    fn is_wanted(&self, entry: Entry) -> bool {
+        let Entry { id, stamp } = entry;
+        // Most records are already known.
+        if self.registry.stamp(id).is_some_and(|known| known >= stamp) {
+            return false;
+        }
+        let live = self.live_epoch(id);
+        id != self.registry.own().identity.id
+            && self.tombs.epoch(id).is_none_or(|epoch| epoch < stamp.epoch)
+            && live.is_none_or(|epoch| epoch <= stamp.epoch)
+            && (live.is_some() || self.swim.active() < MEMBERS_MAX)
+    }
+
+    /// Stores the record of a live incarnation.
+    fn accept(&mut self, record: Record, encoded: Bytes, news: bool) {
+        let entry = Entry {
+            id: record.identity.id,
+            stamp: Stamp::of(&record),
+        };
+        let relay = self.wants.on_record(entry);
+        if news || relay && !self.is_watched {
+            self.gossip.push(self.now, entry, &encoded);
+        }
+        let is_process = record.daemon() == Some(self.registry.own().identity.id);
+        self.peers.set_process(entry.id, is_process);
+        self.has_watchers |= record.is_watching;
+        let event = match self.registry.put(record.clone(), encoded) {
+            None => Event::Joined(record),
+            Some(before) if before.identity.epoch == record.identity.epoch => Event::Updated {
+                before,
+                after: record,
+            },
+            Some(before) => Event::Replaced {
+                before,
+                after: record,
+            },
+        };
+        self.tell(event);
+        self.pass_record_down(entry.id);
+        if is_process {
+            self.begin_watching();
+        }
+    }
+
+    pub(crate) fn on_hint(&mut self, from: NodeId, entry: Entry, relay: bool) {
+        if self.is_wanted(entry) {
+            self.wants.add_hint(self.now, entry, relay, from);
+        }
+    }
+
+    pub(crate) fn answer(&mut self, to: NodeId, ids: &[NodeId]) {
+        let ids = ids.iter().take(PULL_MAX);
+        let room = self.answered.entry(to).or_insert(ANSWER_BYTES_MAX);
+        let frames = Frame::records(ids.filter_map(|id| self.registry.encoded(*id)), room);
+        self.send_frames(to, frames);
+    }
+
+    /// Asks a peer for the records of these nodes.
+    pub(crate) fn pull(&mut self, from: NodeId, ids: &[NodeId]) {
+        let frames = ids.chunks(PULL_MAX).map(|ids| Frame::Pull(ids.to_vec()));
+        self.send_frames(from, frames.map(|frame| frame.encode()).collect());
+    }
+
+    pub(crate) fn on_digest(&mut self, from: NodeId, digest: Digest) {
+        if digest != self.registry.digest() {
+            if self.guest.is_some() {
+                // Only the daemon's list shows a guest whom it has wrongly declared down.
+                self.send_digest(from);
+            }
+            let known = antientropy::tell(&self.registry, ALL_IDS);
+            self.send_frames(from, vec![known]);
+        }
+    }
+
+    pub(crate) fn on_have(&mut self, from: NodeId, first: NodeId, last: NodeId, entries: &[Entry]) {
+        let difference = antientropy::compare(&self.registry, first, last, entries);
+        let ours = difference
+            .ours
+            .iter()
+            .filter_map(|id| self.registry.encoded(*id));
+        let room = self.answered.entry(from).or_insert(ANSWER_BYTES_MAX);
+        let frames = Frame::records(ours, room);
+        self.send_frames(from, frames);
+        if self.may(from).is_guest() {
+            return self.correct_guest(from, &difference.theirs);
+        }
+        self.rejoin_as_guest(from, &difference.theirs);
+        let (mut pull, mut gone) = (Vec::new(), Vec::new());
+        for entry in difference.theirs {
+            // If the peer lists a node that is declared down here, both should contact that node.
+            let (id, epoch) = (entry.id, entry.stamp.epoch);
+            gone.extend(self.tombs.doubt(self.now, from, id, epoch));
+            if self.is_wanted(entry) {
+                pull.push(entry.id);
+            }
+        }
+        if !gone.is_empty() {
+            self.send_frames(from, vec![Frame::Gone(gone).encode()]);
+        }
+        self.pull(from, &pull);
+    }
+
+    /// Sends news to a few random members, if a round is due.
+    pub(crate) fn spread(&mut self) {
+        if self.phase == Phase::Over || !self.gossip.begin_round(self.now) {
+            return;
+        }
+        self.pass_own_record_down();
+        let limit = self.transmissions();
+        let side = self.registry.side();
+        for to in self.gossip_targets(self.tempo.gossip_fanout, |_| true) {
+            let Some(to) = self.registry.member(to).map(|to| to.record.identity) else {
+                continue;
+            };
+            if !self.affords(to.id) {
+                continue;
+            }
+            let mut packet = PacketBuilder::new(side, &[]);
+            self.gossip.fill(&mut packet, limit);
+            if !packet.is_empty() {
+                self.outputs.push_back(Output::Datagram {
+                    to,
+                    bytes: packet.finish(),
+                });
+            }
+        }
+        // Without members no further round is scheduled; the record of the next member starts one.
+        if self.registry.len() > 0 {
+            self.gossip.end_round(self.now);
+        }
+    }
+
+    /// How often a rumour is sent.
+    pub(crate) fn transmissions(&self) -> u8 {
+        match self.is_watched {
+            true => TRANSMISSIONS_TO_DAEMON,
+            false => transmissions(self.swim.probers()),
+        }
+    }
+
+    /// Draws up to `count` of the `wanted` members that are not spared.
+    pub(crate) fn gossip_targets(
+        &mut self,
+        count: usize,
+        wanted: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        match self.peers.working_daemon() {
+            Some(daemon) => Vec::from_iter(wanted(daemon).then_some(daemon)),
+            None if self.peers.is_out_of_handshakes || self.swim.has_few_witnesses() => sample(
+                &mut self.rng,
+                self.peers.others().filter(|id| wanted(*id)),
+                count,
+            ),
+            None => self.registry.draw(&mut self.rng, count, |id| {
+                !self.peers.spares(id) && wanted(id)
+            }),
+        }
+    }
+
+    /// Asks for records that are missing.
+    pub(crate) fn fetch(&mut self) {
+        for (id, ask) in self.wants.take_due(self.now) {
+            let asked = match ask {
+                Ask::Source(source) => Some(source),
+                Ask::Itself => Some(id),
+                Ask::Anyone => None,
+            };
+            let to = asked
+                .filter(|peer| self.peers.is_connected(*peer))
+                .or_else(|| self.peers.any(&mut self.rng, Some(id)));
+            if let Some(to) = to {
+                let bytes = Frame::Pull(vec![id]).encode();
+                self.outputs.push_back(Output::Frame { to, bytes });
+            }
+        }
+    }
+
+    /// Starts anti-entropy with a random peer, if it is due.
+    pub(crate) fn exchange(&mut self) {
+        if self.next_exchange > self.now || self.is_watched {
+            return;
+        }
+        self.begin_exchange();
+        // A daemon starts no exchange with its processes, and they may have many other peers.
+        let daemon = self
+            .peers
+            .working_daemon()
+            .filter(|_| self.rng.random_bool(0.5));
+        if let Some(to) = daemon.or_else(|| self.peers.any(&mut self.rng, None)) {
+            self.send_digest(to);
+        }
+    }
+
+    pub(crate) fn begin_exchange(&mut self) {
+        let period = self.tempo.exchange_period * self.stride();
+        self.next_exchange = self.now + period / 4 + jitter(&mut self.rng, period);
+        self.greeted = 0;
+        self.answered.clear();
+    }
+
+    /// Piggybacks a digest that is due soon on a probe, which goes to a random member anyway.
+    /// An idle node then rarely sends a packet or wakes up just for anti-entropy.
+    pub(crate) fn add_digest(&mut self, to: NodeId, swim: &[u8], packet: &mut PacketBuilder) {
+        let soon = self.now + self.tempo.exchange_period / 2;
+        if self.next_exchange <= soon
+            && self.peers.is_connected(to)
+            && ping_number(swim).is_some()
+            && packet.add(&News::Digest(self.registry.digest()).encode())
+        {
+            self.begin_exchange();
+        }
+    }
+
+    pub(crate) fn send_digest(&mut self, to: NodeId) {
+        let bytes = Frame::Digest(self.registry.digest()).encode();
+        self.outputs.push_back(Output::Frame { to, bytes });
+    }
+}

@@ -1,0 +1,6 @@
+//! What travels between the memberships of two nodes; docs/wire.md has the formats.
+
+pub(crate) mod codec;
+pub(crate) mod entry;
+pub(crate) mod frame;
+pub(crate) mod packet;

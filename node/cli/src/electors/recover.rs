@@ -1,0 +1,60 @@
+//! `rolecast electors recover`: founds a new group when the majority of the electors is gone for good.
+
+use clap::Args;
+use rolecast::{ElectorState, Node, RecoverError};
+use serde_json::json;
+
+use crate::terminal::confirm::confirm;
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
+
+/// What `rolecast electors recover` is told.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct RecoverArgs {
+    /// Skip the confirmation prompt
+    #[arg(long, short)]
+    yes: bool,
+}
+
+const RISK: &str = "recovering risks two owners of one role, if the missing electors still run beyond a partition or start there with their state directories; every role is granted again, and ordered messages that no holder has taken are lost";
+
+/// States the risk, asks a person for confirmation, and has the electors in reach found a group.
+pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Result<(), Failure> {
+    let failed = |error: RecoverError| Failure::failed(error.to_string());
+    let electors = node.electors().await;
+    if electors
+        .iter()
+        .any(|elector| elector.state == ElectorState::Leads)
+    {
+        return Err(failed(RecoverError::NotNeeded));
+    }
+    output.warn(RISK);
+    if !args.yes {
+        confirm(
+            "Are the missing electors gone for good? Type yes to recover.",
+            output,
+        )
+        .await?;
+    }
+    let seats = node.recover_electors().await.map_err(failed)?;
+    if output.is_json() {
+        return output.object(&json!({ "event": "recovered", "seats": seats }));
+    }
+    let seats: Vec<String> = seats.iter().map(u8::to_string).collect();
+    output.line(format_args!(
+        "a new group works with {} {}; it grows to its full size once all seats are taken",
+        if seats.len() == 1 { "seat" } else { "seats" },
+        seats.join(", ")
+    ))
+}
+
+const EXAMPLES: &str = "Example:
+  # Form a new group from the remaining electors
+  rolecast electors recover --seed 10.0.0.1:7400 --secret-file mesh.secret
+
+You can start the missing electors before or afterwards.
+Electors with state directories need this only if most of those directories are permanently lost.
+Check that first: electors that are only cut off keep granting roles, so a role could get two owners.
+Recovery grants every role again, and loses the ordered messages that no holder has received.
+If the electors have a quorum, the command changes nothing and exits with code 1.";

@@ -1,0 +1,175 @@
+//! `rolecast node` as the daemon of its machine: it runs the programs of the configuration file, and shows what becomes of them.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures_util::future::BoxFuture;
+use rolecast::Node;
+use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
+use rolecast_host::control::{self, Request};
+use rolecast_host::{Daemon, Event, Mesh, Refusals, Tenants};
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use crate::settings::daemon_config::DaemonConfig;
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::output::Output;
+use crate::terminal::style::{BAD, DIM, GOOD, NAME};
+
+/// Starts the programs, and has the gateway serve them; `from_afar` is `http-control`.
+pub(crate) async fn start(
+    config: DaemonConfig,
+    node: &Node,
+    mesh: Mesh,
+    gateway: &mut Gateway,
+    from_afar: bool,
+    mut end: Interrupt,
+) -> Result<Started, Failure> {
+    let settings = config.read()?;
+    let socket = settings.socket.clone();
+    let (daemon, listener) = Daemon::open(settings).await.map_err(Failure::failed)?;
+    let instances = Arc::new(Instances(daemon.tenants()));
+    gateway
+        .serve_instances(listener, instances)
+        .map_err(|error| {
+            Failure::failed(format!(
+                "the daemon cannot listen for its programs: {error}"
+            ))
+        })?;
+    let (sender, events) = mpsc::channel(EVENTS_MAX);
+    gateway.show_programs(
+        for_gateway(socket.clone()),
+        refusal_log(sender.clone()),
+        from_afar,
+    );
+    let read = move || config.read().map_err(|failure| failure.to_string());
+    // It ends before the node leaves, which would make every check fail.
+    let run = daemon.run(
+        node.clone(),
+        mesh,
+        read,
+        sender,
+        async move { end.wait().await },
+    );
+    Ok(Started {
+        socket,
+        events,
+        task: tokio::spawn(run),
+    })
+}
+
+/// Shows one thing that has happened to a program.
+pub(crate) fn show(event: &Event, output: &Output) -> Result<(), Failure> {
+    let (what, program, process, exit) = match event {
+        Event::Started { program, process } => ("started", program, process, None),
+        Event::Ready { program, process } => ("ready", program, process, None),
+        Event::Stopped { program, process } => ("stopped", program, process, None),
+        Event::Failed {
+            program,
+            process,
+            exit,
+        } => ("failed", program, process, Some(exit)),
+        Event::Ordered(sentence) | Event::Refused(sentence) if output.is_json() => {
+            let what = if matches!(event, Event::Ordered(_)) {
+                "order"
+            } else {
+                "order-refused"
+            };
+            return output.object(&json!({ "event": what, "detail": sentence }));
+        }
+        Event::Ordered(sentence) => return output.line(human::text(sentence)),
+        Event::Refused(sentence) | Event::Warning(sentence) => {
+            output.warn(human::text(sentence));
+            return Ok(());
+        }
+    };
+    let (instance, version) = (process.instance, process.version);
+    let pid = Some(process.pid).filter(|pid| *pid != 0);
+    if output.is_json() {
+        return output.object(&json!({
+            "event": format!("program-{what}"), "program": program, "instance": instance, "version": version, "pid": pid, "exit": exit,
+        }));
+    }
+    let time = human::time_of_day(human::unix_ms());
+    let style = if exit.is_some() { BAD } else { GOOD };
+    let pid = pid.map(|pid| format!(", pid {pid}")).unwrap_or_default();
+    let why = exit
+        .map(|exit| format!(": {}", human::text(&exit.to_string())))
+        .unwrap_or_default();
+    output.line(format_args!(
+        "{DIM}{time}{DIM:#} {NAME}{program}{NAME:#} {instance} {DIM}(version {version}{pid}){DIM:#} {style}{what}{style:#}{why}"
+    ))
+}
+
+/// A daemon that runs.
+pub(crate) struct Started {
+    pub(crate) socket: PathBuf,
+    /// What becomes of the programs.
+    pub(crate) events: mpsc::Receiver<Event>,
+    /// It ends after an interrupt.
+    pub(crate) task: JoinHandle<()>,
+}
+
+/// The daemon's instances, as the gateway knows them.
+struct Instances(Tenants);
+
+fn tenant(known: rolecast_host::Tenant) -> Tenant {
+    Tenant {
+        mark: known.mark,
+        is_restricted: known.is_restricted,
+        is_stopping: known.is_stopping,
+        unread: known.unread,
+    }
+}
+
+impl Host for Instances {
+    fn by_token(&self, token: &str) -> Option<Tenant> {
+        self.0.by_token(token).map(tenant)
+    }
+
+    fn by_connection(&self, client: SocketAddr, server: SocketAddr) -> io::Result<Option<Tenant>> {
+        Ok(self.0.by_connection(client, server)?.map(tenant))
+    }
+
+    fn start_node<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Node, String>> {
+        Box::pin(self.0.start_node(&tenant.mark))
+    }
+}
+
+/// Logs the changes that the gateway refuses as the daemon logs its own.
+fn refusal_log(events: mpsc::Sender<Event>) -> LogRefusal {
+    let refusals = Mutex::new(Refusals::default());
+    Arc::new(move |sentence| {
+        let mut refusals = refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(sentence) = refusals.note(sentence) {
+            // Requests are not held up by an output that is not read.
+            let _ = events.try_send(Event::Refused(sentence));
+        }
+    })
+}
+
+/// Lets the gateway ask the daemon at this socket.
+fn for_gateway(socket: PathBuf) -> AskDaemon {
+    Arc::new(move |change| {
+        let socket = socket.clone();
+        Box::pin(async move {
+            let request = match change {
+                None => Request::Programs,
+                Some((name, action)) => {
+                    let action = serde_json::from_value(json!(action));
+                    Request::Change(name, action.map_err(|error| error.to_string())?)
+                }
+            };
+            let programs = control::ask(&socket, &request).await?;
+            Ok(programs.iter().map(|program| json!(program)).collect())
+        })
+    })
+}
+
+/// Events that wait to be shown; further ones are dropped.
+const EVENTS_MAX: usize = 1_024;

@@ -1,0 +1,393 @@
+//! `rolecast submit`: a job for whichever worker of a queue is free.
+
+use std::ffi::OsString;
+use std::io::{self, Cursor};
+use std::ops::Range;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::time::Duration;
+
+use clap::Args;
+use rolecast::{
+    Bytes, ElectorInfo, ElectorState, JobError, JobResult, KeyedJob, Limits, Node, Submit,
+};
+use rolecast_gateway::describe::add_payload;
+use rolecast_usage::units::parse_back_off;
+use serde_json::json;
+use tokio::fs::File;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+use crate::jobs::replay::Replay;
+use crate::kept::{self, KeepOptions, find_keepers, not_stored, one_role};
+use crate::mesh::obstacles::refusal;
+use crate::mesh::session::{OnInterrupt, with_node};
+use crate::mesh::view::{View, find_mesh};
+use crate::settings::node_options::{NodeOptions, Part};
+use crate::terminal::duration::parse_duration;
+use crate::terminal::failure::Failure;
+use crate::terminal::headers::HeaderOptions;
+use crate::terminal::human;
+use crate::terminal::interrupt::Interrupt;
+use crate::terminal::lines::unreadable_input;
+use crate::terminal::output::Output;
+use crate::terminal::style::{DIM, NAME};
+
+/// What `rolecast submit` is told.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES, mut_arg("keep", |keep| keep.conflicts_with_all(["job", "deadline"])))]
+pub(crate) struct SubmitArgs {
+    /// The queue to submit the job to
+    queue: String,
+    /// The file with the job's payload [default: all of stdin]
+    file: Option<PathBuf>,
+    /// Use this text as the payload, instead of a file
+    #[arg(
+        long,
+        value_name = "TEXT",
+        conflicts_with = "file",
+        allow_hyphen_values = true
+    )]
+    text: Option<OsString>,
+    /// The job's priority. Jobs with a higher priority run first
+    #[arg(long, value_name = "0-255", default_value_t = 0)]
+    priority: u8,
+    /// Give up if no worker has started the job within this time. Retries may start later
+    #[arg(long, value_name = "DURATION", conflicts_with = "job", value_parser = parse_duration)]
+    deadline: Option<Duration>,
+    /// Give up after this long, even if the job is running. A kept job continues, and the exit code is 75
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+    /// Maximum number of attempts if workers fail or die. With 1, the job runs at most once [default: 3, or 1 with --no-wait and without --keep]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    attempts: Option<u32>,
+    /// The pause between attempts, such as 1s..10m. It doubles from FIRST to LONGEST, with jitter [default: 100ms, growing fourfold up to 1m]
+    #[arg(long, value_name = "FIRST..LONGEST", value_parser = parse_back_off)]
+    back_off: Option<Range<Duration>>,
+    /// Exit once a worker has taken the job, without the result. The job is lost if that worker dies, and is retried only with --attempts or --back-off. With --keep, exit once the job is on disk, and print a ticket for `rolecast result`
+    #[arg(long, conflicts_with = "job")]
+    no_wait: bool,
+    /// Send the payload as one part of the job with this key. All parts go to the same worker
+    #[arg(long, value_name = "KEY", requires = "parts")]
+    job: Option<String>,
+    /// Number of parts that make the job complete
+    #[arg(long, value_name = "N", requires = "job", value_parser = clap::value_parser!(u64).range(1..))]
+    parts: Option<u64>,
+    /// The name of this part. A second part with the same name is skipped
+    #[arg(long, value_name = "NAME", requires = "job", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    part: Option<String>,
+    /// How long to wait for a node to answer
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
+    wait: Duration,
+    #[command(flatten)]
+    headers: HeaderOptions,
+    #[command(flatten)]
+    kept: KeepOptions,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// Submits a job, and shows its result.
+pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
+    let headers = args.headers.parse()?;
+    if args.kept.keep.is_some() {
+        one_role(&args.queue).map_err(Failure::usage)?;
+        args.kept.check()?;
+    }
+    let settings = args.node.settings(Part::Visitor("submit"), output)?;
+    let seeds = settings.seeds.clone();
+    with_node(
+        settings,
+        OnInterrupt::Reported,
+        output,
+        async |node, mut interrupt| {
+            let mut view = View::of(node);
+            let source = Source::open(&args).await?;
+            let job = match args.job {
+                // It may be longer than what travels in one piece.
+                Some(_) => Bytes::new(),
+                None => source.read_job(&args).await?,
+            };
+            if let Some(time_to_live) = args.kept.keep {
+                tokio::select! {
+                    biased;
+                    found = find_keepers(node, &seeds, args.wait) => found.map_err(not_stored)?,
+                    () = interrupt.wait() => return Err(not_begun()),
+                }
+                let job = args.apply_to(node.queue(&args.queue).submit(job).headers(&headers));
+                return kept::submit(
+                    job.keep(time_to_live),
+                    &args.kept,
+                    !args.no_wait,
+                    args.timeout,
+                    interrupt,
+                    output,
+                )
+                .await;
+            }
+            tokio::select! {
+                biased;
+                found = find_mesh(&mut view, &seeds, args.wait) => found.map(drop)?,
+                refusal = refusal(node, seeds.len()) => return Err(refusal),
+                () = interrupt.wait() => return Err(not_begun()),
+            }
+            let queue = node.queue(&args.queue);
+            if let (Some(key), Some(parts)) = (&args.job, args.parts) {
+                let job = args.apply_to_keyed(queue.job(key).parts(parts).headers(&headers));
+                let result = await_keyed(node, &args, job, &source, interrupt, output).await;
+                return show(&args, result, output);
+            }
+            let submit = args.apply_to(queue.submit(job).headers(&headers));
+            let result = await_result(submit, node, &args.queue, interrupt, output).await;
+            show(&args, result, output)
+        },
+    )
+}
+
+impl SubmitArgs {
+    fn apply_to(&self, mut job: Submit) -> Submit {
+        if let Some(attempts) = self.attempts {
+            job = job.attempts(attempts);
+        }
+        if let Some(pauses) = self.back_off.clone() {
+            job = job.back_off(pauses);
+        }
+        if let Some(deadline) = self.deadline {
+            job = job.deadline(deadline);
+        }
+        if let Some(timeout) = self.timeout {
+            job = job.timeout(timeout);
+        }
+        if self.no_wait && self.kept.keep.is_none() {
+            job = job.until_taken();
+        }
+        job.priority(self.priority)
+    }
+
+    fn apply_to_keyed(&self, mut job: KeyedJob) -> KeyedJob {
+        if let Some(attempts) = self.attempts {
+            job = job.attempts(attempts);
+        }
+        if let Some(pauses) = self.back_off.clone() {
+            job = job.back_off(pauses);
+        }
+        if let Some(timeout) = self.timeout {
+            job = job.timeout(timeout);
+        }
+        if let Some(name) = &self.part {
+            job = job.part(name);
+        }
+        job.priority(self.priority)
+    }
+}
+
+/// Where the job comes from.
+enum Source {
+    /// A regular file, which is opened for each attempt.
+    File(PathBuf),
+    Once(Replay),
+}
+
+impl Source {
+    async fn open(args: &SubmitArgs) -> Result<Self, Failure> {
+        let Some(path) = &args.file else {
+            return Ok(Source::Once(match args.text.clone() {
+                Some(text) => Replay::new(Cursor::new(text.into_vec())),
+                None => Replay::new(tokio::io::stdin()),
+            }));
+        };
+        let file = File::open(path)
+            .await
+            .map_err(|error| unreadable_file(path, &error))?;
+        let about = file
+            .metadata()
+            .await
+            .map_err(|error| unreadable_file(path, &error))?;
+        Ok(match about.file_type() {
+            kind if kind.is_dir() => {
+                return Err(unreadable_file(path, &io::ErrorKind::IsADirectory.into()));
+            }
+            kind if kind.is_file() => Source::File(path.clone()),
+            _ => Source::Once(Replay::new(file)),
+        })
+    }
+
+    /// A reader of all of it.
+    async fn reader(&self) -> io::Result<Pin<Box<dyn AsyncRead + Send>>> {
+        Ok(match self {
+            Source::File(path) => Box::pin(File::open(path).await?),
+            Source::Once(input) => Box::pin(input.rewound()?),
+        })
+    }
+
+    /// All of it, or enough to show that it is too large.
+    async fn read_job(&self, args: &SubmitArgs) -> Result<Bytes, Failure> {
+        let unreadable = |error| match &args.file {
+            Some(path) => unreadable_file(path, &error),
+            None => unreadable_input(&error),
+        };
+        let bytes_max = Limits::default().payload_bytes_max as u64;
+        let mut reader = self.reader().await.map_err(unreadable)?.take(bytes_max + 1);
+        let mut job = Vec::new();
+        reader.read_to_end(&mut job).await.map_err(unreadable)?;
+        Ok(job.into())
+    }
+}
+
+fn unreadable_file(path: &Path, error: &io::Error) -> Failure {
+    let hint = match error.kind() {
+        io::ErrorKind::NotFound => "; to submit a text instead of a file, use --text",
+        _ => "",
+    };
+    Failure::usage(format!("{} cannot be read: {error}{hint}", path.display()))
+}
+
+/// Sends a part of a job, and waits for the result of all.
+async fn await_keyed(
+    node: &Node,
+    args: &SubmitArgs,
+    job: KeyedJob,
+    source: &Source,
+    mut interrupt: Interrupt,
+    output: &Output,
+) -> Result<JobResult, JobError> {
+    let told = async {
+        tokio::time::sleep(NO_WORKER_AFTER).await;
+        let queue = human::payload(args.queue.as_bytes());
+        let usual = format!(
+            "waits for a worker of {queue}, or for the other parts; `rolecast queues {}` tells who works",
+            human::shell_word(&args.queue)
+        );
+        output.warn(why_it_waits(node).await.unwrap_or(usual));
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        result = job.submit_reader(|| source.reader()) => result,
+        () = interrupt.wait() => Err(JobError::Cancelled { may_have_run: true }),
+        never = told => never,
+    }
+}
+
+/// Waits for the end of a job, and says if it waits for lack of workers.
+async fn await_result(
+    submit: Submit,
+    node: &Node,
+    queue: &str,
+    mut interrupt: Interrupt,
+    output: &Output,
+) -> Result<JobResult, JobError> {
+    let ticket = submit.later().await?;
+    let no_worker = async {
+        tokio::time::sleep(NO_WORKER_AFTER).await;
+        why_it_waits(node).await
+    };
+    tokio::pin!(no_worker);
+    let mut is_told = false;
+    loop {
+        tokio::select! {
+            biased;
+            result = ticket.result() => return result,
+            () = interrupt.wait() => {
+                ticket.cancel();
+                return ticket.result().await;
+            }
+            why = &mut no_worker, if !is_told => {
+                is_told = true;
+                if ticket.status() == rolecast::TicketState::Waits && !is_retrying(node, queue).await {
+                    let queue = (human::payload(queue.as_bytes()), human::shell_word(queue));
+                    output.warn(why.unwrap_or_else(|| format!(
+                        "the job waits until a worker of {} is free; to start a worker, run `rolecast work {} --with COMMAND`",
+                        queue.0, queue.1
+                    )));
+                }
+            }
+        }
+    }
+}
+
+/// Whether the queue has workers and jobs that pause, so that this one may not wait for a worker at all.
+async fn is_retrying(node: &Node, queue: &str) -> bool {
+    let mut queues = node.queues().await.into_iter();
+    queues.any(|info| info.name == queue && !info.workers.is_empty() && info.retrying > 0)
+}
+
+/// The obstacle that blocks every queue, if there is one: without a majority of the electors no node may hand out jobs.
+async fn why_it_waits(node: &Node) -> Option<String> {
+    let electors = node.electors().await;
+    let decides =
+        |elector: &ElectorInfo| matches!(elector.state, ElectorState::Leads | ElectorState::Votes);
+    let is_stuck = !electors.is_empty() && !electors.iter().any(decides);
+    is_stuck.then(|| {
+        "waits for a majority of the electors, without which no job is handed out; `rolecast electors` shows which ones are missing".to_owned()
+    })
+}
+
+fn show(
+    args: &SubmitArgs,
+    result: Result<JobResult, JobError>,
+    output: &Output,
+) -> Result<(), Failure> {
+    match result {
+        Ok(result) if output.is_json() => {
+            let mut object = json!({
+                "event": "result", "queue": args.queue, "worker": result.worker.to_hex(),
+                "attempts": result.attempts,
+            });
+            if !args.no_wait {
+                add_payload(&mut object, &result.payload);
+            }
+            output.object(&object)
+        }
+        Ok(result) => {
+            if !args.no_wait {
+                match output.is_terminal() {
+                    true => output.line(human::payload(&result.payload))?,
+                    false => output.bytes(&result.payload)?,
+                }
+            }
+            let end = if args.no_wait { "taken by" } else { "done by" };
+            output.note(format_args!(
+                "{DIM}{end}{DIM:#} {NAME}{}{NAME:#}",
+                result.worker
+            ));
+            Ok(())
+        }
+        Err(error) => {
+            if output.is_json() {
+                output.object(&json!({
+                    "event": "no-result", "queue": args.queue, "why": error.to_string(),
+                    "may_have_run": error.may_have_run(),
+                }))?;
+            }
+            Err(Failure::failed(human::text(&error.to_string())))
+        }
+    }
+}
+
+fn not_begun() -> Failure {
+    Failure::failed("interrupted before the job was submitted")
+}
+
+/// People hear after so long that no worker is free.
+const NO_WORKER_AFTER: Duration = Duration::from_secs(1);
+
+const EXAMPLES: &str = "Examples:
+  # Wait for a free worker, and write the result to stdout
+  rolecast submit resize < photo.jpg > small.jpg
+  # Run before other jobs, and give up if not started within 30 seconds
+  rolecast submit resize passport.jpg --priority 9 --deadline 30s
+  # Retry after about 1, 2, 4 and 8 seconds, on another worker if possible
+  rolecast submit resize --text 'job 17' --attempts 5 --back-off 1s..10m
+  # Add a header, which the worker's command gets in ROLECAST_HEADER_TENANT
+  rolecast submit resize photo.jpg --header tenant=acme
+  # Exit once a worker has the job, and leave the retries to the workers
+  rolecast submit mail letter.txt --no-wait --attempts 5
+  # Store the job on disk, and print a ticket for `rolecast result`
+  rolecast submit resize photo.jpg --keep 1d --no-wait
+  # Send one of four parts: one worker gets all, every client gets the result
+  rolecast submit merge --job 2026-12-22 --parts 4 --part shop-17 sales.csv
+
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+Exit code 1 means that there is no result. The error gives the reason and the number of attempts.";

@@ -1,0 +1,198 @@
+//! `rolecast secret`: the secret that makes a node a member of a mesh.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use rolecast::{MeshSecret, MeshSecrets};
+use serde_json::json;
+
+use crate::settings::secret_source::{SECRET_FILE_VARIABLE, SecretSource};
+use crate::terminal::failure::Failure;
+use crate::terminal::output::Output;
+
+/// What `rolecast secret` is told.
+#[derive(Debug, Args)]
+pub(crate) struct SecretArgs {
+    #[command(subcommand)]
+    command: SecretCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum SecretCommand {
+    /// Create the secret of a new mesh
+    #[command(after_help = EXAMPLES)]
+    New {
+        /// Write to this new file, readable only by its owner, instead of stdout
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
+    /// Rotation, step 1: add a new secret, which nodes trust but do not sign with yet
+    #[command(after_help = ROTATION)]
+    Add(FileArgs),
+    /// Rotation, step 2: sign with the new secret, and keep trusting the old one
+    #[command(after_help = ROTATION)]
+    Promote(FileArgs),
+    /// Rotation, step 3: remove the secret that does not sign, which invalidates its credentials
+    #[command(after_help = ROTATION)]
+    Retire(FileArgs),
+    /// Show the ids of the secrets in the file, as `rolecast members` lists them
+    Show(FileArgs),
+}
+
+#[derive(Debug, Args)]
+struct FileArgs {
+    /// The secret file [env: ROLECAST_SECRET_FILE]
+    #[arg(long, alias = "secret-file", value_name = "FILE")]
+    file: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
+    let (FileArgs { file }, step): (_, fn(MeshSecrets) -> Step) = match args.command {
+        SecretCommand::New { out } => return generate(out, output),
+        SecretCommand::Add(args) => (args, add),
+        SecretCommand::Promote(args) => (args, promote),
+        SecretCommand::Retire(args) => (args, retire),
+        SecretCommand::Show(args) => (args, |secrets| Ok((secrets, ""))),
+    };
+    let named = || std::env::var_os(SECRET_FILE_VARIABLE).filter(|it| !it.is_empty());
+    let path = file.or_else(|| named().map(PathBuf::from));
+    let path = path.ok_or_else(|| Failure::usage("name the secret file with --file"))?;
+    let (before, shown) = (
+        SecretSource::File(path.clone()).read()?.secrets,
+        path.display(),
+    );
+    let (after, next) =
+        step(before.clone()).map_err(|why| Failure::usage(format!("{shown} {why}")))?;
+    if after != before {
+        replace(&path, &after)
+            .map_err(|error| Failure::failed(format!("{shown} cannot be written: {error}")))?;
+    }
+    let ids = Vec::from_iter(after.iter().map(|secret| secret.id().to_string()));
+    if output.is_json() {
+        return output
+            .object(&json!({ "event": "secrets", "file": shown.to_string(), "secrets": ids }));
+    }
+    let other = ids.get(1).map(|id| format!(", and trusts {id} too"));
+    output.line(format_args!(
+        "{shown} signs with {}{}",
+        ids[0],
+        other.unwrap_or_default()
+    ))?;
+    if !next.is_empty() {
+        let ids = ids.join(",");
+        output.note(format_args!("copy the file to every machine; when `rolecast members` shows {ids} for all nodes, {next}"));
+    }
+    Ok(())
+}
+
+/// The secrets after a step and what follows it, or what is wrong with the file.
+type Step = Result<(MeshSecrets, &'static str), &'static str>;
+
+fn add(secrets: MeshSecrets) -> Step {
+    if secrets.other.is_some() {
+        return Err("has two secrets already: go on with `rolecast secret promote` or `retire`");
+    }
+    let other = Some(MeshSecret::generate());
+    Ok((
+        MeshSecrets { other, ..secrets },
+        "run `rolecast secret promote`",
+    ))
+}
+
+fn promote(secrets: MeshSecrets) -> Step {
+    let (signing, other) = (secrets.other.ok_or(ONLY_ONE)?, Some(secrets.signing));
+    Ok((
+        MeshSecrets { signing, other },
+        "give clients new credentials and run `rolecast secret retire`",
+    ))
+}
+
+fn retire(secrets: MeshSecrets) -> Step {
+    secrets.other.ok_or(ONLY_ONE)?;
+    // The file does not record which of its secrets is the newer one.
+    Ok((
+        secrets.signing.into(),
+        "they trust only that secret. If you skipped `rolecast secret promote`, that is still the OLD secret, and the rotation is cancelled",
+    ))
+}
+
+/// Replaces a file's content in one step, and keeps its owner and its permissions.
+fn replace(path: &Path, secrets: &MeshSecrets) -> io::Result<()> {
+    let path = path.canonicalize()?;
+    let (before, mut draft) = (path.metadata()?, path.clone().into_os_string());
+    draft.push(format!(".{}.new", std::process::id()));
+    let draft = PathBuf::from(draft);
+    write_new(&draft, secrets)?;
+    let finish = || {
+        std::os::unix::fs::chown(&draft, Some(before.uid()), Some(before.gid()))?;
+        std::fs::set_permissions(&draft, before.permissions())?;
+        std::fs::File::open(&draft)?.sync_all()?;
+        std::fs::rename(&draft, &path)
+    };
+    finish().inspect_err(|_| drop(std::fs::remove_file(&draft)))
+}
+
+/// Makes a secret.
+fn generate(out: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+    let secret = MeshSecret::generate();
+    match out {
+        Some(path) => {
+            write_new(&path, &secret).map_err(|error| not_written(&path, &error))?;
+            if output.is_json() {
+                let file = path.to_string_lossy();
+                return output.object(&json!({ "event": "secret", "file": file }));
+            }
+            output.note(format_args!(
+                "the secret of a new mesh is in {}; copy it to every node, and to nowhere else",
+                path.display()
+            ));
+            Ok(())
+        }
+        None if output.is_json() => {
+            output.object(&json!({ "event": "secret", "secret": secret.to_string() }))
+        }
+        None => output.line(&secret),
+    }
+}
+
+/// Writes a line to a new file that only its owner can read.
+pub(crate) fn write_new(path: &Path, secret: impl std::fmt::Display) -> io::Result<()> {
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(OWNER_ONLY)
+        .open(path)?;
+    writeln!(file, "{secret}").inspect_err(|_| {
+        // A partly written file is no secret, and would block the next attempt.
+        let _ = std::fs::remove_file(path);
+    })
+}
+
+fn not_written(path: &Path, error: &io::Error) -> Failure {
+    let path = path.display();
+    match error.kind() {
+        io::ErrorKind::AlreadyExists => Failure::usage(format!(
+            "{path} exists already: choose another name, or remove it if no mesh uses its secret"
+        )),
+        _ => Failure::failed(format!("{path} cannot be written: {error}")),
+    }
+}
+
+/// Read and written by the owner, closed to everyone else.
+const OWNER_ONLY: u32 = 0o600;
+
+const ONLY_ONE: &str = "has only one secret: a rotation begins with `rolecast secret add`";
+
+const ROTATION: &str = "A rotation has three steps: add, promote and retire.
+Run each step on one machine, and copy the file to all others.
+Before the next step, wait until `rolecast members` shows the change for every node.
+Nodes reload the file automatically.";
+
+const EXAMPLES: &str = "Examples:
+  rolecast secret new --out mesh.secret
+  rolecast secret new | ssh host 'umask 077; cat > mesh.secret'
+
+Anyone who has the secret can join the mesh, and read and send everything.";

@@ -1,0 +1,127 @@
+//! What is wrong with the text of a configuration file, by line and cause.
+
+use crate::terminal::lines::is_utf_16;
+
+/// A file as text; an error is the end of a sentence about the file.
+pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, String> {
+    // Without a byte order mark, one of the first two bytes is the upper half of a plain character.
+    if is_utf_16(&bytes) || bytes.iter().take(2).any(|&byte| byte == 0) {
+        return Err(
+            "the text is in UTF-16: save it as UTF-8, for instance with `iconv -f UTF-16 -t UTF-8`"
+                .to_owned(),
+        );
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = error.utf8_error().valid_up_to();
+        let bytes = error.into_bytes();
+        let line = bytes[..valid].iter().filter(|&&byte| byte == b'\n').count() + 1;
+        let byte = bytes[valid];
+        format!(
+            "line {line} is not in UTF-8 (the byte {byte:#04x} is {:?} in Latin-1): save the file as UTF-8, for instance with `iconv -f LATIN1 -t UTF-8`",
+            char::from(byte)
+        )
+    })
+}
+
+/// The number of the line that a byte is in.
+pub(crate) fn line_at(text: &str, byte: usize) -> usize {
+    let before = text.get(..byte).unwrap_or(text);
+    before.matches('\n').count() + 1
+}
+
+/// Says in which line a text stops being TOML, and why.
+pub(crate) fn syntax_problem(text: &str, error: &toml::de::Error) -> String {
+    let message = error.message().replace('\n', ", ");
+    let Some(span) = error.span() else {
+        return format!("something is not TOML: {message}");
+    };
+    let line = line_at(text, span.start);
+    match impostor(text, span.start) {
+        Some((column, (_, what, plain))) => {
+            format!("line {line} is not TOML: character {column} is {what}; write {plain} instead")
+        }
+        None => format!("line {line} is not TOML: {message}"),
+    }
+}
+
+/// The first character from this byte to the end of its line that only looks like one that TOML knows, and where it is in the line.
+fn impostor(text: &str, from: usize) -> Option<(usize, &'static Impostor)> {
+    let (before, after) = text.split_at_checked(from)?;
+    let line = before.rfind('\n').map_or(before, |end| &before[end + 1..]);
+    let rest = after.lines().next()?;
+    let found = rest.chars().enumerate().find_map(|(index, character)| {
+        let mut known = IMPOSTORS.iter();
+        let known = known.find(|(alike, ..)| alike.contains(&character));
+        Some((index, known?))
+    });
+    let (index, impostor) = found?;
+    Some((line.chars().count() + index + 1, impostor))
+}
+
+/// Look-alike characters, their name, and the text that the user intended.
+type Impostor = (&'static [char], &'static str, &'static str);
+
+/// What word processors, web pages and chats put in the place of plain characters.
+static IMPOSTORS: [Impostor; 5] = [
+    (
+        &['\u{a0}', '\u{202f}', '\u{2007}', '\u{3000}'],
+        "a no-break space",
+        "a plain one",
+    ),
+    (
+        &['\u{201c}', '\u{201d}', '\u{201e}', '\u{ab}', '\u{bb}'],
+        "a typographic quotation mark",
+        "\"",
+    ),
+    (&['\u{2018}', '\u{2019}'], "a typographic apostrophe", "'"),
+    (&['\u{2013}', '\u{2014}', '\u{2011}'], "a dash", "a plain -"),
+    (
+        &['\u{200b}', '\u{feff}'],
+        "one that cannot be seen",
+        "nothing",
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_no_utf_8_is_named() {
+        let latin_1 = b"# where\nsite = \"Orl\xe9ans\"\n".to_vec();
+        let problem = decode(latin_1).unwrap_err();
+        let start = "line 2 is not in UTF-8 (the byte 0xe9 is 'é' in Latin-1)";
+        assert!(problem.starts_with(start), "{problem}");
+        for text in ["\u{feff}site = 1", "site = 1"] {
+            let utf_16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            assert!(decode(utf_16).unwrap_err().contains("UTF-16"));
+        }
+        assert_eq!(decode(b"a".to_vec()), Ok("a".to_owned()));
+    }
+
+    #[test]
+    fn characters_that_look_like_others_are_named() {
+        for (text, part) in [
+            (
+                "site = \"ams\"\nlisten =\u{a0}\"a:1\"",
+                "line 2 is not TOML: character 9 is a no-break space",
+            ),
+            (
+                "site\u{a0}= \"ams\"",
+                "line 1 is not TOML: character 5 is a no-break space",
+            ),
+            (
+                "\r\n site = \u{201c}ams\u{201d}",
+                "line 2 is not TOML: character 9 is a typographic quotation mark; write \" instead",
+            ),
+            (
+                "secret\u{2013}file = \"a\"",
+                "character 7 is a dash; write a plain - instead",
+            ),
+        ] {
+            let error = text.parse::<toml::Table>().unwrap_err();
+            let problem = syntax_problem(text, &error);
+            assert!(problem.contains(part), "{problem}");
+        }
+    }
+}

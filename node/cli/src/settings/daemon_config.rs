@@ -1,0 +1,123 @@
+//! A daemon's configuration file, which is read again at each reload.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Component, Path, PathBuf};
+
+use rolecast_host::{Settings, default_directory, default_socket};
+
+use crate::settings::config_file::ConfigFile;
+use crate::terminal::failure::Failure;
+
+/// Where the configuration is.
+#[derive(Clone, Debug)]
+pub(crate) struct DaemonConfig {
+    /// An absolute path, which may lead through links that are switched.
+    spelled: PathBuf,
+    /// The same file, in the directory to which those links led at the start.
+    first: PathBuf,
+    /// What `--state-dir` says, as an absolute path.
+    state_dir: Option<PathBuf>,
+    /// The socket of `rolecast dev`, which takes nothing but the programs from the file.
+    development_socket: Option<PathBuf>,
+}
+
+impl DaemonConfig {
+    /// The daemon that a file with `attach` or a program describes.
+    pub(crate) fn of(file: &Path, state_dir: Option<&Path>) -> Result<Self, Failure> {
+        let spelled = whole_path(file)?;
+        let Some(first) = resolved(&spelled).filter(|file| file.is_file()) else {
+            let file = file.display();
+            return Err(Failure::usage(format!(
+                "the configuration {file} has programs or `attach`, so it must be a file that can be read again"
+            )));
+        };
+        Ok(DaemonConfig {
+            spelled,
+            first,
+            state_dir: state_dir.map(whole_path).transpose()?,
+            development_socket: None,
+        })
+    }
+
+    /// The daemon of `rolecast dev`.
+    pub(crate) fn for_development(
+        file: &Path,
+        state_dir: &Path,
+        socket: PathBuf,
+    ) -> Result<Self, Failure> {
+        // This names the cause if the file is missing.
+        ConfigFile::read(file)?;
+        Ok(DaemonConfig {
+            development_socket: Some(socket),
+            ..DaemonConfig::of(file, Some(state_dir))?
+        })
+    }
+
+    pub(crate) fn read(&self) -> Result<Settings, Failure> {
+        let path = resolved(&self.spelled).unwrap_or_else(|| self.spelled.clone());
+        let mut file = ConfigFile::read(&path)?;
+        if self.development_socket.is_some() {
+            file = ConfigFile {
+                programs: file.programs,
+                attach: self.development_socket.clone(),
+                ..ConfigFile::default()
+            };
+        }
+        for program in file.programs.values_mut() {
+            program.directory = parent(&self.spelled).join(&program.directory);
+            program.resolve();
+        }
+        // The socket and the state stay where they are when a link such as `current` is switched.
+        let pinned = |named: PathBuf| match named.strip_prefix(parent(&path)) {
+            Ok(relative) => parent(&self.first).join(relative),
+            Err(_) => named,
+        };
+        let socket = file.socket().map_or_else(default_socket, pinned);
+        let state_dir = self.state_dir.clone().or(file.state_dir.map(pinned));
+        Ok(Settings {
+            socket,
+            directory: state_dir.map_or_else(|| self.usual_directory(), |dir| dir.join("programs")),
+            users: file.attach_users,
+            operators: file.operators,
+            programs: file.programs,
+            stops_programs: self.development_socket.is_some(),
+        })
+    }
+
+    /// The directory of the programs without `state-dir`: the same however the path is spelled, and after a link in it was switched.
+    fn usual_directory(&self) -> PathBuf {
+        let (real, alias) = (
+            default_directory(&self.first),
+            default_directory(&self.spelled),
+        );
+        let goes_up = self
+            .spelled
+            .components()
+            .any(|part| part == Component::ParentDir);
+        if alias == real || goes_up {
+            return real;
+        }
+        fs::read_link(&alias).unwrap_or_else(|_| {
+            // If this fails, so does opening the directory itself, which says why.
+            let _ =
+                rolecast_host::create_public(parent(&alias)).and_then(|()| symlink(&real, &alias));
+            real
+        })
+    }
+}
+
+fn parent(file: &Path) -> &Path {
+    file.parent().unwrap_or(Path::new("/"))
+}
+
+/// The path with the links to its directory followed; the file itself may stay a link.
+fn resolved(file: &Path) -> Option<PathBuf> {
+    Some(parent(file).canonicalize().ok()?.join(file.file_name()?))
+}
+
+/// The daemon has another working directory than a command, and its programs have a third.
+pub(crate) fn whole_path(path: &Path) -> Result<PathBuf, Failure> {
+    std::path::absolute(path)
+        .map_err(|error| Failure::usage(format!("the path {path:?} cannot be used: {error}")))
+}

@@ -1,0 +1,170 @@
+//! Whether and how `rolecast node` serves HTTP.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use rolecast_gateway::{Gateway, OpenError, Settings, collect_metrics};
+
+use crate::settings::node_options::check_address;
+use crate::terminal::failure::Failure;
+
+/// Flags and keys of the configuration file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
+#[command(next_help_heading = "HTTP API and live page")]
+pub(crate) struct HttpOptions {
+    /// Serve the API, the live page and metrics at this address, such as 127.0.0.1:7480 [default: none]
+    #[arg(id = "http", long = "http", value_name = "HOST:PORT")]
+    pub(crate) address: Option<String>,
+    /// The file with the token that requests must present. Required if other machines can reach the address
+    #[arg(id = "http_token_file", long = "http-token-file", value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// A TOML file of further tokens with limited rights: one table each, with `token` and the lists `send` and `hold`
+    #[arg(id = "http_tokens", long = "http-tokens", value_name = "FILE")]
+    pub(crate) tokens: Option<PathBuf>,
+    /// Serve HTTPS with this certificate (PEM)
+    #[arg(id = "http_cert", long = "http-cert", value_name = "FILE")]
+    pub(crate) cert: Option<PathBuf>,
+    /// The private key of that certificate (PEM)
+    #[arg(id = "http_key", long = "http-key", value_name = "FILE")]
+    pub(crate) key: Option<PathBuf>,
+    /// The public URL behind a reverse proxy, such as https://ops.example.com/mesh/. The form on the live page needs it
+    #[arg(id = "http_public_url", long = "http-public-url", value_name = "URL")]
+    #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
+    pub(crate) public_url: Option<String>,
+    /// Whether clients on other machines may change the daemon's programs; only the file says so.
+    #[arg(skip)]
+    pub(crate) control: bool,
+}
+
+impl HttpOptions {
+    /// The flags over the file.
+    pub(crate) fn or(self, file: HttpOptions) -> Self {
+        let certificates = match self.cert.is_some() || self.key.is_some() {
+            true => (self.cert, self.key),
+            false => (file.cert, file.key),
+        };
+        HttpOptions {
+            address: self.address.or(file.address),
+            token_file: self.token_file.or(file.token_file),
+            tokens: self.tokens.or(file.tokens),
+            cert: certificates.0,
+            key: certificates.1,
+            public_url: self.public_url.or(file.public_url),
+            control: file.control,
+        }
+    }
+
+    /// Checks everything that can be checked before anything runs, and begins to collect metrics if HTTP is wanted.
+    pub(crate) fn settings(self, expects_others: bool) -> Result<Option<Settings>, Failure> {
+        let Some(address) = self.address else {
+            let file = self.token_file.or(self.tokens).or(self.cert).or(self.key);
+            return match file.is_some() || self.public_url.is_some() {
+                true => Err(Failure::usage(
+                    "no address says where HTTP is served: pass --http HOST:PORT, such as 127.0.0.1:7480",
+                )),
+                false => Ok(None),
+            };
+        };
+        let certificate = match (self.cert, self.key) {
+            (Some(cert), Some(key)) => Some((cert, key)),
+            (None, None) => None,
+            _ => {
+                return Err(Failure::usage(
+                    "HTTPS needs a certificate and its key: --http-cert and --http-key",
+                ));
+            }
+        };
+        let address = address_of(&address);
+        check_address("--http", &address)?;
+        let token = self.token_file.as_deref().map(read_token).transpose()?;
+        let tokens = self
+            .tokens
+            .as_deref()
+            .map(crate::settings::http_tokens::read)
+            .transpose()?;
+        let tokens = tokens.unwrap_or_default();
+        let public_url = self.public_url.map(|url| url.parse()).transpose();
+        let public_url =
+            public_url.map_err(|why| Failure::usage(format!("--http-public-url: {why}")))?;
+        collect_metrics();
+        Ok(Some(Settings {
+            address,
+            token,
+            tokens,
+            certificate,
+            public_url,
+            expects_others,
+        }))
+    }
+}
+
+/// Begins to listen.
+pub(crate) async fn open(settings: &Settings) -> Result<Gateway, Failure> {
+    let opened = Gateway::open(settings).await;
+    opened.map_err(|error| match error {
+        OpenError::Listen { .. } => {
+            Failure::failed(format!("{error}; choose another address with --http"))
+        }
+        _ => Failure::usage(error.to_string()),
+    })
+}
+
+/// An address as people write it: a port alone is one of this machine.
+fn address_of(text: &str) -> String {
+    let text = text
+        .trim()
+        .trim_start_matches("http://")
+        .trim_end_matches('/');
+    match text.trim_start_matches(':').parse::<u16>() {
+        Ok(port) => format!("127.0.0.1:{port}"),
+        Err(_) => text.to_owned(),
+    }
+}
+
+fn read_token(path: &Path) -> Result<String, Failure> {
+    let shown = path.display();
+    let text = std::fs::read_to_string(path).map_err(|error| {
+        Failure::usage(format!("the token file {shown} cannot be read: {error}"))
+    })?;
+    let first = text.trim_start_matches('\u{feff}').lines().next();
+    let token = first.unwrap_or_default().trim();
+    match token.len() {
+        0..TOKEN_BYTES_MIN => Err(Failure::usage(format!(
+            "the first line of the token file {shown} should have at least {TOKEN_BYTES_MIN} characters that nobody can guess; `openssl rand -hex 32` makes some"
+        ))),
+        _ => Ok(token.to_owned()),
+    }
+}
+
+/// A shorter token can be guessed.
+pub(crate) const TOKEN_BYTES_MIN: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_alone_is_one_of_this_machine() {
+        for (text, address) in [
+            ("7480", "127.0.0.1:7480"),
+            (":7480", "127.0.0.1:7480"),
+            ("http://localhost:7480/", "localhost:7480"),
+            ("[::1]:0", "[::1]:0"),
+        ] {
+            assert_eq!(address_of(text), address);
+        }
+    }
+
+    #[test]
+    fn a_token_is_the_first_line_of_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("token");
+        std::fs::write(&path, "\u{feff}0123456789abcdef \r\nmore\n").unwrap();
+        assert_eq!(read_token(&path).unwrap(), "0123456789abcdef");
+        for short in ["", "\n0123456789abcdef", "0123"] {
+            std::fs::write(&path, short).unwrap();
+            let refused = read_token(&path).unwrap_err().to_string();
+            assert!(refused.contains("at least 16 characters"), "{refused}");
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Where results go: text for people, or one JSON object a line.
+
+use std::fmt;
+use std::io::{self, IsTerminal as _, Write};
+use std::os::fd::AsFd as _;
+use std::process::ExitCode;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use serde::Serialize;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use crate::terminal::failure::Failure;
+use crate::terminal::style;
+
+/// The command's standard output, and the form in which it is wanted.
+///
+/// Text may carry colours: they are taken out again unless a terminal shows it.
+#[derive(Clone, Debug)]
+pub(crate) struct Output {
+    json: bool,
+    terminal: bool,
+    /// Whether text that cannot be written is dropped.
+    is_lossy: bool,
+}
+
+impl Output {
+    /// The standard output, for JSON or for people.
+    pub(crate) fn new(json: bool) -> Self {
+        Output {
+            json,
+            terminal: io::stdout().is_terminal(),
+            is_lossy: false,
+        }
+    }
+
+    /// With `is_lossy`, text that cannot be written is dropped, unless its reader is gone.
+    pub(crate) fn lossy(self, is_lossy: bool) -> Self {
+        Output { is_lossy, ..self }
+    }
+
+    /// Whether JSON is wanted.
+    pub(crate) fn is_json(&self) -> bool {
+        self.json
+    }
+
+    /// Prints one line of text.
+    pub(crate) fn line(&self, line: impl fmt::Display) -> Result<(), Failure> {
+        self.text(&format!("{line}\n"))
+    }
+
+    /// Prints one JSON object in a line of its own.
+    pub(crate) fn object(&self, object: &impl Serialize) -> Result<(), Failure> {
+        self.line(to_json(object)?)
+    }
+
+    /// Prints text that consists of whole lines, with one write.
+    pub(crate) fn text(&self, text: &str) -> Result<(), Failure> {
+        if text.is_empty() {
+            return Ok(());
+        }
+        match write_whole(anstream::stdout().lock(), text.as_bytes()) {
+            Err(failure) if self.is_lossy && !matches!(failure, Failure::OutputClosed) => Ok(()),
+            written => written,
+        }
+    }
+
+    /// Writes bytes as they are, with one write.
+    pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), Failure> {
+        write_whole(io::stdout().lock(), bytes)
+    }
+
+    /// Whether a terminal shows it that obeys codes: where colours are taken out, so are those that clear the screen.
+    pub(crate) fn takes_codes(&self) -> bool {
+        self.terminal && anstream::stdout().current_choice() != anstream::ColorChoice::Never
+    }
+
+    /// Whether a terminal shows it, which what others sent must not control.
+    pub(crate) fn is_terminal(&self) -> bool {
+        self.terminal
+    }
+
+    /// Resolves when the standard output is a pipe whose reader is gone.
+    pub(crate) async fn closed(&self) -> Failure {
+        let stdout = io::stdout().as_fd().try_clone_to_owned();
+        #[expect(
+            deprecated,
+            reason = "its successor is unsafe, for types that do not own their descriptor"
+        )]
+        let watched = stdout.and_then(|stdout| AsyncFd::with_interest(stdout, Interest::ERROR));
+        // A file cannot be watched, and has no reader to lose.
+        while let Ok(watched) = &watched
+            && let Ok(mut ready) = watched.ready(Interest::ERROR).await
+        {
+            match self.check_read() {
+                Ok(()) => ready.clear_ready(),
+                Err(failure) => return failure,
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Fails if the standard output is a pipe whose reader is gone.
+    pub(crate) fn check_read(&self) -> Result<(), Failure> {
+        let stdout = io::stdout();
+        let mut pipe = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+        // What cannot be asked is taken for read: the next write says more.
+        let asked = poll(&mut pipe, PollTimeout::ZERO);
+        let closed = |events: PollFlags| events.contains(PollFlags::POLLERR);
+        match asked.is_ok() && pipe[0].revents().is_some_and(closed) {
+            true => Err(Failure::OutputClosed),
+            false => Ok(()),
+        }
+    }
+
+    /// Adds a remark on the standard error for people; programs do not need it.
+    pub(crate) fn note(&self, remark: impl fmt::Display) {
+        if !self.json {
+            // Who closed the standard error does not want to know.
+            let _ = writeln!(anstream::stderr().lock(), "{remark}");
+        }
+    }
+
+    /// Prints an event on the standard error if JSON is wanted: for commands whose standard output belongs to another program.
+    pub(crate) fn report(&self, event: &serde_json::Value) {
+        if self.json {
+            // Who closed the standard error does not want to know.
+            let _ = io::stderr().write_all(format!("{event}\n").as_bytes());
+        }
+    }
+
+    /// Tells the person at the terminal something that is no result.
+    pub(crate) fn warn(&self, sentence: impl fmt::Display) {
+        let style = style::WARNING;
+        self.complain("warning", style, &sentence);
+    }
+
+    /// Says why the command failed, and with which code the process ends.
+    pub(crate) fn fail(&self, failure: &Failure) -> ExitCode {
+        if failure.exit_code() != 0 && !matches!(failure, Failure::OfCommand(_)) {
+            self.complain("error", style::BAD, failure);
+        }
+        ExitCode::from(failure.exit_code())
+    }
+
+    fn complain(&self, kind: &str, style: anstyle::Style, sentence: &dyn fmt::Display) {
+        let mut stderr = anstream::stderr().lock();
+        // Who closed the standard error does not want to know.
+        let _ = if self.json {
+            let object = serde_json::json!({ "event": kind, "message": sentence.to_string() });
+            writeln!(stderr, "{object}")
+        } else {
+            writeln!(stderr, "{style}{kind}:{style:#} {sentence}")
+        };
+    }
+}
+
+/// An object in one line.
+pub(crate) fn to_json(object: &impl Serialize) -> Result<String, Failure> {
+    serde_json::to_string(object)
+        .map_err(|error| Failure::failed(format!("the result cannot be written as JSON: {error}")))
+}
+
+fn write_whole(mut stdout: impl Write, bytes: &[u8]) -> Result<(), Failure> {
+    let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
+    written.map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::OutputClosed,
+        _ => Failure::failed(format!("the standard output cannot be written: {error}")),
+    })
+}

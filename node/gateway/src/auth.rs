@@ -1,0 +1,4 @@
+//! Which requests are allowed, by their origin and their token.
+
+pub(crate) mod guard;
+pub(crate) mod rights;

@@ -1,0 +1,204 @@
+//! Which requests are allowed: those of programs on this machine, those with the token, and those of the gateway's own page.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
+use ring::digest::{SHA256, digest};
+
+use crate::auth::rights::Token;
+use crate::http::problem::Problem;
+use crate::http::public_url::PublicUrl;
+
+/// Tells which site a request comes from; browsers set it, and pages cannot.
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
+/// The checks that a request must pass.
+#[derive(Clone, Debug)]
+pub(crate) struct Guard {
+    /// The token's hash, so that the time of a comparison reveals nothing about the token.
+    token: Option<[u8; 32]>,
+    /// The tokens with limited rights, by their hashes.
+    limited: Arc<BTreeMap<[u8; 32], Token>>,
+    public_url: Option<PublicUrl>,
+}
+
+impl Guard {
+    pub(crate) fn new(token: Option<&str>, public_url: Option<PublicUrl>) -> Self {
+        Guard {
+            token: token.map(|token| hash(token.as_bytes())),
+            limited: Arc::default(),
+            public_url,
+        }
+    }
+
+    /// Accepts these tokens too, and no request without a token.
+    pub(crate) fn with_limited(self, tokens: &[Token]) -> Self {
+        let by_hash = tokens
+            .iter()
+            .map(|it| (hash(it.token.as_bytes()), it.clone()));
+        Guard {
+            limited: Arc::new(by_hash.collect()),
+            ..self
+        }
+    }
+
+    /// The token with limited rights that a request carries.
+    pub(crate) fn limited(&self, headers: &HeaderMap) -> Option<&Token> {
+        let given = bearer(headers).filter(|_| !self.limited.is_empty())?;
+        self.limited.get(&hash(given))
+    }
+
+    pub(crate) fn needs_token(&self) -> bool {
+        self.token.is_some() || !self.limited.is_empty()
+    }
+
+    /// Refuses cross-origin requests from browsers.
+    pub(crate) fn check_origin(&self, headers: &HeaderMap) -> Result<(), Problem> {
+        let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
+        let refused = |what: String| {
+            let detail = format!(
+                "{what}: only programs and this node's own page may use it; behind a proxy, name the page's address with --http-public-url"
+            );
+            Err(Problem::new(StatusCode::FORBIDDEN, "foreign-page", detail))
+        };
+        if let Some(site) = text(SEC_FETCH_SITE)
+            && site != "same-origin"
+            && site != "none"
+        {
+            return refused(format!("the request comes from a web page ({site})"));
+        }
+        let Some(host) = text(HOST) else {
+            return Err(Problem::malformed("the request names no Host"));
+        };
+        // With a token, DNS rebinding gains an attacker nothing.
+        let public = self.public_url.as_ref();
+        if !self.needs_token() && !is_loopback(host) && !public.is_some_and(|url| url.is_host(host))
+        {
+            return refused(format!("the request is for the host {host:?}"));
+        }
+        if let Some(origin) = text(ORIGIN) {
+            let authority = origin.split_once("://").map(|(_, authority)| authority);
+            if authority != Some(host) && !public.is_some_and(|url| url.is_origin(origin)) {
+                return refused(format!("the request comes from a web page of {origin:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a request without the token, if there is one.
+    pub(crate) fn check_token(&self, headers: &HeaderMap) -> Result<(), Problem> {
+        if !self.needs_token() {
+            return Ok(());
+        }
+        match bearer(headers).is_some_and(|given| Some(hash(given)) == self.token) {
+            true => Ok(()),
+            false => Err(Problem::unauthorized()),
+        }
+    }
+}
+
+/// A request's bearer token.
+pub(crate) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+    let given = headers.get(AUTHORIZATION)?.as_bytes();
+    let (kind, token) = given.split_at_checked(BEARER.len())?;
+    kind.eq_ignore_ascii_case(BEARER)
+        .then(|| token.trim_ascii())
+}
+
+const BEARER: &[u8] = b"bearer ";
+
+fn hash(bytes: &[u8]) -> [u8; 32] {
+    let hash = digest(&SHA256, bytes);
+    hash.as_ref().try_into().expect("it has 32 bytes")
+}
+
+/// Whether a `Host` names the loopback interface. Other names could lead here through DNS rebinding.
+fn is_loopback(host: &str) -> bool {
+    let name = match host.strip_prefix('[') {
+        Some(rest) => rest.split(']').next().unwrap_or_default(),
+        None => host.split(':').next().unwrap_or_default(),
+    };
+    let address = name.parse::<std::net::IpAddr>();
+    name.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
+        let pairs = pairs.iter();
+        pairs
+            .map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()))
+            .collect()
+    }
+
+    #[test]
+    fn programs_and_the_own_page_may_and_other_pages_may_not() {
+        let guard = Guard::new(None, None);
+        let may = |pairs: &[(&'static str, &str)]| guard.check_origin(&headers(pairs)).is_ok();
+        for host in [
+            "localhost:7480",
+            "127.0.0.1:7480",
+            "[::1]:7480",
+            "LocalHost",
+            "127.9.9.9",
+        ] {
+            assert!(may(&[("host", host)]), "{host}");
+        }
+        for host in [
+            "evil.example",
+            "localhost.evil.example:7480",
+            "10.0.0.1:7480",
+            "",
+        ] {
+            assert!(!may(&[("host", host)]), "{host}");
+        }
+        assert!(!may(&[]));
+        let host = ("host", "localhost:7480");
+        assert!(may(&[
+            host,
+            ("origin", "http://localhost:7480"),
+            ("sec-fetch-site", "same-origin")
+        ]));
+        assert!(may(&[host, ("sec-fetch-site", "none")]));
+        for site in ["cross-site", "same-site"] {
+            assert!(!may(&[host, ("sec-fetch-site", site)]), "{site}");
+        }
+        for origin in [
+            "null",
+            "http://evil.example",
+            "http://localhost:80",
+            "http://localhost",
+        ] {
+            assert!(!may(&[host, ("origin", origin)]), "{origin}");
+        }
+    }
+
+    #[test]
+    fn the_token_opens_it_and_nothing_else() {
+        let guard = Guard::new(Some("open sesame"), None);
+        let may = |value: &str| {
+            let headers = headers(&[("authorization", value)]);
+            guard.check_token(&headers).is_ok()
+        };
+        assert!(may("Bearer open sesame") && may("bearer  open sesame "));
+        for wrong in [
+            "",
+            "Bearer",
+            "Bearer open",
+            "Basic open sesame",
+            "open sesame",
+        ] {
+            assert!(!may(wrong), "{wrong}");
+        }
+        assert!(guard.check_token(&HeaderMap::new()).is_err());
+        assert!(
+            Guard::new(None, None)
+                .check_token(&HeaderMap::new())
+                .is_ok()
+        );
+    }
+}

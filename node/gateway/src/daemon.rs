@@ -1,0 +1,4 @@
+//! What the gateway asks of the daemon in whose process it runs.
+
+pub(crate) mod programs;
+pub(crate) mod tenant;

@@ -1,0 +1,153 @@
+//! The query string of a URL.
+
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::str::FromStr;
+use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
+use rolecast_usage::units::parse_time;
+
+use crate::http::problem::Problem;
+
+/// The only parameter that may be repeated.
+pub(crate) const WHERE: &str = "where";
+
+/// Validated parameters: each is known to the resource and, but for [`WHERE`], occurs once.
+#[derive(Debug, Default)]
+pub(crate) struct Query(Vec<(String, String)>);
+
+impl Query {
+    /// Parses a query string, and refuses parameters that are not `known`.
+    pub(crate) fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, Problem> {
+        let mut query = Query::default();
+        let pairs = text.unwrap_or_default().split('&');
+        for pair in pairs.filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, "true"));
+            let (name, value) = (decode_form(name)?, decode_form(value)?);
+            // The flags of the command have hyphens.
+            let name = Some(name.replace('-', "_"))
+                .filter(|name| known.contains(&name.as_str()))
+                .unwrap_or(name);
+            if !known.contains(&name.as_str()) {
+                let known = match known {
+                    [] => "it takes none".to_owned(),
+                    known => format!("it takes {}", known.join(", ")),
+                };
+                let detail = format!("this resource has no parameter {name:?}: {known}");
+                return Err(Problem::malformed(detail));
+            }
+            if name != WHERE && query.text(&name).is_some() {
+                return Err(Problem::malformed(format!("{name} is given twice")));
+            }
+            query.0.push((name, value));
+        }
+        Ok(query)
+    }
+
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+        let found = self.0.iter().find(|(known, _)| known == name);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    /// The first of these parameters that is given.
+    pub(crate) fn first_of<'a>(&self, names: &[&'a str]) -> Option<&'a str> {
+        names.iter().copied().find(|name| self.text(name).is_some())
+    }
+
+    /// Every value of a parameter.
+    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+        let found = self.0.iter().filter(move |(known, _)| known == name);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    pub(crate) fn number<T: FromStr<Err: Display>>(
+        &self,
+        name: &str,
+    ) -> Result<Option<T>, Problem> {
+        let number = |text: &str| {
+            let malformed = |error| Problem::malformed(format!("{name}={text}: {error}"));
+            text.trim().parse().map_err(malformed)
+        };
+        self.text(name).map(number).transpose()
+    }
+
+    /// Parses a value with a function that returns an error message.
+    pub(crate) fn parsed<T>(
+        &self,
+        name: &str,
+        parse: fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, Problem> {
+        let parse =
+            |text| parse(text).map_err(|why| Problem::malformed(format!("{name}={text}: {why}")));
+        self.text(name).map(parse).transpose()
+    }
+
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
+        match self.text(name).map(str::to_ascii_lowercase).as_deref() {
+            None | Some("false" | "0" | "no") => Ok(false),
+            Some("" | "true" | "1" | "yes") => Ok(true),
+            Some(other) => Err(Problem::malformed(format!(
+                "{name}={other}: it is true or false"
+            ))),
+        }
+    }
+
+    /// A time: a number of seconds, or one with a unit.
+    pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
+        let duration = |text: &str| {
+            parse_time(text).ok_or_else(|| {
+                Problem::malformed(format!(
+                    "{name}={text}: a time is a number of seconds, or one with a unit, such as 500ms or 2m"
+                ))
+            })
+        };
+        self.text(name).map(duration).transpose()
+    }
+}
+
+/// Percent-decodes one component of a URL.
+pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, Problem> {
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded.map_err(|_| Problem::malformed("the address is not UTF-8"))
+}
+
+/// Decodes a name or a value of a form, in which `+` is a space.
+pub(crate) fn decode_form(text: &str) -> Result<String, Problem> {
+    decode(&text.replace('+', " ")).map(Cow::into_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_seconds_or_have_a_unit() {
+        for (text, ms) in [
+            ("20", 20_000),
+            ("0.5", 500),
+            ("500ms", 500),
+            ("2m", 120_000),
+            (" 1 h", 3_600_000),
+        ] {
+            assert_eq!(parse_time(text), Some(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "s", "-1", "1w", "NaN", "inf", "1e300"] {
+            assert_eq!(parse_time(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn parameters_are_known_and_named_once() {
+        let query = Query::parse(Some("to=one&timeout=2%73"), &["to", "timeout"]).unwrap();
+        assert_eq!(query.text("to"), Some("one"));
+        assert_eq!(
+            query.duration("timeout").unwrap(),
+            Some(Duration::from_secs(2))
+        );
+        assert!(!query.flag("unique").unwrap());
+        for wrong in ["too=one", "to=one&to=two", "to=%ff"] {
+            assert!(Query::parse(Some(wrong), &["to"]).is_err(), "{wrong}");
+        }
+    }
+}

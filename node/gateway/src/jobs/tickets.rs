@@ -1,0 +1,258 @@
+//! Jobs that outlive the request that submitted them, and their outcomes.
+//!
+//! They live in this node's memory, so they end with it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use hyper::StatusCode;
+use rolecast::{JobError, JobResult, Ticket, TicketState};
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::http::ids::next_id;
+use crate::http::problem::Problem;
+
+/// The limit on unfinished jobs with tickets, and on stored outcomes.
+const TICKETS_MAX: usize = 65_536;
+const RESULT_BYTES_MAX: usize = 256 << 20;
+const RETENTION: Duration = Duration::from_secs(3_600);
+/// A node that is about to leave waits this long for the jobs.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// It gives up sooner if no worker has had any of them for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(crate) type Outcome = Result<JobResult, JobError>;
+
+/// A job that is under way.
+pub(crate) struct PendingJob {
+    /// Dropping it withdraws a keyed job's part.
+    pub(crate) outcome: BoxFuture<'static, Outcome>,
+    /// Shows the progress of a job without a key, and cancels it.
+    pub(crate) ticket: Option<Ticket>,
+}
+
+/// The result of looking up a ticket.
+pub(crate) enum TicketStatus {
+    Ended(Outcome),
+    Unfinished(TicketState),
+}
+
+#[derive(Default)]
+pub(crate) struct Tickets(Mutex<Table>);
+
+#[derive(Default)]
+struct Table {
+    unfinished: BTreeMap<u64, Unfinished>,
+    outcomes: BTreeMap<u64, Outcome>,
+    /// The tickets of `outcomes`, and some that were deleted, in the order of their ends.
+    ended: VecDeque<(Instant, u64)>,
+    result_bytes: usize,
+    is_closed: bool,
+}
+
+/// Dropping it cancels the job.
+struct Unfinished {
+    ticket: Option<Ticket>,
+    task: AbortHandle,
+    /// Closes with this entry.
+    waiters: watch::Sender<()>,
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        self.task.abort();
+        if let Some(ticket) = &self.ticket {
+            ticket.cancel();
+        }
+    }
+}
+
+impl Tickets {
+    /// Refuses another job if too many are unfinished.
+    pub(crate) fn admit(&self) -> Result<(), Problem> {
+        match self.unfinished() < TICKETS_MAX {
+            true => Ok(()),
+            false => Err(Problem::busy(format!(
+                "{TICKETS_MAX} jobs with tickets wait at this node: try again later"
+            ))),
+        }
+    }
+
+    /// Marks the start of the node's shutdown; returns how many jobs are unfinished.
+    pub(crate) fn close(&self) -> usize {
+        let mut table = self.table();
+        table.is_closed = true;
+        table.unfinished.len()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.table().is_closed
+    }
+
+    /// Keeps a job until it has ended, and then its outcome; returns the ticket's number.
+    pub(crate) fn insert(self: &Arc<Self>, job: PendingJob) -> u64 {
+        let (number, tickets) = (next_id(), Arc::clone(self));
+        // The task waits for this lock, so it finds its entry.
+        let mut table = self.table();
+        let task = tokio::spawn(async move {
+            let outcome = job.outcome.await;
+            tickets.table().end(Instant::now(), number, outcome);
+        });
+        let unfinished = Unfinished {
+            ticket: job.ticket,
+            task: task.abort_handle(),
+            waiters: watch::Sender::new(()),
+        };
+        table.unfinished.insert(number, unfinished);
+        number
+    }
+
+    /// Looks a ticket up, and waits this long for its job to end. Cancel safe.
+    pub(crate) async fn find(&self, number: u64, wait: Duration) -> Result<TicketStatus, Problem> {
+        let waiter = (self.table().unfinished.get(&number)).map(|job| job.waiters.subscribe());
+        if let Some(mut waiter) = waiter.filter(|_| !wait.is_zero()) {
+            drop(timeout(wait, waiter.changed()).await);
+        }
+        let table = self.table();
+        match (table.unfinished.get(&number), table.outcomes.get(&number)) {
+            (Some(job), _) => Ok(TicketStatus::Unfinished(job.state())),
+            (None, Some(outcome)) => Ok(TicketStatus::Ended(outcome.clone())),
+            (None, None) => Err(gone()),
+        }
+    }
+
+    /// Cancels a ticket's job, or forgets its outcome.
+    pub(crate) fn delete(&self, number: u64) -> Result<(), Problem> {
+        let mut table = self.table();
+        match table.unfinished.remove(&number).is_some() || table.forget(number) {
+            true => Ok(()),
+            false => Err(gone()),
+        }
+    }
+
+    pub(crate) fn unfinished(&self) -> usize {
+        self.table().unfinished.len()
+    }
+
+    /// Forgets old outcomes.
+    pub(crate) fn prune(&self) {
+        self.table().trim(Instant::now());
+    }
+
+    /// Waits for the jobs while workers are doing them. Cancel safe.
+    pub(crate) async fn drain(&self) {
+        let began = Instant::now();
+        let (mut left, mut progress_at) = (self.unfinished(), began);
+        while left > 0 && began.elapsed() < DRAIN_TIMEOUT && progress_at.elapsed() < STALL_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+            let table = self.table();
+            let mut states = table.unfinished.values().map(Unfinished::state);
+            if table.unfinished.len() < left || states.any(|state| state != TicketState::Waits) {
+                progress_at = Instant::now();
+            }
+            left = table.unfinished.len();
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        // A panic while the lock is held leaves maps that are still well-formed.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Unfinished {
+    fn state(&self) -> TicketState {
+        self.ticket.as_ref().map(Ticket::status).unwrap_or_default()
+    }
+}
+
+impl Table {
+    fn end(&mut self, now: Instant, number: u64, mut outcome: Outcome) {
+        if self.unfinished.remove(&number).is_none() {
+            return;
+        }
+        if let Ok(result) = &mut outcome {
+            result.payload = compact(&result.payload);
+        }
+        self.result_bytes += bytes_of(&outcome);
+        self.outcomes.insert(number, outcome);
+        self.ended.push_back((now, number));
+        self.trim(now);
+    }
+
+    fn trim(&mut self, now: Instant) {
+        while let Some(&(ended_at, number)) = self.ended.front()
+            && (ended_at + RETENTION <= now
+                || self.ended.len() > TICKETS_MAX
+                || self.result_bytes > RESULT_BYTES_MAX)
+        {
+            self.ended.pop_front();
+            self.forget(number);
+        }
+    }
+
+    fn forget(&mut self, number: u64) -> bool {
+        let outcome = self.outcomes.remove(&number);
+        self.result_bytes -= outcome.as_ref().map_or(0, bytes_of);
+        outcome.is_some()
+    }
+}
+
+fn bytes_of(outcome: &Outcome) -> usize {
+    match outcome {
+        Ok(result) => result.payload.len(),
+        Err(JobError::Failed { reason, .. }) => reason.len(),
+        Err(_) => 0,
+    }
+}
+
+/// Copies a short payload out of the far larger buffer in which it arrived, so that keeping it costs only its length.
+pub(crate) fn compact(payload: &Bytes) -> Bytes {
+    match payload.len() < 128 << 10 {
+        true => Bytes::copy_from_slice(payload),
+        false => payload.clone(),
+    }
+}
+
+fn gone() -> Problem {
+    let detail = "this node does not know the ticket: it was deleted, its outcome was too old to keep, another node gave it out, or this one has restarted";
+    Problem::new(StatusCode::NOT_FOUND, "gone", detail).may_have_arrived(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn outcomes_are_kept_for_an_hour_and_within_their_byte_limit() {
+        let tickets = Arc::new(Tickets::default());
+        let end = async |reason_bytes| {
+            let failed = JobError::Failed {
+                worker: "0".repeat(64).parse().unwrap(),
+                attempts: 1,
+                reason: "x".repeat(reason_bytes),
+            };
+            let outcome = async { Err(failed) }.boxed();
+            let ticket = None;
+            let number = tickets.insert(PendingJob { outcome, ticket });
+            let found = tickets.find(number, RETENTION).await;
+            assert!(matches!(found, Ok(TicketStatus::Ended(Err(_)))));
+            number
+        };
+        let is_kept = |number| tickets.table().outcomes.contains_key(&number);
+        let (first, second) = (end(1).await, end(1).await);
+        let large = end(RESULT_BYTES_MAX - 1).await;
+        assert_eq!([first, second, large].map(is_kept), [false, true, true]);
+        tickets.table().trim(Instant::now() + RETENTION);
+        assert_eq!([second, large].map(is_kept), [false, false]);
+        assert_eq!(tickets.table().result_bytes, 0);
+    }
+}

@@ -1,0 +1,148 @@
+//! The instances of a daemon's programs that work over HTTP.
+//!
+//! Each one gets a node of its own at its first request, so that the daemon and the mesh see it as an attached program.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hyper::StatusCode;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::api::Api;
+use crate::daemon::tenant::{Host, Tenant};
+use crate::http::problem::Problem;
+use crate::http::query::decode;
+use crate::metrics::recorder;
+
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the node of an instance that has ended waits for acknowledgements.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// On whose behalf a request acts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// It sends, receives or names a node, which is the instance's own.
+    Instance,
+    /// It changes programs, revokes a credential, or recovers electors or a store, which an instance's token does not allow.
+    Operator,
+    /// It is read-only.
+    Anyone,
+}
+
+impl Scope {
+    pub(crate) fn of(path: &str) -> Self {
+        let segments = path.split('/').filter(|part| !part.is_empty());
+        let segments: Vec<_> = segments.map_while(|part| decode(part).ok()).collect();
+        match segments.iter().map(AsRef::as_ref).collect::<Vec<&str>>()[..] {
+            ["v1", "programs", _, _, ..]
+            | ["v1", "electors" | "revocations", _, ..]
+            | ["v1", "kept", "recover"] => Scope::Operator,
+            ["v1", "roles" | "queues", _, _, ..]
+            | [
+                "v1",
+                "requests" | "jobs" | "payloads" | "claims" | "tickets" | "node" | "kept",
+                ..,
+            ] => Scope::Instance,
+            _ => Scope::Anyone,
+        }
+    }
+}
+
+/// The instances that have a node.
+pub(crate) struct Tenants {
+    pub(crate) host: Arc<dyn Host>,
+    by_mark: Mutex<BTreeMap<String, Arc<Api>>>,
+    /// Ensures that concurrent requests of an instance start only one node.
+    starting: tokio::sync::Mutex<()>,
+}
+
+impl Tenants {
+    pub(crate) fn new(host: Arc<dyn Host>) -> Self {
+        Tenants {
+            host,
+            by_mark: Mutex::default(),
+            starting: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Api>> {
+        self.by_mark().values().cloned().collect()
+    }
+
+    /// The instance at the other end of a connection. Cancel safe.
+    pub(crate) async fn by_connection(
+        &self,
+        client: SocketAddr,
+        server: SocketAddr,
+    ) -> Result<Option<Tenant>, Problem> {
+        let host = Arc::clone(&self.host);
+        let found = spawn_blocking(move || host.by_connection(client, server)).await;
+        let found = found.unwrap_or_else(|error| Err(error.into()));
+        found.map_err(|error| {
+            let detail = format!(
+                "this client may be a program with `may`, and cannot be identified ({error}): a program uses ROLECAST_URL and ROLECAST_TOKEN"
+            );
+            Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail)
+        })
+    }
+
+    /// The resources of an instance, which share their limits with `main`. Cancel safe.
+    pub(crate) async fn api(
+        self: &Arc<Self>,
+        tenant: &Tenant,
+        main: &Api,
+    ) -> Result<Arc<Api>, Problem> {
+        if let Some(api) = self.by_mark().get(&tenant.mark) {
+            return Ok(Arc::clone(api));
+        }
+        let _starting = self.starting.lock().await;
+        if let Some(api) = self.by_mark().get(&tenant.mark) {
+            return Ok(Arc::clone(api));
+        }
+        if main.jobs.is_draining() {
+            return Err(Problem::draining());
+        }
+        let started = timeout(START_TIMEOUT, self.host.start_node(tenant)).await;
+        let node = started
+            .unwrap_or_else(|_| Err("the daemon does not answer".to_owned()))
+            .map_err(|why| Problem::busy(format!("this program cannot join the mesh: {why}")))?;
+        let api = Arc::new(main.for_tenant(node, tenant.clone()));
+        self.by_mark().insert(tenant.mark.clone(), Arc::clone(&api));
+        tokio::spawn(Arc::clone(self).supervise(tenant.clone(), Arc::clone(&api)));
+        Ok(api)
+    }
+
+    /// Keeps a node until it has left or its instance has ended. An instance that sends while it stops gets another one.
+    async fn supervise(self: Arc<Self>, mut tenant: Tenant, api: Arc<Api>) {
+        tokio::select! {
+            _ = api.node.closed() => {}
+            () = async { while tenant.is_stopping.changed().await.is_ok() {} } => {}
+        }
+        self.by_mark().remove(&tenant.mark);
+        api.abandon();
+        api.node.shutdown_within(SHUTDOWN_TIMEOUT).await;
+        recorder::GLOBAL.forget(api.node.id());
+    }
+
+    fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Api>>> {
+        // A panic while the lock is held leaves a map that is still well-formed.
+        self.by_mark.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_spelling_of_a_path_takes_a_request_out_of_its_scope() {
+        assert_eq!(Scope::of("//v1/%72oles/a//requests"), Scope::Instance);
+        assert_eq!(Scope::of("/v%31/programs/a/stop/"), Scope::Operator);
+        assert_eq!(Scope::of("/v1/queues/a"), Scope::Anyone);
+        assert_eq!(Scope::of("/v1/k%65pt/recover/"), Scope::Operator);
+        assert_eq!(Scope::of("/v1/kept/recover/purge"), Scope::Instance);
+    }
+}

@@ -1,0 +1,155 @@
+//! Turns inbox items into events for readers.
+
+use std::sync::Arc;
+
+use rolecast::{Inbox, InboxItem, LargeMessage, Message, RoleName};
+use serde_json::{Value, json};
+
+use crate::daemon::tenant::Tenant;
+use crate::describe::{self, MessageLine, is_to_all, unix_ms};
+use crate::http::budget::MemoryBudget;
+use crate::http::ids::next_id;
+use crate::streams::backlog::{Recipient, event};
+use crate::streams::hub::Hub;
+use crate::streams::payloads::{Audience, Payloads};
+use crate::streams::requests::Requests;
+
+/// A longer payload, or one of unknown length, is not inlined: the reader fetches it.
+const LARGE_BYTES_MAX: u64 = 8 << 20;
+
+/// Holds the requests that readers reply to, and the payloads that they fetch.
+pub(crate) struct Arrivals {
+    pub(crate) requests: Arc<Requests>,
+    pub(crate) payloads: Arc<Payloads>,
+    budget: MemoryBudget,
+    tenant: Option<Tenant>,
+    /// The path under which a proxy serves the gateway; empty without a proxy.
+    base_path: String,
+}
+
+impl Arrivals {
+    pub(crate) fn new(budget: MemoryBudget, tenant: Option<Tenant>, base_path: String) -> Self {
+        Arrivals {
+            requests: Arc::new(Requests::new()),
+            payloads: Arc::new(Payloads::new()),
+            budget,
+            tenant,
+            base_path,
+        }
+    }
+
+    /// Delivers the item that was last taken from this inbox. One that every reader's filter leaves out is dropped, and counts as taken.
+    pub(crate) fn deliver(&self, inbox: &Inbox, hub: &Arc<Hub>, item: InboxItem) {
+        let (role, now) = (inbox.item_role(), unix_ms());
+        let (is_one_way, filtered_by) = match &item {
+            InboxItem::Message(message) if message.is_request() => (false, None),
+            InboxItem::Message(message) => (true, is_to_all(message).then(|| message.headers())),
+            InboxItem::Large(large) => (true, Some(large.headers())),
+            _ => (false, None),
+        };
+        if filtered_by.is_some_and(|headers| !hub.backlog().accepts(headers)) {
+            return;
+        }
+        if is_one_way {
+            self.set_unread(inbox.role(), true);
+        }
+        let (name, data) = match item {
+            InboxItem::Message(message) => {
+                return self.deliver_message(hub, message, now);
+            }
+            InboxItem::Large(large) => return self.deliver_large(hub, large, inbox.role()),
+            InboxItem::Gap(gap) => ("gap", describe::gap(role, &gap, now)),
+            InboxItem::Lagged(lagged) => ("lagged", describe::lagged(role, lagged, now)),
+            InboxItem::Started(started) => ("started", describe::started(role, started, now)),
+            InboxItem::Missed(positions) => {
+                let (first, last) = (positions.start, positions.end.saturating_sub(1));
+                role_event("missed", role, now, json!({ "first": first, "last": last }))
+            }
+            InboxItem::Closed(reason) => {
+                role_event("closed", role, now, json!({ "reason": reason.to_string() }))
+            }
+            _ => return,
+        };
+        hub.push(event(name, &data), Recipient::All);
+    }
+
+    fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
+        let recipient = match is_to_all(&message) {
+            true => Recipient::Accepting(message.headers().clone()),
+            false => Recipient::One(None),
+        };
+        let origin = message.origin().to_hex();
+        if !message.is_request() {
+            let line = MessageLine::new(&message, &origin, now);
+            return hub.push(event("message", &line), recipient);
+        }
+        let number = next_id();
+        let line = MessageLine::new(&message, &origin, now).request(Some(number));
+        let event = event("message", &line);
+        let (_, responder) = message.into_parts();
+        // Beyond the limit, the responder is dropped, which refuses the request.
+        if responder.is_some_and(|responder| self.requests.insert(number, responder)) {
+            hub.push(event, Recipient::One(Some(number)));
+            self.refuse_lost(hub);
+        }
+    }
+
+    /// Reads a large payload in the background and emits it when it is complete. One that is too long to inline is kept for the readers to fetch.
+    fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage, held: &RoleName) {
+        let (origin, bytes, seq) = (large.origin(), large.length(), large.seq());
+        let mut data = json!({
+            "event": "large", "role": large.role().as_str(), "origin": origin.to_hex(),
+            "epoch": large.epoch().0, "seq": seq.map(|seq| seq.0), "bytes": bytes, "unix_ms": unix_ms(),
+            "headers": describe::headers(large.headers()),
+        });
+        let recipient = Recipient::Accepting(large.headers().clone());
+        let permit = self.budget.reserve(LARGE_BYTES_MAX as usize);
+        let (true, Ok(permit)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), permit)
+        else {
+            let audience = Audience {
+                readers: hub.backlog().readers_accepting(large.headers()),
+                is_holder: !held.is_pattern(),
+            };
+            let number = self.payloads.insert(large, audience, &self.budget);
+            data["payload_at"] = format!("{}/v1/payloads/{number}", self.base_path).into();
+            return hub.push(event("large", &data), recipient);
+        };
+        let hub = Arc::clone(hub);
+        tokio::spawn(async move {
+            match large.into_bytes().await {
+                Ok(payload) => describe::add_payload(&mut data, &payload),
+                Err(problem) => data["problem"] = problem.to_string().into(),
+            }
+            hub.push(event("large", &data), recipient);
+            drop(permit);
+        });
+    }
+
+    /// Refuses the requests that no reader will get.
+    pub(crate) fn refuse_lost(&self, hub: &Hub) {
+        let refused = hub.backlog().take_refused();
+        for number in refused {
+            self.requests.refuse(number);
+        }
+    }
+
+    /// Tells the daemon whether its instance may still be working through messages of a role.
+    pub(crate) fn set_unread(&self, role: &RoleName, is_unread: bool) {
+        if let Some(tenant) = &self.tenant {
+            tenant.set_unread(role, is_unread);
+        }
+    }
+}
+
+/// Builds an event about a role, other than a message.
+pub(crate) fn role_event(
+    name: &'static str,
+    role: &RoleName,
+    unix_ms: u64,
+    mut details: Value,
+) -> (&'static str, Value) {
+    details["event"] = name.into();
+    details["role"] = role.as_str().into();
+    details["unix_ms"] = unix_ms.into();
+    (name, details)
+}

@@ -1,0 +1,204 @@
+//! One held role, or one claim, and the connections that read it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use rolecast::{Filter, Inbox, InboxItem};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::http::problem::Problem;
+use crate::streams::backlog::{
+    Backlog, Closed, Cursor, FILTERS_MAX, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Recipient,
+};
+
+/// How many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
+const UNREAD_BYTES_MAX: usize = 2 << 20;
+/// How often such an inbox is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The encoded events of one connection.
+pub(crate) type Events = BoxStream<'static, Bytes>;
+
+/// A [`Backlog`] that tasks share.
+pub(crate) struct Hub {
+    backlog: Mutex<Backlog>,
+    /// Incremented whenever a reader may have something to read.
+    changes: watch::Sender<u64>,
+    /// How many readers are connected. It changes under the backlog's lock.
+    readers: watch::Sender<usize>,
+    /// What senders were last told about the inbox.
+    is_ready: AtomicBool,
+    greeting: Bytes,
+}
+
+/// The result of [`Hub::next_item`].
+pub(crate) enum Next {
+    Item(InboxItem),
+    /// The inbox has ended.
+    End,
+    /// No reader is connected, and the inbox is about to hold its senders back.
+    Backpressure,
+}
+
+impl Hub {
+    /// The ids of its events begin with `number`, and each connection with `greeting`.
+    pub(crate) fn new(number: u64, greeting: Bytes) -> Arc<Self> {
+        Arc::new(Hub {
+            backlog: Mutex::new(Backlog::new(number)),
+            changes: watch::Sender::new(0),
+            readers: watch::Sender::new(0),
+            is_ready: AtomicBool::new(true),
+            greeting,
+        })
+    }
+
+    /// Connects a reader, which may resume after the event with `last_id`.
+    pub(crate) fn join(
+        self: &Arc<Self>,
+        last_id: Option<&str>,
+        filter: &Filter,
+    ) -> Result<Events, Problem> {
+        let mut backlog = self.backlog();
+        if !backlog.has_room_for(filter) {
+            let detail = format!(
+                "the readers of a role at one node have at most {FILTERS_MAX} different filters"
+            );
+            return Err(Problem::busy(detail));
+        }
+        let (cursor, first) = backlog.join(last_id, filter, &self.greeting);
+        self.readers.send_replace(backlog.connected_readers());
+        drop(backlog);
+        // The reader's former connection ends.
+        self.wake_readers();
+        let subscription = Subscription {
+            hub: Arc::clone(self),
+            cursor,
+            changes: self.changes.subscribe(),
+        };
+        let rest = stream::unfold(subscription, |mut subscription| async {
+            let chunk = subscription.next().await?;
+            Some((chunk, subscription))
+        });
+        Ok(stream::iter([first]).chain(rest).boxed())
+    }
+
+    /// See [`Backlog::hand_back`].
+    pub(crate) fn hand_back(&self, last_id: &str) -> bool {
+        let mut backlog = self.backlog();
+        let is_known = backlog.hand_back(Instant::now(), last_id);
+        if is_known {
+            self.readers.send_replace(backlog.connected_readers());
+        }
+        drop(backlog);
+        self.wake_readers();
+        is_known
+    }
+
+    pub(crate) fn readers(&self) -> usize {
+        *self.readers.borrow()
+    }
+
+    pub(crate) fn push(&self, event: Bytes, recipient: Recipient) {
+        self.backlog().push(event, recipient);
+        self.wake_readers();
+    }
+
+    /// Tells the readers, and later ones too, who owns the role.
+    pub(crate) fn announce(&self, event: Bytes) {
+        self.backlog().announce(event);
+        self.wake_readers();
+    }
+
+    /// Ends each stream after its last event.
+    pub(crate) fn end(&self) {
+        self.backlog().close();
+        self.wake_readers();
+    }
+
+    /// Takes the next item, but only while a reader is connected or `takes_ahead` says so: taking a message acknowledges it to its sender. Cancel safe.
+    ///
+    /// While no reader is connected, the inbox is marked as not ready, so that requests go to other holders.
+    pub(crate) async fn next_item(
+        &self,
+        inbox: &mut Inbox,
+        takes_ahead: impl Fn() -> bool,
+    ) -> Next {
+        let mut readers = self.readers.subscribe();
+        loop {
+            let has_reader = *readers.borrow_and_update() > 0;
+            if self.is_ready.swap(has_reader, Ordering::Relaxed) != has_reader {
+                inbox.set_ready(has_reader);
+            }
+            let takes = has_reader || takes_ahead();
+            if !takes && inbox.unread_bytes() > UNREAD_BYTES_MAX {
+                return Next::Backpressure;
+            }
+            tokio::select! {
+                biased;
+                _ = readers.changed() => {}
+                item = inbox.next(), if takes => return item.map_or(Next::End, Next::Item),
+                () = async { sleep(POLL_INTERVAL).await }, if !takes => {}
+            }
+        }
+    }
+
+    /// Resolves when no reader has been connected for this long.
+    pub(crate) async fn without_readers_for(&self, grace: Duration) {
+        let mut readers = self.readers.subscribe();
+        loop {
+            drop(readers.wait_for(|readers| *readers == 0).await);
+            if timeout(grace, readers.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn backlog(&self) -> MutexGuard<'_, Backlog> {
+        // A panic while the lock is held leaves lists that are still well-formed.
+        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wake_readers(&self) {
+        self.changes.send_modify(|changes| *changes += 1);
+    }
+}
+
+/// One connection of a reader.
+struct Subscription {
+    hub: Arc<Hub>,
+    cursor: Cursor,
+    changes: watch::Receiver<u64>,
+}
+
+impl Subscription {
+    async fn next(&mut self) -> Option<Bytes> {
+        let keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
+        loop {
+            self.changes.mark_unchanged();
+            let read = self.hub.backlog().read(self.cursor);
+            match read {
+                Ok(Some(chunk)) => return Some(chunk),
+                Ok(None) => {}
+                Err(Closed) => return None,
+            }
+            tokio::select! {
+                _ = self.changes.changed() => {}
+                () = sleep_until(keep_alive_at) => return Some(KEEP_ALIVE),
+            }
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let mut backlog = self.hub.backlog();
+        backlog.leave(Instant::now(), self.cursor);
+        self.hub.readers.send_replace(backlog.connected_readers());
+        drop(backlog);
+        self.hub.wake_readers();
+    }
+}

@@ -1,0 +1,132 @@
+//! Payloads that are too long for an event, which readers fetch as a stream.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode, Version};
+use rolecast::{Headers, LargeMessage, PayloadError};
+
+use crate::http::body::BODY_BYTES_MAX;
+use crate::http::body::{Body, full, pieces};
+use crate::http::budget::MemoryBudget;
+use crate::http::headers::to_fields;
+use crate::http::ids::next_id;
+use crate::http::problem::Problem;
+use crate::streams::spool::{Chunks, LATECOMER_WAIT, Spool};
+
+/// How long a payload can be fetched.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Whom a payload is announced to.
+#[derive(Clone, Copy)]
+pub(crate) struct Audience {
+    pub(crate) readers: usize,
+    /// Whether they hold its role. A sender does not wait long for the subscribers of a pattern.
+    pub(crate) is_holder: bool,
+}
+
+struct Announced {
+    spool: Spool,
+    length: Option<u64>,
+    headers: Headers,
+}
+
+/// The payloads of the last [`FETCH_TIMEOUT`], by their numbers.
+pub(crate) struct Payloads {
+    open: Mutex<BTreeMap<u64, Announced>>,
+}
+
+impl Payloads {
+    pub(crate) fn new() -> Self {
+        Payloads {
+            open: Mutex::default(),
+        }
+    }
+
+    /// Begins to receive a payload, which each reader can fetch once; returns its number.
+    pub(crate) fn insert(
+        self: &Arc<Self>,
+        large: LargeMessage,
+        audience: Audience,
+        budget: &MemoryBudget,
+    ) -> u64 {
+        let (number, spool) = (next_id(), Spool::new(audience.readers));
+        let announced = Announced {
+            spool: spool.clone(),
+            length: large.length(),
+            headers: large.headers().clone(),
+        };
+        self.open().insert(number, announced);
+        let patience = match audience.is_holder {
+            true => FETCH_TIMEOUT,
+            false => LATECOMER_WAIT,
+        };
+        let (payloads, budget) = (Arc::clone(self), budget.for_spools());
+        tokio::spawn(async move {
+            let expiry = async {
+                spool.close_after(FETCH_TIMEOUT).await;
+                payloads.open().remove(&number);
+            };
+            tokio::join!(spool.fill(large.into_reader(), &budget, patience), expiry);
+        });
+        number
+    }
+
+    /// Streams a payload.
+    pub(crate) async fn fetch(
+        &self,
+        number: u64,
+        version: Version,
+        budget: &MemoryBudget,
+    ) -> Result<Response<Body>, Problem> {
+        let gone = || {
+            let detail = "this payload was already fetched once for each reader, or has expired: after 30 s, or sooner if the node had no room for it";
+            Problem::new(StatusCode::NOT_FOUND, "gone", detail)
+        };
+        let begin = |it: &Announced| Some((it.spool.read()?, it.length, it.headers.clone()));
+        let begun = self.open().get(&number).and_then(begin);
+        let (large, length, message_headers) = begun.ok_or_else(gone)?;
+        let mut response = Response::new(match (length, version) {
+            (None, Version::HTTP_10) => full(read_to_end(large, budget).await?),
+            _ => pieces(large),
+        });
+        let headers = response.headers_mut();
+        to_fields(&message_headers, headers);
+        let kind = HeaderValue::from_static("application/octet-stream");
+        headers.insert(CONTENT_TYPE, kind);
+        if let Some(length) = length {
+            headers.insert(CONTENT_LENGTH, length.into());
+        }
+        Ok(response)
+    }
+
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Announced>> {
+        // A panic while the lock is held leaves a map that is still well-formed.
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Reads a whole payload. HTTP/1.0 has no chunks, so without a length a reader could not tell a part from the whole.
+async fn read_to_end(mut chunks: Chunks, budget: &MemoryBudget) -> Result<Vec<u8>, Problem> {
+    let _permit = budget.reserve(BODY_BYTES_MAX)?;
+    let mut whole = Vec::new();
+    let cut_short =
+        |error: PayloadError| Problem::new(StatusCode::BAD_GATEWAY, "cut-short", error.to_string());
+    while let Some(chunk) = chunks.try_next().await.map_err(cut_short)? {
+        if whole.len() + chunk.len() > BODY_BYTES_MAX {
+            let detail = format!(
+                "a payload of unknown length and more than {BODY_BYTES_MAX} bytes needs HTTP/1.1: in nginx, set `proxy_http_version 1.1`"
+            );
+            return Err(Problem::new(
+                StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+                "too-large",
+                detail,
+            ));
+        }
+        whole.extend_from_slice(&chunk);
+    }
+    Ok(whole)
+}
