@@ -1,4 +1,4 @@
-//! Inside the engine and the library, a module uses only those below it.
+//! Inside each large crate, a module uses only those below it.
 
 use std::path::PathBuf;
 
@@ -29,21 +29,89 @@ const LIBRARY: Layers = &[
     &[&["typed"], &["start"]],
 ];
 
+/// The same for `membership/src`.
+const MEMBERSHIP: Layers = &[
+    &[&["canary"], &["id"], &["random"], &["time"]],
+    &[&["budget"], &["record"], &["simulation"]],
+    &[&["api"], &["wire"]],
+    &[&["swim"], &["dissemination"], &["links"]],
+    &[&["membership"]],
+];
+
+/// The same for `node/gateway/src`.
+const GATEWAY: Layers = &[
+    &[&["http"], &["describe"]],
+    &[&["auth"], &["daemon"], &["metrics"]],
+    &[&["streams"], &["jobs"]],
+    &[&["api"]],
+    &[&["server"]],
+];
+
+/// The same for `node/cli/src`.
+const COMMAND: Layers = &[
+    &[&["terminal"]],
+    &[&["settings"], &["children"]],
+    &[&["mesh"]],
+    &[&["sending"], &["receiving"]],
+    &[&["kept"]],
+    &[
+        &["messaging"],
+        &["jobs"],
+        &["electors"],
+        &["keys"],
+        &["demo"],
+        &["bench"],
+    ],
+    &[&["host"]],
+    &[&["args", "completions", "parse"]],
+];
+
 #[test]
 fn parts_of_the_engine_use_only_those_below() {
-    let sources = sources("protocol/src", &["lib", "fuzz", "hostile", "traces"]);
-    check(&sources, ENGINE);
+    check("protocol/src", &["fuzz", "hostile", "traces"], ENGINE);
 }
 
 #[test]
 fn layers_of_the_library_use_only_those_below() {
-    check(&sources("node/src", &["lib"]), LIBRARY);
+    check("node/src", &[], LIBRARY);
+}
+
+#[test]
+fn layers_of_membership_use_only_those_below() {
+    check("membership/src", &["fuzz"], MEMBERSHIP);
+}
+
+/// They meet only as methods of `Membership`.
+#[test]
+fn the_parts_of_a_membership_do_not_import_each_other() {
+    let sources = sources("membership/src/membership", &[]);
+    assert!(sources.len() > 10, "only {} were seen", sources.len());
+    for source in &sources {
+        let file = source.file.display();
+        for path in source.paths() {
+            let part = path.strip_prefix("membership::");
+            let is_part = part.is_some_and(|part| part.starts_with(char::is_lowercase));
+            assert!(!is_part, "{file} uses `crate::{path}`");
+        }
+        let uses_super = source.code.iter().any(|line| line.contains("super::"));
+        assert!(!uses_super, "{file} uses `super::`");
+    }
+}
+
+#[test]
+fn layers_of_the_gateway_use_only_those_below() {
+    check("node/gateway/src", &[], GATEWAY);
+}
+
+#[test]
+fn layers_of_the_command_use_only_those_below() {
+    check("node/cli/src", &["main"], COMMAND);
 }
 
 /// A path such as `crate::Inbox` is one of the public API.
 #[test]
 fn layers_use_the_core_only_through_its_public_api_and_its_wall() {
-    let sources = sources("node/src", &["lib"]);
+    let sources = sources("node/src", &[]);
     let above = |source: &&Source| ["electors", "jobs", "kept"].contains(&source.module.as_str());
     let mut through_the_wall = 0;
     for source in sources.iter().filter(above) {
@@ -62,7 +130,9 @@ fn layers_use_the_core_only_through_its_public_api_and_its_wall() {
     assert!(through_the_wall > 10, "only {through_the_wall} were seen");
 }
 
-fn check(sources: &[Source], layers: Layers) {
+/// Checks the modules in a crate's folder, except `without`.
+fn check(folder: &str, without: &[&str], layers: Layers) {
+    let lib = std::fs::read_to_string(root().join(folder).join("lib.rs")).expect("it is text");
     let place_of = |module: &str| {
         layers.iter().enumerate().find_map(|(layer, parts)| {
             let part = parts.iter().find(|part| part.contains(&module))?;
@@ -70,11 +140,11 @@ fn check(sources: &[Source], layers: Layers) {
         })
     };
     let mut imports = 0;
-    for source in sources {
+    for source in &sources(folder, without) {
         let Source { file, module, .. } = source;
         let (layer, part) = place_of(module).unwrap_or_else(|| panic!("give {module} its layer"));
         for path in source.paths() {
-            for used in modules_in(path) {
+            for used in modules_in(path, &lib) {
                 imports += 1;
                 assert!(
                     part.contains(&used.as_str())
@@ -85,23 +155,27 @@ fn check(sources: &[Source], layers: Layers) {
             }
         }
     }
-    assert!(imports > 200, "only {imports} imports were seen");
+    assert!(imports > 80, "only {imports} imports were seen");
 }
 
-/// The top modules that a path names. Those of the library's public names are looked up in its `lib.rs`.
-fn modules_in(path: &str) -> Vec<String> {
+/// The top modules that a path names. Those of the crate's public names are looked up in its `lib.rs`.
+fn modules_in(path: &str, lib: &str) -> Vec<String> {
     let is_in_name = |c: char| c.is_alphanumeric() || c == '_';
     let first = path.split(|c| !is_in_name(c)).next().unwrap_or_default();
+    // These two macros are at the root because they are exported.
+    if matches!(first, "canaries" | "planted") {
+        return Vec::new();
+    }
     if first.starts_with(char::is_lowercase) {
         return vec![first.to_owned()];
     }
-    let lib = std::fs::read_to_string(root().join("node/src/lib.rs")).expect("it is text");
     let list = path
         .strip_prefix('{')
         .and_then(|list| list.split('}').next());
     let names: Vec<&str> = list.unwrap_or(first).split(", ").collect();
     let exports = lib.split("\npub use ").skip(1);
     let exports = exports.filter(|export| {
+        let export = export.split(';').next().unwrap_or_default();
         export
             .split(|c| !is_in_name(c))
             .any(|word| names.contains(&word))
@@ -139,7 +213,10 @@ fn sources(folder: &str, without: &[&str]) -> Vec<Source> {
         let file = path.strip_prefix(&folder).expect("it is below");
         let top = file.iter().next().and_then(|top| top.to_str());
         let module = top.expect("it has a name").trim_end_matches(".rs");
-        if path.extension().is_some_and(|ending| ending == "rs") && !without.contains(&module) {
+        if path.extension().is_some_and(|ending| ending == "rs")
+            && module != "lib"
+            && !without.contains(&module)
+        {
             sources.push(Source {
                 file: file.to_owned(),
                 module: module.to_owned(),
