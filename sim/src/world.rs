@@ -3,7 +3,7 @@
 //! The world knows nothing of the protocol's internals.
 //! It drives engines as the real driver does, and reports what happens at their boundaries to the reference model.
 //!
-//! Begin with [`World::run`], which takes one [`Happening`] after another from the `schedule`.
+//! Begin with [`World::run`], which takes one [`Happening`] after another from its schedule.
 //! The state is in `process` (an engine and its driver's state), `application` (the program on it) and `network` (links and paths).
 //! The other modules are methods of [`World`]: `places` starts processes, `operations`, `larges`, `sites` and `patterns` play the workload, and `faults` plays the plan.
 //! `outputs` and `links` carry out what engines say, `probes` notes rare situations, and `rest` decides when the run is over.
