@@ -396,7 +396,7 @@ impl Membership {
         let has_member_at = |addr| {
             self.registry
                 .members()
-                .any(|it| it.record.identity.addr == addr)
+                .any(|member| member.record.identity.addr == addr)
         };
         for addr in self
             .seeds

@@ -304,9 +304,10 @@ impl Record {
             return true;
         }
         let is_ready = |held: &RoleName| !self.unready.contains(held);
-        match role.is_pattern() {
-            true => (self.roles.keys()).any(|held| role.matches(held) && is_ready(held)),
-            false => is_ready(&role.base()),
+        if role.is_pattern() {
+            (self.roles.keys()).any(|held| role.matches(held) && is_ready(held))
+        } else {
+            is_ready(&role.base())
         }
     }
 
@@ -362,9 +363,10 @@ impl Record {
                 let (plain, rest) =
                     split.unwrap_or_else(|| (self.clone(), Subscriptions::default()));
                 let fields = (plain, attached, rest, self.is_watching, access);
-                match self.unready.is_empty() {
-                    true => postcard::to_stdvec(&fields),
-                    false => postcard::to_stdvec(&(fields, &self.unready)),
+                if self.unready.is_empty() {
+                    postcard::to_stdvec(&fields)
+                } else {
+                    postcard::to_stdvec(&(fields, &self.unready))
                 }
             }
             Some((plain, rest)) if self.is_watching => {

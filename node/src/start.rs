@@ -58,9 +58,10 @@ impl NodeBuilder {
 #[inline(never)]
 fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>> {
     Box::pin(async move {
-        match builder.own_thread && !builder.surroundings.are_simulated() {
-            true => start_on_own_thread(builder).await,
-            false => start_in_current_runtime(builder).await,
+        if builder.own_thread && !builder.surroundings.are_simulated() {
+            start_on_own_thread(builder).await
+        } else {
+            start_in_current_runtime(builder).await
         }
     })
 }
@@ -97,7 +98,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         Some(state) => beside_the_runtime(move || state.revocations()).await?,
         None => Vec::new(),
     };
-    trust.set_revoked(revocations.iter().map(|it| it.id).collect());
+    trust.set_revoked(revocations.iter().map(|revocation| revocation.id).collect());
     record.check()?;
     let store = match elector {
         Some(_) => {
@@ -333,9 +334,10 @@ async fn identity(
         let trust = OwnTrust::load(source, key)?;
         Ok((state, trust))
     };
-    match on_disk {
-        true => beside_the_runtime(identify).await,
-        false => identify(),
+    if on_disk {
+        beside_the_runtime(identify).await
+    } else {
+        identify()
     }
 }
 
@@ -374,9 +376,12 @@ async fn start_on_own_thread(builder: NodeBuilder) -> Result<Node, StartError> {
     let (started, node) = oneshot::channel();
     // A subscriber that is set for the caller's thread applies to the node's thread too.
     let log = dispatcher::get_default(Clone::clone);
-    let work = move || match log.is::<NoSubscriber>() {
-        true => run(builder, started),
-        false => dispatcher::with_default(&log, || run(builder, started)),
+    let work = move || {
+        if log.is::<NoSubscriber>() {
+            run(builder, started);
+        } else {
+            dispatcher::with_default(&log, || run(builder, started));
+        }
     };
     let thread = thread::Builder::new().name(NAME.to_owned());
     let thread = thread.spawn(work).map_err(StartError::Thread)?;

@@ -140,9 +140,10 @@ impl Group {
     }
 
     fn table_of(&mut self, role: &RoleName) -> &mut Registrations {
-        match role.is_pattern() {
-            true => &mut self.subscribers,
-            false => &mut self.holders,
+        if role.is_pattern() {
+            &mut self.subscribers
+        } else {
+            &mut self.holders
         }
     }
 
@@ -172,9 +173,10 @@ impl Group {
     /// Whether a holder, which may be this node, is ready for calls to a role.
     pub(crate) fn is_ready(&self, node: NodeId, role: &RoleName) -> bool {
         let own = self.membership.record();
-        match node == own.identity.id {
-            true => own.is_ready(role),
-            false => (self.membership.member(node)).is_some_and(|it| it.record.is_ready(role)),
+        if node == own.identity.id {
+            own.is_ready(role)
+        } else {
+            (self.membership.member(node)).is_some_and(|member| member.record.is_ready(role))
         }
     }
 

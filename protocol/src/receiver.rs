@@ -376,9 +376,10 @@ impl FlowIn {
     /// The addressees of the messages received so far; empty if nothing has changed since the last call.
     pub(crate) fn take_addressees(&mut self) -> Vec<Addressee> {
         let present = (self.newest_version, self.marks.known_upto);
-        match self.addressees_computed_at.replace(present) == Some(present) {
-            true => Vec::new(),
-            false => self.dest_sets.addressees(),
+        if self.addressees_computed_at.replace(present) == Some(present) {
+            Vec::new()
+        } else {
+            self.dest_sets.addressees()
         }
     }
 

@@ -114,9 +114,10 @@ impl FlowAck {
 
     /// The member is known to have all messages up to here.
     pub(crate) fn held(&self) -> u64 {
-        match self.is_final() {
-            true => self.upto,
-            false => self.upto.saturating_add(self.waiting),
+        if self.is_final() {
+            self.upto
+        } else {
+            self.upto.saturating_add(self.waiting)
         }
     }
 }

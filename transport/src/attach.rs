@@ -141,12 +141,13 @@ pub async fn read_line(
             .map(Some)
             .map_err(|_| io::ErrorKind::InvalidData.into());
     }
-    match line.len() < bytes_max {
-        true => Ok(None),
-        false => Err(io::Error::new(
+    if line.len() < bytes_max {
+        Ok(None)
+    } else {
+        Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "a line is too long",
-        )),
+        ))
     }
 }
 

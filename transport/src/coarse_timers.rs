@@ -35,9 +35,10 @@ impl CoarseTimers {
     }
 
     fn round(self, now: Instant, at: Instant) -> Instant {
-        match at < now + DISTANT {
-            true => at,
-            false => self.full_second + Duration::from_secs((at - self.full_second).as_secs() + 1),
+        if at < now + DISTANT {
+            at
+        } else {
+            self.full_second + Duration::from_secs((at - self.full_second).as_secs() + 1)
         }
     }
 }

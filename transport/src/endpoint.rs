@@ -431,9 +431,10 @@ async fn shake_hands(
         answer = answer => answer.is_ok(),
         Some(why) = no_route => return Err(Problem::NoRoute(why)),
     };
-    let connected = match answered {
-        true => timeout_at(deadline, connecting).await.ok(),
-        false => None,
+    let connected = if answered {
+        timeout_at(deadline, connecting).await.ok()
+    } else {
+        None
     };
     if connected.is_none() || started.elapsed() >= LATE {
         lock(&shared.packet_sizes).forget(addr);

@@ -44,9 +44,10 @@ impl Runtime for ReceiveFirst {
     }
 
     fn spawn(&self, task: Task) {
-        match self.reads.swap(true, Ordering::Relaxed) {
-            true => self.runtime.spawn(task),
-            false => self.runtime.spawn(Box::pin(InARow { task, waker: None })),
+        if self.reads.swap(true, Ordering::Relaxed) {
+            self.runtime.spawn(task);
+        } else {
+            self.runtime.spawn(Box::pin(InARow { task, waker: None }));
         }
     }
 

@@ -261,7 +261,10 @@ mod tests {
     #[test]
     fn a_file_has_one_secret_or_two() {
         let [a, b] = [1, 2].map(|byte| MeshSecret::from_bytes([byte; 32]));
-        let parse = |text: String| text.parse::<MeshSecrets>().map(|it| (it.signing, it.other));
+        let parse = |text: String| {
+            text.parse::<MeshSecrets>()
+                .map(|secrets| (secrets.signing, secrets.other))
+        };
         assert_eq!(
             parse(format!("\u{feff}{a}\r\n\r\n{b}\r\n")),
             Ok((a.clone(), Some(b.clone())))

@@ -152,9 +152,10 @@ impl AsyncUdpSocket for SystemSocket {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         // Each buffer has to be prepared for the call.
-        let asked = match self.busy.load(Ordering::Relaxed) {
-            true => buffers.len(),
-            false => buffers.len().min(FEW),
+        let asked = if self.busy.load(Ordering::Relaxed) {
+            buffers.len()
+        } else {
+            buffers.len().min(FEW)
         };
         let mut failures = 0;
         loop {
@@ -164,10 +165,11 @@ impl AsyncUdpSocket for SystemSocket {
                 let socket = socket.get_ref().into();
                 let count = self.state.recv(socket, &mut buffers[..asked], metas)?;
                 filled = Some(count);
-                match count < asked {
+                if count < asked {
                     // This clears the readiness, as a read that found nothing would, so the next packet wakes the reader.
-                    true => Err(io::ErrorKind::WouldBlock.into()),
-                    false => Ok(()),
+                    Err(io::ErrorKind::WouldBlock.into())
+                } else {
+                    Ok(())
                 }
             });
             if let Some(count) = filled {

@@ -115,7 +115,7 @@ impl Trust {
             |mesh: &Authority| tls::certified_key(&[mesh.issue(key)], &der).expect(READABLE);
         let material = Material {
             alternative: (meshes.get(1))
-                .map(|it| (tls::server_name(it.id()), Arc::new(certify(it)))),
+                .map(|secret| (tls::server_name(secret.id()), Arc::new(certify(secret)))),
             issuers,
             secrets: meshes.iter().map(Authority::id).collect(),
             source: Source::Secrets(secrets.clone()),
@@ -287,7 +287,7 @@ impl Trust {
                 let other = secrets.other.iter().map(Authority::derive);
                 admission
                     .cas
-                    .extend(other.map(|it| it.certificate().to_vec()));
+                    .extend(other.map(|secret| secret.certificate().to_vec()));
                 admission.secrets.clone_from(&material.secrets);
                 Some((id, admission))
             }
@@ -328,10 +328,12 @@ impl Trust {
             .revoked
             .read()
             .unwrap_or_else(PoisonError::into_inner);
-        let state = match revoked.contains(id) {
-            true => "has been revoked",
-            false if id.expires_unix_s() <= UnixTime::now().as_secs() => "has expired",
-            false => return None,
+        let state = if revoked.contains(id) {
+            "has been revoked"
+        } else if id.expires_unix_s() <= UnixTime::now().as_secs() {
+            "has expired"
+        } else {
+            return None;
         };
         Some(format!("the credential {name} {state}"))
     }

@@ -69,9 +69,10 @@ impl Gossip {
     /// Gossips a record, or a hint at it if the record is large.
     pub(crate) fn push(&mut self, now: Time, entry: Entry, encoded: &[u8]) {
         // Every hint makes all other nodes fetch a large record, so most versions of a quickly changing record are skipped.
-        let gap = match encoded.len() <= NEWS_BYTES_MAX {
-            true => ROUND_GAP,
-            false => self.period,
+        let gap = if encoded.len() <= NEWS_BYTES_MAX {
+            ROUND_GAP
+        } else {
+            self.period
         };
         self.insert(now, About::Record(entry.id), news(entry, encoded), gap);
     }
@@ -163,9 +164,10 @@ impl Gossip {
 
 /// The record itself if it is small enough, otherwise a hint.
 fn news(entry: Entry, encoded: &[u8]) -> Bytes {
-    match encoded.len() <= NEWS_BYTES_MAX {
-        true => News::Record(encoded).encode(),
-        false => News::Hint(entry).encode(),
+    if encoded.len() <= NEWS_BYTES_MAX {
+        News::Record(encoded).encode()
+    } else {
+        News::Hint(entry).encode()
     }
 }
 

@@ -103,9 +103,10 @@ impl Registry {
         wanted: impl Fn(NodeId) -> bool,
     ) -> Vec<NodeId> {
         // In a large mesh nearly all members are usually wanted, and drawing again is cheaper than a scan.
-        let draws = match self.len() >= LARGE {
-            true => DRAWS * count,
-            false => 0,
+        let draws = if self.len() >= LARGE {
+            DRAWS * count
+        } else {
+            0
         };
         let mut drawn = Vec::with_capacity(count);
         for _ in 0..draws {
@@ -171,9 +172,10 @@ impl Registry {
             return false;
         };
         held.member.liveness = liveness;
-        match suspect {
-            true => self.suspects.insert(id),
-            false => self.suspects.remove(&id),
+        if suspect {
+            self.suspects.insert(id)
+        } else {
+            self.suspects.remove(&id)
         }
     }
 
@@ -203,9 +205,10 @@ impl Registry {
         let own = self.own.entry().id;
         let is_own_in = (first..=last).contains(&own);
         // This node's own record is stored apart, and is merged in at its position.
-        let (before, after) = match is_own_in {
-            true => (Some((first, own)), Some((own, last))),
-            false => (Some((first, last)).filter(|_| first <= last), None),
+        let (before, after) = if is_own_in {
+            (Some((first, own)), Some((own, last)))
+        } else {
+            (Some((first, last)).filter(|_| first <= last), None)
         };
         let members = |ids: Option<(NodeId, NodeId)>| {
             let held = ids.map(|(first, last)| self.members.range(first..=last));

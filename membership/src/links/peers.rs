@@ -144,9 +144,10 @@ impl Peers {
         }
         let status = self.peers.get(&id).copied();
         self.put(id, None);
-        match is_process {
-            true => self.processes.insert(id),
-            false => self.processes.remove(&id),
+        if is_process {
+            self.processes.insert(id)
+        } else {
+            self.processes.remove(&id)
         };
         self.put(id, status);
     }
@@ -223,9 +224,10 @@ impl Peers {
             .checked_sub(1 + usize::from(except.is_some()))?;
         let id = drawn(rng.random_range(0..=last))?;
         // The last peer stands in for the excluded one.
-        match Some(id) == except {
-            true => drawn(last + 1),
-            false => Some(id),
+        if Some(id) == except {
+            drawn(last + 1)
+        } else {
+            Some(id)
         }
     }
 

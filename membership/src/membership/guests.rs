@@ -85,7 +85,9 @@ impl Membership {
     pub(crate) fn confine_frame(guest: NodeId, frame: Frame<'_>) -> Option<Frame<'_>> {
         match frame {
             Frame::Records(mut records) => {
-                records.retain(|it| Record::peek(it).is_some_and(|(node, _)| node.id == guest));
+                records.retain(|record| {
+                    Record::peek(record).is_some_and(|(node, _)| node.id == guest)
+                });
                 Some(Frame::Records(records))
             }
             Frame::Hint(entry) if entry.id != guest => None,
@@ -103,8 +105,12 @@ impl Membership {
     /// Answers a guest that lists records which this node lacks: its own is fetched, and unknown members are gone.
     pub(crate) fn correct_guest(&mut self, guest: NodeId, entries: &[Entry]) {
         let own = self.swim.identity().id();
-        let is_gone = |it: &&Entry| it.id != own && self.live_epoch(it.id) < Some(it.stamp.epoch);
-        let others = entries.iter().filter(|it| it.id != guest).filter(is_gone);
+        let is_gone =
+            |entry: &&Entry| entry.id != own && self.live_epoch(entry.id) < Some(entry.stamp.epoch);
+        let others = entries
+            .iter()
+            .filter(|entry| entry.id != guest)
+            .filter(is_gone);
         let gone = others.take(PULL_MAX).map(|entry| Gone {
             id: entry.id,
             epoch: entry.stamp.epoch,
@@ -138,7 +144,7 @@ impl Membership {
         let is_attached = self
             .peers
             .daemon
-            .is_some_and(|it| self.peers.is_connected(it));
+            .is_some_and(|daemon| self.peers.is_connected(daemon));
         if self.guest.is_some() && !is_attached {
             self.move_to(peer);
         }
@@ -158,22 +164,22 @@ impl Membership {
     /// Moves to another daemon if this one is silent.
     pub(crate) fn run_guest(&mut self) {
         let (now, period) = (self.now, self.tempo.probe_period);
-        let Some(guest) = self.guest.as_mut().filter(|it| it.moves_at <= now) else {
+        let Some(guest) = self.guest.as_mut().filter(|guest| guest.moves_at <= now) else {
             return;
         };
         guest.moves_at = now + 2 * period;
         let records = self.registry.members().map(|member| &member.record);
         if now.since(guest.heard_at) > period * ALONE_AFTER_PERIODS {
-            let down = records.map(|it| SwimMember::down(SwimId(it.identity)));
+            let down = records.map(|record| SwimMember::down(SwimId(record.identity)));
             return self.swim.apply(now, Vec::from_iter(down));
         }
         // A node that does not say whether it accepts credentials is tried last.
-        let full: Vec<&Record> = records.filter(|it| it.attached.is_none()).collect();
-        let is_known = full.iter().any(|it| it.accepts_credentials());
+        let full: Vec<&Record> = records.filter(|record| record.attached.is_none()).collect();
+        let is_known = full.iter().any(|record| record.accepts_credentials());
         let others = full
             .into_iter()
-            .filter(|it| it.accepts_credentials() || !is_known);
-        let others = others.map(|it| it.identity.id);
+            .filter(|record| record.accepts_credentials() || !is_known);
+        let others = others.map(|record| record.identity.id);
         let others = others.filter(|id| self.peers.daemon != Some(*id));
         let (sound, suspect): (Vec<_>, Vec<_>) = others.partition(|id| !self.is_suspect(*id));
         let candidates = if sound.is_empty() { suspect } else { sound };
@@ -197,9 +203,9 @@ impl Membership {
 
     /// A guest believes its daemon at once that members are gone.
     pub(crate) fn on_gone_as_guest(&mut self, from: NodeId, gone: &[Gone]) {
-        let members = gone.iter().filter_map(|it| {
-            let node = self.member(it.id)?.record.identity;
-            (node.epoch == it.epoch && self.peers.daemon == Some(from)).then_some(node)
+        let members = gone.iter().filter_map(|gone| {
+            let node = self.member(gone.id)?.record.identity;
+            (node.epoch == gone.epoch && self.peers.daemon == Some(from)).then_some(node)
         });
         let down = members.map(|node| SwimMember::new(SwimId(node), 0, State::Down));
         self.swim.apply(self.now, Vec::from_iter(down));

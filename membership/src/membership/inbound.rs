@@ -89,7 +89,7 @@ impl Membership {
             .then(|| self.confine_datagram(from, bytes));
         let bytes = confined
             .as_ref()
-            .map_or(bytes, |it| it.as_deref().unwrap_or_default());
+            .map_or(bytes, |restored| restored.as_deref().unwrap_or_default());
         let Some(packet) = Packet::decode(bytes) else {
             return;
         };

@@ -135,9 +135,10 @@ impl Membership {
         }
         let mut record = self.registry.own().clone();
         record.version += 1;
-        match is_ready {
-            true => record.unready.remove(role),
-            false => record.unready.insert(role.clone()),
+        if is_ready {
+            record.unready.remove(role)
+        } else {
+            record.unready.insert(role.clone())
         };
         // If the record would be too large, the previous one stays.
         if record.check().is_ok() {

@@ -62,7 +62,10 @@ impl Probe {
 
 impl Probes {
     pub(crate) fn deadline(&self) -> Option<Time> {
-        let running = self.running.iter().map(|it| it.ask_at.unwrap_or(it.due));
+        let running = self
+            .running
+            .iter()
+            .map(|probe| probe.ask_at.unwrap_or(probe.due));
         running.chain(self.next).chain(self.look_at).min()
     }
 
@@ -96,7 +99,11 @@ impl Probes {
 
     /// A helper confirms the request for an indirect probe.
     pub(crate) fn on_asked(&mut self, number: ProbeNumber) {
-        for probe in self.running.iter_mut().filter(|it| it.number == number) {
+        for probe in self
+            .running
+            .iter_mut()
+            .filter(|probe| probe.number == number)
+        {
             probe.heard += 1;
         }
     }
@@ -119,9 +126,10 @@ impl Membership {
             if probe.ask_at.take_if(|at| *at <= now).is_some() {
                 probe.asked = self.ask_helpers(&probe);
             }
-            match probe.due <= now {
-                true => self.fail(&probe),
-                false => self.probes.running.push(probe),
+            if probe.due <= now {
+                self.fail(&probe);
+            } else {
+                self.probes.running.push(probe);
             }
         }
         if self.probes.next.take_if(|at| *at <= now).is_some() && self.swim.active() > 0 {
@@ -178,7 +186,7 @@ impl Membership {
         // A probe of the round may be slowed down by the local health, which the loss of all helpers has ruined.
         self.probes
             .running
-            .retain(|it| !it.is_regular || !lost.contains(&it.node.id()));
+            .retain(|probe| !probe.is_regular || !lost.contains(&probe.node.id()));
         lost.shuffle(&mut self.rng);
         self.probes.look_at = Some(self.now + self.tempo.probe_period);
         for id in lost.into_iter().take(UNLINKED_MAX) {
@@ -192,7 +200,11 @@ impl Membership {
             return;
         }
         for id in sample(&mut self.rng, self.peers.others(), HELPERS) {
-            if let Some(to) = self.registry.member(id).map(|it| it.record.identity) {
+            if let Some(to) = self
+                .registry
+                .member(id)
+                .map(|member| member.record.identity)
+            {
                 self.send_updates(SwimId(to), std::slice::from_ref(state));
             }
         }
@@ -200,9 +212,17 @@ impl Membership {
 
     /// Pings a member, unless a probe of it is in progress.
     pub(crate) fn begin_probe(&mut self, id: NodeId, is_regular: bool) {
-        let is_probed = self.probes.running.iter().any(|it| it.node.id() == id);
-        let state = self.swim.state(id).filter(|it| is_active(it) && !is_probed);
-        let Some((node, incarnation)) = state.map(|it| (*it.id(), it.incarnation())) else {
+        let is_probed = self
+            .probes
+            .running
+            .iter()
+            .any(|probe| probe.node.id() == id);
+        let state = self
+            .swim
+            .state(id)
+            .filter(|state| is_active(state) && !is_probed);
+        let Some((node, incarnation)) = state.map(|state| (*state.id(), state.incarnation()))
+        else {
             return;
         };
         if !self.affords(id) {
@@ -211,9 +231,10 @@ impl Membership {
         // 0 is the number of pings that belong to no probe.
         self.probes.number = self.probes.number.checked_add(1).unwrap_or(1);
         // Helpers that have failed together with the member make a healthy node look slow.
-        let health = match is_regular || self.peers.may_answer(id) {
-            true => self.swim.health,
-            false => Health::default(),
+        let health = if is_regular || self.peers.may_answer(id) {
+            self.swim.health
+        } else {
+            Health::default()
         };
         self.probes.running.push(Probe {
             node,
@@ -235,7 +256,7 @@ impl Membership {
         let is_guest = |id| {
             self.registry
                 .member(id)
-                .is_some_and(|it| it.record.may().is_guest())
+                .is_some_and(|member| member.record.may().is_guest())
         };
         let suits = |id| {
             id != target.id()
@@ -265,7 +286,7 @@ impl Membership {
 
     /// A member has answered, to this node or to a helper.
     pub(crate) fn on_answer(&mut self, id: NodeId, number: ProbeNumber) {
-        let is_answered = |it: &Probe| (it.node.id(), it.number) == (id, number);
+        let is_answered = |probe: &Probe| (probe.node.id(), probe.number) == (id, number);
         if let Some(index) = self.probes.running.iter().position(is_answered) {
             self.probes.running.remove(index);
             self.swim.health.improve();

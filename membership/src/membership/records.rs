@@ -207,9 +207,10 @@ impl Membership {
 
     /// How often a rumour is sent.
     pub(crate) fn transmissions(&self) -> u8 {
-        match self.is_watched {
-            true => TRANSMISSIONS_TO_DAEMON,
-            false => transmissions(self.swim.probers()),
+        if self.is_watched {
+            TRANSMISSIONS_TO_DAEMON
+        } else {
+            transmissions(self.swim.probers())
         }
     }
 

@@ -13,12 +13,15 @@ impl Membership {
     pub fn certify(&mut self, node: NodeId, may: May) {
         // Otherwise a guest could keep the record that it had published under a wider credential.
         let record = self.member(node).map(|member| &member.record);
-        if let Some(record) = record.filter(|it| may.is_guest() && !it.may().is_within(&may)) {
+        if let Some(record) =
+            record.filter(|record| may.is_guest() && !record.may().is_within(&may))
+        {
             self.declare_down(SwimId(record.identity));
         }
-        match may.is_all() {
-            true => self.certified.remove(&node),
-            false => self.certified.insert(node, may),
+        if may.is_all() {
+            self.certified.remove(&node)
+        } else {
+            self.certified.insert(node, may)
         };
     }
 
@@ -45,7 +48,7 @@ impl Membership {
 
     pub(crate) fn is_revoked(&self, may: &May) -> bool {
         may.credential()
-            .is_some_and(|it| self.revocations.contains(it.id))
+            .is_some_and(|credential| self.revocations.contains(credential.id))
     }
 
     /// Reports the role for which a peer's own record was not believed, if that was the reason.

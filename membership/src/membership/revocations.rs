@@ -77,8 +77,8 @@ impl Membership {
                 .registry
                 .members()
                 .map(|member| &member.record)
-                .filter(|it| it.accepts_credentials()))
-            .map(|it| it.identity.id)
+                .filter(|record| record.accepts_credentials()))
+            .map(|record| record.identity.id)
             .collect(),
         };
         let confirmed = self.revocations.confirmed.entry(entry.id).or_default();
@@ -99,7 +99,7 @@ impl Membership {
             confirmed.map(|peers| peers.insert(from));
         }
         self.merge_revocations(entries, Some(from));
-        if let Some(entry) = first.filter(|it| confirm && self.revocations.contains(it.id)) {
+        if let Some(entry) = first.filter(|entry| confirm && self.revocations.contains(entry.id)) {
             self.send_revocations(from, vec![entry], false);
         }
     }
@@ -139,7 +139,7 @@ impl Membership {
     /// An attached process exchanges revocations with its daemon alone, and a guest with nobody.
     fn shares_revocations(&self, peer: NodeId) -> bool {
         let own = self.registry.own();
-        let daemon = self.member(peer).and_then(|it| it.record.daemon());
+        let daemon = self.member(peer).and_then(|member| member.record.daemon());
         !own.may().is_guest()
             && !self.may(peer).is_guest()
             && own.daemon().is_none_or(|daemon| daemon == peer)

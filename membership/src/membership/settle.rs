@@ -142,7 +142,7 @@ impl Membership {
         }
         if self.is_watched
             && is_gossip(swim)
-            && !parse(swim).is_some_and(|it| self.concerns_this_node(&it.updates))
+            && !parse(swim).is_some_and(|parsed| self.concerns_this_node(&parsed.updates))
         {
             return;
         }

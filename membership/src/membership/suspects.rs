@@ -30,9 +30,10 @@ impl Membership {
         // A watched process is told of changes by its daemon, and asks with each heartbeat.
         let is_passive = self.is_watched && !self.swim.suspects_any();
         self.next_watch = self.now
-            + match is_passive {
-                true => 2 * self.heartbeat_period(),
-                false => WATCH_PERIOD.min(self.tempo.probe_rtt) * self.stride(),
+            + if is_passive {
+                2 * self.heartbeat_period()
+            } else {
+                WATCH_PERIOD.min(self.tempo.probe_rtt) * self.stride()
             };
         let mut changed = Vec::new();
         for state in self.swim.states().filter(|state| is_active(state)) {
@@ -58,11 +59,11 @@ impl Membership {
         }
         let suspects = self.swim.take_stock();
         self.swim.set_doubt(!suspects.is_empty());
-        for id in suspects.iter().map(|it| it.id().id()) {
+        for id in suspects.iter().map(|suspect| suspect.id().id()) {
             if self
                 .registry
                 .member(id)
-                .is_some_and(|it| it.record.attached.is_some())
+                .is_some_and(|member| member.record.attached.is_some())
                 && !self.swim.suspects(id)
             {
                 self.add_to_round(id);

@@ -158,9 +158,10 @@ impl Tombs {
             .map(|tomb| {
                 let age = now.since(tomb.since);
                 // There may be thousands of old tombstones.
-                let pause = match age < TOMBSTONE_TIME {
-                    true => period.max(shared.min(age / 10)),
-                    false => age / 10,
+                let pause = if age < TOMBSTONE_TIME {
+                    period.max(shared.min(age / 10))
+                } else {
+                    age / 10
                 };
                 tomb.next_call = now + jitter(rng, pause);
                 tomb.node

@@ -90,9 +90,12 @@ impl Registry {
             return false;
         };
         let (process, own) = (&member.record, self.own());
-        let daemon = process.daemon().and_then(|id| match id == own.identity.id {
-            true => Some(own),
-            false => Some(&self.member(id)?.record),
+        let daemon = process.daemon().and_then(|id| {
+            if id == own.identity.id {
+                Some(own)
+            } else {
+                Some(&self.member(id)?.record)
+            }
         });
         member.liveness == Liveness::Alive
             && daemon.is_some_and(|daemon| {
@@ -112,8 +115,8 @@ impl Membership {
         let member = self
             .registry
             .member(id)
-            .filter(|it| it.record.daemon() == Some(own));
-        let node = member.map(|it| SwimId(it.record.identity));
+            .filter(|member| member.record.daemon() == Some(own));
+        let node = member.map(|member| SwimId(member.record.identity));
         if let Some(node) = node.filter(|_| self.begin(now)) {
             let at = self.now + FAREWELL_DELAY;
             self.heartbeats.ended.push_back((at, node));
@@ -133,7 +136,7 @@ impl Membership {
             .peers
             .others()
             .filter_map(|id| self.registry.member(id));
-        let peers: Vec<SwimId> = peers.map(|it| SwimId(it.record.identity)).collect();
+        let peers: Vec<SwimId> = peers.map(|member| SwimId(member.record.identity)).collect();
         for to in peers {
             self.send_updates(to, std::slice::from_ref(&down));
         }
@@ -154,8 +157,11 @@ impl Membership {
     pub(crate) fn count_probers(&mut self) {
         let counts = self.has_watchers && self.peers.daemon.is_none();
         let members = self.registry.members().take_while(|_| counts);
-        self.swim
-            .set_covered(members.filter(|it| it.record.attached.is_some()).count());
+        self.swim.set_covered(
+            members
+                .filter(|member| member.record.attached.is_some())
+                .count(),
+        );
     }
 
     /// This process's daemon, if that watches it and has not been found to fail.
@@ -199,9 +205,9 @@ impl Membership {
     ///
     /// They may have gone with it. Each is probed at once by about as many nodes as it takes to confirm that.
     pub(crate) fn uncover(&mut self, daemon: NodeId) {
-        let records = self.registry.members().map(|it| &it.record);
-        let orphans = records.filter(|it| it.daemon() == Some(daemon));
-        let orphans: Vec<NodeId> = orphans.map(|it| it.identity.id).collect();
+        let records = self.registry.members().map(|member| &member.record);
+        let orphans = records.filter(|record| record.daemon() == Some(daemon));
+        let orphans: Vec<NodeId> = orphans.map(|record| record.identity.id).collect();
         self.count_probers();
         for id in orphans {
             self.add_to_round(id);
@@ -309,7 +315,7 @@ impl Membership {
             .peers
             .processes()
             .filter_map(|id| self.registry.member(id));
-        let processes: Vec<_> = processes.map(|it| it.record.identity).collect();
+        let processes: Vec<_> = processes.map(|member| member.record.identity).collect();
         let (digest, beats) = (self.registry.digest(), &mut self.heartbeats);
         let mut news = vec![News::Heartbeat.encode()];
         beats.without_digest += 1;
@@ -348,7 +354,9 @@ impl Membership {
     /// Whether a watched process has to pass on these updates: its daemon gossips about all others.
     pub(crate) fn concerns_this_node(&self, updates: &[SwimMember<SwimId>]) -> bool {
         let own = self.swim.identity();
-        updates.iter().any(|it| *it.id() == own && is_active(it))
+        updates
+            .iter()
+            .any(|update| *update.id() == own && is_active(update))
     }
 
     pub(crate) fn heartbeat_period(&self) -> Duration {

@@ -167,14 +167,17 @@ mod tests {
             let (mut record, mut model) = (record(&[]), BTreeMap::new());
             for (version, toggled) in (2..).zip(toggles) {
                 let toggled = name(NAMES[toggled]);
-                match record.roles.contains_key(&toggled) {
-                    true => record.remove_role(&toggled),
-                    false => drop(record.roles.insert(toggled, Registration(version))),
+                let is_held = record.roles.contains_key(&toggled);
+                if is_held {
+                    record.remove_role(&toggled);
+                } else {
+                    record.roles.insert(toggled, Registration(version));
                 }
                 for role in ROLES.map(name) {
-                    match record.roles.keys().any(|held| *held == role || held.matches(&role)) {
-                        true => drop(model.entry(role.clone()).or_insert(Registration(version))),
-                        false => drop(model.remove(&role)),
+                    if record.roles.keys().any(|held| *held == role || held.matches(&role)) {
+                        model.entry(role.clone()).or_insert(Registration(version));
+                    } else {
+                        model.remove(&role);
                     }
                     prop_assert_eq!(record.oldest_registration(&role), model.get(&role).copied());
                 }

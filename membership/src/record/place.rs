@@ -170,9 +170,10 @@ impl RoleName {
         place.check()?;
         let place = place.clone().over(self.place());
         let base = self.base();
-        Ok(match place.is_anywhere() {
-            true => base,
-            false => RoleName::unchecked(&format!("{base} {}", place.write())),
+        Ok(if place.is_anywhere() {
+            base
+        } else {
+            RoleName::unchecked(&format!("{base} {}", place.write()))
         })
     }
 

@@ -116,7 +116,10 @@ fn grouped_help() -> String {
     let (header, literal) = (styles.get_header(), styles.get_literal());
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     let all = Command::augment_subcommands(clap::Command::new("rolecast"));
-    for command in all.get_subcommands().filter(|it| !it.is_hide_set()) {
+    for command in all
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
         let name = command.get_name();
         if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| *first == name) {
             let _ = writeln!(text, "\n{header}{heading}:{header:#}");

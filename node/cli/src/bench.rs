@@ -512,9 +512,10 @@ fn show(measured: &Measured, output: &Output) -> Result<(), Failure> {
 /// The size of the payloads beside which messages are measured.
 fn parse_transfer(text: &str) -> Result<u64, String> {
     let bytes = parse_bytes(text)?;
-    match bytes >= mesh::TRANSFER_BYTES_MIN {
-        true => Ok(bytes),
-        false => Err("a transfer has at least 17M".to_owned()),
+    if bytes >= mesh::TRANSFER_BYTES_MIN {
+        Ok(bytes)
+    } else {
+        Err("a transfer has at least 17M".to_owned())
     }
 }
 

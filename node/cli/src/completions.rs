@@ -40,7 +40,9 @@ pub(crate) fn run(args: &CompletionsArgs, output: &Output) -> Result<(), Failure
 /// The command without its hidden subcommands and flags, which the generator would offer too.
 fn visible(command: &clap::Command) -> clap::Command {
     let args = command.get_arguments().filter(|arg| !arg.is_hide_set());
-    let subcommands = command.get_subcommands().filter(|it| !it.is_hide_set());
+    let subcommands = command
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set());
     clap::Command::new(leak(command.get_name()))
         .about(command.get_about().cloned().unwrap_or_default())
         .version(env!("CARGO_PKG_VERSION"))

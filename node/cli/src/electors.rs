@@ -89,9 +89,10 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
             return watch(node, view, electors, output).await;
         }
         electors.show(output)?;
-        match args.check && electors.leader().is_none() {
-            true => Err(Failure::failed("no majority of the electors is working")),
-            false => Ok(()),
+        if args.check && electors.leader().is_none() {
+            Err(Failure::failed("no majority of the electors is working"))
+        } else {
+            Ok(())
         }
     })
 }
@@ -109,9 +110,10 @@ pub(crate) async fn find<'a>(
         others = view.settle(deadline, |members| members.iter().any(is_elector)) => others,
         refusal = refusal(node, seeds.len()) => return Err(refusal),
     };
-    match others.is_empty() {
-        true => Err(view.no_mesh(seeds, wait)),
-        false => Ok(view),
+    if others.is_empty() {
+        Err(view.no_mesh(seeds, wait))
+    } else {
+        Ok(view)
     }
 }
 

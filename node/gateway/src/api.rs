@@ -658,16 +658,15 @@ pub(crate) fn payload_response(
     mut details: Value,
 ) -> Response<Body> {
     let node = node.to_hex();
-    let mut response = match accepts(fields, "application/json") {
-        true => {
-            details["node"] = node.as_str().into();
-            if let Some(headers) = headers {
-                details["headers"] = describe::headers(headers);
-            }
-            describe::add_payload(&mut details, &payload);
-            object(&details)
+    let mut response = if accepts(fields, "application/json") {
+        details["node"] = node.as_str().into();
+        if let Some(headers) = headers {
+            details["headers"] = describe::headers(headers);
         }
-        false => raw(payload, headers.unwrap_or(&Headers::new())),
+        describe::add_payload(&mut details, &payload);
+        object(&details)
+    } else {
+        raw(payload, headers.unwrap_or(&Headers::new()))
     };
     let node = HeaderValue::try_from(node).expect("it has hexadecimal digits");
     response.headers_mut().insert(NODE, node);

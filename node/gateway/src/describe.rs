@@ -229,10 +229,12 @@ pub(crate) fn is_to_all(message: &Message) -> bool {
 /// How a message was sent.
 #[must_use]
 pub fn kind(message: &Message) -> &'static str {
-    match message.is_request() {
-        true => "request",
-        false if is_to_all(message) => "multicast",
-        false => "single",
+    if message.is_request() {
+        "request"
+    } else if is_to_all(message) {
+        "multicast"
+    } else {
+        "single"
     }
 }
 

@@ -334,8 +334,9 @@ pub fn kill_descendants() {
 
 /// This executable, also after an upgrade has replaced its file.
 fn own_executable() -> io::Result<OsString> {
-    match cfg!(target_os = "linux") {
-        true => Ok(OsStr::new("/proc/self/exe").to_owned()),
-        false => Ok(std::env::current_exe()?.into()),
+    if cfg!(target_os = "linux") {
+        Ok(OsStr::new("/proc/self/exe").to_owned())
+    } else {
+        Ok(std::env::current_exe()?.into())
     }
 }

@@ -199,11 +199,12 @@ impl Instance {
         if !std::mem::replace(&mut self.run.is_stopping, true) {
             let mut members = self.run.members(processes).into_iter();
             let has_leftovers = members.any(|stat| Some(stat.process) != self.run.process);
-            self.failure = Some(match has_leftovers && how.ends_with("code 0") {
-                true => format!(
+            self.failure = Some(if has_leftovers && how.ends_with("code 0") {
+                format!(
                     "{how} and left processes behind, which were ended: a program must stay in the foreground"
-                ),
-                false => how.clone(),
+                )
+            } else {
+                how.clone()
             });
             until = until.min(now + LEFTOVERS_STOP_TIMEOUT);
         }

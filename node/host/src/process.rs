@@ -76,13 +76,13 @@ impl Launch {
         for (name, value) in env.iter_mut().filter(|(name, _)| name.ends_with("PATH")) {
             let inherited = std::env::var(name).unwrap_or_default();
             let own = [format!("${name}"), format!("${{{name}}}")];
-            let parts =
-                value
-                    .split(':')
-                    .filter_map(|part| match own.iter().any(|own| own == part) {
-                        true => Some(inherited.as_str()).filter(|inherited| !inherited.is_empty()),
-                        false => Some(part),
-                    });
+            let parts = value.split(':').filter_map(|part| {
+                if own.iter().any(|own| own == part) {
+                    Some(inherited.as_str()).filter(|inherited| !inherited.is_empty())
+                } else {
+                    Some(part)
+                }
+            });
             *value = parts.collect::<Vec<_>>().join(":");
         }
         // Python buffers what it prints to a pipe.

@@ -127,9 +127,10 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(unusable(&error)),
         };
-        match saved.format == FORMAT && !saved.release.versions.is_empty() {
-            true => Ok(Some(saved)),
-            false => Err(unusable(&"it is not of this version of rolecast")),
+        if saved.format == FORMAT && !saved.release.versions.is_empty() {
+            Ok(Some(saved))
+        } else {
+            Err(unusable(&"it is not of this version of rolecast"))
         }
     }
 

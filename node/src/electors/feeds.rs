@@ -30,9 +30,10 @@ pub(super) async fn register_role(
 ) -> Result<Inbox, RegisterError> {
     let (begun, begins) = oneshot::channel();
     let agent = &core.electors().agent;
-    let patience = match core.electors().seats().is_empty() {
-        true => Duration::ZERO,
-        false => begun_within + core.electors().timing.slack,
+    let patience = if core.electors().seats().is_empty() {
+        Duration::ZERO
+    } else {
+        begun_within + core.electors().timing.slack
     };
     // The timeout below runs on the runtime's clock, which may differ from the node's.
     let held_from = core.clock().now_with_sleep() + patience * 3 / 4;

@@ -144,9 +144,10 @@ impl Reporter {
 
 /// Logs that two groups have met. They may have granted one role twice, and ordered different messages.
 pub(super) fn report_rival(seat: u8, prevails: bool) {
-    let outcome = match prevails {
-        true => "the other group goes on, and this elector leaves its own",
-        false => "this elector's group goes on, and the other one gives way",
+    let outcome = if prevails {
+        "the other group goes on, and this elector leaves its own"
+    } else {
+        "this elector's group goes on, and the other one gives way"
     };
     tracing::error!(
         seat,

@@ -77,9 +77,10 @@ impl Node {
             let reply = ask_until(core, &Query::Owners(after.clone()), deadline).await;
             let Some(QueryReply::Owners(page)) = reply else {
                 let mut statuses = statuses(core).await.into_iter().filter_map(|(_, s)| s);
-                return Err(match statuses.any(|s| s.has_quorum && s.health.is_none()) {
-                    true => OwnersError::Outdated,
-                    false => OwnersError::NoQuorum,
+                return Err(if statuses.any(|s| s.has_quorum && s.health.is_none()) {
+                    OwnersError::Outdated
+                } else {
+                    OwnersError::NoQuorum
                 });
             };
             let is_more = page

@@ -86,9 +86,10 @@ impl TotalOrder {
         let role = self.role.clone()?;
         self.core.check_sending(&role)?;
         let is_plain = !role.is_pattern() && !role.is_narrowed();
-        match is_plain && role != RoleName::everyone() && role != RoleName::service() {
-            true => Ok(role),
-            false => Err(NotSent::NotOrdered),
+        if is_plain && role != RoleName::everyone() && role != RoleName::service() {
+            Ok(role)
+        } else {
+            Err(NotSent::NotOrdered)
         }
     }
 }
@@ -172,9 +173,12 @@ impl<'a> OrderedMulticast<'a> {
             None => send.await,
             Some(timeout) => {
                 let sent = core.timeout_at(deadline_in(timeout), send).await;
-                sent.unwrap_or_else(|| match stage.withdraw() {
-                    true => Err(NotSent::TimedOut.into()),
-                    false => Err(Unknown::TimedOut.into()),
+                sent.unwrap_or_else(|| {
+                    if stage.withdraw() {
+                        Err(NotSent::TimedOut.into())
+                    } else {
+                        Err(Unknown::TimedOut.into())
+                    }
                 })
             }
         };
@@ -237,9 +241,12 @@ async fn send(
     {
         return Err(NotSent::Closed(closed()).into());
     }
-    position.await.unwrap_or_else(|_| match stage.withdraw() {
-        true => Err(NotSent::Closed(closed()).into()),
-        false => Err(Unknown::Closed(closed()).into()),
+    position.await.unwrap_or_else(|_| {
+        if stage.withdraw() {
+            Err(NotSent::Closed(closed()).into())
+        } else {
+            Err(Unknown::Closed(closed()).into())
+        }
     })
 }
 

@@ -534,9 +534,10 @@ impl Lease {
     /// How long the ownership lasts without another renewal.
     pub(crate) fn remaining(&self) -> Duration {
         let end = Time::from_micros(self.end.load(Ordering::Acquire));
-        match self.lost.borrow().is_some() {
-            true => Duration::ZERO,
-            false => end.since(self.clock.now_with_sleep()),
+        if self.lost.borrow().is_some() {
+            Duration::ZERO
+        } else {
+            end.since(self.clock.now_with_sleep())
         }
     }
 

@@ -482,7 +482,7 @@ fn is_its_own(from: NodeId, query: &Query) -> bool {
         Query::Register { node, .. } => *node == from,
         Query::Renew(client) | Query::Execute { client, .. } => client.node == from,
         Query::Listen(listen) => {
-            listen.listener.node == from && listen.client.is_none_or(|it| it.node == from)
+            listen.listener.node == from && listen.client.is_none_or(|client| client.node == from)
         }
         Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) => true,
     }

@@ -181,10 +181,10 @@ fn is_allowed(core: &Core, queue: &RoleName, from: NodeId, query: &DispatchQuery
         _ if !may.is_guest() => return true,
         DispatchQuery::Status => return true,
         DispatchQuery::Demand(_) | DispatchQuery::Locate(_) => {
-            (Right::Send, workers().is_ok_and(|it| may.send_to(&it)))
+            (Right::Send, workers().is_ok_and(|role| may.send_to(&role)))
         }
         DispatchQuery::Report(..) | DispatchQuery::Release { .. } => {
-            (Right::Hold, workers().is_ok_and(|it| may.hold(&it)))
+            (Right::Hold, workers().is_ok_and(|role| may.hold(&role)))
         }
     };
     if !is_allowed {
@@ -206,9 +206,10 @@ pub(super) async fn dispatch(core: Core, queue: RoleName, worker_ended: oneshot:
 
 async fn campaign(core: &Core, queue: &RoleName) {
     loop {
-        match core.electors().seats().is_empty() {
-            true => serve_without_electors(core, queue).await,
-            false => serve_as_owner(core, queue).await,
+        if core.electors().seats().is_empty() {
+            serve_without_electors(core, queue).await;
+        } else {
+            serve_as_owner(core, queue).await;
         }
         // The role was lost or unavailable, or the electors have changed.
         sleep(Duration::from_millis(20)).await;

@@ -159,10 +159,11 @@ impl Handout {
         let request =
             WorkerRequest::Kept(header, self.origin, Box::new(self.kept.clone()), self.fence);
         let reply = attempt.request(&request).await;
-        match reply.as_ref().is_err_and(is_dropped) {
+        if reply.as_ref().is_err_and(is_dropped) {
             // A worker of release `49012fe` gets a plain job.
-            true => attempt.run().await,
-            false => attempt.interpret(reply),
+            attempt.run().await
+        } else {
+            attempt.interpret(reply)
         }
     }
 }

@@ -204,9 +204,10 @@ async fn ask_clients(core: &Core, name: &RoleName, parties: Parties) -> QueueSta
 /// The state of a queue; `None` if it has neither workers nor jobs.
 async fn info(core: Core, name: RoleName, parties: Parties) -> Option<QueueInfo> {
     let has_workers = !parties.workers.is_empty();
-    let status = match has_workers {
-        true => ask_dispatcher(&core, &name).await,
-        false => None,
+    let status = if has_workers {
+        ask_dispatcher(&core, &name).await
+    } else {
+        None
     };
     let is_partial = status.is_none() && has_workers;
     let status = match status {

@@ -241,9 +241,10 @@ impl Job {
         let is_overdue = overdue.is_some();
         let outcome = overdue.unwrap_or(outcome);
         deliver(&self.worker, reply_to, outcome, self.header.reserves_slot).await?;
-        match is_overdue {
-            true => Err(ReplyError::Gone),
-            false => Ok(()),
+        if is_overdue {
+            Err(ReplyError::Gone)
+        } else {
+            Ok(())
         }
     }
 

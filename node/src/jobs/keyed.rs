@@ -705,9 +705,10 @@ impl KeyedJob {
             is_conditional: self.is_conditional,
         };
         let workers = workers_channel(core, self.name()?);
-        let headers = match begins {
-            true => self.headers.get().map_err(NotSent::from)?.clone(),
-            false => Headers::new(),
+        let headers = if begins {
+            self.headers.get().map_err(NotSent::from)?.clone()
+        } else {
+            Headers::new()
         };
         Ok(Upload::begin(core, workers, worker, header, headers))
     }

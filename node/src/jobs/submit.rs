@@ -328,9 +328,10 @@ impl Submit {
             report(TicketState::Waits);
             backlog.pause_until(core, due.min(end_by)).await;
         }
-        match Instant::now() < end_by {
-            true => Ok(None),
-            false => Err(failures.at_timeout(None)),
+        if Instant::now() < end_by {
+            Ok(None)
+        } else {
+            Err(failures.at_timeout(None))
         }
     }
 }
@@ -458,9 +459,10 @@ impl Submit {
         let name = self.queue.name.as_ref();
         let name = name.map_err(|error| NotSent::from(error.clone()))?;
         self.queue.core.check_sending(name)?;
-        let header_bytes = match self.is_detached() {
-            true => LONG_HEADER_BYTES_MAX,
-            false => HEADER_BYTES_MAX,
+        let header_bytes = if self.is_detached() {
+            LONG_HEADER_BYTES_MAX
+        } else {
+            HEADER_BYTES_MAX
         };
         let bytes = self.payload.len() + header_bytes;
         self.queue.core.check_payload(bytes)?;
@@ -521,11 +523,12 @@ impl Submit {
             Err(_) => return JobError::NoWorker,
         };
         let holders = workers.holders().await.unwrap_or_default();
-        match holders.is_empty() {
-            true => JobError::NoWorker,
-            false => JobError::TooLate {
+        if holders.is_empty() {
+            JobError::NoWorker
+        } else {
+            JobError::TooLate {
                 may_have_run: false,
-            },
+            }
         }
     }
 }

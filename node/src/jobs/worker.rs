@@ -633,9 +633,10 @@ impl WorkerState {
 impl Inner {
     /// A job has used up a granted slot, or a reserved one.
     fn on_arrived(&mut self, is_granted: bool) {
-        match is_granted {
-            true => self.report.arrived += 1,
-            false => drop(self.reserved.pop_front()),
+        if is_granted {
+            self.report.arrived += 1;
+        } else {
+            self.reserved.pop_front();
         }
     }
 
@@ -709,9 +710,10 @@ impl Reporter {
             None => Some(now),
             Some(last_sent) if last_sent == report => None,
             Some(_) if worker.is_drained() => Some(now),
-            Some(last_sent) if is_urgent(last_sent, report) => Some(match self.has_demand {
-                true => now,
-                false => self.sent_at + NO_DEMAND_INTERVAL,
+            Some(last_sent) if is_urgent(last_sent, report) => Some(if self.has_demand {
+                now
+            } else {
+                self.sent_at + NO_DEMAND_INTERVAL
             }),
             Some(_) => Some(self.sent_at + STATS_INTERVAL),
         }
@@ -751,9 +753,10 @@ impl Reporter {
 
     fn schedule_refresh(&mut self, now: Instant) {
         self.refresh_at = now
-            + match now < self.new_until {
-                true => STATS_INTERVAL,
-                false => HEARTBEAT_INTERVAL,
+            + if now < self.new_until {
+                STATS_INTERVAL
+            } else {
+                HEARTBEAT_INTERVAL
             };
     }
 }

@@ -216,11 +216,11 @@ impl Batcher {
                     } else {
                         PAUSE
                     };
-                batch.retain_mut(|it| it.is_awaited_after(too_late, &error));
+                batch.retain_mut(|message| message.is_awaited_after(too_late, &error));
                 query = self.encode(&batch);
             }
-            let awaited = batch.iter().filter(|it| it.done.is_some());
-            let Some(deadline) = awaited.map(|it| it.deadline).min() else {
+            let awaited = batch.iter().filter(|message| message.done.is_some());
+            let Some(deadline) = awaited.map(|message| message.deadline).min() else {
                 return;
             };
             error = match attempts.next(&self.core, &query, deadline).await {
@@ -239,13 +239,17 @@ impl Batcher {
             let goes_on = is_transient(&error)
                 || error == KeptError::Full
                     && Instant::now() < *full_until.get_or_insert(deadline_in(FULL_FOR));
-            if error == KeptError::Full && !goes_on && batch.iter().any(|it| it.done.is_some()) {
+            if error == KeptError::Full
+                && !goes_on
+                && batch.iter().any(|message| message.done.is_some())
+            {
                 self.refused_at = Some(Instant::now());
             }
             let until = deadline_in(2 * PAUSE);
-            let own = match attempts.is_unknown {
-                true => error.clone().into_unknown(),
-                false => error.clone(),
+            let own = if attempts.is_unknown {
+                error.clone().into_unknown()
+            } else {
+                error.clone()
             };
             for outgoing in &mut batch {
                 outgoing.is_awaited_after(if goes_on { until } else { outgoing.deadline }, &own);
@@ -269,7 +273,7 @@ impl Batcher {
             _ => return,
         };
         self.waiting
-            .retain_mut(|it| it.is_awaited_after(until, &error));
+            .retain_mut(|message| message.is_awaited_after(until, &error));
     }
 
     fn encode(&mut self, batch: &[Outgoing]) -> Bytes {

@@ -72,7 +72,8 @@ macro_rules! consumer_setters {
         pub fn matching(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
             let filter = &mut self.subscribe().filter;
             let before = filter.take().unwrap_or(Ok(Filter::new()));
-            *filter = Some(before.and_then(|it| it.matching(name.as_ref(), value.as_ref())));
+            *filter =
+                Some(before.and_then(|filter| filter.matching(name.as_ref(), value.as_ref())));
             self
         }
 

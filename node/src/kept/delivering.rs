@@ -100,7 +100,7 @@ pub(super) async fn run(
                 feed.report_workers();
             }
             command = commands.recv() => match command {
-                Some(FeedCommand::Deliver(all)) => all.into_iter().for_each(|it| feed.offer(it)),
+                Some(FeedCommand::Deliver(all)) => all.into_iter().for_each(|delivery| feed.offer(delivery)),
                 Some(FeedCommand::Recall(position)) => drop(feed.recalls.remove(&position)),
                 None => break,
             },
@@ -140,12 +140,13 @@ impl Feed {
             (*current, *since) = (0, Instant::now());
         }
         let demand = 2 * self.running.load(Ordering::Relaxed) + *current.max(before);
-        let wanted = match !self.workers.is_empty() || self.core.is_startable(&self.queue) {
-            true => demand.clamp(
+        let wanted = if !self.workers.is_empty() || self.core.is_startable(&self.queue) {
+            demand.clamp(
                 WANTED_MIN.max(2 * self.workers.len()).min(WANTED_MAX),
                 WANTED_MAX,
-            ),
-            false => 0,
+            )
+        } else {
+            0
         };
         if wanted == 0 {
             self.recalls.clear();

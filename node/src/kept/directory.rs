@@ -47,7 +47,10 @@ impl Directory {
     /// Makes the directory if need be, durably, and locks it.
     pub(super) fn lock(path: &Path) -> io::Result<Lock> {
         let path = std::path::absolute(path)?;
-        let missing: Vec<&Path> = path.ancestors().take_while(|it| !it.exists()).collect();
+        let missing: Vec<&Path> = path
+            .ancestors()
+            .take_while(|folder| !folder.exists())
+            .collect();
         let mut builder = fs::DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
@@ -180,7 +183,9 @@ impl Disk for Directory {
     fn set_aside(&mut self, names: &[String]) -> io::Result<()> {
         self.open.clear();
         let mut folders = (1_u32..).map(|number| self.path.join(format!("{DAMAGED}{number}")));
-        let folder = folders.find(|it| !it.exists()).expect("there is no end");
+        let folder = folders
+            .find(|folder| !folder.exists())
+            .expect("there is no end");
         fs::create_dir(&folder)?;
         for name in names {
             fs::rename(self.path.join(name), folder.join(name))?;

@@ -116,9 +116,10 @@ impl Kept {
             checked_name("key", Some(key.as_ref()))?.to_owned(),
         );
         match client::read(&self.core, &Query::Last(role.clone(), key)).await? {
-            Reply::Messages(mut page) => {
-                Ok(page.items.pop().map(|it| KeptMessage::new(&role, &it)))
-            }
+            Reply::Messages(mut page) => Ok(page
+                .items
+                .pop()
+                .map(|found| KeptMessage::new(&role, &found))),
             _ => Err(KeptError::unexpected()),
         }
     }
@@ -303,7 +304,9 @@ impl KeptMessages {
             Reply::Messages(page) => Some(page),
             _ => None,
         });
-        Ok(next.await?.map(|(role, it)| KeptMessage::new(&role, &it)))
+        Ok(next
+            .await?
+            .map(|(role, found)| KeptMessage::new(&role, &found)))
     }
 }
 
@@ -407,7 +410,8 @@ impl Purge {
 
     /// Only those whose header has this value, or begins with it if the value ends in `*`.
     pub fn matching(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
-        self.filter = (self.filter).and_then(|it| it.matching(name.as_ref(), value.as_ref()));
+        self.filter =
+            (self.filter).and_then(|filter| filter.matching(name.as_ref(), value.as_ref()));
         self
     }
 

@@ -247,7 +247,7 @@ async fn try_recover(core: &Core, is_dry_run: bool) -> Result<Recovery, KeptErro
     let answering = probed(core)
         .await?
         .into_iter()
-        .filter(|it| it.status.is_some());
+        .filter(|keeper| keeper.status.is_some());
     for Probe { seat, .. } in answering {
         match into_result(ask(core, seat, query.clone(), deadline_in(RECOVERED_WITHIN)).await?) {
             Ok(Reply::Recovery(recovery)) => return Ok(recovery),
@@ -264,7 +264,8 @@ impl KeptInfo {
             role: status.role,
             messages: status.messages,
             waiting: status.waiting,
-            dead: (status.consumers.iter()).fold(0, |sum, it| it.dead.saturating_add(sum)),
+            dead: (status.consumers.iter())
+                .fold(0, |sum, consumer| consumer.dead.saturating_add(sum)),
             expired: (status.consumers.iter()).fold(0, |sum, one| one.expired.saturating_add(sum)),
             bytes: status.bytes,
             bytes_max: status.bytes_max,

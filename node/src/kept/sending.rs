@@ -167,9 +167,10 @@ impl<'a> IntoFuture for KeptMulticast<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         let KeptChannel { core, role, .. } = self.channel;
-        let kind = match self.channel.is_history {
-            true => Kind::History,
-            false => Kind::Plain,
+        let kind = if self.channel.is_history {
+            Kind::History
+        } else {
+            Kind::Plain
         };
         Box::pin(async move {
             let role = checked_role(core, role, crate::Right::Send)?;

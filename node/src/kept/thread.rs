@@ -397,7 +397,8 @@ impl KeeperThread {
             Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
             Input::Want(consumer, count) => keeper.want(&consumer, count),
             Input::Settle(consumer, all) => {
-                all.into_iter().for_each(|it| keeper.settle(&consumer, it));
+                all.into_iter()
+                    .for_each(|attempted| keeper.settle(&consumer, attempted));
             }
             Input::Seated(_) => keeper.compare_again(),
             Input::Stop => {}
@@ -431,9 +432,10 @@ impl KeeperThread {
                 Output::Send(seat, envelope) => {
                     let packet = packets.remove(&seat).unwrap_or_default();
                     let packet = postcard::to_extend(&envelope, packet).expect("memory takes it");
-                    match packet.len() < 1 << 20 {
-                        true => drop(packets.insert(seat, packet)),
-                        false => tell(Event::Packet(seat, packet.into())),
+                    if packet.len() < 1 << 20 {
+                        packets.insert(seat, packet);
+                    } else {
+                        tell(Event::Packet(seat, packet.into()));
                     }
                 }
                 Output::Reply(id, reply) => {

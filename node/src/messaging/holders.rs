@@ -252,9 +252,10 @@ impl WaitForHolders<'_> {
             Some(why) => WaitError::NotJoined(Box::new(why)),
             None => WaitError::TimedOut {
                 role: outbox.role.name.to_string(),
-                holders: match self.counts_subscribers {
-                    true => outbox.role.holders().unwrap_or(0),
-                    false => outbox.role.callable().unwrap_or(0),
+                holders: if self.counts_subscribers {
+                    outbox.role.holders().unwrap_or(0)
+                } else {
+                    outbox.role.callable().unwrap_or(0)
                 },
                 wanted: self.wanted,
             },

@@ -293,9 +293,10 @@ impl Inbox {
         let before = into.len();
         while into.len() - before < limit.max(1) {
             let is_due = (into.len() - before).is_multiple_of(ITEMS_PER_BUDGET_UNIT);
-            let next = match is_due {
-                true => self.poll_fairly(cx),
-                false => self.poll_item(cx),
+            let next = if is_due {
+                self.poll_fairly(cx)
+            } else {
+                self.poll_item(cx)
             };
             match next {
                 Poll::Ready(Some(item)) => into.push(item),
@@ -749,9 +750,10 @@ pub(crate) type InboxQueue = Queue<Arrival>;
 /// If the role was given up, the arrival does not count as taken.
 /// If the role `is_kept`, as the broadcast role is, the arrival counts as taken, or the senders would be held back for ever.
 pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
-    let refusal = match is_kept {
-        true => Refusal::Dropped,
-        false => Refusal::NotHolder,
+    let refusal = if is_kept {
+        Refusal::Dropped
+    } else {
+        Refusal::NotHolder
     };
     let answer = |to| {
         let _ = shared.submit(Command::Reply(Reply {

@@ -357,9 +357,10 @@ pub(crate) fn awaits_start(shared: &Shared, outbox: &Outbox) -> bool {
 #[inline]
 pub(crate) fn check_holders(shared: &Shared, outbox: &Outbox) -> Result<(), NotSent> {
     let wanted = usize::from(outbox.mode.k_safe);
-    let holders = match awaits_start(shared, outbox) {
-        true => Some(0),
-        false => outbox.role.holders(),
+    let holders = if awaits_start(shared, outbox) {
+        Some(0)
+    } else {
+        outbox.role.holders()
     };
     match holders {
         Some(0) => Err(NotSent::NoHolder {
@@ -377,9 +378,10 @@ pub(crate) fn check_holders(shared: &Shared, outbox: &Outbox) -> Result<(), NotS
 /// Checks that a key is not too long.
 pub(crate) fn check_key(key: &Bytes) -> Result<(), NotSent> {
     let (bytes, max) = (key.len(), KEY_BYTES_MAX);
-    match bytes > max {
-        true => Err(NotSent::KeyTooLong { bytes, max }),
-        false => Ok(()),
+    if bytes > max {
+        Err(NotSent::KeyTooLong { bytes, max })
+    } else {
+        Ok(())
     }
 }
 

@@ -35,9 +35,10 @@ impl Startable {
     pub(crate) fn on_holders(&self, role: &RoleName, is_held: impl FnOnce() -> bool) {
         if let Some(started) = role.as_str().strip_prefix(START_PREFIX) {
             self.any.store(true, Ordering::Release);
-            match is_held() {
-                true => self.roles().insert(started.to_owned()),
-                false => self.roles().remove(started),
+            if is_held() {
+                self.roles().insert(started.to_owned())
+            } else {
+                self.roles().remove(started)
             };
         }
     }
@@ -49,18 +50,20 @@ impl Startable {
         is_held: impl FnOnce() -> bool,
     ) -> Option<NodeId> {
         let node = role.as_str().strip_prefix(STOP_PREFIX)?.parse().ok()?;
-        match is_held() {
-            true => self.retiring().insert(node),
-            false => self.retiring().remove(&node),
+        if is_held() {
+            self.retiring().insert(node)
+        } else {
+            self.retiring().remove(&node)
         };
         Some(node)
     }
 
     /// The nodes that are about to be stopped, and do not count as holders of this role.
     pub(crate) fn retiring_from(&self, role: &RoleName) -> BTreeSet<NodeId> {
-        match self.has(role) {
-            true => self.retiring().clone(),
-            false => BTreeSet::new(),
+        if self.has(role) {
+            self.retiring().clone()
+        } else {
+            BTreeSet::new()
         }
     }
 

@@ -149,9 +149,12 @@ impl Role {
     ) -> Result<usize, ClosedReason> {
         let mut list = self.follow(shared)?;
         let mut closed = shared.watch_closed();
-        let count = |list: &HolderList| match counts_subscribers {
-            true => list.len(),
-            false => callable(list).count(),
+        let count = |list: &HolderList| {
+            if counts_subscribers {
+                list.len()
+            } else {
+                callable(list).count()
+            }
         };
         let enough =
             |list: &Option<HolderList>| list.as_ref().is_some_and(|list| count(list) >= wanted);

@@ -387,9 +387,10 @@ impl OrderedSink {
     }
 
     fn push(&self, role: RoleName, arrival: Arrival) -> bool {
-        let arrival = match self.is_pattern {
-            true => Arrival::Match(role, Box::new(arrival)),
-            false => arrival,
+        let arrival = if self.is_pattern {
+            Arrival::Match(role, Box::new(arrival))
+        } else {
+            arrival
         };
         let queue = self.queue.upgrade();
         queue.is_some_and(|queue| queue.push(arrival).is_ok())

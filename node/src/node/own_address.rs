@@ -181,9 +181,10 @@ fn everywhere(port: u16, seeds: &Seeds) -> SocketAddr {
     let only_ipv6 = !addrs.is_empty() && addrs.iter().all(SocketAddr::is_ipv6);
     // An unresolved seed may have addresses of either IP version.
     let some_ipv6 = addrs.iter().any(SocketAddr::is_ipv6) || !seeds.unknown().is_empty();
-    let ip: IpAddr = match only_ipv6 || some_ipv6 && open(Ipv6Addr::UNSPECIFIED.into()).is_ok() {
-        true => Ipv6Addr::UNSPECIFIED.into(),
-        false => Ipv4Addr::UNSPECIFIED.into(),
+    let ip: IpAddr = if only_ipv6 || some_ipv6 && open(Ipv6Addr::UNSPECIFIED.into()).is_ok() {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
     };
     SocketAddr::new(ip, port)
 }

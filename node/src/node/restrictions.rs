@@ -41,17 +41,19 @@ impl Restrictions {
     /// Refuses a message that other nodes would refuse.
     #[inline]
     pub(crate) fn check_sending(&self, role: &RoleName) -> Result<(), NotSent> {
-        match self.is_unrestricted || self.state().own.send_to(role) {
-            true => Ok(()),
-            false => Err(self.forbidden(Right::Send, role).into()),
+        if self.is_unrestricted || self.state().own.send_to(role) {
+            Ok(())
+        } else {
+            Err(self.forbidden(Right::Send, role).into())
         }
     }
 
     /// Refuses a registration that other nodes would ignore.
     pub(crate) fn check_holding(&self, role: &RoleName) -> Result<(), Forbidden> {
-        match self.is_unrestricted || self.state().own.hold(role) {
-            true => Ok(()),
-            false => Err(self.forbidden(Right::Hold, role)),
+        if self.is_unrestricted || self.state().own.hold(role) {
+            Ok(())
+        } else {
+            Err(self.forbidden(Right::Hold, role))
         }
     }
 
@@ -73,9 +75,10 @@ impl Restrictions {
 
     /// The driver reports what a peer may do.
     pub(crate) fn set(&self, node: NodeId, may: &May) {
-        match may.is_all() {
-            true => self.state().peers.remove(&node),
-            false => self.state().peers.insert(node, (may.clone(), false)),
+        if may.is_all() {
+            self.state().peers.remove(&node)
+        } else {
+            self.state().peers.insert(node, (may.clone(), false))
         };
     }
 
@@ -100,7 +103,7 @@ impl Restrictions {
     /// Logs that a peer was refused for want of a right; at `warn` ten times in ten seconds.
     pub(crate) fn log_refusal(&self, peer: NodeId, right: Right, role: &str) {
         let may = self.of(peer);
-        let credential = may.credential().map(|it| it.name.as_str());
+        let credential = may.credential().map(|credential| credential.name.as_str());
         let mut state = self.state();
         state
             .logged_at
@@ -108,13 +111,10 @@ impl Restrictions {
         let is_logged = state.logged_at.len() < 10;
         state.logged_at.extend(is_logged.then(Instant::now));
         drop(state);
-        match is_logged {
-            true => {
-                tracing::warn!(%peer, credential, "refused a peer that lacks the right to {right} {role}");
-            }
-            false => {
-                tracing::debug!(%peer, credential, "refused a peer that lacks the right to {right} {role}");
-            }
+        if is_logged {
+            tracing::warn!(%peer, credential, "refused a peer that lacks the right to {right} {role}");
+        } else {
+            tracing::debug!(%peer, credential, "refused a peer that lacks the right to {right} {role}");
         }
     }
 

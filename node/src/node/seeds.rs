@@ -188,11 +188,13 @@ impl Seeds {
         let mut pause = PAUSE_MIN;
         loop {
             let urgent = !*has_peers.borrow_and_update() || !self.unknown().is_empty();
-            let wait = match urgent {
+            let wait = if self.are_resolving() {
                 // The start did not wait for all answers.
-                _ if self.are_resolving() => Duration::ZERO,
-                true => pause,
-                false => PAUSE_WITH_PEERS,
+                Duration::ZERO
+            } else if urgent {
+                pause
+            } else {
+                PAUSE_WITH_PEERS
             };
             tokio::select! {
                 biased;

@@ -118,7 +118,9 @@ impl StateDir {
             .lock()
             .expect("nothing panics while it writes");
         if version > *written {
-            let lines = entries.iter().map(|it| format!("{} {}\n", it.id, it.name));
+            let lines = entries
+                .iter()
+                .map(|entry| format!("{} {}\n", entry.id, entry.name));
             let text = String::from_iter(std::iter::once(REVOKED_HEADER.to_owned()).chain(lines));
             self.write(REVOKED_FILE, &text)?;
             *written = version;

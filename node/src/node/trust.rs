@@ -226,7 +226,7 @@ fn poll(shared: &Shared, before: Seen) -> Seen {
         return before;
     }
     let applied = (found.clone())
-        .and_then(|texts| apply(shared, source, &texts).map_err(|it| it.to_string()));
+        .and_then(|texts| apply(shared, source, &texts).map_err(|error| error.to_string()));
     if let Err(error) = applied {
         let files = source.files();
         tracing::warn!(?files, %error, "the changed file is not used, and the node goes on with what it had");
@@ -269,8 +269,8 @@ fn report_expiry(shared: &Shared, warned_at: &mut Option<Instant>) {
 
 fn read(path: &Path) -> Result<String, StartError> {
     let mut text = String::new();
-    let read =
-        std::fs::File::open(path).and_then(|it| it.take(FILE_BYTES_MAX).read_to_string(&mut text));
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
     let source = match read {
         Ok(_) => return Ok(text),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {

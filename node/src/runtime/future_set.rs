@@ -37,9 +37,10 @@ impl<T> FutureSet<T> {
                 }
                 Poll::Pending => true,
             });
-        match results.is_empty() {
-            true => Poll::Pending,
-            false => Poll::Ready(results),
+        if results.is_empty() {
+            Poll::Pending
+        } else {
+            Poll::Ready(results)
         }
     }
 }

@@ -150,9 +150,10 @@ impl<T> Receiver<T> {
     /// Whether there is a version that it has not seen.
     pub(crate) fn has_changed(&self) -> Result<bool, Closed> {
         let has_changed = self.shared.read().version != self.seen;
-        match self.shared.is_closed() {
-            true => Err(Closed),
-            false => Ok(has_changed),
+        if self.shared.is_closed() {
+            Err(Closed)
+        } else {
+            Ok(has_changed)
         }
     }
 

@@ -46,7 +46,10 @@ async fn guest(credential: &Credential, seed: &Node) -> Node {
 }
 
 async fn sees(node: &Node, other: &Node) -> bool {
-    node.members().await.iter().any(|it| it.id == other.id())
+    node.members()
+        .await
+        .iter()
+        .any(|member| member.id == other.id())
 }
 
 async fn until(mut is_so: impl AsyncFnMut() -> bool) {
@@ -59,7 +62,7 @@ async fn await_refusal(guest: &Node, why: &str) {
     until(async || {
         guest
             .why_alone()
-            .is_some_and(|it| it.to_string().contains(why))
+            .is_some_and(|error| error.to_string().contains(why))
     })
     .await;
 }
@@ -317,7 +320,7 @@ impl Liar {
             } => {
                 let (_, kind) = STREAMS
                     .into_iter()
-                    .find(|(it, _)| *it == stream_kind)
+                    .find(|(kind, _)| *kind == stream_kind)
                     .unwrap();
                 self.links[&link.0].send_frame(kind, head, body);
             }
@@ -349,7 +352,8 @@ impl Liar {
                 stream_kind,
                 bytes,
             } => {
-                let (stream_kind, _) = STREAMS.into_iter().find(|(_, it)| *it == stream_kind)?;
+                let (stream_kind, _) =
+                    STREAMS.into_iter().find(|(_, kind)| *kind == stream_kind)?;
                 Input::Frame {
                     link: LinkId(id),
                     stream_kind,
@@ -497,7 +501,7 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
                 .channel(seat)
                 .request(query)
                 .await
-                .map(|it| it.payload)
+                .map(|reply| reply.payload)
         };
         let claim = |node: &Node, name| Query::Execute {
             client: Client {
@@ -531,7 +535,7 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
         ] {
             let request = postcard::to_stdvec(&Request::from(query.clone())).unwrap();
             let reply = ask("rolecast:elector:1", request).await.ok();
-            let reply = reply.map(|it| postcard::from_bytes::<QueryReply>(&it).unwrap());
+            let reply = reply.map(|bytes| postcard::from_bytes::<QueryReply>(&bytes).unwrap());
             assert_eq!(reply.is_some(), is_answered, "{query:?}");
         }
         for (name, is_refused) in [("shop:a", false), ("orders:new", true)] {

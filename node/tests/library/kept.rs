@@ -245,7 +245,9 @@ async fn a_full_store_refuses_senders_drains_and_is_used_again() {
             }
             assert!(count >= 25, "only {count} fit");
             let files = std::fs::read_dir(directory.path()).unwrap();
-            let bytes: u64 = files.map(|it| it.unwrap().metadata().unwrap().len()).sum();
+            let bytes: u64 = files
+                .map(|file| file.unwrap().metadata().unwrap().len())
+                .sum();
             assert!(bytes <= 4 << 20, "{bytes} bytes");
             let mut worker = node.worker("bulk").kept_as("default").await.unwrap();
             for _ in 0..count {
@@ -263,7 +265,7 @@ async fn three_keepers_keep_the_order_through_a_lost_leader_and_a_lost_disk() {
     within(async {
         let (secret, root) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
         let directories = ["1", "2", "3"].map(|name| root.path().join(name));
-        let paths = directories.each_ref().map(|it| it.as_path());
+        let paths = directories.each_ref().map(|directory| directory.as_path());
         let mut nodes = keepers(&secret, &paths).await;
         let leads = |node: &Node| node.own_keeper().unwrap().is_leader;
         let leader = nodes.iter().position(leads).unwrap();
@@ -304,7 +306,7 @@ async fn a_store_grows_to_three_keepers_when_an_operator_says_so() {
     within(async {
         let (secret, root) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
         let directories = ["1", "2", "3"].map(|name| root.path().join(name));
-        let paths = directories.each_ref().map(|it| it.as_path());
+        let paths = directories.each_ref().map(|directory| directory.as_path());
         let node = keepers(&secret, &paths[..1]).await.remove(0);
         node.channel("log")
             .keep(DAY)

@@ -225,9 +225,10 @@ async fn what_is_too_long_is_refused_and_the_receipt_says_by_whom() {
         for announced in [true, false] {
             let source = stream::iter([Ok::<_, io::Error>(Bytes::from(payload.clone()))]);
             let sending = channel.multicast_stream(source);
-            let sending = match announced {
-                true => sending.length(2 << 20),
-                false => sending,
+            let sending = if announced {
+                sending.length(2 << 20)
+            } else {
+                sending
             };
             let (sent, taken, refused) = tokio::join!(
                 sending,

@@ -137,7 +137,7 @@ async fn the_keepers_hold_a_process_to_its_roles() {
         worker.next().await.unwrap().done("").await.unwrap();
         receipt.taken().await.unwrap();
         let listed = honest.kept_roles().await.unwrap();
-        assert!(listed.iter().map(|it| it.role.as_str()).eq(["resize"]));
+        assert!(listed.iter().map(|info| info.role.as_str()).eq(["resize"]));
         let refused = honest.kept("db").last("k").await;
         assert!(matches!(
             refused,

@@ -46,9 +46,10 @@ impl ConsumerId {
                 "{name:?} is not a consumer's name: use ASCII letters, digits, '-', '_' and '.'"
             ));
         }
-        let queue = match name == DEFAULT_CONSUMER {
-            true => role.to_string(),
-            false => format!("{CONSUMER_PREFIX}{name}:{role}"),
+        let queue = if name == DEFAULT_CONSUMER {
+            role.to_string()
+        } else {
+            format!("{CONSUMER_PREFIX}{name}:{role}")
         };
         let longest = RoleName::new(&format!("{DISPATCHER_PREFIX}{queue}"));
         longest.and_then(|_| RoleName::new(&queue)).map_err(|_| {

@@ -335,9 +335,10 @@ impl Keeper {
             } else {
                 replica.tick(self.rng.random());
             }
-            self.isolated_ticks = match replica.reaches_quorum() {
-                true => 0,
-                false => self.isolated_ticks.saturating_add(1),
+            self.isolated_ticks = if replica.reaches_quorum() {
+                0
+            } else {
+                self.isolated_ticks.saturating_add(1)
             };
         }
         self.follow_replica();
@@ -440,7 +441,11 @@ impl Keeper {
         let Some(suffix) = message.entries() else {
             return Ok(true);
         };
-        if suffix.entries.iter().any(|it| command_of(it).is_none()) {
+        if suffix
+            .entries
+            .iter()
+            .any(|entry| command_of(entry).is_none())
+        {
             return Ok(false);
         }
         let own_index = self.store.marks().commit_index;
@@ -455,7 +460,7 @@ impl Keeper {
                 self.peers
                     .get(seat)
                     .report
-                    .map_or(0, |it| it.marks.commit_index),
+                    .map_or(0, |report| report.marks.commit_index),
                 0,
             ),
         };
@@ -504,9 +509,10 @@ impl Keeper {
                 continue;
             }
             // The leader's term is synced, and its own copy of an entry counts only after the sync.
-            match is_append {
-                true => self.outputs.push_back(send),
-                false => self.held.push(send),
+            if is_append {
+                self.outputs.push_back(send);
+            } else {
+                self.held.push(send);
             }
         }
     }

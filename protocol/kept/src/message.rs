@@ -111,9 +111,10 @@ impl TryFrom<Bytes> for Message {
     type Error = &'static str;
 
     fn try_from(bytes: Bytes) -> Result<Self, Self::Error> {
-        match is_intact(&bytes) && split(&bytes).is_some() {
-            true => Ok(Message(bytes)),
-            false => Err("a damaged message"),
+        if is_intact(&bytes) && split(&bytes).is_some() {
+            Ok(Message(bytes))
+        } else {
+            Err("a damaged message")
         }
     }
 }
@@ -147,9 +148,10 @@ impl BatchBuilder {
 
     /// Appends a message.
     pub fn push(&mut self, role: &RoleName, message: &Message) {
-        let name = match self.role.as_ref() == Some(role) {
-            true => "",
-            false => self.role.insert(role.clone()).as_str(),
+        let name = if self.role.as_ref() == Some(role) {
+            ""
+        } else {
+            self.role.insert(role.clone()).as_str()
         };
         let head = (name, message.0.len());
         let bytes = postcard::to_extend(&head, std::mem::take(&mut self.bytes));

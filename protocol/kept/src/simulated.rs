@@ -124,7 +124,7 @@ impl fmt::Debug for SimDisk {
 impl Directory {
     /// The size of all files.
     pub fn bytes(&self) -> u64 {
-        let lengths = self.names.values().map(|it| self.files[it].cache.len());
+        let lengths = self.names.values().map(|file| self.files[file].cache.len());
         lengths.sum::<usize>() as u64
     }
 

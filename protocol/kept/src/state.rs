@@ -291,9 +291,12 @@ impl State {
     /// The effect of a batch that must not be stored again.
     pub(crate) fn repeated(&self, sender: u64, number: u64) -> Option<Effect> {
         let last = self.repeats.batches.get(&sender)?;
-        (number <= last.number).then(|| match number == last.number {
-            true => Effect::Stored(last.outcomes.clone()),
-            false => Effect::Outdated,
+        (number <= last.number).then(|| {
+            if number == last.number {
+                Effect::Stored(last.outcomes.clone())
+            } else {
+                Effect::Outdated
+            }
         })
     }
 

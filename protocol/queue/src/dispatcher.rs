@@ -521,13 +521,14 @@ impl Dispatcher {
         let mut clients = self.clients.iter();
         let others_wait = clients.any(|(node, other)| *node != client && !other.heads.is_empty());
         let is_new = now < self.knows_all_at;
-        match is_new
+        if is_new
             || others_wait
             || self.keys.heads().next().is_some()
             || self.rate_limiter.is_limited()
         {
-            true => 0,
-            false => REUSE.as_millis() as u32,
+            0
+        } else {
+            REUSE.as_millis() as u32
         }
     }
 

@@ -53,9 +53,10 @@ impl TryFrom<String> for JobKey {
     type Error = KeyTooLong;
 
     fn try_from(key: String) -> Result<Self, KeyTooLong> {
-        match key.len() <= KEY_BYTES_MAX {
-            true => Ok(JobKey(key)),
-            false => Err(KeyTooLong { bytes: key.len() }),
+        if key.len() <= KEY_BYTES_MAX {
+            Ok(JobKey(key))
+        } else {
+            Err(KeyTooLong { bytes: key.len() })
         }
     }
 }

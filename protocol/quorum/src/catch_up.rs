@@ -125,9 +125,10 @@ impl CatchUp {
 
     /// The reply to this query from `history`.
     pub(crate) fn reply(&self, generation: u64, history: &History) -> CatchUp {
-        let batches = match generation == self.generation {
-            true => history.before(self.before, PIECE_BYTES),
-            false => Vec::new(),
+        let batches = if generation == self.generation {
+            history.before(self.before, PIECE_BYTES)
+        } else {
+            Vec::new()
         };
         CatchUp {
             generation: self.generation,

@@ -353,9 +353,10 @@ impl Claimant {
     }
 
     fn next_action_at(&self) -> Time {
-        match self.in_flight.is_none() && !self.claim_tasks.is_empty() {
-            true => self.action_at.max(self.release_at),
-            false => self.action_at,
+        if self.in_flight.is_none() && !self.claim_tasks.is_empty() {
+            self.action_at.max(self.release_at)
+        } else {
+            self.action_at
         }
     }
 

@@ -175,9 +175,10 @@ impl Election {
             || reachable
                 .into_iter()
                 .any(|peer| peer.heartbeat.has_live_leader);
-        self.leaderless_ticks = match has_leader || !reaches_quorum {
-            true => 0,
-            false => self.leaderless_ticks.saturating_add(1),
+        self.leaderless_ticks = if has_leader || !reaches_quorum {
+            0
+        } else {
+            self.leaderless_ticks.saturating_add(1)
         };
         let should_campaign = self.leaderless_ticks > self.timeout_ticks;
         if should_campaign {

@@ -281,18 +281,19 @@ impl Elector {
                 lease,
             } => {
                 let nonce = self.rng.random();
-                let join = match self.can_grant(lease) {
-                    true => Command::RegisterWithLease {
+                let join = if self.can_grant(lease) {
+                    Command::RegisterWithLease {
                         node,
                         nonce,
                         max_fence,
                         lease,
-                    },
-                    false => Command::Register {
+                    }
+                } else {
+                    Command::Register {
                         node,
                         nonce,
                         max_fence,
-                    },
+                    }
                 };
                 self.propose(id, ProposalId::Register(nonce), join);
             }
@@ -556,9 +557,10 @@ impl Elector {
     /// Replies to a query. A number is handed out only after a majority has stored a ceiling above it; until then, the client retries.
     fn reply(&mut self, id: QueryId, reply: QueryReply) {
         let exceeds = |number: u64| number > self.seat.reserved().ceiling;
-        let reply = match highest_number(&reply).is_some_and(exceeds) {
-            true => QueryReply::RetryLater,
-            false => reply,
+        let reply = if highest_number(&reply).is_some_and(exceeds) {
+            QueryReply::RetryLater
+        } else {
+            reply
         };
         self.outputs.push_back(Output::Reply(id, reply));
     }

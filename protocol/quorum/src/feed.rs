@@ -329,9 +329,10 @@ impl Feed {
     ) -> Option<u64> {
         let since = held_since?;
         let first = first_position(state.generation());
-        match Some(since) <= origin {
-            true => Some(0),
-            false => self.history.lacks_any_since(since).then_some(first),
+        if Some(since) <= origin {
+            Some(0)
+        } else {
+            self.history.lacks_any_since(since).then_some(first)
         }
     }
 }

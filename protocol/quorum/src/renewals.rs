@@ -154,9 +154,10 @@ impl Renewals {
         self.in_flight.retain(|other| other.pending.id > id);
         let awaited = Stage::Awaited(now + self.hedge_delay());
         for other in &mut self.in_flight {
-            other.stage = match other.pending.seat == pending.seat {
-                true => awaited,
-                false => Stage::Superseded,
+            other.stage = if other.pending.seat == pending.seat {
+                awaited
+            } else {
+                Stage::Superseded
             };
         }
         (pending.sent, Some(pending.seat))

@@ -397,9 +397,12 @@ impl<M: StateMachine> Replica<M> {
             _ => return 0,
         };
         let rounds = leader.followers.iter().enumerate();
-        let rounds = rounds.map(|(voter, follower)| match voter == self.me {
-            true => leader.round,
-            false => follower.round,
+        let rounds = rounds.map(|(voter, follower)| {
+            if voter == self.me {
+                leader.round
+            } else {
+                follower.round
+            }
         });
         reached_by(quorum(self.voters), rounds)
     }
@@ -749,9 +752,10 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<LogIndex, LogIndex> {
         if self.log_term == term {
             let last_index = self.log.last_index();
-            return match self.log.extend(entries) {
-                true => Ok(self.log.last_index()),
-                false => Err(last_index),
+            return if self.log.extend(entries) {
+                Ok(self.log.last_index())
+            } else {
+                Err(last_index)
             };
         }
         // Any adopted entry may be committed, so only a suffix that has them all may replace this voter's tail.
@@ -876,9 +880,10 @@ impl<M: StateMachine> Log<M> {
         let is_kept = from >= self.snapshot_index;
         // The reconfiguration that closed the log is not part of the snapshot, so it has to be sent as an entry.
         let closed = self.successor().is_some();
-        let prev_index = match is_kept {
-            true => from.min(self.last_index()),
-            false => self.commit_index - u64::from(closed),
+        let prev_index = if is_kept {
+            from.min(self.last_index())
+        } else {
+            self.commit_index - u64::from(closed)
         };
         let entries = self.entries.range(self.offset(prev_index)..);
         LogSuffix {

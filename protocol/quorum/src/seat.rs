@@ -385,9 +385,10 @@ impl<M: StateMachine> Seat<M> {
     /// Advances the timers, and sends hellos and heartbeats.
     pub fn tick(&mut self) {
         self.peers.tick();
-        self.waited_ticks = match self.has_quorum() {
-            true => 0,
-            false => self.waited_ticks.saturating_add(1),
+        self.waited_ticks = if self.has_quorum() {
+            0
+        } else {
+            self.waited_ticks.saturating_add(1)
         };
         self.leave_if_stuck();
         self.try_bootstrap();
@@ -396,9 +397,10 @@ impl<M: StateMachine> Seat<M> {
         if let Phase::Member(group) = &mut self.phase {
             group.replica.tick(nonce);
         }
-        match self.may_rest() {
-            true => self.awake_ticks = self.awake_ticks.saturating_sub(1),
-            false => self.wake(),
+        if self.may_rest() {
+            self.awake_ticks = self.awake_ticks.saturating_sub(1);
+        } else {
+            self.wake();
         }
         for seat in 1..=SEATS_MAX {
             let is_known = self.peers.last_in(seat).is_some() || self.peers.taken.contains(seat);
@@ -551,9 +553,10 @@ impl<M: StateMachine> Seat<M> {
             None if from.is_legacy() && self.has_quorum() => usize::from(seats),
             _ => return,
         };
-        let prevails = match self.has_quorum() {
-            true => Some(Precedence { size, generation }) > self.precedence(),
-            false => self.waited_ticks > OUTLIVED_TICKS,
+        let prevails = if self.has_quorum() {
+            Some(Precedence { size, generation }) > self.precedence()
+        } else {
+            self.waited_ticks > OUTLIVED_TICKS
         };
         if self.has_quorum() && self.known_rival.replace(generation) != Some(generation) {
             let seat = from.seat;
@@ -588,14 +591,15 @@ impl<M: StateMachine> Seat<M> {
         let Phase::Member(group) = &self.phase else {
             return;
         };
-        let body = match group.members.contains(&to) {
-            true => Body::Join {
+        let body = if group.members.contains(&to) {
+            Body::Join {
                 group: group.id,
                 members: group.members.clone(),
                 commit_index: group.replica.commit_index(),
                 state: group.replica.state().clone(),
-            },
-            false => Body::Dismiss(group.id),
+            }
+        } else {
+            Body::Dismiss(group.id)
         };
         self.send(to.seat, body);
     }

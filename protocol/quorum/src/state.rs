@@ -460,9 +460,10 @@ impl State {
         let (result, grant, ordered) = match action {
             Action::Claim(role) => {
                 let (has_room, grant) = self.owners.claim(client, number, role);
-                let result = match has_room {
-                    true => ActionResult::Claimed,
-                    false => ActionResult::Full,
+                let result = if has_room {
+                    ActionResult::Claimed
+                } else {
+                    ActionResult::Full
                 };
                 (result, grant, None)
             }
@@ -643,9 +644,10 @@ impl Owners {
                 claimed.remove();
             }
         }
-        match claims.is_owned_by(client) {
-            true => claims.owner = None,
-            false => claims.waiting.retain(|(waiting, _)| *waiting != client),
+        if claims.is_owned_by(client) {
+            claims.owner = None;
+        } else {
+            claims.waiting.retain(|(waiting, _)| *waiting != client);
         }
         if claims.owner.is_none() && claims.waiting.is_empty() {
             self.roles.remove(role);

@@ -473,9 +473,10 @@ impl Calls {
         self.pending.remove(&to);
         // A draining node has to wait for this answer's acknowledgement too.
         cx.lifecycle.drained = false;
-        match self.send_answer(cx, to.origin, to.call, answer, payload) {
-            true => Ok(()),
-            false => Err(ReplyError::Gone),
+        if self.send_answer(cx, to.origin, to.call, answer, payload) {
+            Ok(())
+        } else {
+            Err(ReplyError::Gone)
         }
     }
 

@@ -196,9 +196,10 @@ impl Context {
             let newest = InboxId(self.group.last_inbox);
             self.fan_out.note_end(&delivery, newest);
         }
-        match self.group.fans_out {
-            false => self.deliver(outlet.inbox, delivery),
-            true => self.fan_out(&outlet.role, delivery),
+        if self.group.fans_out {
+            self.fan_out(&outlet.role, delivery);
+        } else {
+            self.deliver(outlet.inbox, delivery);
         }
     }
 
@@ -224,13 +225,14 @@ impl Context {
                     ticket.kind = TicketKind::Part { key, number, inbox };
                     tickets += 1;
                 }
-                match is_pattern {
-                    false => self.deliver(inbox, part),
-                    true => self.out.push_back(Output::DeliverMatch {
+                if is_pattern {
+                    self.out.push_back(Output::DeliverMatch {
                         inbox,
                         role: role.base(),
                         delivery: Box::new(part),
-                    }),
+                    });
+                } else {
+                    self.deliver(inbox, part);
                 }
             }
             waiting.extend((tickets > 0).then_some((inbox, tickets)));

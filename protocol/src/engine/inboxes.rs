@@ -75,8 +75,14 @@ impl Engine {
 
     /// Publishes whether the program behind this inbox is ready for calls. Senders prefer holders that are.
     pub fn set_ready(&mut self, now: Time, inbox: InboxId, is_ready: bool) {
-        if let Some(role) = self.cx.group.inboxes.get(&inbox).map(|it| it.role.clone()) {
-            self.change_membership(now, |it| it.set_ready(now, &role, is_ready));
+        if let Some(role) = self
+            .cx
+            .group
+            .inboxes
+            .get(&inbox)
+            .map(|inbox| inbox.role.clone())
+        {
+            self.change_membership(now, |membership| membership.set_ready(now, &role, is_ready));
         }
     }
 

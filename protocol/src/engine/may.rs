@@ -23,17 +23,17 @@ impl Engine {
 
     /// Publishes the secrets that this node trusts, and the restriction of a guest that has another credential.
     pub fn set_trust(&mut self, now: Time, secrets: Vec<SecretId>, may: &May) {
-        self.change_membership(now, |it| it.set_trust(now, secrets, may));
+        self.change_membership(now, |membership| membership.set_trust(now, secrets, may));
     }
 
     /// Adds the revocations that this node has stored.
     pub fn add_revocations(&mut self, now: Time, entries: Vec<Revocation>) {
-        self.change_membership(now, |it| it.add_revocations(now, entries));
+        self.change_membership(now, |membership| membership.add_revocations(now, entries));
     }
 
     /// Revokes a credential; returns the nodes that have not confirmed that yet, or `None` if there are too many revocations.
     pub fn revoke(&mut self, now: Time, entry: &Revocation) -> Option<Vec<NodeId>> {
-        self.change_membership(now, |it| it.revoke(now, entry))
+        self.change_membership(now, |membership| membership.revoke(now, entry))
     }
 
     /// Forgets the revocations of credentials that expired before this time, and lists the others.
@@ -85,9 +85,12 @@ impl Engine {
             }
             _ => return Ok(true),
         };
-        let is_forbidden = |role: &&RoleName| match origin == peer {
-            true => !may.send_to(role),
-            false => !may.hold(role),
+        let is_forbidden = |role: &&RoleName| {
+            if origin == peer {
+                !may.send_to(role)
+            } else {
+                !may.hold(role)
+            }
         };
         let mut roles = named
             .into_iter()
@@ -119,9 +122,10 @@ impl Engine {
     }
 
     fn role_of(&self, key: FlowKey) -> Option<&RoleName> {
-        match key.origin == self.cx.me.id {
-            true => self.sender.flows.get(&key.flow).map(|flow| &flow.role),
-            false => Some(&self.receiver.flows.get(&key)?.newest_dest_set()?.set.role),
+        if key.origin == self.cx.me.id {
+            self.sender.flows.get(&key.flow).map(|flow| &flow.role)
+        } else {
+            Some(&self.receiver.flows.get(&key)?.newest_dest_set()?.set.role)
         }
     }
 }

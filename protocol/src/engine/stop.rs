@@ -114,10 +114,11 @@ impl Engine {
     /// Whether no member depends on the messages that this node retains of another node's flow.
     fn may_leave(&self, flow: &FlowIn) -> bool {
         let FlowKey { origin, epoch, .. } = flow.key;
-        match self.cx.links.is_linked(origin) && !self.cx.is_over(origin, epoch) {
+        if self.cx.links.is_linked(origin) && !self.cx.is_over(origin, epoch) {
             // The origin itself sends the other members whatever arrived since this node began to stop.
-            true => flow.retained.may_stop(),
-            false => flow.retained.is_empty(),
+            flow.retained.may_stop()
+        } else {
+            flow.retained.is_empty()
         }
     }
 

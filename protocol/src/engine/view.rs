@@ -140,9 +140,10 @@ impl Engine {
     /// The state of one incarnation of a node, as far as this node knows.
     #[must_use]
     pub fn incarnation(&self, node: NodeId, epoch: Epoch) -> Incarnation {
-        let present = match node == self.cx.me.id {
-            true => Some(self.cx.me.epoch),
-            false => self.other(node).map(|member| member.record.identity.epoch),
+        let present = if node == self.cx.me.id {
+            Some(self.cx.me.epoch)
+        } else {
+            self.other(node).map(|member| member.record.identity.epoch)
         };
         if present == Some(epoch) {
             return Incarnation::Alive;
@@ -151,9 +152,10 @@ impl Engine {
             return Incarnation::Over;
         }
         let link = self.cx.links.get(node).and_then(|peer| peer.link.as_ref());
-        match link.is_some_and(|link| link.hello == Some(epoch)) {
-            true => Incarnation::Alive,
-            false => Incarnation::Unheard,
+        if link.is_some_and(|link| link.hello == Some(epoch)) {
+            Incarnation::Alive
+        } else {
+            Incarnation::Unheard
         }
     }
 

@@ -197,9 +197,10 @@ impl Retained {
         held: u64,
     ) -> Option<PullAnswer> {
         // Messages that were sent before are in flight in a reliable session.
-        let first = match pull.lacks_set {
-            true => pull.first,
-            false => self.first_to_send(now, node, epoch, pull.first),
+        let first = if pull.lacks_set {
+            pull.first
+        } else {
+            self.first_to_send(now, node, epoch, pull.first)
         };
         if first > pull.last {
             return None;

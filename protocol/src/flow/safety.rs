@@ -447,9 +447,10 @@ impl Safety {
 
     /// The number of members that get each report; enough for most members to hear of k holders even if some are slow.
     pub(crate) fn report_fanout(&self) -> usize {
-        match self.has_small_set {
-            true => ROUND_MAX,
-            false => (2 * self.k).min(ROUND_MAX),
+        if self.has_small_set {
+            ROUND_MAX
+        } else {
+            (2 * self.k).min(ROUND_MAX)
         }
     }
 
@@ -524,10 +525,11 @@ impl Safety {
     }
 
     fn hopeless_since(&self, now: Time, pending: &Pending, others: &impl PeerView) -> Option<Time> {
-        let hopeless = match pending.last > self.safe {
-            true => !self.may_become_safe(pending, others),
+        let hopeless = if pending.last > self.safe {
+            !self.may_become_safe(pending, others)
+        } else {
             // A safe batch waits in vain for the claim of a member that has given it up.
-            false => pending.last > self.deliverable && self.is_given_up(pending, others),
+            pending.last > self.deliverable && self.is_given_up(pending, others)
         };
         hopeless.then_some(pending.hopeless_since.unwrap_or(now))
     }

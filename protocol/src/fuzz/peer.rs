@@ -62,13 +62,12 @@ impl Peer {
         let place = usize::from(script.below(5));
         if place == LARGE && !self.talks[LARGE].begun {
             // A large payload is announced in the ordinary flow, at its position among the messages.
-            return match self.talks[0].begun && script.byte() < 128 {
-                true => {
-                    let (flow, length) = (self.talks[LARGE].key.flow, None);
-                    let note = Batch::note(Note::Large { flow, length });
-                    self.talks[0].batch(&note)
-                }
-                false => self.talks[LARGE].begin(),
+            return if self.talks[0].begun && script.byte() < 128 {
+                let (flow, length) = (self.talks[LARGE].key.flow, None);
+                let note = Batch::note(Note::Large { flow, length });
+                self.talks[0].batch(&note)
+            } else {
+                self.talks[LARGE].begin()
             };
         }
         let talk = &mut self.talks[place];

@@ -58,13 +58,13 @@ impl Group {
 
     /// Where this node's deliveries for a role go, if it receives the role's multicasts.
     pub(crate) fn outlet(&self, role: &RoleName) -> Option<Outlet> {
-        let inbox = match self.fans_out {
-            false => self.own_role(role)?.inbox,
-            true => self
-                .membership
+        let inbox = if self.fans_out {
+            self.membership
                 .record()
                 .registration(role)
-                .map(|_| InboxId(0))?,
+                .map(|_| InboxId(0))?
+        } else {
+            self.own_role(role)?.inbox
         };
         let role = role.clone();
         Some(Outlet { role, inbox })

@@ -44,9 +44,10 @@ impl Pairing {
         if attached == [None, None] || ends.iter().any(is_its_daemon) {
             return Pairing::Linked;
         }
-        match attached.into_iter().flatten().all(|end| end.is_dialable) {
-            true => Pairing::Indirect,
-            false => Pairing::Undialable,
+        if attached.into_iter().flatten().all(|end| end.is_dialable) {
+            Pairing::Indirect
+        } else {
+            Pairing::Undialable
         }
     }
 }
@@ -180,9 +181,10 @@ impl LinkLayer<'_> {
         if is_stale {
             self.lose_route(now, id, false);
         }
-        match self.links.begin_idle_closed(now, identity) {
-            true => self.on_idle_closed(now, id),
-            false => self.links.indirect.any_link = true,
+        if self.links.begin_idle_closed(now, identity) {
+            self.on_idle_closed(now, id);
+        } else {
+            self.links.indirect.any_link = true;
         }
     }
 
@@ -272,9 +274,12 @@ impl LinkLayer<'_> {
         let dialable = |peer: &Peer| peer.pairing == Pairing::Indirect;
         let member = self.membership.member(node);
         let member = member.filter(|_| self.links.get(node).is_some_and(dialable));
-        let holds = |record: &Record, role: &RoleName| match role.is_pattern() {
-            true => role.place().holds(record) && record.roles.keys().any(|r| role.matches(r)),
-            false => record.registration(role).is_some(),
+        let holds = |record: &Record, role: &RoleName| {
+            if role.is_pattern() {
+                role.place().holds(record) && record.roles.keys().any(|r| role.matches(r))
+            } else {
+                record.registration(role).is_some()
+            }
         };
         let mut roles = self.links.indirect.direct_roles.keys();
         member.is_some_and(|member| roles.any(|role| holds(&member.record, role)))
@@ -401,9 +406,10 @@ impl LinkLayer<'_> {
 
     /// What the membership is told of a peer whose link is idle-closed.
     pub(super) fn idle_input(&self, node: NodeId) -> MembershipInput {
-        match self.links.is_indirect(node) {
-            true => MembershipInput::PeerIndirect(node),
-            false => MembershipInput::LinkIdleClosed(node),
+        if self.links.is_indirect(node) {
+            MembershipInput::PeerIndirect(node)
+        } else {
+            MembershipInput::LinkIdleClosed(node)
         }
     }
 }

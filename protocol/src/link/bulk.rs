@@ -84,9 +84,10 @@ impl BulkWindow {
             }
         };
         if shortest > DELAY_MAX {
-            let delay = match small.is_over(now) {
-                true => DELAY_MAX_ALONE,
-                false => DELAY_MAX,
+            let delay = if small.is_over(now) {
+                DELAY_MAX_ALONE
+            } else {
+                DELAY_MAX
             };
             self.adjust_on_long_path(took, shortest, delay.max(shortest / DELAY_DIVISOR));
             return;
@@ -97,9 +98,10 @@ impl BulkWindow {
         } else if took <= shortest + DELAY_MAX_ALONE && small.is_over(now) {
             grown.min(WINDOW_BYTES_ALONE.max(self.bytes))
         } else {
-            (self.bytes / 2).max(match small.is_over(now) {
-                true => WINDOW_BYTES_MIN_ALONE,
-                false => WINDOW_BYTES_MIN,
+            (self.bytes / 2).max(if small.is_over(now) {
+                WINDOW_BYTES_MIN_ALONE
+            } else {
+                WINDOW_BYTES_MIN
             })
         };
     }
@@ -111,9 +113,10 @@ impl BulkWindow {
         // It ends early, because its last step would fill the path's queues (RFC 9406).
         self.slow_start &= took <= shortest + delay / 2;
         if took <= in_time {
-            let step = match self.slow_start {
-                true => self.bytes,
-                false => self.bytes / GROWTH_DIVISOR_LONG,
+            let step = if self.slow_start {
+                self.bytes
+            } else {
+                self.bytes / GROWTH_DIVISOR_LONG
             };
             self.bytes = (self.bytes + step).min(WINDOW_BYTES_MAX);
             self.late = None;

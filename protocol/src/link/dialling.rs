@@ -235,9 +235,10 @@ impl Waiting {
     }
 
     fn count_mut(&mut self, relayed: bool) -> &mut usize {
-        match relayed {
-            true => &mut self.relayed,
-            false => &mut self.own,
+        if relayed {
+            &mut self.relayed
+        } else {
+            &mut self.own
         }
     }
 }

@@ -221,9 +221,10 @@ impl InboundRoute {
     ) -> RouteOrder {
         let which = (head.incarnation, frame.route);
         if let Some(route) = heard.as_mut().filter(|route| route.which() >= which) {
-            return match route.which() == which {
-                true => route.count(now, frame),
-                false => RouteOrder::Stale,
+            return if route.which() == which {
+                route.count(now, frame)
+            } else {
+                RouteOrder::Stale
             };
         }
         let first = frame.number == 0 && frame.stream_kind == RouteStream::Control;
@@ -235,9 +236,10 @@ impl InboundRoute {
             awaited: None,
             next: first.then_some([1, 0, 0]),
         }));
-        match first {
-            true => RouteOrder::First,
-            false => RouteOrder::Missing,
+        if first {
+            RouteOrder::First
+        } else {
+            RouteOrder::Missing
         }
     }
 
@@ -403,9 +405,10 @@ impl Peer {
         let lasted = self
             .linked_at
             .is_some_and(|at| at + LOSSES_RESET_AFTER <= now);
-        self.losses = match lasted {
-            true => 1,
-            false => self.losses.saturating_add(1),
+        self.losses = if lasted {
+            1
+        } else {
+            self.losses.saturating_add(1)
         };
     }
 
@@ -525,9 +528,10 @@ impl Links {
     ) -> Result<(), RelayError> {
         let room = self.link_bytes_max;
         if self.get(next).is_some_and(Peer::is_idle_closed) {
-            match self.is_indirect(next) {
-                true => self.reopen_by_dialling(next),
-                false => self.reopen(next, false),
+            if self.is_indirect(next) {
+                self.reopen_by_dialling(next);
+            } else {
+                self.reopen(next, false);
             }
             return Err(RelayError::IdleClosed);
         }
@@ -745,9 +749,12 @@ impl Links {
         before: &BTreeSet<NodeId>,
         counts: impl Fn(NodeId) -> bool,
     ) -> BTreeSet<NodeId> {
-        let out_of_reach = |&(node, peer): &(NodeId, &Peer)| match before.contains(&node) {
-            true => !peer.is_steady(now),
-            false => peer.is_unlinked(now) && counts(node),
+        let out_of_reach = |&(node, peer): &(NodeId, &Peer)| {
+            if before.contains(&node) {
+                !peer.is_steady(now)
+            } else {
+                peer.is_unlinked(now) && counts(node)
+            }
         };
         // No route counts on a link between indirect members.
         let listed = before

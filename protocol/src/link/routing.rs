@@ -87,12 +87,13 @@ impl<'a> Topology<'a> {
         let linked = |node: &NodeId| self.linked.contains(node) && !avoided.has(self.me, *node);
         let mut edge = Vec::new();
         for &node in self.members.keys() {
-            match linked(&node) {
-                true => edge.push(node),
-                false => unseen
+            if linked(&node) {
+                edge.push(node);
+            } else {
+                unseen
                     .entry(self.daemons.get(&node).copied())
                     .or_default()
-                    .push(node),
+                    .push(node);
             }
         }
         let mut links: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -218,9 +219,10 @@ impl LinkLayer<'_> {
         let Some(next) = head.next() else {
             return Ok(self.on_relay_at_destination(now, &head, body));
         };
-        let body = match self.membership.may(peer).is_guest() {
-            true => self.confine(peer, &head.what, body),
-            false => Some(body.clone()),
+        let body = if self.membership.may(peer).is_guest() {
+            self.confine(peer, &head.what, body)
+        } else {
+            Some(body.clone())
         };
         if let Some(body) = body {
             self.relay_to_next_hop(head, next, body);
@@ -531,9 +533,10 @@ impl LinkLayer<'_> {
     fn working_daemons(&self) -> BTreeMap<NodeId, NodeId> {
         let attached = self.membership.members().filter_map(|member| {
             let (id, daemon) = (member.record.identity.id, member.record.daemon()?);
-            let record = match daemon == self.me.id {
-                true => self.membership.record(),
-                false => &self.membership.member(daemon)?.record,
+            let record = if daemon == self.me.id {
+                self.membership.record()
+            } else {
+                &self.membership.member(daemon)?.record
             };
             let is_cut =
                 record.unreachable.contains(&id) || member.record.unreachable.contains(&daemon);

@@ -41,9 +41,10 @@ impl Context {
             self.links.on_small_traffic(self.links.now);
         }
         let frame = OutFrame {
-            head: match headers.is_empty() {
-                true => self.links.heads.encode(head),
-                false => crate::wire::encode_head_with(head, headers),
+            head: if headers.is_empty() {
+                self.links.heads.encode(head)
+            } else {
+                crate::wire::encode_head_with(head, headers)
             },
             body,
             cargo,
@@ -180,9 +181,10 @@ impl Context {
         let now = self.links.now;
         if self.links.note_link_needed(now, node) {
             let at = now + ROUTE_AFTER;
-            self.lifecycle.tick_at = match self.lifecycle.tick_at > now {
-                true => self.lifecycle.tick_at.min(at),
-                false => at,
+            self.lifecycle.tick_at = if self.lifecycle.tick_at > now {
+                self.lifecycle.tick_at.min(at)
+            } else {
+                at
             };
         }
     }

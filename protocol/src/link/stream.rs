@@ -23,9 +23,10 @@ impl StreamName {
 
     /// The stream in which a flow's destination sets and batches travel.
     pub(crate) fn of_flow(flow: FlowId) -> Self {
-        match flow.is_large() {
-            true => StreamName::Bulk,
-            false => StreamName::Data,
+        if flow.is_large() {
+            StreamName::Bulk
+        } else {
+            StreamName::Data
         }
     }
 
@@ -346,9 +347,10 @@ impl Stream {
                     Cargo::Plain | Cargo::Call(_) => false,
                 };
                 if let Cargo::Set { key, .. } = queued.frame.cargo {
-                    match drops {
-                        true => without_set.insert(key),
-                        false => without_set.remove(&key),
+                    if drops {
+                        without_set.insert(key)
+                    } else {
+                        without_set.remove(&key)
                     };
                 }
                 if !drops {

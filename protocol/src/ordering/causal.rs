@@ -237,9 +237,10 @@ impl Ordering {
         let strangers = &mut self.causality.not_addressed;
         let known = strangers.entry(key).or_insert(strange);
         // The requester has, or will be given, every message before the pulled range.
-        known.first = match strange.first > known.last + 1 {
-            true => strange.first,
-            false => known.first.min(strange.first),
+        known.first = if strange.first > known.last + 1 {
+            strange.first
+        } else {
+            known.first.min(strange.first)
         };
         known.last = known.last.max(strange.last);
         while strangers.len() > REMEMBERED_FLOWS_MAX {
@@ -415,9 +416,10 @@ fn has_timed_out(cx: &Context, now: Time, key: FlowKey, since: Option<Time>) -> 
     let just_changed = changed_at.is_some_and(|at| now < at + gap_after);
     let doubtful = cx.links.get(key.origin).and_then(|p| p.doubtful_epoch);
     let may_live = doubtful >= Some(key.epoch) && !cx.is_over(key.origin, key.epoch);
-    let patience = match is_cut_off || just_changed || may_live {
-        true => cx.limits.forget_after,
-        false => gap_after,
+    let patience = if is_cut_off || just_changed || may_live {
+        cx.limits.forget_after
+    } else {
+        gap_after
     };
     since.is_none_or(|since| since + patience <= now)
 }

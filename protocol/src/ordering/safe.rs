@@ -345,9 +345,10 @@ pub(super) fn hopeless(
     now: Time,
     key: FlowKey,
 ) -> Option<u64> {
-    let safety = match key.origin == cx.me.id {
-        true => &mut sender.flows.get_mut(&key.flow)?.safety.as_mut()?.safety,
-        false => receiver.flows.get_mut(&key)?.safety.as_mut()?,
+    let safety = if key.origin == cx.me.id {
+        &mut sender.flows.get_mut(&key.flow)?.safety.as_mut()?.safety
+    } else {
+        receiver.flows.get_mut(&key)?.safety.as_mut()?
     };
     safety.hopeless(
         now,

@@ -35,9 +35,10 @@ impl FlowIn {
 
     /// Records that the application has taken messages up to `upto`.
     pub(crate) fn on_taken(&mut self, upto: u64, bytes: usize) {
-        match self.delivers_early() {
-            true => self.untaken.take_one(upto, bytes),
-            false => self.untaken.take_upto(upto, bytes),
+        if self.delivers_early() {
+            self.untaken.take_one(upto, bytes);
+        } else {
+            self.untaken.take_upto(upto, bytes);
         }
         self.unacked_bytes += bytes;
     }
@@ -92,9 +93,10 @@ impl FlowIn {
         if planted!(AckBeforeTaken) {
             return self.marks.watermark;
         }
-        let first = match self.delivers_early() {
-            true => self.untaken.least(),
-            false => self.untaken.first(),
+        let first = if self.delivers_early() {
+            self.untaken.least()
+        } else {
+            self.untaken.first()
         };
         // In an unordered flow, messages beyond a hole may have been delivered.
         let complete = self.marks.watermark;
@@ -168,9 +170,10 @@ impl FlowIn {
             flow: self.key.flow,
             registration: self.registration,
             upto: self.marks.acked,
-            waiting: match self.final_ack_sent {
-                true => FlowAck::FINAL,
-                false => self.marks.reported_held.saturating_sub(self.marks.acked),
+            waiting: if self.final_ack_sent {
+                FlowAck::FINAL
+            } else {
+                self.marks.reported_held.saturating_sub(self.marks.acked)
             },
         }
     }

@@ -171,9 +171,10 @@ impl FormerSets {
         while let Some((known, last)) = self.sets.pop_back() {
             let before = later.len();
             later.extend(incarnations_in(&known.set).map(|((node, _), _)| node));
-            match later.len() > before {
-                true => kept.push_front((known, last)),
-                false => self.bytes -= known.len_bytes(),
+            if later.len() > before {
+                kept.push_front((known, last));
+            } else {
+                self.bytes -= known.len_bytes();
             }
         }
         self.sets = kept;

@@ -108,9 +108,10 @@ impl FlowIn {
         }
         let first = self.marks.watermark + 1;
         if let Some(safety) = &mut self.safety {
-            match self.marks.watermark < upto {
-                true => safety.restart(start),
-                false => safety.skip_to(start),
+            if self.marks.watermark < upto {
+                safety.restart(start);
+            } else {
+                safety.skip_to(start);
             }
         }
         self.marks.watermark = self.marks.watermark.max(start - 1);

@@ -170,9 +170,10 @@ impl Receiver {
     /// Validates the large-payload part of a destination set, also against what is already known of the payload.
     pub(super) fn check_large(&self, set: &DestSet) -> Result<(), &'static str> {
         let Some(head) = &set.large else {
-            return match set.key.flow.is_large() {
-                true => Err("a large payload of which nothing is said"),
-                false => Ok(()),
+            return if set.key.flow.is_large() {
+                Err("a large payload of which nothing is said")
+            } else {
+                Ok(())
             };
         };
         if !set.key.flow.is_large() || !head.oldest.is_large() || head.oldest > set.key.flow {
@@ -438,9 +439,10 @@ impl Receiver {
     fn on_end(&mut self, cx: &mut Context, key: FlowKey, complete: bool) {
         let large = self.flows.get(&key).and_then(|flow| flow.large.as_ref());
         let whole = large.is_some_and(|l| l.length.is_none_or(|length| l.bytes == length));
-        let end = match complete && whole {
-            true => LargeEnd::Complete,
-            false => LargeEnd::CutShort,
+        let end = if complete && whole {
+            LargeEnd::Complete
+        } else {
+            LargeEnd::CutShort
         };
         self.end_incoming(cx, key, end);
     }
@@ -553,9 +555,10 @@ impl Receiver {
 
     /// Forgets the large payloads that are over and that no member has asked about for a while.
     pub(super) fn forget_finished(&mut self, cx: &mut Context, now: Time) {
-        let linger = match self.flows.len() > FLOWS_IN_MAX / 2 {
-            true => Duration::ZERO,
-            false => LINGER,
+        let linger = if self.flows.len() > FLOWS_IN_MAX / 2 {
+            Duration::ZERO
+        } else {
+            LINGER
         };
         let mut finished = Vec::new();
         for flow in self.flows.values_mut() {

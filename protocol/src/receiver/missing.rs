@@ -83,9 +83,10 @@ impl FlowIn {
     /// This node may not know the destination set of those messages.
     /// In that case it fetches them but does not give them up, because it could not tell which other members miss them.
     pub(crate) fn on_reported_upto(&mut self, now: Time, version: u32, upto: u64) -> bool {
-        match version <= self.newest_version {
-            true => self.marks.addressed_upto = self.marks.addressed_upto.max(upto),
-            false => self.marks.dest_set_needed = self.marks.dest_set_needed.max(version),
+        if version <= self.newest_version {
+            self.marks.addressed_upto = self.marks.addressed_upto.max(upto);
+        } else {
+            self.marks.dest_set_needed = self.marks.dest_set_needed.max(version);
         }
         self.note_upto(now, upto)
     }
@@ -192,20 +193,21 @@ impl Receiver {
         let (origin, flow) = (key.origin(), key.flow);
         let (first, last) = (Seq(first), Seq(last));
         let evicted = self.flows.get(&key).is_some_and(FlowIn::is_evicted);
-        match evicted {
-            true => Delivery::Lagged(Lagged {
+        if evicted {
+            Delivery::Lagged(Lagged {
                 origin,
                 flow,
                 first,
                 last,
                 reason: LagReason::Evicted,
-            }),
-            false => Delivery::Gap(crate::api::Gap::Range {
+            })
+        } else {
+            Delivery::Gap(crate::api::Gap::Range {
                 origin,
                 flow,
                 first,
                 last,
-            }),
+            })
         }
     }
 }

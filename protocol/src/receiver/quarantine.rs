@@ -283,9 +283,10 @@ impl Receiver {
     ) -> Result<bool, &'static str> {
         let announced = self.admission.announced.entry(announcer).or_default();
         if *announced >= FLOWS_PER_PEER_MAX {
-            return match key.origin == announcer {
-                true => Err("one flow too many"),
-                false => Ok(false),
+            return if key.origin == announcer {
+                Err("one flow too many")
+            } else {
+                Ok(false)
             };
         }
         // Flows that others announce must not crowd out one that its origin announces.

@@ -127,9 +127,10 @@ impl BatchNumbers {
             .saturating_add(self.count.into())
             .saturating_sub(1);
         let is_possible = self.first > 0 && self.count > 0 && self.stability < self.first;
-        match is_possible && last <= SEQ_MAX {
-            true => Ok(last),
-            false => Err("a batch with an impossible number"),
+        if is_possible && last <= SEQ_MAX {
+            Ok(last)
+        } else {
+            Err("a batch with an impossible number")
         }
     }
 }
@@ -172,9 +173,10 @@ impl PriorState {
 impl Receiver {
     fn check_dest_set(&self, set: &DestSet) -> Result<(), &'static str> {
         let impossible = |member: &DestMember| member.start > SEQ_MAX;
-        match !set.is_well_formed() || set.members.iter().any(impossible) {
-            true => Err("a malformed destination set"),
-            false => self.check_large(set),
+        if !set.is_well_formed() || set.members.iter().any(impossible) {
+            Err("a malformed destination set")
+        } else {
+            self.check_large(set)
         }
     }
 
@@ -358,9 +360,10 @@ impl Receiver {
         }
         let begins_here = begins && member.undelivered.is_empty();
         if let Some(inbox) = inbox.filter(|_| before.passed_over && !begins_here) {
-            let (first, replayed) = match before.goes_on {
-                true => (replayed_upto + 1, 0),
-                false => (member.start, member.replayed),
+            let (first, replayed) = if before.goes_on {
+                (replayed_upto + 1, 0)
+            } else {
+                (member.start, member.replayed)
             };
             cx.report_start(inbox, key, first, replayed);
         }
@@ -470,9 +473,10 @@ impl Receiver {
         }
         if flow.untaken_bytes() + flow.early_bytes() >= untaken_bytes_max {
             // A peer that only forwards the origin's excess is not at fault.
-            return match from == key.origin {
-                true => Err(WINDOW_EXCEEDED),
-                false => Ok(Acceptance::Ignored),
+            return if from == key.origin {
+                Err(WINDOW_EXCEEDED)
+            } else {
+                Ok(Acceptance::Ignored)
             };
         }
         let batch = Batch::parse(count, body.bytes.clone()).ok_or("a malformed batch")?;
@@ -487,9 +491,10 @@ impl Receiver {
             cx.links.on_small_traffic(now);
         }
         Ok(
-            match self.receive_first(cx, now, numbers, last, deps, batch)? {
-                true => Acceptance::First,
-                false => Acceptance::Ignored,
+            if self.receive_first(cx, now, numbers, last, deps, batch)? {
+                Acceptance::First
+            } else {
+                Acceptance::Ignored
             },
         )
     }
@@ -574,9 +579,10 @@ impl Receiver {
     ) {
         let (key, version) = (known.set.key, known.set.version);
         let oldest = self.flows.get(&key).map_or(version, FlowIn::oldest_version);
-        let cargo = match with_batch {
-            true => Cargo::Set { key, version },
-            false => Cargo::Plain,
+        let cargo = if with_batch {
+            Cargo::Set { key, version }
+        } else {
+            Cargo::Plain
         };
         cx.announce_as(cargo, to, key, version, oldest.min(version), &known.encoded);
     }

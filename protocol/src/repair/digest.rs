@@ -98,9 +98,10 @@ impl Repair {
         if let Some(flow) = receiver.flows.get_mut(&key) {
             flow.retained.keep(now, batch, bytes_max);
             // The sender of an isolated or k-safe message is waiting for its acknowledgement.
-            match flow.retained.timer.is_streaming(now) && flow.mode.k_safe <= 1 {
-                true => receiver.acks.postpone(now, key.origin),
-                false => receiver.acks.fix_deadline(key.origin),
+            if flow.retained.timer.is_streaming(now) && flow.mode.k_safe <= 1 {
+                receiver.acks.postpone(now, key.origin);
+            } else {
+                receiver.acks.fix_deadline(key.origin);
             }
             self.schedule_digest(receiver, key);
         }
@@ -146,9 +147,10 @@ impl Repair {
         while let Some((at, key)) = self.digests.due.take(now) {
             raise_stability(cx, receiver, key);
             if timer_mut(cx, sender, receiver, key).is_some_and(|timer| timer.on_timeout(at)) {
-                match key.origin == cx.me.id {
-                    true => put_own_digests_of(cx, sender, now, key, &mut digests),
-                    false => put_digests_of(cx, receiver, now, key, &mut digests),
+                if key.origin == cx.me.id {
+                    put_own_digests_of(cx, sender, now, key, &mut digests);
+                } else {
+                    put_digests_of(cx, receiver, now, key, &mut digests);
                 }
             }
             if let Some(timer) = timer_mut(cx, sender, receiver, key) {
@@ -261,9 +263,10 @@ fn put_digests_of(
         sack_ranges: beyond,
         stability: flow.retained.agreed(),
         claim: flow.claim(),
-        forwarded_claims: match flow.retained.timer.is_stuck() {
-            true => flow.forwarded_claims(),
-            false => Vec::new(),
+        forwarded_claims: if flow.retained.timer.is_stuck() {
+            flow.forwarded_claims()
+        } else {
+            Vec::new()
         },
     };
     let targets = targets.into_iter();

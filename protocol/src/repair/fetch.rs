@@ -353,9 +353,10 @@ pub(super) fn is_arriving_from_origin(
     let session = session.filter(|session| session.peer_epoch == key.epoch);
     let at =
         session.and_then(|session| session.stream(StreamName::of_flow(key.flow)).received_at());
-    let silence = match key.flow.is_large() {
-        true => LARGE_PULL_DELAY,
-        false => CALM_DELAY,
+    let silence = if key.flow.is_large() {
+        LARGE_PULL_DELAY
+    } else {
+        CALM_DELAY
     };
     let lately = at.is_some_and(|at| now < at + silence);
     lately && cx.links.is_linked(key.origin)
@@ -414,8 +415,9 @@ pub(crate) fn on_gone(
 
 /// How long a message may be missing before it is pulled from another member, while the origin is silent.
 fn pull_delay(key: FlowKey) -> Duration {
-    match key.flow.is_large() {
-        true => LARGE_PULL_DELAY,
-        false => ROUND_DELAY,
+    if key.flow.is_large() {
+        LARGE_PULL_DELAY
+    } else {
+        ROUND_DELAY
     }
 }

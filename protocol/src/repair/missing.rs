@@ -106,11 +106,12 @@ fn concerned_by<'a>(
         .last()?;
     let addressed_upto = |member: &DestMember| {
         let mut undelivered = member.undelivered.iter();
-        match known.set.key == key {
-            true => Some(upto).filter(|&upto| member.start <= upto),
-            false => undelivered
+        if known.set.key == key {
+            Some(upto).filter(|&upto| member.start <= upto)
+        } else {
+            undelivered
                 .find(|undelivered| undelivered.epoch == key.epoch)
-                .map(|o| o.last),
+                .map(|o| o.last)
         }
     };
     let others = known.set.members.iter();
@@ -171,9 +172,10 @@ fn give_up_if_due(
     }
     // If the origin evicted this member, other nodes may well have the messages that it did not get.
     let left_out = flow.dead_since.is_none() || flow.is_kept_by_origin();
-    let why = match may_arrive || left_out {
-        true => GiveUpReason::OutOfTime,
-        false => GiveUpReason::NoLiveHolder,
+    let why = if may_arrive || left_out {
+        GiveUpReason::OutOfTime
+    } else {
+        GiveUpReason::NoLiveHolder
     };
     give_up_first(cx, sender, receiver, ordering, now, key, why)
 }
@@ -449,9 +451,10 @@ fn forget_dead_flows(
         }
         if let Some(flow) = receiver.flows.remove(&key) {
             let (watermark, registration) = (flow.watermark(), flow.registration());
-            match key.flow.is_large() {
-                true => receiver.forgotten.insert_incarnation(key.origin, key.epoch),
-                false => receiver.forgotten.insert(key, watermark, registration),
+            if key.flow.is_large() {
+                receiver.forgotten.insert_incarnation(key.origin, key.epoch);
+            } else {
+                receiver.forgotten.insert(key, watermark, registration);
             }
         }
         cx.links.forget_flow(key);
@@ -471,9 +474,10 @@ fn cut_short_orphans(cx: &mut Context, receiver: &mut Receiver, now: Time) {
         .map(|flow| (flow.key, may_arrive_in_time(cx, receiver, now, flow)))
         .collect();
     for (key, may_arrive) in keys {
-        match may_arrive {
-            true => pull_first_missing(cx, receiver, now, key),
-            false => receiver.cut_short(cx, key),
+        if may_arrive {
+            pull_first_missing(cx, receiver, now, key);
+        } else {
+            receiver.cut_short(cx, key);
         }
     }
 }

@@ -78,9 +78,10 @@ impl Repair {
             self.schedule_own_digest(cx, sender, pull.key.flow);
         }
         if gone {
-            let why = match in_later_incarnation {
-                true => GoneReason::NotKept,
-                false => GoneReason::NotAddressed,
+            let why = if in_later_incarnation {
+                GoneReason::NotKept
+            } else {
+                GoneReason::NotAddressed
             };
             send_gone(cx, to.node, *pull, why);
             if keeps {

@@ -141,19 +141,20 @@ impl Sender {
         };
         let (version, announcement) = flow.announcement(key);
         let (flow, after, upto) = (id, Seq(lost.after), Seq(lost.upto));
-        cx.event(match self.flows[&id].keeps_last() {
-            true => Event::Lags {
+        cx.event(if self.flows[&id].keeps_last() {
+            Event::Lags {
                 flow,
                 node,
                 after,
                 upto,
-            },
-            false => Event::Evicted {
+            }
+        } else {
+            Event::Evicted {
                 flow,
                 node,
                 after,
                 upto,
-            },
+            }
         });
         if id.is_large() && node == cx.me.id {
             self.end_own(cx, id, epoch, LargeEnd::Lagged);

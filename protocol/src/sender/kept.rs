@@ -49,9 +49,10 @@ impl KeptLast {
             let index = usize::try_from(seq - first).expect("a batch fits into memory");
             let key = keys.get(index).cloned().unwrap_or_default();
             // A slice would keep the whole batch in memory for the sake of one message.
-            let payload = match 2 * message.payload.len() >= whole {
-                true => message.payload,
-                false => Bytes::copy_from_slice(&message.payload),
+            let payload = if 2 * message.payload.len() >= whole {
+                message.payload
+            } else {
+                Bytes::copy_from_slice(&message.payload)
             };
             let headers = batch.headers_of(index);
             self.insert(

@@ -39,9 +39,10 @@ impl Sender {
     pub(crate) fn check_holders(&self, id: FlowId) -> Result<(), MulticastError> {
         let flow = self.flows.get(&id).ok_or(MulticastError::UnknownFlow)?;
         let (holders, wanted) = (flow.member_count(), usize::from(flow.mode.k_safe));
-        match wanted > 1 && holders < wanted {
-            true => Err(MulticastError::TooFewHolders { holders, wanted }),
-            false => Ok(()),
+        if wanted > 1 && holders < wanted {
+            Err(MulticastError::TooFewHolders { holders, wanted })
+        } else {
+            Ok(())
         }
     }
 
@@ -75,9 +76,10 @@ impl Sender {
         };
         let head = encode_head_with(&head, &batch.encoded_headers());
         let (prefix, body) = batch.parts();
-        let head: Bytes = match prefix.is_empty() {
-            true => head,
-            false => [&head[..], &prefix[..]].concat().into(),
+        let head: Bytes = if prefix.is_empty() {
+            head
+        } else {
+            [&head[..], &prefix[..]].concat().into()
         };
         let announces = matches!(batch.as_note(), Some(Note::Large { .. }));
         let encoded = EncodedBatch {
@@ -343,9 +345,10 @@ impl Sender {
             Some(&Note::End { complete }) => Delivery::LargeEnd {
                 origin,
                 flow: id,
-                end: match complete {
-                    true => LargeEnd::Complete,
-                    false => LargeEnd::CutShort,
+                end: if complete {
+                    LargeEnd::Complete
+                } else {
+                    LargeEnd::CutShort
                 },
             },
             None if id.is_large() => Delivery::Chunk {
@@ -561,9 +564,10 @@ impl Sender {
             return Err(OpenFlowError::NoFanout);
         }
         if !mode.is_possible() {
-            return Err(match dissemination::of(mode).guarantees_agreement() {
-                true => OpenFlowError::NotCausal,
-                false => OpenFlowError::NotKept,
+            return Err(if dissemination::of(mode).guarantees_agreement() {
+                OpenFlowError::NotCausal
+            } else {
+                OpenFlowError::NotKept
             });
         }
         if !slow.is_compatible_with(mode) {

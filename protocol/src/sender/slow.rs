@@ -129,13 +129,14 @@ impl FlowOut {
         let (upto, lags) = (self.next - 1, self.keeps_last());
         let (_, member) = self.members.active_of_mut(node)?;
         let after = member.acked_live();
-        member.state = match lags {
+        member.state = if lags {
             // The eviction makes room for a message that follows at once, so that message exists too.
-            true => State::Lagging {
+            State::Lagging {
                 upto,
                 exists: upto + 1,
-            },
-            false => State::Evicted { upto },
+            }
+        } else {
+            State::Evicted { upto }
         };
         self.on_set_changed();
         Some(LostMember { node, after, upto })

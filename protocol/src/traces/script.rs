@@ -25,9 +25,10 @@ impl<'a> Words<'a> {
     }
 
     fn number_or(&self, index: usize, default: u64) -> u64 {
-        match self.0.len() > index {
-            true => self.number(index),
-            false => default,
+        if self.0.len() > index {
+            self.number(index)
+        } else {
+            default
         }
     }
 

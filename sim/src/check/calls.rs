@@ -521,9 +521,10 @@ fn is_addressed(
         Target::Node(node, wanted) => (wanted, Some(*node)),
     };
     // A call to a scoped role arrives in the inbox of the base role, at a node in that place.
-    let holds = match wanted.is_narrowed() {
-        false => wanted == role,
-        true => wanted.base() == *role && incarnations.seat_of(process, wanted).is_some(),
+    let holds = if wanted.is_narrowed() {
+        wanted.base() == *role && incarnations.seat_of(process, wanted).is_some()
+    } else {
+        wanted == role
     };
     holds && node.is_none_or(|node| incarnations.node_of(process) == node)
 }

@@ -377,9 +377,10 @@ impl Inbox {
             _ => last <= upto && cursor.begins.is_none_or(|begins| last < begins),
         });
         cursor.missed = cursor.missed.max(last);
-        match is_allowed {
-            true => Ok(()),
-            false => Err(format!("did not get {item:?}")),
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(format!("did not get {item:?}"))
         }
     }
 
@@ -398,9 +399,10 @@ impl Inbox {
             got.pop_front();
             cursor.has_ended = true;
         }
-        match cursor.missed > 0 && !cursor.has_ended {
-            true => Err(format!("waits for the payload {large:?}, which it missed")),
-            false => Ok(()),
+        if cursor.missed > 0 && !cursor.has_ended {
+            Err(format!("waits for the payload {large:?}, which it missed"))
+        } else {
+            Ok(())
         }
     }
 }

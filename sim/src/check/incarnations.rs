@@ -329,10 +329,12 @@ impl Incarnations {
             || self
                 .incarnations_from(first)
                 .any(|incarnation| self.incarnation(incarnation).declared_down.is_some());
-        match self.by_identity.contains_key(&(node, epoch)) {
-            true if excused => Ok(()),
-            true => Err(Broken::GapUnjustified { gap, role }),
-            false => Err(Broken::GapWrong { gap }),
+        if !self.by_identity.contains_key(&(node, epoch)) {
+            Err(Broken::GapWrong { gap })
+        } else if excused {
+            Ok(())
+        } else {
+            Err(Broken::GapUnjustified { gap, role })
         }
     }
 

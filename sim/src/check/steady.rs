@@ -87,9 +87,10 @@ impl Steady {
         };
         // A process that starts has to find out for itself which links are dead.
         let mut faults = scenario.plan.faults.iter();
-        let settles = match faults.any(|fault| matches!(fault.what, Breakage::Cut { .. })) {
-            true => given_up,
-            false => SETTLES,
+        let settles = if faults.any(|fault| matches!(fault.what, Breakage::Cut { .. })) {
+            given_up
+        } else {
+            SETTLES
         };
         let from = Time::from_micros(fault.at_us);
         let mut felt = |from: Time, for_us: u64, settles: Duration| {

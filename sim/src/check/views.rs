@@ -69,9 +69,12 @@ impl Truth {
         mut others: impl Iterator<Item = (NodeId, Epoch)>,
         mut holders: impl Iterator<Item = (RoleName, Vec<NodeId>)>,
     ) -> bool {
-        let seen = |(&node, &epoch): (&NodeId, &Epoch)| match node == own {
-            true => epoch == own_epoch,
-            false => others.next() == Some((node, epoch)),
+        let seen = |(&node, &epoch): (&NodeId, &Epoch)| {
+            if node == own {
+                epoch == own_epoch
+            } else {
+                others.next() == Some((node, epoch))
+            }
         };
         let itself = self.excused.is_empty() && self.incarnations.contains_key(&own);
         let all = itself && self.incarnations.iter().all(seen) && others.next().is_none();

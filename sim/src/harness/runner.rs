@@ -186,9 +186,10 @@ impl Check {
             // The second run may be another one, and never end.
             eprintln!("seed {seed} failed, and runs once more: {failure}");
             let again = self.run_seed(seed, &test);
-            let stray = match again.0 == ended && again.1.is_some() {
-                true => "",
-                false => STRAYS,
+            let stray = if again.0 == ended && again.1.is_some() {
+                ""
+            } else {
+                STRAYS
             };
             panic!("{failure}\n{stray}\n{}\n", how_to_replay(seed));
         }
@@ -241,14 +242,20 @@ impl Check {
         // What panicked first is what matters; what it led to may have panicked too.
         let failure = listening.failure().or(verdict.err());
         let at = ended.at;
-        let failure = failure.map(|what| match at.is_zero() {
-            true => what,
-            false => format!("{what}, after {at:?} of virtual time"),
+        let failure = failure.map(|what| {
+            if at.is_zero() {
+                what
+            } else {
+                format!("{what}, after {at:?} of virtual time")
+            }
         });
         // Tokio's advice would lead astray.
-        let failure = failure.map(|what| match what.contains(TOKIO_WITHOUT_IO) {
-            true => format!("{what}\n{NOTHING_REAL}"),
-            false => what,
+        let failure = failure.map(|what| {
+            if what.contains(TOKIO_WITHOUT_IO) {
+                format!("{what}\n{NOTHING_REAL}")
+            } else {
+                what
+            }
         });
         (ended, failure)
     }

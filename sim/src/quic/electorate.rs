@@ -343,9 +343,10 @@ impl State {
             return Err(format!("{known:?} and {text:?} are both at {position}"));
         }
         let place = *self.places.entry(text).or_insert(position);
-        match place == position {
-            true => Ok(()),
-            false => Err(format!("{known:?} is at {place} and at {position}")),
+        if place == position {
+            Ok(())
+        } else {
+            Err(format!("{known:?} is at {place} and at {position}"))
         }
     }
 }

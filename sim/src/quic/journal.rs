@@ -178,9 +178,12 @@ impl Journal {
             large.map_or((&[][..], None), |(bytes, end)| (&bytes[..], *end))
         });
         let came: Vec<(&[u8], Option<LargeEnd>)> = came.collect();
-        let fits = |(delivered, end): &(&[u8], Option<LargeEnd>)| match complete {
-            true => *delivered == bytes && *end == Some(LargeEnd::Complete),
-            false => delivered.starts_with(bytes),
+        let fits = |(delivered, end): &(&[u8], Option<LargeEnd>)| {
+            if complete {
+                *delivered == bytes && *end == Some(LargeEnd::Complete)
+            } else {
+                delivered.starts_with(bytes)
+            }
         };
         if !came.is_empty() && !came.iter().any(fits) {
             let ends: Vec<_> = came.iter().map(|(came, end)| (came.len(), end)).collect();

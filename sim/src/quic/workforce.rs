@@ -137,9 +137,10 @@ impl Workforce {
 
     /// Describes the node at a place.
     pub(crate) fn seat(&self, slot: Slot, builder: NodeBuilder) -> NodeBuilder {
-        match self.0.has_electors && slot < ELECTORS {
-            true => builder.elector(slot as u8 + 1, ELECTORS as u8),
-            false => builder,
+        if self.0.has_electors && slot < ELECTORS {
+            builder.elector(slot as u8 + 1, ELECTORS as u8)
+        } else {
+            builder
         }
     }
 

@@ -203,17 +203,19 @@ impl Reached {
 
     /// A flow had no room.
     pub(crate) fn note_refused(&mut self, flow: FlowId) {
-        self.note(match flow.is_large() {
-            true => Probe::ChunkFull,
-            false => Probe::Full,
+        self.note(if flow.is_large() {
+            Probe::ChunkFull
+        } else {
+            Probe::Full
         });
     }
 
     /// A member keeps up again, in a flow that keeps the last message of each key or one that evicts slow members.
     pub(crate) fn note_back(&mut self, keeps_last: bool) {
-        self.note(match keeps_last {
-            true => Probe::CaughtUp,
-            false => Probe::Readmitted,
+        self.note(if keeps_last {
+            Probe::CaughtUp
+        } else {
+            Probe::Readmitted
         });
     }
 

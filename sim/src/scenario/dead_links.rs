@@ -61,9 +61,10 @@ impl Scenario {
         });
         put(
             at_us,
-            match stream.percent(50) {
-                true => Breakage::Crash { node, restart },
-                false => Breakage::Leave { node, restart },
+            if stream.percent(50) {
+                Breakage::Crash { node, restart }
+            } else {
+                Breakage::Leave { node, restart }
             },
         );
         let known_us = match self.profile {
@@ -134,22 +135,23 @@ fn calls(stream: &mut Stream, nodes: Slot, from_us: u64) -> Workload {
         let step_us = stream.between(200_000, 1_000_000);
         let mut at_us = from_us + stream.between(0, step_us);
         while at_us < from_us + CALLS_US {
-            let ask = match stream.percent(80) {
-                true => Ask::Anycast {
+            let ask = if stream.percent(80) {
+                Ask::Anycast {
                     role: 0,
                     choice: Choice::RoundRobin,
                     near: None,
                     request: stream.percent(50),
                     bytes: 64,
                     within_us: 5_000_000,
-                },
-                false => Ask::Unicast {
+                }
+            } else {
+                Ask::Unicast {
                     to: Slot::try_from(stream.index(usize::from(nodes))).expect("a place"),
                     role: 0,
                     request: stream.percent(50),
                     bytes: 64,
                     within_us: 5_000_000,
-                },
+                }
             };
             put(at_us, node, ask);
             at_us += step_us;

@@ -41,13 +41,12 @@ impl Scenario {
             .map(|op| (op.at_us, op.node))
             .collect();
         let plan = FaultPlan::draw(seed, nodes, &family.recipe, (settled, window), &busy);
-        let (plan, workload) = match family.lasting {
-            true => {
-                let plan = plan.lasting(seed);
-                let again = plan.healed_at().max(workload.ends_at());
-                (plan, workload.and_again(again))
-            }
-            false => (plan, workload),
+        let (plan, workload) = if family.lasting {
+            let plan = plan.lasting(seed);
+            let again = plan.healed_at().max(workload.ends_at());
+            (plan, workload.and_again(again))
+        } else {
+            (plan, workload)
         };
         let core = (nodes > 2 && stream.percent(family.core_percent))
             .then(|| draw_core(&mut stream, nodes));
@@ -80,9 +79,10 @@ impl Scenario {
             bound_us,
             canary: None,
         };
-        match family.dead_links {
-            true => scenario.with_dead_links(),
-            false => scenario,
+        if family.dead_links {
+            scenario.with_dead_links()
+        } else {
+            scenario
         }
     }
 }
@@ -102,9 +102,10 @@ fn draw_family_limits(family: &Family, seed: u64, nodes: Slot, stream: &mut Stre
         link_idle,
         ..draw_limits(stream)
     };
-    match family.tight {
-        true => tighten(seed, limits),
-        false => limits,
+    if family.tight {
+        tighten(seed, limits)
+    } else {
+        limits
     }
 }
 
@@ -130,13 +131,15 @@ fn draw_workload(
         window,
         bytes_max: bytes_max.min(BYTES_MAX),
     });
-    let workload = match family.patterns {
-        true => workload.with_patterns(seed),
-        false => workload,
+    let workload = if family.patterns {
+        workload.with_patterns(seed)
+    } else {
+        workload
     };
-    match family.tight {
-        true => workload.without_haste(),
-        false => workload,
+    if family.tight {
+        workload.without_haste()
+    } else {
+        workload
     }
 }
 

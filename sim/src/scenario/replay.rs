@@ -157,9 +157,10 @@ fn read(path: &Path) -> Result<String, ReplayError> {
     let limited = fs::File::open(path).map_err(file)?;
     let mut limited = limited.take(TEXT_BYTES_MAX as u64 + 1);
     limited.read_to_string(&mut text).map_err(file)?;
-    match text.len() > TEXT_BYTES_MAX {
-        true => Err(ReplayError::TooLong),
-        false => Ok(text),
+    if text.len() > TEXT_BYTES_MAX {
+        Err(ReplayError::TooLong)
+    } else {
+        Ok(text)
     }
 }
 

@@ -84,9 +84,10 @@ pub fn describe(scenario: &Scenario) -> Vec<String> {
 fn role_name(scenario: &Scenario, role: RoleIndex) -> String {
     let workload = &scenario.workload;
     let base = workload.base(role);
-    let name = match base == workload.roles {
-        true => "the role of everyone".to_string(),
-        false => format!("\"r{base}\""),
+    let name = if base == workload.roles {
+        "the role of everyone".to_string()
+    } else {
+        format!("\"r{base}\"")
     };
     match role.checked_sub(workload.roles + 1) {
         None => name,
@@ -144,12 +145,13 @@ fn asked(scenario: &Scenario, operation: &Operation) -> String {
 }
 
 fn registered(node: Slot, Subscription { name, conditions }: &Subscription) -> String {
-    match conditions.is_empty() {
-        true => format!("n{node} registers {name:?}"),
-        false => format!(
+    if conditions.is_empty() {
+        format!("n{node} registers {name:?}")
+    } else {
+        format!(
             "n{node} registers {name:?} where {}",
             conditions.join(" and ")
-        ),
+        )
     }
 }
 

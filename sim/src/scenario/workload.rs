@@ -211,9 +211,10 @@ impl Workload {
     #[must_use]
     pub fn role_count(&self) -> u8 {
         let with_everyone = self.roles.saturating_add(1);
-        match self.sites.is_empty() {
-            true => with_everyone,
-            false => with_everyone.saturating_mul(1 + SITES),
+        if self.sites.is_empty() {
+            with_everyone
+        } else {
+            with_everyone.saturating_mul(1 + SITES)
         }
     }
 

@@ -131,9 +131,10 @@ impl World<'_> {
                     None => Target::Any(role, pick),
                     Some(site) => Target::Near {
                         // A role that is already scoped keeps its scope.
-                        first: match role.is_narrowed() {
-                            true => role.clone(),
-                            false => scoped(&role, site),
+                        first: if role.is_narrowed() {
+                            role.clone()
+                        } else {
+                            scoped(&role, site)
                         },
                         role,
                         pick,

@@ -21,9 +21,10 @@ impl World<'_> {
         output: Output,
     ) -> Result<(), Violation> {
         self.note_output(now, process, &output);
-        let output = match self.scenario.workload.has_patterns() {
-            true => self.shared_output(now, process, output)?,
-            false => Some(output),
+        let output = if self.scenario.workload.has_patterns() {
+            self.shared_output(now, process, output)?
+        } else {
+            Some(output)
         };
         let Some(output) = output else {
             return Ok(());

@@ -318,9 +318,10 @@ impl World<'_> {
 
     /// The headers that go with a payload in this run.
     pub(super) fn headers_of(&self, payload: &[u8]) -> Headers {
-        match self.scenario.workload.has_patterns() {
-            true => headers_of(payload),
-            false => Headers::new(),
+        if self.scenario.workload.has_patterns() {
+            headers_of(payload)
+        } else {
+            Headers::new()
         }
     }
 

@@ -73,9 +73,10 @@ impl World<'_> {
         let hop = self.hearing.map_or(0, |end| {
             let from = self.network.end(end.other()).party;
             let before = hops.get(&(origin.node, flow, from.process));
-            match from.node == origin.node {
-                true => 1,
-                false => before.map_or(2, |before| before + 1),
+            if from.node == origin.node {
+                1
+            } else {
+                before.map_or(2, |before| before + 1)
             }
         });
         hops.insert((origin.node, flow, process), hop);

@@ -139,13 +139,13 @@ impl Process {
         let role = self.app.senders[&flow].role.clone();
         let all = self.destinations(&role);
         let evicted = &self.app.senders[&flow].evicted;
-        match evicted.is_empty() {
-            true => all,
-            false => all
-                .iter()
+        if evicted.is_empty() {
+            all
+        } else {
+            all.iter()
                 .filter(|holder| !evicted.contains(holder))
                 .copied()
-                .collect(),
+                .collect()
         }
     }
 
@@ -180,9 +180,10 @@ impl Process {
         let holders: Arc<[Holder]> = nodes
             .iter()
             .filter_map(|&node| {
-                let record = match node == own.identity.id {
-                    true => own,
-                    false => &self.engine.other(node)?.record,
+                let record = if node == own.identity.id {
+                    own
+                } else {
+                    &self.engine.other(node)?.record
                 };
                 let (epoch, registration) = (record.identity.epoch, record.registration(role)?);
                 Some(Holder {
@@ -204,9 +205,10 @@ impl Process {
     /// The reference model's inboxes for roles without a scope.
     pub(crate) fn seats(&self) -> Vec<(InboxId, RoleName)> {
         let (seats, inboxes) = (&self.shared.seats, self.app.inboxes.iter());
-        match seats.is_empty() {
-            true => Vec::from_iter(inboxes.map(|(&id, inbox)| (id, inbox.role.clone()))),
-            false => Vec::from_iter(seats.iter().map(|(role, seat)| (seat.id, role.clone()))),
+        if seats.is_empty() {
+            Vec::from_iter(inboxes.map(|(&id, inbox)| (id, inbox.role.clone())))
+        } else {
+            Vec::from_iter(seats.iter().map(|(role, seat)| (seat.id, role.clone())))
         }
     }
 

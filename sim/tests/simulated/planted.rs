@@ -32,9 +32,10 @@ pub(crate) fn assert_found<Bug: Copy>(
             None => missed.push(format!("{name}: stored {kept:?}, limit {seeds_max}")),
         }
     }
-    let advice = match updates {
-        true => "no seed below the limit shows these bugs",
-        false => "to search again: UPDATE_GOLDENS=1 cargo test -p rolecast-sim planted",
+    let advice = if updates {
+        "no seed below the limit shows these bugs"
+    } else {
+        "to search again: UPDATE_GOLDENS=1 cargo test -p rolecast-sim planted"
     };
     assert!(missed.is_empty(), "not found: {missed:#?}\n{advice}");
 }

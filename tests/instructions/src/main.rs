@@ -75,9 +75,10 @@ fn compare() -> Result<(), String> {
     println!(
         "choosing the holders among 1,000 patterns costs {ratio:.3} times as much as among none"
     );
-    match ratio > 1.0 + TOLERANCE {
-        true => Err("patterns slow the senders down".to_owned()),
-        false => Ok(()),
+    if ratio > 1.0 + TOLERANCE {
+        Err("patterns slow the senders down".to_owned())
+    } else {
+        Ok(())
     }
 }
 
@@ -126,9 +127,10 @@ fn judge(rows: &[Row]) -> Result<(), String> {
             kept.fault(*count).unwrap_or("ok")
         );
     }
-    match rows.iter().any(|row| row.kept.fault(row.count).is_some()) {
-        true => Err(format!("the counts do not agree with {}", path().display())),
-        false => Ok(()),
+    if rows.iter().any(|row| row.kept.fault(row.count).is_some()) {
+        Err(format!("the counts do not agree with {}", path().display()))
+    } else {
+        Ok(())
     }
 }
 

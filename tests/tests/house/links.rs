@@ -62,9 +62,10 @@ fn check(document: &Path, text: &str, target: &str) -> Result<(), String> {
         "" => anchors(text),
         _ => anchors(&read(&path)),
     };
-    match anchors.iter().any(|known| known == anchor) {
-        true => Ok(()),
-        false => Err(format!("is no heading; there are {anchors:?}")),
+    if anchors.iter().any(|known| known == anchor) {
+        Ok(())
+    } else {
+        Err(format!("is no heading; there are {anchors:?}"))
     }
 }
 

@@ -104,7 +104,9 @@ fn a_leader_that_resumes_hands_out_nothing_that_its_successor_has_finished() {
     leader.signal(Signal::SIGCONT);
     await_more(1_000);
     let mut attempts = BTreeMap::new();
-    for (position, attempt) in positions(&delivered, "message", |it| it["attempt"].to_string()) {
+    for (position, attempt) in
+        positions(&delivered, "message", |event| event["attempt"].to_string())
+    {
         let before = attempts.insert(position, attempt.clone());
         assert!(
             before < Some(attempt),

@@ -183,11 +183,10 @@ impl Drop for Cable {
 fn ip(arguments: &[&str]) -> Result<String, String> {
     let output = Command::new("ip").args(arguments).output();
     let output = output.map_err(|error| format!("ip: {error}"))?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => {
-            let complaint = String::from_utf8_lossy(&output.stderr);
-            Err(format!("ip {}: {}", arguments.join(" "), complaint.trim()))
-        }
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        let complaint = String::from_utf8_lossy(&output.stderr);
+        Err(format!("ip {}: {}", arguments.join(" "), complaint.trim()))
     }
 }

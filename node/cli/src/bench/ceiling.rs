@@ -274,9 +274,10 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// The settings of Rolecast's transport for a peer like this end.
 fn transport(addr: IpAddr) -> TransportConfig {
-    let initial_mtu = match addr.is_loopback() {
-        true => PACKET_BYTES,
-        false => PACKET_BYTES_SAFE,
+    let initial_mtu = if addr.is_loopback() {
+        PACKET_BYTES
+    } else {
+        PACKET_BYTES_SAFE
     };
     let mut mtu_discovery = MtuDiscoveryConfig::default();
     mtu_discovery.upper_bound(PACKET_BYTES);

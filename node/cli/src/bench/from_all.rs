@@ -103,11 +103,12 @@ impl FromAll {
 
     fn check_position(&mut self, position: u64) -> Result<(), Failure> {
         let wanted = self.next_position.replace(position + 1);
-        match wanted.is_none_or(|wanted| wanted == position) {
-            true => Ok(()),
-            false => Err(Failure::failed(format!(
+        if wanted.is_none_or(|wanted| wanted == position) {
+            Ok(())
+        } else {
+            Err(Failure::failed(format!(
                 "a promise was broken: a message is at position {position}, and the one before it was not at that before"
-            ))),
+            )))
         }
     }
 

@@ -44,9 +44,10 @@ impl Caller for Queue {
     async fn call(&mut self, payload: Bytes) -> Result<(), Failure> {
         let done = self.submit(payload.clone()).await;
         let done = done.map_err(|error| Failure::failed(error.to_string()))?;
-        match done.payload == payload {
-            true => Ok(()),
-            false => Err(Failure::failed("a result came to another job")),
+        if done.payload == payload {
+            Ok(())
+        } else {
+            Err(Failure::failed("a result came to another job"))
         }
     }
 }

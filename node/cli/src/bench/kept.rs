@@ -92,9 +92,10 @@ pub(crate) async fn run(args: &KeptArgs, output: &Output) -> Result<(), Failure>
         keeper.end().await;
     }
     let figures = figures?;
-    match output.is_json() {
-        true => output.object(&figures)?,
-        false => output.text(&table(&figures, &parent))?,
+    if output.is_json() {
+        output.object(&figures)?;
+    } else {
+        output.text(&table(&figures, &parent))?;
     }
     check_lost(figures.lost)
 }

@@ -255,12 +255,13 @@ pub(crate) async fn settle(last: Option<&Receipt>) -> Result<(), Failure> {
     };
     let outcome = receipt.acked().await;
     let outcome = outcome.map_err(|error| Failure::failed(error.to_string()))?;
-    match outcome.is_complete() {
-        true => Ok(()),
-        false => Err(Failure::failed(format!(
+    if outcome.is_complete() {
+        Ok(())
+    } else {
+        Err(Failure::failed(format!(
             "{} receivers went away in the middle of the measurement",
             outcome.lost.len()
-        ))),
+        )))
     }
 }
 
@@ -270,9 +271,10 @@ impl Caller for Channel {
             .request(payload.clone())
             .await
             .map_err(|error| Failure::failed(error.to_string()))?;
-        match reply.payload == payload {
-            true => Ok(()),
-            false => Err(Failure::failed("a reply came to another request")),
+        if reply.payload == payload {
+            Ok(())
+        } else {
+            Err(Failure::failed("a reply came to another request"))
         }
     }
 }

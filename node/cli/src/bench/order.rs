@@ -122,9 +122,10 @@ pub(crate) async fn run(args: OrderArgs, output: &Output) -> Result<(), Failure>
     }
     drop(progress);
     let measured = Ordered::new(args, &ordered, &plain);
-    match output.is_json() {
-        true => output.object(&measured)?,
-        false => output.text(&table(&measured))?,
+    if output.is_json() {
+        output.object(&measured)?;
+    } else {
+        output.text(&table(&measured))?;
     }
     check_lost(measured.lost)
 }

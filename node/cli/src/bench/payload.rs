@@ -76,11 +76,12 @@ impl Sequence {
     /// Takes in the next payload.
     #[inline]
     pub(crate) fn take(&mut self, payload: &[u8]) -> Result<(), Stray> {
-        let numbered = match self.stamped {
-            true => payload
+        let numbered = if self.stamped {
+            payload
                 .get(STAMP_BYTES..)
-                .ok_or(Stray::Size(payload.len()))?,
-            false => payload,
+                .ok_or(Stray::Size(payload.len()))?
+        } else {
+            payload
         };
         let skipped = match numbered.first_chunk() {
             Some(number) => u64::from_le_bytes(*number).wrapping_sub(self.next),

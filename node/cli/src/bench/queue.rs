@@ -119,9 +119,10 @@ pub(crate) async fn run(args: QueueArgs, output: &Output) -> Result<(), Failure>
     }
     drop(progress);
     let queued = Queued::new(args, &jobs, &requests);
-    match output.is_json() {
-        true => output.object(&queued)?,
-        false => output.text(&table(&queued))?,
+    if output.is_json() {
+        output.object(&queued)?;
+    } else {
+        output.text(&table(&queued))?;
     }
     check_lost(queued.lost)
 }

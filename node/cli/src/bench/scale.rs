@@ -57,9 +57,10 @@ pub(crate) async fn run(grid: Grid<'_>, output: &Output) -> Result<(), Failure> 
                 apart: None,
             };
             let measured = measure::measure(plan(System::Rolecast), &progress).await?;
-            let bare = match grid.against {
-                true => Some(measure::measure(plan(System::Ceiling), &progress).await?),
-                false => None,
+            let bare = if grid.against {
+                Some(measure::measure(plan(System::Ceiling), &progress).await?)
+            } else {
+                None
             };
             if output.is_json() {
                 output.object(&measured)?;
@@ -70,11 +71,12 @@ pub(crate) async fn run(grid: Grid<'_>, output: &Output) -> Result<(), Failure> 
     }
     drop(progress);
     let growths = growths(&rows);
-    match output.is_json() {
-        true => growths
+    if output.is_json() {
+        growths
             .iter()
-            .try_for_each(|growth| output.object(growth))?,
-        false => output.text(&table(&rows, &growths))?,
+            .try_for_each(|growth| output.object(growth))?;
+    } else {
+        output.text(&table(&rows, &growths))?;
     }
     check_lost(rows.iter().map(|row| row.measured.lost).sum())
 }

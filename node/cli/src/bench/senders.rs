@@ -45,18 +45,17 @@ pub(crate) async fn send(
     plan: &Plan,
     desk: &mut Desk,
 ) -> Result<(), Failure> {
-    match crowd.is_ordered {
-        true => {
-            let channel = channel.total_order();
-            run(
-                &mut OrderedSink::new(&channel, plan.size),
-                crowd,
-                plan,
-                desk,
-            )
-            .await
-        }
-        false => run(&mut MeshSink::new(channel), crowd, plan, desk).await,
+    if crowd.is_ordered {
+        let channel = channel.total_order();
+        run(
+            &mut OrderedSink::new(&channel, plan.size),
+            crowd,
+            plan,
+            desk,
+        )
+        .await
+    } else {
+        run(&mut MeshSink::new(channel), crowd, plan, desk).await
     }
 }
 

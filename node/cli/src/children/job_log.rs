@@ -145,13 +145,14 @@ fn write_entries(queue: &mpsc::Receiver<Entry>, counts: &Counts, is_json: bool) 
         let mut text = String::new();
         // Writing to a string cannot fail.
         for line in lines.split(is_line_end).filter(|line| !line.is_empty()) {
-            let _ = match is_json {
-                true => writeln!(
+            let _ = if is_json {
+                writeln!(
                     text,
                     r#"{{"event":"stderr","job":{job},"line":{}}}"#,
                     json!(String::from_utf8_lossy(line))
-                ),
-                false => writeln!(text, "job {job}: {}", human::payload(line)),
+                )
+            } else {
+                writeln!(text, "job {job}: {}", human::payload(line))
             };
         }
         // Who closed the standard error does not want to know.

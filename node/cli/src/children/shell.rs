@@ -112,9 +112,10 @@ impl Filter<'_> {
             let feeding = async { (feed.feed(&mut input).await, input) };
             supervise(&mut command, feeding, reading, cancelled).await?
         };
-        match status.success() {
-            true => Ok(output.into()),
-            false => Err(FilterError::Failed(status)),
+        if status.success() {
+            Ok(output.into())
+        } else {
+            Err(FilterError::Failed(status))
         }
     }
 }
@@ -181,11 +182,10 @@ async fn supervise(
         // How it has ended is known.
         let _ = command.wait().await;
     }
-    match is_read {
-        true => outcome,
-        false => {
-            let rest = timeout(OUTPUT_WITHIN, reading).await.unwrap_or(Ok(()));
-            outcome.and_then(|status| rest.map(|()| status))
-        }
+    if is_read {
+        outcome
+    } else {
+        let rest = timeout(OUTPUT_WITHIN, reading).await.unwrap_or(Ok(()));
+        outcome.and_then(|status| rest.map(|()| status))
     }
 }

@@ -322,12 +322,11 @@ impl Banner {
 /// The command that starts another node of the mesh of the node at this address.
 fn join_command(addr: SocketAddr, trust: &Trust) -> String {
     // The usual port may be taken on the same machine, and by this very node.
-    let listen = match addr.ip().is_loopback() {
-        true => {
-            let any_port = SocketAddr::new(addr.ip(), 0).to_string();
-            format!(" --listen {}", shell_word(&any_port))
-        }
-        false => String::new(),
+    let listen = if addr.ip().is_loopback() {
+        let any_port = SocketAddr::new(addr.ip(), 0).to_string();
+        format!(" --listen {}", shell_word(&any_port))
+    } else {
+        String::new()
     };
     let seed = shell_word(&addr.to_string());
     let trust = trust.flags_of_others();

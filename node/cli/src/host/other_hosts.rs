@@ -171,9 +171,10 @@ impl Host {
 }
 
 fn name_of(member: &MemberInfo) -> String {
-    match member.host.is_empty() {
-        true => member.id.to_string(),
-        false => member.host.clone(),
+    if member.host.is_empty() {
+        member.id.to_string()
+    } else {
+        member.host.clone()
     }
 }
 

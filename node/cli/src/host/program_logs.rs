@@ -53,9 +53,10 @@ pub(crate) fn run(args: &LogsArgs, output: &Output) -> Result<(), Failure> {
         let (has_several, mut is_first) = (logs.len() > 1, true);
         loop {
             for (log, instance) in logs.iter_mut().zip(1..) {
-                let lines = match is_first {
-                    true => log.last_lines(args.lines, args.follow),
-                    false => log.further_lines(),
+                let lines = if is_first {
+                    log.last_lines(args.lines, args.follow)
+                } else {
+                    log.further_lines()
                 };
                 let lines = lines.map_err(|error| {
                     Failure::failed(format!(
@@ -151,9 +152,10 @@ fn show(
         } else {
             line.clone()
         };
-        match has_several {
-            true => format!("{DIM}{instance} |{DIM:#} {line}\n"),
-            false => line + "\n",
+        if has_several {
+            format!("{DIM}{instance} |{DIM:#} {line}\n")
+        } else {
+            line + "\n"
         }
     });
     output.text(&shown.collect::<String>())

@@ -236,15 +236,16 @@ pub(crate) fn until_interrupted<T>(
 
 fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> Result<(), Failure> {
     let HostOptions { local, others } = daemon;
-    let show_change = |listed: &Listed| match listed.1.is_empty() {
-        true => {
+    let show_change = |listed: &Listed| {
+        if listed.1.is_empty() {
             output.note("no program has changed");
             if *request == Request::Reload {
                 output.note("to apply keys other than programs, `attach-users` and `operators`, restart the daemon");
             }
             Ok(())
+        } else {
+            show(listed, output)
         }
-        false => show(listed, output),
     };
     if !others.is_any() {
         let interrupted = "interrupted: the daemon goes on with the change, and `rolecast programs` shows how it ends";
@@ -280,11 +281,12 @@ async fn with_program(hosts: Vec<Host>, name: &str) -> Result<Vec<Host>, Failure
             found.push(host);
         }
     }
-    match found.is_empty() {
-        true => Err(Failure::failed(format!(
+    if found.is_empty() {
+        Err(Failure::failed(format!(
             "no daemon of that site has a program {name}"
-        ))),
-        false => Ok(found),
+        )))
+    } else {
+        Ok(found)
     }
 }
 

@@ -341,9 +341,10 @@ fn show(
         }
         Ok(result) => {
             if !args.no_wait {
-                match output.is_terminal() {
-                    true => output.line(human::payload(&result.payload))?,
-                    false => output.bytes(&result.payload)?,
+                if output.is_terminal() {
+                    output.line(human::payload(&result.payload))?;
+                } else {
+                    output.bytes(&result.payload)?;
                 }
             }
             let end = if args.no_wait { "taken by" } else { "done by" };

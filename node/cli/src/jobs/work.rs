@@ -95,13 +95,14 @@ pub(crate) fn run(args: WorkArgs, output: &Output) -> Result<(), Failure> {
     }
     let filter = headers::parse_filter(&args.conditions)?;
     headers::warn_of_doubtful(&filter, output);
-    let (role, part) = match args.consumer.kept {
+    let (role, part) = if args.consumer.kept {
         // A consumer is of no use without a mesh that has keepers.
-        true => (
+        (
             Some(one_role(&args.queue).map_err(Failure::usage)?),
             Part::Visitor("work"),
-        ),
-        false => (None, Part::Companion("work")),
+        )
+    } else {
+        (None, Part::Companion("work"))
     };
     let args = Arc::new(args);
     let settings = args.node.settings(part, output)?;
@@ -352,9 +353,10 @@ impl Feed for JobInput<'_> {
                 let _ = input.0.write_all(&chunk).await;
             }
         }
-        match parts.is_complete() {
-            true => Ok(()),
-            false => Err("its clients have gone, or send their parts again".to_owned()),
+        if parts.is_complete() {
+            Ok(())
+        } else {
+            Err("its clients have gone, or send their parts again".to_owned())
         }
     }
 }

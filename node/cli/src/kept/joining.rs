@@ -58,10 +58,12 @@ pub(crate) async fn find_keepers(
         others = view.settle(Instant::now() + wait, has_keeper) => others,
         refusal = refusal(node, seeds.len()) => return Err(refusal),
     };
-    match has_keeper(&others) {
-        true => Ok(()),
-        false if others.is_empty() => Err(view.no_mesh(seeds, wait)),
-        false => Err(failure(KeptError::NoKeepers)),
+    if has_keeper(&others) {
+        Ok(())
+    } else if others.is_empty() {
+        Err(view.no_mesh(seeds, wait))
+    } else {
+        Err(failure(KeptError::NoKeepers))
     }
 }
 
@@ -75,11 +77,10 @@ pub(super) fn failure(error: KeptError) -> Failure {
 
 /// Says whether a message is stored, why not, and what to do.
 pub(super) fn storing_problem(error: &KeptError) -> String {
-    match error.may_be_stored() {
-        true => {
-            format!("{error}; with the same --id, a message can be sent again and is stored once")
-        }
-        false => format!("not stored: {error}"),
+    if error.may_be_stored() {
+        format!("{error}; with the same --id, a message can be sent again and is stored once")
+    } else {
+        format!("not stored: {error}")
     }
 }
 

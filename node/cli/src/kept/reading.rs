@@ -108,9 +108,10 @@ impl<'a> Line<'a> {
         let named = [("id", id), ("key", self.key)].into_iter();
         let named = named.filter_map(|(name, text)| Some(format!("{name} {}", human::text(text?))));
         let remarks = Vec::from_iter(named.chain((!remark.is_empty()).then(|| remark.to_owned())));
-        let remarks = match remarks.is_empty() {
-            true => String::new(),
-            false => format!("{DIM}({}){DIM:#} ", remarks.join(", ")),
+        let remarks = if remarks.is_empty() {
+            String::new()
+        } else {
+            format!("{DIM}({}){DIM:#} ", remarks.join(", "))
         };
         output.line(format_args!(
             "{DIM}{place:<6}{DIM:#}  {NAME}{}{NAME:#}  {remarks}{}{}",
@@ -121,20 +122,22 @@ impl<'a> Line<'a> {
     }
 
     pub(super) fn print_raw(&self, output: &Output) -> Result<(), Failure> {
-        match output.is_terminal() {
-            true => output.line(human::payload(self.payload)),
-            false => output.bytes(&[self.payload, b"\n"].concat()),
+        if output.is_terminal() {
+            output.line(human::payload(self.payload))
+        } else {
+            output.bytes(&[self.payload, b"\n"].concat())
         }
     }
 }
 
 impl ReadArgs {
     pub(super) fn check(&self, output: &Output) -> Result<(), Failure> {
-        match self.raw && output.is_json() {
-            true => Err(Failure::usage(
+        if self.raw && output.is_json() {
+            Err(Failure::usage(
                 "--raw prints what is sent as it is, and --json as objects: leave out one of them",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }
@@ -153,9 +156,10 @@ pub(super) async fn read(node: &Node, args: &ReadArgs, output: &Output) -> Resul
             break;
         };
         let line = Line::of(&message, role);
-        match args.raw {
-            true => line.print_raw(output)?,
-            false => line.print(times_of("message", &message), &age_of(&message), output)?,
+        if args.raw {
+            line.print_raw(output)?;
+        } else {
+            line.print(times_of("message", &message), &age_of(&message), output)?;
         }
     }
     Ok(())
@@ -176,9 +180,10 @@ pub(super) async fn last(
     if output.is_json() {
         return Line::of(&message, role).print(times_of("message", &message), "", output);
     }
-    match output.is_terminal() {
-        true => output.line(human::payload(&message.payload)),
-        false => output.bytes(&message.payload),
+    if output.is_terminal() {
+        output.line(human::payload(&message.payload))
+    } else {
+        output.bytes(&message.payload)
     }
 }
 
@@ -231,14 +236,13 @@ async fn again(node: &Node, args: &DeadArgs, output: &Output) -> Result<(), Fail
         again = again.position(position);
     }
     let count = again.await.map_err(failure)?;
-    match output.is_json() {
-        true => {
-            output.object(&json!({ "event": "retried", "role": role.as_str(), "messages": count }))
-        }
-        false => output.line(format_args!(
+    if output.is_json() {
+        output.object(&json!({ "event": "retried", "role": role.as_str(), "messages": count }))
+    } else {
+        output.line(format_args!(
             "{} of {role} will be delivered again",
             messages(count)
-        )),
+        ))
     }
 }
 

@@ -46,12 +46,13 @@ pub(super) async fn run(node: &Node, args: &RecoverArgs, output: &Output) -> Res
 }
 
 fn show(recovery: &StoreRecovery, is_plan: bool, output: &Output) -> Result<(), Failure> {
-    let (event, verb) = match is_plan {
-        true => (
+    let (event, verb) = if is_plan {
+        (
             "recovery-plan",
             "nothing was changed; recovering would keep",
-        ),
-        false => ("recovered", "the store goes on with"),
+        )
+    } else {
+        ("recovered", "the store goes on with")
     };
     let sentence = format!("{verb} {}", consequences(recovery));
     if !output.is_json() {

@@ -89,11 +89,12 @@ struct Stored {
 
 impl KeepOptions {
     pub(crate) fn check(&self) -> Result<(), Failure> {
-        match self.delay.is_some() && self.delay >= self.keep {
-            true => Err(Failure::usage(
+        if self.delay.is_some() && self.delay >= self.keep {
+            Err(Failure::usage(
                 "it would expire before it is due: --keep has to be longer than --delay",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }
@@ -207,9 +208,10 @@ impl KeptSend {
             success: "stored",
         };
         let result = pipeline::send_all(&mut lines, IN_FLIGHT_MAX, wording, send, each).await;
-        let unknown = match lines.are_interrupted() || lines.interrupt().is_asked() {
-            true => begun.get() - stored.messages,
-            false => unknown.get(),
+        let unknown = if lines.are_interrupted() || lines.interrupt().is_asked() {
+            begun.get() - stored.messages
+        } else {
+            unknown.get()
         };
         unless_closed(self.report(&stored, unknown, began.elapsed(), output))?;
         match result {
@@ -300,11 +302,12 @@ impl KeptSend {
                 "the message at @{position} of {role} was stored, but {why}"
             )));
         }
-        match output.is_json() {
-            true => output.object(
+        if output.is_json() {
+            output.object(
                 &json!({ "event": "taken", "role": role.as_str(), "messages": receipts.len() }),
-            ),
-            false => output.line(format_args!("{GOOD}taken by every consumer{GOOD:#}")),
+            )
+        } else {
+            output.line(format_args!("{GOOD}taken by every consumer{GOOD:#}"))
         }
     }
 }
@@ -322,20 +325,22 @@ fn read_file(path: &Path) -> Result<Bytes, Failure> {
     File::open(path)
         .and_then(|file| file.take(KEPT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| Failure::usage(format!("{shown} cannot be read: {error}")))?;
-    match bytes.len() > KEPT_BYTES_MAX {
-        true => Err(Failure::usage(format!(
+    if bytes.len() > KEPT_BYTES_MAX {
+        Err(Failure::usage(format!(
             "not stored: a kept message has at most 1 MiB, and {shown} is longer; put the file elsewhere and send its name"
-        ))),
-        false => Ok(bytes.into()),
+        )))
+    } else {
+        Ok(bytes.into())
     }
 }
 
 fn parse_name(text: &str) -> Result<String, String> {
-    match (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control) {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "an id or a key has 1 to {NAME_BYTES_MAX} bytes, and no control characters"
-        )),
+        ))
     }
 }
 

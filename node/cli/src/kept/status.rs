@@ -152,9 +152,10 @@ fn show_keepers(keepers: &[KeeperInfo], output: &Output) -> Result<(), Failure> 
             keeper.map_or_else(|| Cell::styled(ABSENT, BAD), state_of),
         ]);
     }
-    match output.is_json() {
-        true => Ok(()),
-        false => output.text(&table.render()),
+    if output.is_json() {
+        Ok(())
+    } else {
+        output.text(&table.render())
     }
 }
 

@@ -81,12 +81,13 @@ pub(crate) async fn submit(
         output.note("a job with this id was stored before, so no second job was added");
     }
     if !waits {
-        return match output.is_json() {
-            true => output.object(&json!({
+        return if output.is_json() {
+            output.object(&json!({
                 "event": "ticket", "queue": queue_of(&ticket), "ticket": ticket.id(), "duplicate": ticket.is_duplicate(),
                 "evicted_id": ticket.has_evicted_id(),
-            })),
-            false => output.line(ticket.id()),
+            }))
+        } else {
+            output.line(ticket.id())
         };
     }
     let told = async {
@@ -130,9 +131,10 @@ fn show(
             return output.object(&object);
         }
         Ok(Some(result)) => {
-            match output.is_terminal() {
-                true => output.line(human::payload(&result.payload))?,
-                false => output.bytes(&result.payload)?,
+            if output.is_terminal() {
+                output.line(human::payload(&result.payload))?;
+            } else {
+                output.bytes(&result.payload)?;
             }
             output.note(format_args!(
                 "{DIM}done by{DIM:#} {NAME}{}{NAME:#}",

@@ -115,13 +115,14 @@ fn issue(args: NewArgs, output: &Output) -> Result<(), Failure> {
     let credential = Credential::issue(&secret, &args.name, rights, args.valid_for);
     let credential = credential.map_err(|error| Failure::usage(error.to_string()))?;
     let Some(path) = args.out else {
-        return match output.is_json() {
-            true => show(
+        return if output.is_json() {
+            show(
                 &credential,
                 Some(("credential", credential.to_string())),
                 output,
-            ),
-            false => output.line(&credential),
+            )
+        } else {
+            output.line(&credential)
         };
     };
     let shown = path.display();
@@ -186,24 +187,29 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
         async |node, _| {
             let members = find_mesh(&mut View::of(node), &seeds, mesh.wait).await?;
             if let Some(secret) =
-                secret.filter(|id| !members.iter().any(|it| it.secrets.contains(id)))
+                secret.filter(|id| !members.iter().any(|member| member.secrets.contains(id)))
             {
                 return Err(Failure::failed(format!(
                     "no node here says that it trusts the credential's secret {secret}: it is of another mesh or of a retired secret, and nothing was revoked"
                 )));
             }
-            let mut in_use = members.iter().filter_map(|it| it.credential.as_ref());
-            if secret.is_none() && !in_use.any(|it| it.id == revocation.id) {
+            let mut in_use = members
+                .iter()
+                .filter_map(|member| member.credential.as_ref());
+            if secret.is_none() && !in_use.any(|credential| credential.id == revocation.id) {
                 output.warn("no process uses a credential with this id at the moment: check the id for typing errors");
             }
             let full = members
                 .iter()
-                .filter(|it| it.daemon.is_none() && !it.secrets.is_empty());
+                .filter(|member| member.daemon.is_none() && !member.secrets.is_empty());
             let revoked = node.revoke(revocation.clone()).await;
             let unconfirmed = revoked
                 .map_err(|error| Failure::failed(error.to_string()))?
                 .unconfirmed;
-            let has_confirmed = full.filter(|it| !unconfirmed.contains(&it.id)).count() > 0;
+            let has_confirmed = full
+                .filter(|member| !unconfirmed.contains(&member.id))
+                .count()
+                > 0;
             if !has_confirmed {
                 return Err(Failure::failed(
                     "no node has confirmed the revocation: try again; nodes with certificates or of release 49012fe know no credentials",
@@ -217,9 +223,10 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
             }
             let mut object = describe::revocation(&revocation);
             object["unconfirmed"] = unconfirmed.iter().map(|node| node.to_hex()).collect();
-            match output.is_json() {
-                true => output.object(&object),
-                false => output.line(format_args!("the credential {} is revoked", revocation.id)),
+            if output.is_json() {
+                output.object(&object)
+            } else {
+                output.line(format_args!("the credential {} is revoked", revocation.id))
             }
         },
     )
@@ -239,7 +246,7 @@ fn list(mesh: &MeshOptions, output: &Output) -> Result<(), Failure> {
             if output.is_json() {
                 return revoked
                     .iter()
-                    .try_for_each(|it| output.object(&describe::revocation(it)));
+                    .try_for_each(|revocation| output.object(&describe::revocation(revocation)));
             }
             if revoked.is_empty() {
                 return output.line("no credential is revoked");

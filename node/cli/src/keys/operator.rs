@@ -59,11 +59,12 @@ pub(crate) fn run(args: OperatorArgs, output: &Output) -> Result<(), Failure> {
         }
     };
     let public = key.operator().to_string();
-    match output.is_json() {
-        true => output.object(
+    if output.is_json() {
+        output.object(
             &json!({ "event": "operator", "public_key": public, "file": path.to_string_lossy() }),
-        ),
-        false => output.line(public),
+        )
+    } else {
+        output.line(public)
     }
 }
 

@@ -57,7 +57,7 @@ pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
         SecretCommand::Retire(args) => (args, retire),
         SecretCommand::Show(args) => (args, |secrets| Ok((secrets, ""))),
     };
-    let named = || std::env::var_os(SECRET_FILE_VARIABLE).filter(|it| !it.is_empty());
+    let named = || std::env::var_os(SECRET_FILE_VARIABLE).filter(|path| !path.is_empty());
     let path = file.or_else(|| named().map(PathBuf::from));
     let path = path.ok_or_else(|| Failure::usage("name the secret file with --file"))?;
     let (before, shown) = (

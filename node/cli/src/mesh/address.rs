@@ -107,11 +107,12 @@ impl Address {
     /// Checks that one holder can be chosen: this command's own node is among everyone.
     pub(crate) fn check_one_of_several(&self) -> Result<(), Failure> {
         let anywhere = self.place.in_site.is_none() && self.place.on_host.is_none();
-        match self.is_everyone() && anywhere {
-            true => Err(Failure::usage(
+        if self.is_everyone() && anywhere {
+            Err(Failure::usage(
                 "* is every node, this command's own too: name a role or a place, or send to all of them",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -119,7 +120,7 @@ impl Address {
     pub(crate) fn check_right(&self, members: &[MemberInfo]) -> Result<(), Failure> {
         let own = members
             .iter()
-            .find(|it| it.link == rolecast::LinkState::Myself);
+            .find(|member| member.link == rolecast::LinkState::Myself);
         let name = if self.place.of_service {
             "*"
         } else {
@@ -143,9 +144,10 @@ impl Address {
 
     /// The channel to send over.
     pub(crate) fn channel(&self, node: &Node) -> Channel {
-        let mut channel = match self.place.of_service {
-            true => node.service(&self.name),
-            false => node.channel(&self.name),
+        let mut channel = if self.place.of_service {
+            node.service(&self.name)
+        } else {
+            node.channel(&self.name)
         };
         if let Some(site) = &self.place.in_site {
             channel = channel.in_site(site);

@@ -139,9 +139,10 @@ pub(crate) async fn find_mesh(
 ) -> Result<Vec<MemberInfo>, Failure> {
     let met = |members: &[MemberInfo]| !members.is_empty();
     let members = view.settle(Instant::now() + patience, met).await;
-    match members.is_empty() {
-        true => Err(view.no_mesh(seeds, patience)),
-        false => Ok(members),
+    if members.is_empty() {
+        Err(view.no_mesh(seeds, patience))
+    } else {
+        Ok(members)
     }
 }
 
@@ -159,9 +160,10 @@ pub(crate) async fn find_holders(
     if members.is_empty() {
         return Err(view.no_mesh(seeds, patience));
     }
-    match holds(&members) {
-        true => Ok(members),
-        false => Err(address.no_match(&members)),
+    if holds(&members) {
+        Ok(members)
+    } else {
+        Err(address.no_match(&members))
     }
 }
 

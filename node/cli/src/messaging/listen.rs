@@ -70,9 +70,10 @@ pub(crate) struct ListenArgs {
 
 /// Holds the roles until Ctrl-C.
 pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
-    let roles = match args.own_service {
-        true => vec![RoleName::service()],
-        false => parse_roles(&args.roles)?,
+    let roles = if args.own_service {
+        vec![RoleName::service()]
+    } else {
+        parse_roles(&args.roles)?
     };
     check_args(&args, &roles, output)?;
     let filter = parse_filter(&args.conditions)?;
@@ -85,9 +86,10 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
     let mut settings = args.node.settings(Part::Companion("listen"), output)?;
     if args.raw {
         // The node refuses a payload by its length before it knows the headers, so also one that the filter leaves out.
-        settings.limit_payloads(match filter.is_empty() {
-            true => RAW_BYTES_MAX,
-            false => RAW_FILTERED_BYTES_MAX,
+        settings.limit_payloads(if filter.is_empty() {
+            RAW_BYTES_MAX
+        } else {
+            RAW_FILTERED_BYTES_MAX
         });
     }
     let has_pattern = roles.iter().any(RoleName::is_pattern);
@@ -265,9 +267,10 @@ pub(crate) async fn take_up(
         let inbox = node.broadcasts().await;
         return inbox.ok_or_else(|| Failure::failed("the node is closed"));
     }
-    let register = match *role == RoleName::service() {
-        true => node.register_service(),
-        false => node.register(role.as_str()),
+    let register = if *role == RoleName::service() {
+        node.register_service()
+    } else {
+        node.register(role.as_str())
     };
     register
         .replay(replay)
@@ -302,9 +305,10 @@ fn announce(
         1 => ("is", "it"),
         _ => ("are", "them"),
     };
-    let only = match filter.is_empty() {
-        true => String::new(),
-        false => format!(", only where {}", conditions(filter).join(" and ")),
+    let only = if filter.is_empty() {
+        String::new()
+    } else {
+        format!(", only where {}", conditions(filter).join(" and "))
     };
     output.line(format_args!(
         "{NAME}{}{NAME:#} {is} {held} by {NAME}{id}{NAME:#} at {addr}{only} {DIM}(Ctrl-C gives {it} up){DIM:#}",

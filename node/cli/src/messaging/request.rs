@@ -221,9 +221,10 @@ impl PendingRequest<'_> {
             return self.show_reply_object(node, reply, headers);
         }
         let took = self.start.elapsed();
-        match self.output.is_terminal() {
-            true => self.output.line(human::payload(reply))?,
-            false => self.output.bytes(reply)?,
+        if self.output.is_terminal() {
+            self.output.line(human::payload(reply))?;
+        } else {
+            self.output.bytes(reply)?;
         }
         self.output.note(format_args!(
             "{DIM}from{DIM:#} {NAME}{node}{NAME:#} {}{DIM}in {}{DIM:#}",
@@ -278,9 +279,10 @@ impl PendingRequest<'_> {
         }
         if answered < asked {
             // Who refused or went down did not need all the time.
-            let in_time = match self.start.elapsed() < self.timeout {
-                true => String::new(),
-                false => format!(" within {}", show_duration(self.timeout)),
+            let in_time = if self.start.elapsed() < self.timeout {
+                String::new()
+            } else {
+                format!(" within {}", show_duration(self.timeout))
             };
             return Err(Failure::failed(format!(
                 "{} of {} of {} did not answer{in_time}",

@@ -359,12 +359,11 @@ async fn send_file(
     // A pipe has no length, and neither has what the kernel makes up as it is read, as in /proc; a log may grow while it is sent.
     let length = metadata.len();
     let sending = async {
-        match metadata.is_file() && length > 0 {
-            true => {
-                let stream = channel.multicast_reader(file.take(length));
-                stream.length(length).headers(headers).await
-            }
-            false => channel.multicast_reader(file).headers(headers).await,
+        if metadata.is_file() && length > 0 {
+            let stream = channel.multicast_reader(file.take(length));
+            stream.length(length).headers(headers).await
+        } else {
+            channel.multicast_reader(file).headers(headers).await
         }
     };
     let sent = tokio::select! {
@@ -403,9 +402,10 @@ async fn multicast(
 
 /// An interrupted command did not do what it was asked for, however much was sent.
 fn end_of(messages: &Messages) -> Result<(), Failure> {
-    match messages.are_interrupted() {
-        true => Err(interrupted()),
-        false => Ok(()),
+    if messages.are_interrupted() {
+        Err(interrupted())
+    } else {
+        Ok(())
     }
 }
 

@@ -112,12 +112,13 @@ impl ArrivalLines {
             ..
         } = lagged;
         let superseded = reason == LagReason::Superseded;
-        let (style, what) = match superseded {
-            true => (
+        let (style, what) = if superseded {
+            (
                 DIM,
                 "kept only the last of each key for this node, which was slow",
-            ),
-            false => (BAD, "went on without this node, which was too slow"),
+            )
+        } else {
+            (BAD, "went on without this node, which was too slow")
         };
         self.write_start(unix_ms, "lagged", style, role);
         // Writing to a string cannot fail.

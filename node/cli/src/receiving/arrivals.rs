@@ -352,17 +352,19 @@ impl<'a> Arrivals<'a> {
             let payload = message.payload().clone();
             let bytes = payload.len();
             let placed = Placed::Payload(Ok(payload));
-            match has_position {
-                true => self.in_order.put_at_once(placed),
-                false => self.in_order.put(origin, placed, bytes),
+            if has_position {
+                self.in_order.put_at_once(placed);
+            } else {
+                self.in_order.put(origin, placed, bytes);
             }
             return Ok(());
         }
         let start = self.lines.text.len();
         self.lines.write_message(unix_ms, message)?;
-        match has_position {
-            true => self.place_in_order(start),
-            false => self.place(origin, start),
+        if has_position {
+            self.place_in_order(start);
+        } else {
+            self.place(origin, start);
         }
         Ok(())
     }

@@ -42,9 +42,10 @@ impl LeaseOption {
 
 fn parse_lease(text: &str) -> Result<Duration, String> {
     let lease = parse_duration(text)?;
-    match (Duration::from_secs(1)..=Duration::from_secs(60)).contains(&lease) {
-        true => Ok(lease),
-        false => Err(RegisterError::LeaseOutOfRange.to_string()),
+    if (Duration::from_secs(1)..=Duration::from_secs(60)).contains(&lease) {
+        Ok(lease)
+    } else {
+        Err(RegisterError::LeaseOutOfRange.to_string())
     }
 }
 

@@ -154,9 +154,10 @@ pub(crate) fn send_problem(role: &RoleName, error: &SendError) -> String {
         ),
         SendError::NotSent(NotSent::TooLarge { bytes, max }) => {
             // What may be replaced by a later message has to travel in one piece.
-            let instead = match *max < Limits::default().payload_bytes_max {
-                true => "send it without --keep-last",
-                false => "send it in parts",
+            let instead = if *max < Limits::default().payload_bytes_max {
+                "send it without --keep-last"
+            } else {
+                "send it in parts"
             };
             format!(
                 "not sent: the message has {} bytes, and {} is the most that one can have; {instead}",

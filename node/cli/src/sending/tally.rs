@@ -171,11 +171,10 @@ impl Tally {
             let unsent = human::count(self.unsent);
             format!("{BAD}{unsent} of them not sent{BAD:#}")
         } else if self.lost.is_empty() && self.too_large.is_empty() {
-            match self.superseded.is_empty() {
-                true => format!("{GOOD}acknowledged by all{GOOD:#}"),
-                false => {
-                    format!("{WARNING}acknowledged by all, or replaced by later ones{WARNING:#}")
-                }
+            if self.superseded.is_empty() {
+                format!("{GOOD}acknowledged by all{GOOD:#}")
+            } else {
+                format!("{WARNING}acknowledged by all, or replaced by later ones{WARNING:#}")
             }
         } else {
             format!("{BAD}acknowledged by {}{BAD:#}", self.acknowledged_min)
@@ -256,9 +255,10 @@ impl Tally {
                 by_name(&self.too_large)
             ));
         }
-        match problems.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::failed(problems.join("; "))),
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::failed(problems.join("; ")))
         }
     }
 }

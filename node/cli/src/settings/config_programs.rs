@@ -91,11 +91,12 @@ fn instances(key: &str, value: Value<'_>) -> Result<(u32, Option<u32>), String> 
         },
         _ => (number(key, value, wanted)?, None),
     };
-    match least > 0 && most.unwrap_or(least) <= INSTANCES_MAX {
-        true => Ok((least, most)),
-        false => Err(format!(
+    if least > 0 && most.unwrap_or(least) <= INSTANCES_MAX {
+        Ok((least, most))
+    } else {
+        Err(format!(
             "`instances` should be from 1 to {INSTANCES_MAX}; with `start = \"on-demand\"` none runs while the program is idle"
-        )),
+        ))
     }
 }
 
@@ -212,9 +213,10 @@ fn test_of(key: &str, value: Value<'_>) -> Result<Test, String> {
         "http" => http_test(typed::<String>(key, value, TEXT)?.trim()),
         "tcp" => {
             let address: String = typed(key, value, ADDRESS)?;
-            match has_port(&address) {
-                true => Ok(Test::Tcp(address)),
-                false => Err(format!("`tcp` should be {ADDRESS}")),
+            if has_port(&address) {
+                Ok(Test::Tcp(address))
+            } else {
+                Err(format!("`tcp` should be {ADDRESS}"))
             }
         }
         "command" => match command(key, value)? {
@@ -237,17 +239,19 @@ fn http_test(url: &str) -> Result<Test, String> {
     }
     let rest = url.strip_prefix("http://").unwrap_or(url);
     let (host, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let address = match has_port(host) {
-        true => host.to_owned(),
-        false => format!("{host}:80"),
+    let address = if has_port(host) {
+        host.to_owned()
+    } else {
+        format!("{host}:80")
     };
     let is_host = has_port(&address) && !host.contains('@') && !rest.contains("://");
-    match is_host && url.bytes().all(|byte| byte.is_ascii_graphic()) {
-        true => Ok(Test::Http {
+    if is_host && url.bytes().all(|byte| byte.is_ascii_graphic()) {
+        Ok(Test::Http {
             address,
             path: format!("/{}", path.strip_prefix('/').unwrap_or(path)),
-        }),
-        false => Err("`http` should be a URL without spaces or a user, such as \"http://127.0.0.1:8000/health\"".to_owned()),
+        })
+    } else {
+        Err("`http` should be a URL without spaces or a user, such as \"http://127.0.0.1:8000/health\"".to_owned())
     }
 }
 
@@ -285,11 +289,12 @@ fn duration(key: &str, value: Value<'_>) -> Result<Duration, String> {
 fn check_name(name: &str) -> Result<(), String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let begins_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match begins_well && name.len() <= NAME_BYTES_MAX && name.chars().all(is_allowed) {
-        true => Ok(()),
-        false => Err(format!(
+    if begins_well && name.len() <= NAME_BYTES_MAX && name.chars().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(format!(
             "the program's name {name:?} should begin with a letter or digit, and have up to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"
-        )),
+        ))
     }
 }
 

@@ -39,9 +39,10 @@ pub(crate) struct HttpOptions {
 impl HttpOptions {
     /// The flags over the file.
     pub(crate) fn or(self, file: HttpOptions) -> Self {
-        let certificates = match self.cert.is_some() || self.key.is_some() {
-            true => (self.cert, self.key),
-            false => (file.cert, file.key),
+        let certificates = if self.cert.is_some() || self.key.is_some() {
+            (self.cert, self.key)
+        } else {
+            (file.cert, file.key)
         };
         HttpOptions {
             address: self.address.or(file.address),
@@ -58,11 +59,12 @@ impl HttpOptions {
     pub(crate) fn settings(self, expects_others: bool) -> Result<Option<Settings>, Failure> {
         let Some(address) = self.address else {
             let file = self.token_file.or(self.tokens).or(self.cert).or(self.key);
-            return match file.is_some() || self.public_url.is_some() {
-                true => Err(Failure::usage(
+            return if file.is_some() || self.public_url.is_some() {
+                Err(Failure::usage(
                     "no address says where HTTP is served: pass --http HOST:PORT, such as 127.0.0.1:7480",
-                )),
-                false => Ok(None),
+                ))
+            } else {
+                Ok(None)
             };
         };
         let certificate = match (self.cert, self.key) {

@@ -54,9 +54,10 @@ fn parse(text: &str) -> Result<Vec<Token>, String> {
             rights,
         });
     }
-    match tokens.is_empty() {
-        true => Err("there is no token".to_owned()),
-        false => Ok(tokens),
+    if tokens.is_empty() {
+        Err("there is no token".to_owned())
+    } else {
+        Ok(tokens)
     }
 }
 

@@ -166,9 +166,10 @@ impl NodeOptions {
             return self.settings_with(file, part, |name| std::env::var(name).ok(), output);
         };
         let seeds = vec![format!("the daemon at {}", socket.display())];
-        let trust = match self.certificates.is_any() {
-            true => self.choose_trust(&file, part, |_| None)?,
-            false => Trust::Daemon(socket.clone()),
+        let trust = if self.certificates.is_any() {
+            self.choose_trust(&file, part, |_| None)?
+        } else {
+            Trust::Daemon(socket.clone())
         };
         let mut settings = self.assemble(file, part, Vec::new(), trust, output)?;
         settings.builder = settings.builder.attach_to(socket);
@@ -331,9 +332,10 @@ impl NodeOptions {
                 .map(|seed| seed.trim().to_owned());
             (seeds.collect(), SEED_VARIABLE)
         } else {
-            let seeds = match self.config.is_some() && part != Part::Daemon {
-                true => seeds_beside(file),
-                false => file.seeds.clone(),
+            let seeds = if self.config.is_some() && part != Part::Daemon {
+                seeds_beside(file)
+            } else {
+                file.seeds.clone()
             };
             (seeds, "the configuration file")
         };
@@ -341,7 +343,7 @@ impl NodeOptions {
             check_seed(seed, said_in)?;
         }
         let has_credential = self.credential.is_some()
-            || variable(CREDENTIAL_FILE_VARIABLE).is_some_and(|it| !it.is_empty());
+            || variable(CREDENTIAL_FILE_VARIABLE).is_some_and(|value| !value.is_empty());
         if seeds.is_empty() && (has_credential || matches!(part, Part::Visitor(_))) {
             return Err(Failure::usage(format!(
                 "no daemon was found on this machine, and no seed says where the mesh is: pass --seed HOST:PORT, the address of any of its nodes, or set {SEED_VARIABLE}; for a first try, run `rolecast dev` in another terminal"
@@ -474,9 +476,10 @@ fn seeds_beside(file: &ConfigFile) -> Vec<String> {
 /// Where a node with these seeds listens that was not told.
 fn default_address(seeds: &[String]) -> &'static str {
     let are_ipv6 = !seeds.is_empty() && seeds.iter().all(|seed| seed.starts_with('['));
-    match are_ipv6 {
-        true => "[::]:7400",
-        false => "0.0.0.0:7400",
+    if are_ipv6 {
+        "[::]:7400"
+    } else {
+        "0.0.0.0:7400"
     }
 }
 

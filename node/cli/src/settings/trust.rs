@@ -80,11 +80,12 @@ impl Trust {
             return Ok(Trust::Secret(source));
         }
         if let Some(file) = configured.credential {
-            return match configured.secret_file.is_some() || configured.certificates.is_any() {
-                true => Err(Failure::usage(
+            return if configured.secret_file.is_some() || configured.certificates.is_any() {
+                Err(Failure::usage(
                     "the configuration file names a credential and a secret or certificate: a node has one of them",
-                )),
-                false => Ok(Trust::Credential(file)),
+                ))
+            } else {
+                Ok(Trust::Credential(file))
             };
         }
         match (configured.secret_file, configured.certificates.is_any()) {
@@ -162,9 +163,10 @@ impl CertificateFiles {
     }
 
     fn complete(self, said_in: &str) -> Result<Trust, Failure> {
-        let hint = match self.ca.is_none() && self.cert.is_none() {
-            true => "; the key of a kept message is --message-key",
-            false => "",
+        let hint = if self.ca.is_none() && self.cert.is_none() {
+            "; the key of a kept message is --message-key"
+        } else {
+            ""
         };
         match (self.ca, self.cert, self.key) {
             (Some(ca), Some(cert), Some(key)) => Ok(Trust::Certificates { ca, cert, key }),

@@ -18,8 +18,9 @@ pub(crate) async fn confirm(question: &str, output: &Output) -> Result<(), Failu
     output.note(question);
     let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next()).await;
     let answer = answer.ok().flatten().and_then(Result::ok);
-    match answer.is_some_and(|answer| answer.trim().eq_ignore_ascii_case("yes")) {
-        true => Ok(()),
-        false => Err(Failure::failed("nothing was changed")),
+    if answer.is_some_and(|answer| answer.trim().eq_ignore_ascii_case("yes")) {
+        Ok(())
+    } else {
+        Err(Failure::failed("nothing was changed"))
     }
 }

@@ -104,9 +104,10 @@ fn split<'a>(flag: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
         )));
     };
     let (name, value) = (&text[..at], &text[at + 1..]);
-    match text[at..].starts_with(':') {
-        true => Ok((name, value.trim_matches([' ', '\t']))),
-        false => Ok((name, value)),
+    if text[at..].starts_with(':') {
+        Ok((name, value.trim_matches([' ', '\t'])))
+    } else {
+        Ok((name, value))
     }
 }
 
@@ -117,9 +118,10 @@ pub(crate) fn to_text(headers: &Headers) -> String {
     }
     let is_plain = |c: char| c.is_alphanumeric() || c.is_ascii_graphic() && !"\"[]".contains(c);
     let shown = Vec::from_iter(headers.iter().map(|(name, value)| {
-        match !value.is_empty() && value.chars().all(is_plain) {
-            true => format!("{name}={value}"),
-            false => format!("{name}={value:?}"),
+        if !value.is_empty() && value.chars().all(is_plain) {
+            format!("{name}={value}")
+        } else {
+            format!("{name}={value:?}")
         }
     }));
     format!("{DIM}[{}]{DIM:#} ", shown.join(" "))

@@ -38,9 +38,10 @@ pub(crate) fn init(verbose: u8, options: Options) {
     });
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(match options.shares_stderr {
-            true => Detached::start(),
-            false => BoxMakeWriter::new(io::stderr),
+        .with_writer(if options.shares_stderr {
+            Detached::start()
+        } else {
+            BoxMakeWriter::new(io::stderr)
         })
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(verbose > 1)

@@ -107,9 +107,10 @@ impl Output {
         // What cannot be asked is taken for read: the next write says more.
         let asked = poll(&mut pipe, PollTimeout::ZERO);
         let closed = |events: PollFlags| events.contains(PollFlags::POLLERR);
-        match asked.is_ok() && pipe[0].revents().is_some_and(closed) {
-            true => Err(Failure::OutputClosed),
-            false => Ok(()),
+        if asked.is_ok() && pipe[0].revents().is_some_and(closed) {
+            Err(Failure::OutputClosed)
+        } else {
+            Ok(())
         }
     }
 

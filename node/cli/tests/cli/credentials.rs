@@ -66,8 +66,8 @@ fn a_credential_is_made_used_and_revoked() {
         let metrics = String::from_utf8(metrics.stdout).unwrap();
         let line = metrics
             .lines()
-            .find(|it| it.starts_with("rolecast_credential_expiry_seconds{"));
-        let left = line.and_then(|it| it.rsplit(' ').next()?.parse::<f64>().ok());
+            .find(|line| line.starts_with("rolecast_credential_expiry_seconds{"));
+        let left = line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         left.is_some_and(|left| (2_591_000.0..=2_592_000.0).contains(&left))
     });
 
@@ -116,8 +116,8 @@ fn a_rotation_under_load_restarts_nothing_and_loses_nothing() {
                 place,
                 &format!("members --seed {seed} --secret-file mesh.secret"),
             );
-            let expected = |it: &Value| {
-                if it["credential"].is_null() {
+            let expected = |member: &Value| {
+                if member["credential"].is_null() {
                     secrets
                 } else {
                     guest
@@ -125,7 +125,7 @@ fn a_rotation_under_load_restarts_nothing_and_loses_nothing() {
             };
             members
                 .iter()
-                .filter(|it| it["secrets"] == *expected(it))
+                .filter(|member| member["secrets"] == *expected(member))
                 .count()
                 == 6
         });

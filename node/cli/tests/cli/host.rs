@@ -524,11 +524,12 @@ fn an_idle_daemon_without_programs_rarely_wakes_up() {
     let pid = machine.start("").pid();
     let wake_ups = || -> u64 {
         let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
-        let status = threads.filter_map(|it| fs::read_to_string(it.path().join("status")).ok());
+        let status =
+            threads.filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok());
         let status: String = status.collect();
         let counts = status
             .lines()
-            .filter_map(|it| it.strip_prefix("voluntary_ctxt_switches:"));
+            .filter_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
         counts
             .map(|count| count.trim().parse::<u64>().unwrap())
             .sum()

@@ -188,12 +188,13 @@ impl Api {
             tickets: &self.tickets,
             number: Some(number),
         };
-        let state = match wait.is_zero() {
-            true => TicketState::Waits,
-            false => match self.tickets.find(number, wait).await? {
+        let state = if wait.is_zero() {
+            TicketState::Waits
+        } else {
+            match self.tickets.find(number, wait).await? {
                 TicketStatus::Ended(outcome) => return result(headers, outcome),
                 TicketStatus::Unfinished(state) => state,
-            },
+            }
         };
         unissued.number = None;
         let mut response = accepted(number, state);

@@ -37,7 +37,7 @@ impl Guard {
     pub(crate) fn with_limited(self, tokens: &[Token]) -> Self {
         let by_hash = tokens
             .iter()
-            .map(|it| (hash(it.token.as_bytes()), it.clone()));
+            .map(|token| (hash(token.token.as_bytes()), token.clone()));
         Guard {
             limited: Arc::new(by_hash.collect()),
             ..self
@@ -92,9 +92,10 @@ impl Guard {
         if !self.needs_token() {
             return Ok(());
         }
-        match bearer(headers).is_some_and(|given| Some(hash(given)) == self.token) {
-            true => Ok(()),
-            false => Err(Problem::unauthorized()),
+        if bearer(headers).is_some_and(|given| Some(hash(given)) == self.token) {
+            Ok(())
+        } else {
+            Err(Problem::unauthorized())
         }
     }
 }

@@ -40,9 +40,12 @@ pub struct Tenant {
 
 impl Tenant {
     pub(crate) fn set_unread(&self, role: &RoleName, is_unread: bool) {
-        self.unread.send_if_modified(|roles| match is_unread {
-            true => !roles.contains(role) && roles.insert(role.clone()),
-            false => roles.remove(role),
+        self.unread.send_if_modified(|roles| {
+            if is_unread {
+                !roles.contains(role) && roles.insert(role.clone())
+            } else {
+                roles.remove(role)
+            }
         });
     }
 }

@@ -88,10 +88,7 @@ pub(crate) async fn read(
         }
         all.extend_from_slice(&piece);
     }
-    let whole = match all.is_empty() {
-        true => first,
-        false => all.freeze(),
-    };
+    let whole = if all.is_empty() { first } else { all.freeze() };
     Ok((whole, permit))
 }
 

@@ -76,11 +76,12 @@ impl Drop for Unfinished {
 impl Tickets {
     /// Refuses another job if too many are unfinished.
     pub(crate) fn admit(&self) -> Result<(), Problem> {
-        match self.unfinished() < TICKETS_MAX {
-            true => Ok(()),
-            false => Err(Problem::busy(format!(
+        if self.unfinished() < TICKETS_MAX {
+            Ok(())
+        } else {
+            Err(Problem::busy(format!(
                 "{TICKETS_MAX} jobs with tickets wait at this node: try again later"
-            ))),
+            )))
         }
     }
 
@@ -130,9 +131,10 @@ impl Tickets {
     /// Cancels a ticket's job, or forgets its outcome.
     pub(crate) fn delete(&self, number: u64) -> Result<(), Problem> {
         let mut table = self.table();
-        match table.unfinished.remove(&number).is_some() || table.forget(number) {
-            true => Ok(()),
-            false => Err(gone()),
+        if table.unfinished.remove(&number).is_some() || table.forget(number) {
+            Ok(())
+        } else {
+            Err(gone())
         }
     }
 
@@ -214,9 +216,10 @@ fn bytes_of(outcome: &Outcome) -> usize {
 
 /// Copies a short payload out of the far larger buffer in which it arrived, so that keeping it costs only its length.
 pub(crate) fn compact(payload: &Bytes) -> Bytes {
-    match payload.len() < 128 << 10 {
-        true => Bytes::copy_from_slice(payload),
-        false => payload.clone(),
+    if payload.len() < 128 << 10 {
+        Bytes::copy_from_slice(payload)
+    } else {
+        payload.clone()
     }
 }
 

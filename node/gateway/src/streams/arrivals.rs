@@ -74,9 +74,10 @@ impl Arrivals {
     }
 
     fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
-        let recipient = match is_to_all(&message) {
-            true => Recipient::Accepting(message.headers().clone()),
-            false => Recipient::One(None),
+        let recipient = if is_to_all(&message) {
+            Recipient::Accepting(message.headers().clone())
+        } else {
+            Recipient::One(None)
         };
         let origin = message.origin().to_hex();
         if !message.is_request() {

@@ -177,9 +177,10 @@ impl Backlog {
             reader
         });
         let is_peer = |other: &Reader| other.log == log && other.disconnected_at.is_none();
-        let next = match self.readers.values().any(is_peer) {
-            true => self.logs[&log].end(),
-            false => self.first_unread(log),
+        let next = if self.readers.values().any(is_peer) {
+            self.logs[&log].end()
+        } else {
+            self.first_unread(log)
         };
         self.readers.insert(
             reader,
@@ -426,10 +427,12 @@ impl Backlog {
             }
             reader.next += 1;
         }
-        match chunk.is_empty() {
-            false => Ok(Some(chunk.freeze())),
-            true if self.is_closed => Err(Closed),
-            true => Ok(None),
+        if !chunk.is_empty() {
+            Ok(Some(chunk.freeze()))
+        } else if self.is_closed {
+            Err(Closed)
+        } else {
+            Ok(None)
         }
     }
 }
@@ -447,11 +450,12 @@ pub(crate) struct Closed;
 pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     let data = serde_json::to_string(data).expect("its maps have string keys");
     // JSON escapes line ends, except for these, at which some clients also split a stream.
-    let data = match data.is_ascii() {
-        true => data,
-        false => (data.replace('\u{85}', "\\u0085"))
+    let data = if data.is_ascii() {
+        data
+    } else {
+        (data.replace('\u{85}', "\\u0085"))
             .replace('\u{2028}', "\\u2028")
-            .replace('\u{2029}', "\\u2029"),
+            .replace('\u{2029}', "\\u2029")
     };
     format!("event: {name}\ndata: {data}\n\n").into()
 }

@@ -52,15 +52,17 @@ impl ClaimOptions {
         let (lease, is_renewed) = (query.duration("lease")?, query.flag("renew")?);
         if !query.flag("unique")? {
             let detail = "only a unique role has a lease: add unique=true";
-            return match lease.is_some() || is_renewed {
-                true => Err(Problem::malformed(detail)),
-                false => Ok(None),
+            return if lease.is_some() || is_renewed {
+                Err(Problem::malformed(detail))
+            } else {
+                Ok(None)
             };
         }
         let lease = lease.unwrap_or(DEFAULT_LEASE);
-        match LEASE_RANGE.contains(&lease) {
-            true => Ok(Some(ClaimOptions { lease, is_renewed })),
-            false => Err(RegisterError::LeaseOutOfRange.into()),
+        if LEASE_RANGE.contains(&lease) {
+            Ok(Some(ClaimOptions { lease, is_renewed }))
+        } else {
+            Err(RegisterError::LeaseOutOfRange.into())
         }
     }
 

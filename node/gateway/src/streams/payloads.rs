@@ -60,9 +60,10 @@ impl Payloads {
             headers: large.headers().clone(),
         };
         self.open().insert(number, announced);
-        let patience = match audience.is_holder {
-            true => FETCH_TIMEOUT,
-            false => LATECOMER_WAIT,
+        let patience = if audience.is_holder {
+            FETCH_TIMEOUT
+        } else {
+            LATECOMER_WAIT
         };
         let (payloads, budget) = (Arc::clone(self), budget.for_spools());
         tokio::spawn(async move {
@@ -86,7 +87,13 @@ impl Payloads {
             let detail = "this payload was already fetched once for each reader, or has expired: after 30 s, or sooner if the node had no room for it";
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
         };
-        let begin = |it: &Announced| Some((it.spool.read()?, it.length, it.headers.clone()));
+        let begin = |payload: &Announced| {
+            Some((
+                payload.spool.read()?,
+                payload.length,
+                payload.headers.clone(),
+            ))
+        };
         let begun = self.open().get(&number).and_then(begin);
         let (large, length, message_headers) = begun.ok_or_else(gone)?;
         let mut response = Response::new(match (length, version) {

@@ -84,9 +84,10 @@ impl Readers {
     pub(crate) fn hand_back(&self, role: &RoleName, last_id: &str) -> Result<(), Problem> {
         let hub = self.hubs().get(role).cloned();
         let detail = "this node knows no reader with that event id";
-        match hub.is_some_and(|hub| hub.hand_back(last_id)) {
-            true => Ok(()),
-            false => Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail)),
+        if hub.is_some_and(|hub| hub.hand_back(last_id)) {
+            Ok(())
+        } else {
+            Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail))
         }
     }
 

@@ -223,13 +223,15 @@ impl Supervised {
         }) = original
         {
             let copy = self.store.original_path(ran, &file);
-            return match *ran == stamp(&file) {
-                true => Ok(None),
-                false if copy.exists() => Ok(Some(copy)),
-                false => Err(format!(
+            return if *ran == stamp(&file) {
+                Ok(None)
+            } else if copy.exists() {
+                Ok(Some(copy))
+            } else {
+                Err(format!(
                     "{} has changed since version {number} ran, and no copy of that build was kept",
                     file.display()
-                )),
+                ))
             };
         }
         let known = original.map(|original| original.ran.clone());

@@ -445,9 +445,10 @@ impl Assembly {
         let Some(chunks) = chunks else {
             return;
         };
-        participant.contribution = match participant.is_conditional {
-            true => Contribution::ConditionalParts,
-            false => Contribution::Parts,
+        participant.contribution = if participant.is_conditional {
+            Contribution::ConditionalParts
+        } else {
+            Contribution::Parts
         };
         // The client has abandoned its earlier parts that the program has not read. One with a name is whole, and has been counted.
         let before = state.parts.len() as u64;
@@ -553,9 +554,10 @@ impl Assembly {
             () = self.lost() => false,
             may_end = self.release(dispatcher, has_ended) => may_end,
         };
-        match may_end {
-            true => self.notify_clients(end, result),
-            false => self.notify_clients(&JobReply::Again, &[]),
+        if may_end {
+            self.notify_clients(end, result);
+        } else {
+            self.notify_clients(&JobReply::Again, &[]);
         }
         may_end
     }

@@ -176,11 +176,10 @@ impl WorkerState {
             let (end, result) = outcome.as_reply();
             let has_ended = assembly.end(&worker.dispatcher, &end, result).await;
             worker.forget(&assembly);
-            let outcome = match has_ended {
-                true => outcome,
-                false => JobOutcome::Failed(
-                    "its clients have gone, or send their parts again".to_owned(),
-                ),
+            let outcome = if has_ended {
+                outcome
+            } else {
+                JobOutcome::Failed("its clients have gone, or send their parts again".to_owned())
             };
             worker.record_outcome(&outcome, false);
             // The program may have dropped the receiver.

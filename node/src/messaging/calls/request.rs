@@ -356,9 +356,10 @@ impl<'a> OneCall<'a> {
             replace_retiring(self.channel, role, call.deadline).await;
         }
         loop {
-            let ended = match self.idempotent {
-                false => call.make().await,
-                true => call.repeat(role).await,
+            let ended = if self.idempotent {
+                call.repeat(role).await
+            } else {
+                call.make().await
             };
             if !ended.as_ref().is_err_and(is_no_holder_error)
                 || !await_holder(shared, role, self.node, call.deadline).await

@@ -277,9 +277,10 @@ impl Answers {
                 Poll::Pending => waits = true,
             }
         }
-        match waits {
-            true => Poll::Pending,
-            false => Poll::Ready(None),
+        if waits {
+            Poll::Pending
+        } else {
+            Poll::Ready(None)
         }
     }
 

@@ -147,9 +147,10 @@ async fn reserve_all<'a>(
             Err(why) => return Err(why),
         }
     }
-    match reservations.is_empty() {
-        true => Err(no_holder(channel)),
-        false => Ok(reservations),
+    if reservations.is_empty() {
+        Err(no_holder(channel))
+    } else {
+        Ok(reservations)
     }
 }
 

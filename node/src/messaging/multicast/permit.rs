@@ -204,8 +204,9 @@ impl Channel {
 /// Checks that a payload travels in one piece.
 fn check_whole(channel: &Channel, bytes: usize) -> Result<(), NotSent> {
     let max = channel.shared.whole_bytes_max();
-    match bytes > max {
-        true => Err(NotSent::TooLarge { bytes, max }),
-        false => Ok(()),
+    if bytes > max {
+        Err(NotSent::TooLarge { bytes, max })
+    } else {
+        Ok(())
     }
 }

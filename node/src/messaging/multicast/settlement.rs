@@ -253,10 +253,12 @@ impl Settlement {
         if stable && (k_safe > 1 || settled.is_none()) {
             return Some(WaitOutcome::Done);
         }
-        Some(match outcome.members.others > outcome.missing() {
-            true => WaitOutcome::Done,
-            false if outcome.evicted.is_empty() => WaitOutcome::GivenUp,
-            false => WaitOutcome::Evicted,
+        Some(if outcome.members.others > outcome.missing() {
+            WaitOutcome::Done
+        } else if outcome.evicted.is_empty() {
+            WaitOutcome::GivenUp
+        } else {
+            WaitOutcome::Evicted
         })
     }
 

@@ -26,7 +26,7 @@ impl Driver {
             self.shared
                 .trust
                 .trust
-                .set_revoked(entries.iter().map(|it| it.id).collect());
+                .set_revoked(entries.iter().map(|revocation| revocation.id).collect());
             self.store_revocations(version, entries);
             self.review_all();
         } else if self.access.review_at.is_some_and(|at| at <= self.now) {

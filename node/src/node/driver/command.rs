@@ -197,9 +197,10 @@ impl Driver {
             Command::Open { outbox, done } => self.open_flow(&outbox, done),
             Command::AwaitLarge { outbox } => {
                 if let Some(flow) = outbox.flow() {
-                    match outbox.has_large_waiters() {
-                        true => self.engine.await_large(self.now, flow),
-                        false => self.engine.await_no_large(flow),
+                    if outbox.has_large_waiters() {
+                        self.engine.await_large(self.now, flow);
+                    } else {
+                        self.engine.await_no_large(flow);
                     }
                 }
             }

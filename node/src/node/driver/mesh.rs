@@ -155,9 +155,12 @@ impl Driver {
     /// Records the current holders of a role.
     pub(super) fn refresh_holders(&self, role: &Role) {
         let own = self.shared.id;
-        let version = |node: NodeId| match node == own {
-            true => self.engine.record().version,
-            false => (self.engine.other(node)).map_or(0, |member| member.record.version),
+        let version = |node: NodeId| {
+            if node == own {
+                self.engine.record().version
+            } else {
+                (self.engine.other(node)).map_or(0, |member| member.record.version)
+            }
         };
         let callable = self.engine.callable(&role.name);
         let entry = |mut holder: Holder| {
@@ -165,9 +168,10 @@ impl Driver {
                 // This node keeps its roles when it is declared down and renews its epoch.
                 holder.epoch = Epoch(0);
             }
-            let mut entry = match role.name.is_pattern() {
-                true => HolderEntry::new(holder, version(holder.node)),
-                false => HolderEntry::new(holder, holder.registration.0),
+            let mut entry = if role.name.is_pattern() {
+                HolderEntry::new(holder, version(holder.node))
+            } else {
+                HolderEntry::new(holder, holder.registration.0)
             };
             entry.is_subscriber = callable.binary_search(&holder.node).is_err();
             entry

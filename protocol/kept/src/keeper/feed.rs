@@ -129,7 +129,7 @@ impl Lead<'_> {
     pub(super) fn feed(&mut self, role: &RoleName) -> io::Result<()> {
         let consumers = self.store.state.roles.get(role).into_iter();
         let names: Vec<String> = consumers
-            .flat_map(|it| it.consumers.keys().cloned())
+            .flat_map(|role| role.consumers.keys().cloned())
             .collect();
         for name in names {
             let role = role.clone();
@@ -155,7 +155,7 @@ impl Lead<'_> {
         let selection = feed.select(id, self.store, now_ms);
         let due = [self.leading.due_ms, selection.due_ms];
         self.leading.due_ms = due.into_iter().flatten().min();
-        let positions: Vec<u64> = selection.fetched.iter().map(|it| it.0).collect();
+        let positions: Vec<u64> = selection.fetched.iter().map(|fetched| fetched.0).collect();
         let command = Command::Begin(id.clone(), positions.clone());
         let proposal = Proposal::Begin(id.clone(), selection.fetched);
         if !positions.is_empty() && !self.propose(&command, &[], proposal)? {
@@ -225,7 +225,7 @@ impl Lead<'_> {
         let failures = consumer
             .progress
             .get(&position)
-            .map_or(0, |it| it.failures)
+            .map_or(0, |progress| progress.failures)
             .saturating_add(1);
         let is_last = failures
             >= job
@@ -241,7 +241,9 @@ impl Lead<'_> {
                 let is_wanted = taken.job.is_some() && id.name == DEFAULT_CONSUMER;
                 result =
                     is_wanted.then(|| result_of(worker, attempts, &payload, room.max(taken.bytes)));
-                let result_bytes = result.as_ref().map_or(0, |it| it.as_bytes().len() as u32);
+                let result_bytes = result
+                    .as_ref()
+                    .map_or(0, |result| result.as_bytes().len() as u32);
                 Next::Done { result_bytes }
             }
             Verdict::Returned => Next::Returned,
@@ -255,14 +257,15 @@ impl Lead<'_> {
             Verdict::Failed(reason) | Verdict::Lost(reason) | Verdict::Rejected(reason) => {
                 let fits = |end: &usize| reason.is_char_boundary(*end);
                 let end = (0..=reason.len().min(REASON_BYTES_MAX)).rfind(fits);
-                let reason = match room > REASON_BYTES_MAX {
-                    true => reason[..end.unwrap_or(0)].to_owned(),
-                    false => NO_REASON.to_owned(),
+                let reason = if room > REASON_BYTES_MAX {
+                    reason[..end.unwrap_or(0)].to_owned()
+                } else {
+                    NO_REASON.to_owned()
                 };
                 Next::Dead { reason }
             }
         };
-        feed.result_bytes += result.as_ref().map_or(0, |it| it.as_bytes().len());
+        feed.result_bytes += result.as_ref().map_or(0, |result| result.as_bytes().len());
         feed.settled.push((Settled { position, next }, result));
         self.leading.changed.insert(id.role.clone());
     }
@@ -292,9 +295,10 @@ impl Lead<'_> {
         let consumer = self.store.state.consumer(id);
         if let (Some(feed), Some((_, consumer))) = (self.leading.feeds.get_mut(id), consumer) {
             for &position in positions {
-                match consumer.pending.contains(position) {
-                    true => feed.release(position, 0),
-                    false => feed.forget(position),
+                if consumer.pending.contains(position) {
+                    feed.release(position, 0);
+                } else {
+                    feed.forget(position);
                 }
             }
         }
@@ -329,7 +333,7 @@ impl Lead<'_> {
             .feeds
             .get(id)
             .into_iter()
-            .flat_map(|it| &it.taken);
+            .flat_map(|feed| &feed.taken);
         let delivered = taken.filter(|(_, taken)| taken.attempt.is_some());
         self.outputs
             .extend(delivered.map(|(at, _)| Output::Recall(id.clone(), *at)));
@@ -339,9 +343,15 @@ impl Lead<'_> {
     pub(super) fn recall(&mut self, only: Option<&RoleName>) {
         let feeds = self.leading.feeds.iter();
         for (id, feed) in feeds.filter(|(id, _)| only.is_none_or(|only| *only == id.role)) {
-            let pending = self.store.state.consumer(id).map(|(_, it)| &it.pending);
+            let pending = self
+                .store
+                .state
+                .consumer(id)
+                .map(|(_, consumer)| &consumer.pending);
             for (&position, taken) in &feed.taken {
-                if taken.attempt.is_some() && !pending.is_some_and(|it| it.contains(position)) {
+                if taken.attempt.is_some()
+                    && !pending.is_some_and(|pending| pending.contains(position))
+                {
                     self.outputs.push_back(Output::Recall(id.clone(), position));
                 }
             }
@@ -404,7 +414,7 @@ impl Feed {
                 }
                 later => {
                     let Some(position) = consumer.pending.first_from(*cursor) else {
-                        selection.due_ms = later.map(|it| it.0);
+                        selection.due_ms = later.map(|later| later.0);
                         return selection;
                     };
                     *cursor = position + 1;
@@ -414,22 +424,26 @@ impl Feed {
             let slot = role
                 .messages
                 .get(position)
-                .filter(|it| it.expires_ms > now_ms);
+                .filter(|slot| slot.expires_ms > now_ms);
             let is_open =
                 consumer.pending.contains(position) && !self.taken.contains_key(&position);
             let Some(slot) = slot.filter(|_| is_open) else {
                 continue;
             };
-            let retry_ms = consumer.progress.get(&position).map_or(0, |it| it.due_ms);
+            let retry_ms = consumer
+                .progress
+                .get(&position)
+                .map_or(0, |progress| progress.due_ms);
             let due_ms = slot.due_ms.max(retry_ms);
             let message = (due_ms <= now_ms).then(|| store.read(&message_id(&id.role, position)));
             let due_ms = match message {
                 Some(Ok(message)) => {
                     read_bytes += message.as_bytes().len();
                     self.take(id, store, Fetched(position, message), &mut selection);
-                    match read_bytes < TURN_BYTES {
-                        true => continue,
-                        false => break,
+                    if read_bytes < TURN_BYTES {
+                        continue;
+                    } else {
+                        break;
                     }
                 }
                 Some(Err(_)) => now_ms + UNREADABLE_PAUSE_MS,
@@ -479,9 +493,10 @@ impl Feed {
         self.delivered_bytes += taken.bytes;
         self.taken.insert(position, taken);
         let next = Next::Done { result_bytes: 0 };
-        match is_wanted {
-            true => selection.fetched.push(fetched),
-            false => self.settled.push((Settled { position, next }, None)),
+        if is_wanted {
+            selection.fetched.push(fetched);
+        } else {
+            self.settled.push((Settled { position, next }, None));
         }
     }
 

@@ -99,7 +99,10 @@ impl Keeper {
 
     fn answers(&self) -> Answers {
         let seats = self.config.seats;
-        let others = self.peers.reports().filter(|(_, it)| it.seats == seats);
+        let others = self
+            .peers
+            .reports()
+            .filter(|(_, report)| report.seats == seats);
         let reports: Vec<_> = others.chain([(self.config.seat, self.report())]).collect();
         let is_absent = |seat: &u8| reports.iter().all(|(answered, _)| answered != seat);
         let absent = self.other_seats().filter(is_absent).collect();
@@ -110,8 +113,8 @@ impl Keeper {
         let reports = answers
             .reports
             .iter()
-            .filter(|(_, it)| it.group == own.group);
-        let terms = reports.map(|(_, it)| it.marks.terms.term);
+            .filter(|(_, report)| report.group == own.group);
+        let terms = reports.map(|(_, report)| report.marks.terms.term);
         let highest = terms.filter(|term| self.is_possible(*term)).max();
         let may_write = matches!(own.standing, Standing::Voter | Standing::Learner);
         if may_write && own.group.is_some() {
@@ -128,7 +131,7 @@ impl Keeper {
             _ => Trouble::Absent(absent.clone()),
         };
         let Some(group) = answers.best_group() else {
-            let is_blank = absent.is_empty() && reports.iter().all(|(_, it)| !it.is_used());
+            let is_blank = absent.is_empty() && reports.iter().all(|(_, report)| !report.is_used());
             return match (is_blank, self.config.seat) {
                 (true, 1) => Ok(None),
                 (true, _) => Err(Trouble::Electing),
@@ -140,15 +143,19 @@ impl Keeper {
         }
         let has_majority = answers.voters(group).count() > usize::from(self.config.seats) / 2;
         let is_gone = |seat: &u8| self.peers.get(*seat).silent_ticks >= ABSENT_TICKS;
-        let may_join = match own.is_voter_of(group) {
-            true => has_majority && absent.iter().all(is_gone),
-            false => absent.is_empty() && (has_majority || answers.is_founding(group)),
+        let may_join = if own.is_voter_of(group) {
+            has_majority && absent.iter().all(is_gone)
+        } else {
+            absent.is_empty() && (has_majority || answers.is_founding(group))
         };
-        match may_join {
-            true => Ok(Some(group)),
-            false if absent.is_empty() && answers.is_founding(group) => Err(Trouble::Electing),
-            false if reports.iter().any(|(_, it)| is_foreign(it, group)) => Err(Trouble::Foreign),
-            false => Err(wait()),
+        if may_join {
+            Ok(Some(group))
+        } else if absent.is_empty() && answers.is_founding(group) {
+            Err(Trouble::Electing)
+        } else if reports.iter().any(|(_, report)| is_foreign(report, group)) {
+            Err(Trouble::Foreign)
+        } else {
+            Err(wait())
         }
     }
 
@@ -172,7 +179,9 @@ impl Keeper {
             self.store.tick();
         }
         let own = self.report();
-        let best = answers.voters(group).max_by_key(|(_, it)| it.marks.rank());
+        let best = answers
+            .voters(group)
+            .max_by_key(|(_, report)| report.marks.rank());
         let (Some((source, best)), Phase::Comparing(comparing)) = (best, &mut self.phase) else {
             return Ok(None);
         };
@@ -202,8 +211,11 @@ impl Keeper {
         if !answers.absent.is_empty() {
             return Ok(Reply::Unavailable(Trouble::Absent(answers.absent)));
         }
-        let groups = answers.reports.iter().filter(|(_, it)| it.is_used());
-        let groups: Vec<Group> = groups.filter_map(|(_, it)| it.group).collect();
+        let groups = answers
+            .reports
+            .iter()
+            .filter(|(_, report)| report.is_used());
+        let groups: Vec<Group> = groups.filter_map(|(_, report)| report.group).collect();
         if groups.iter().any(|group| group.id != groups[0].id) {
             return Ok(Reply::Unavailable(Trouble::Foreign));
         }
@@ -229,8 +241,9 @@ impl Keeper {
             .is_some_and(|own| own.seat.is_none());
         let is_complete = best.group.filter(|_| !is_backup).is_some_and(|group| {
             let reports = answers.reports.iter();
-            let intact = reports
-                .filter(|(_, it)| it.standing == Standing::Resized && it.group == best.group);
+            let intact = reports.filter(|(_, report)| {
+                report.standing == Standing::Resized && report.group == best.group
+            });
             best.standing == Standing::Resized && intact.count() > usize::from(group.seats) / 2
         });
         let recovery = Recovery {
@@ -265,7 +278,7 @@ impl Keeper {
 impl Answers {
     fn voters(&self, group: Group) -> impl Iterator<Item = (u8, Report)> {
         let reports = self.reports.iter().copied();
-        reports.filter(move |(_, it)| it.is_voter_of(group))
+        reports.filter(move |(_, report)| report.is_voter_of(group))
     }
 
     /// Of the groups that have a voter and no later era: one that was used, then the largest one.
@@ -273,10 +286,11 @@ impl Answers {
         let voters = self
             .reports
             .iter()
-            .filter(|(_, it)| it.standing == Standing::Voter);
-        let voters = voters.filter_map(|(seat, it)| Some((*seat, it.is_used(), it.group?)));
+            .filter(|(_, report)| report.standing == Standing::Voter);
+        let voters =
+            voters.filter_map(|(seat, report)| Some((*seat, report.is_used(), report.group?)));
         let is_latest = |group: Group| {
-            let mut all = self.reports.iter().filter_map(|(_, it)| it.group);
+            let mut all = self.reports.iter().filter_map(|(_, report)| report.group);
             all.all(|other| other.id != group.id || other.era <= group.era)
         };
         let voters = voters.filter(|(_, _, group)| is_latest(*group));
@@ -288,12 +302,13 @@ impl Answers {
 
     /// Whether a group has never had an election, and takes nothing from any keeper that joins it.
     fn is_founding(&self, group: Group) -> bool {
-        self.reports
-            .iter()
-            .all(|(_, it)| match it.group == Some(group) {
-                true => it.marks.terms.term == Term::default(),
-                false => !it.is_used() || group.era > 0 && !is_foreign(it, group),
-            })
+        self.reports.iter().all(|(_, report)| {
+            if report.group == Some(group) {
+                report.marks.terms.term == Term::default()
+            } else {
+                !report.is_used() || group.era > 0 && !is_foreign(report, group)
+            }
+        })
     }
 
     /// The best intact log, unless a damaged one has more.
@@ -306,13 +321,18 @@ impl Answers {
                 .saturating_sub(lost_entries.max(1)),
             _ => report.marks.last_index,
         };
-        let used = self.reports.iter().copied().filter(|(_, it)| it.is_used());
+        let used = self
+            .reports
+            .iter()
+            .copied()
+            .filter(|(_, report)| report.is_used());
         let (damaged, intact): (Vec<_>, Vec<_>) =
-            used.partition(|(_, it)| matches!(it.standing, Standing::Damaged { .. }));
+            used.partition(|(_, report)| matches!(report.standing, Standing::Damaged { .. }));
         let intact = intact.into_iter();
-        let intact = intact.max_by_key(|(seat, it)| (era(it), it.marks.rank(), Reverse(*seat)));
+        let intact =
+            intact.max_by_key(|(seat, report)| (era(report), report.marks.rank(), Reverse(*seat)));
         let all = damaged.into_iter().chain(intact);
-        all.max_by_key(|(seat, it)| (era(it), entries(it), Reverse(*seat)))
+        all.max_by_key(|(seat, report)| (era(report), entries(report), Reverse(*seat)))
     }
 }
 

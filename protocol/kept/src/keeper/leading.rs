@@ -375,9 +375,10 @@ impl Lead<'_> {
                 };
                 read_bytes += message.as_bytes().len() + 256;
                 if !filter.accepts(&message.headers()) {
-                    match read_bytes < PURGE_READ_BYTES {
-                        true => continue,
-                        false => break,
+                    if read_bytes < PURGE_READ_BYTES {
+                        continue;
+                    } else {
+                        break;
                     }
                 }
             }

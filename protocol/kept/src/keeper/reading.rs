@@ -58,8 +58,12 @@ impl Reads {
 
     pub(super) fn into_ids(self) -> impl Iterator<Item = QueryId> {
         let unconfirmed = self.unconfirmed.into_iter().map(|(_, read)| read);
-        let reads = self.fresh.into_iter().chain(unconfirmed).map(|it| it.id);
-        reads.chain(self.waiting.into_values().flatten().map(|it| it.id))
+        let reads = self
+            .fresh
+            .into_iter()
+            .chain(unconfirmed)
+            .map(|read| read.id);
+        reads.chain(self.waiting.into_values().flatten().map(|waiter| waiter.id))
     }
 }
 
@@ -78,7 +82,8 @@ impl Lead<'_> {
         {
             let id = read.id;
             let reply = self.answer(read);
-            self.outputs.extend(reply.map(|it| Output::Reply(id, it)));
+            self.outputs
+                .extend(reply.map(|reply| Output::Reply(id, reply)));
         }
     }
 
@@ -89,7 +94,8 @@ impl Lead<'_> {
         for waiter in waiting {
             let id = waiter.id;
             let reply = self.outcome(role, waiter);
-            self.outputs.extend(reply.map(|it| Output::Reply(id, it)));
+            self.outputs
+                .extend(reply.map(|reply| Output::Reply(id, reply)));
         }
     }
 
@@ -97,14 +103,14 @@ impl Lead<'_> {
     fn answer(&mut self, Read { id, may, query }: Read) -> Option<Reply> {
         Some(match query {
             Query::Read(role, from) => {
-                let slots = self.role(&role).map(|it| it.messages.from(from));
+                let slots = self.role(&role).map(|role| role.messages.from(from));
                 let positions = slots.into_iter().flatten().map(|(at, _)| (at, ()));
                 let wanted = positions.take(PAGE_ITEMS + 1).collect();
                 let page = self.page(&role, wanted, |found, ()| found);
                 page.map_or_else(Reply::Unavailable, Reply::Messages)
             }
             Query::Last(role, key) => {
-                let position = self.role(&role).and_then(|it| it.last(&key));
+                let position = self.role(&role).and_then(|role| role.last(&key));
                 let wanted = position.map(|at| (at, ())).into_iter().collect();
                 let page = self.page(&role, wanted, |found, ()| found);
                 page.map_or_else(Reply::Unavailable, Reply::Messages)
@@ -156,7 +162,7 @@ impl Lead<'_> {
                 .store
                 .state
                 .slot(&id)
-                .filter(|it| it.expires_ms > now_ms)
+                .filter(|slot| slot.expires_ms > now_ms)
             else {
                 continue;
             };
@@ -181,7 +187,7 @@ impl Lead<'_> {
     }
 
     fn dead(&mut self, role: &RoleName, from: u64) -> Result<Page<DeadLetter>, Trouble> {
-        let consumers = self.role(role).into_iter().flat_map(|it| &it.consumers);
+        let consumers = self.role(role).into_iter().flat_map(|role| &role.consumers);
         let all = consumers.flat_map(|(name, consumer)| {
             let dead = consumer.dead.range(from..).take(PAGE_ITEMS + 2);
             dead.map(move |(at, dead)| (*at, (name.clone(), dead.clone())))
@@ -199,10 +205,10 @@ impl Lead<'_> {
     /// `None` if the query goes on waiting.
     fn outcome(&mut self, name: &RoleName, waiter: Waiter) -> Option<Reply> {
         let role = self.role(name);
-        let outcome = role.map_or(Outcome::Unknown, |it| {
-            it.outcome(waiter.position, waiter.is_job)
+        let outcome = role.map_or(Outcome::Unknown, |role| {
+            role.outcome(waiter.position, waiter.is_job)
         });
-        let has_result = role.is_some_and(|it| it.results.get(waiter.position).is_some());
+        let has_result = role.is_some_and(|role| role.results.get(waiter.position).is_some());
         Some(Reply::Outcome(match outcome {
             Outcome::Waiting if self.now_ms() < waiter.until_ms => {
                 let reads = &mut self.leading.reads;

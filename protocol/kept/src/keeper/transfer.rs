@@ -162,9 +162,10 @@ impl Keeper {
         if let Some(group) = self.store.membership().map(|own| own.group)
             && let Some(mut request) = self.transfers.repair.request.take()
         {
-            match self.tick_request(&mut request, group) {
-                true => self.transfers.repair.request = Some(request),
-                false => self.transfers.repair.pass = None,
+            if self.tick_request(&mut request, group) {
+                self.transfers.repair.request = Some(request);
+            } else {
+                self.transfers.repair.pass = None;
             }
         }
         let repair = &mut self.transfers.repair;
@@ -190,12 +191,16 @@ impl Keeper {
     pub(super) fn on_fetched(&mut self, seat: u8, number: u64, part: Part) -> io::Result<()> {
         let is_awaited = |request: &Request| (request.source, request.number) == (seat, number);
         if (self.transfers.repair.request)
-            .take_if(|it| is_awaited(it))
+            .take_if(|request| is_awaited(request))
             .is_some()
         {
             return self.on_copies(part);
         }
-        let Some(fetch) = self.transfers.fetch.take_if(|it| is_awaited(&it.request)) else {
+        let Some(fetch) = self
+            .transfers
+            .fetch
+            .take_if(|fetch| is_awaited(&fetch.request))
+        else {
             return Ok(());
         };
         let group = fetch.group;
@@ -313,8 +318,8 @@ impl Keeper {
         if missing == 0 || repair.request.is_some() || repair.pause_ticks > 0 {
             return;
         }
-        let sources = self.peers.reports().filter(|(_, it)| {
-            it.group == Some(group) && !matches!(it.standing, Standing::Damaged { .. })
+        let sources = self.peers.reports().filter(|(_, report)| {
+            report.group == Some(group) && !matches!(report.standing, Standing::Damaged { .. })
         });
         let sources = sources.map(|(seat, _)| seat);
         let next = sources.min_by_key(|seat| (*seat <= repair.last_source, *seat));
@@ -355,8 +360,8 @@ impl Keeper {
     pub(super) fn is_repair_exhausted(&self) -> bool {
         let group = self.store.membership().map(|own| own.group);
         self.other_seats().all(|seat| {
-            let has_nothing = (self.peers.get(seat).report).is_some_and(|it| {
-                it.group != group || matches!(it.standing, Standing::Damaged { .. })
+            let has_nothing = (self.peers.get(seat).report).is_some_and(|report| {
+                report.group != group || matches!(report.standing, Standing::Damaged { .. })
             });
             has_nothing || self.transfers.repair.tried.contains(&seat)
         })
@@ -485,7 +490,7 @@ impl Request {
 /// The next missing messages, as many as one reply holds.
 pub(crate) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId> {
     let (mut ids, mut bytes) = (Vec::new(), 0);
-    for (role, table, slots) in state.tables().filter(|(_, _, it)| it.missing() > 0) {
+    for (role, table, slots) in state.tables().filter(|(_, _, slots)| slots.missing() > 0) {
         let first = match after {
             Some(after) if (role, table) < (&after.role, after.table) => continue,
             Some(after) if (role, table) == (&after.role, after.table) => {
@@ -493,7 +498,10 @@ pub(crate) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId
             }
             _ => 0,
         };
-        for (position, slot) in slots.from(first).filter(|(_, it)| it.address == MISSING) {
+        for (position, slot) in slots
+            .from(first)
+            .filter(|(_, slot)| slot.address == MISSING)
+        {
             let role = role.clone();
             ids.push(SlotId {
                 role,

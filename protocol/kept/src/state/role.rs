@@ -424,9 +424,10 @@ impl Role {
             }
             is_waiting |= consumer.pending.contains(position);
         }
-        match is_waiting {
-            true => Outcome::Waiting,
-            false => Outcome::Taken(None),
+        if is_waiting {
+            Outcome::Waiting
+        } else {
+            Outcome::Taken(None)
         }
     }
 

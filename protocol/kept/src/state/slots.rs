@@ -77,9 +77,10 @@ impl Slots {
     pub(crate) fn from(&self, first: u64) -> impl Iterator<Item = (u64, Slot)> {
         let chunks = self.chunks.range(first / CHUNK..);
         chunks.flat_map(move |(&number, chunk)| {
-            let skip = match number == first / CHUNK {
-                true => chunk.find(first).unwrap_or_else(|after| after),
-                false => 0,
+            let skip = if number == first / CHUNK {
+                chunk.find(first).unwrap_or_else(|after| after)
+            } else {
+                0
             };
             let slots = chunk.slots.range(skip..);
             slots.map(move |packed| (packed.position(number), packed.unpack()))
@@ -96,9 +97,10 @@ impl Slots {
         });
         let chunk = Arc::make_mut(chunk);
         let is_last = (chunk.slots.back()).is_none_or(|last| last.position(0) < position % CHUNK);
-        let index = match is_last {
-            true => Err(chunk.slots.len()),
-            false => chunk.find(position),
+        let index = if is_last {
+            Err(chunk.slots.len())
+        } else {
+            chunk.find(position)
         };
         if let Err(index) = index {
             chunk.slots.insert(index, Packed::of(position, slot));

@@ -178,9 +178,10 @@ impl Store {
             }
         }
         drop(own);
-        match may_wait {
-            true => self.make_room_beside_a_cycle(bytes),
-            false => Ok(bytes == 0 || self.make_room(bytes)?),
+        if may_wait {
+            self.make_room_beside_a_cycle(bytes)
+        } else {
+            Ok(bytes == 0 || self.make_room(bytes)?)
         }
     }
 
@@ -196,7 +197,7 @@ impl Store {
         let (bytes, length) = (state.size().checkpoint_bytes, self.anchor.segment_bytes);
         let (live, numbers) = (self.costs(state), &self.journal.segments.numbers);
         let old = numbers.range(..self.journal.end / length);
-        let gain = old.filter(|it| !live.contains_key(it)).count() as u64 * length;
+        let gain = old.filter(|segment| !live.contains_key(segment)).count() as u64 * length;
         self.allocate(bytes + bytes.saturating_sub(gain))
     }
 
@@ -267,12 +268,15 @@ impl Store {
 
     /// Writes the tail again if it has stayed uncommitted while much else was written, since no segment after it can be recycled.
     fn renew_tail(&mut self) -> io::Result<bool> {
-        let bytes: u64 = self.tail().map(|it| it.len() as u64 + RECORD_BYTES).sum();
+        let bytes: u64 = self
+            .tail()
+            .map(|entry| entry.len() as u64 + RECORD_BYTES)
+            .sum();
         let pinned = self.journal.end - self.replay_from(0);
         if pinned < 4 * (bytes + self.anchor.segment_bytes) || !self.make_room(bytes)? {
             return Ok(false);
         }
-        let entries: Vec<Bytes> = self.tail.drain(..).map(|it| it.entry).collect();
+        let entries: Vec<Bytes> = self.tail.drain(..).map(|record| record.entry).collect();
         self.set_tail(&entries);
         Ok(true)
     }
@@ -281,12 +285,12 @@ impl Store {
     fn plan(&mut self) -> Cycle {
         let (size, length) = (self.cleaner.size, self.anchor.segment_bytes);
         let is_short = self.room_bytes() < size.bytes / 2 + RESERVE_SEGMENTS * length;
-        let gain_min = match is_short {
-            true if self.available_bytes() < self.reserve_bytes() => {
-                size.checkpoint_bytes.max(length)
-            }
-            true => size.checkpoint_bytes + length,
-            false => (2 * size.checkpoint_bytes + 4 * length).max(size.bytes / 4),
+        let gain_min = if !is_short {
+            (2 * size.checkpoint_bytes + 4 * length).max(size.bytes / 4)
+        } else if self.available_bytes() < self.reserve_bytes() {
+            size.checkpoint_bytes.max(length)
+        } else {
+            size.checkpoint_bytes + length
         };
         let repaired = self.cleaner.repaired_bytes;
         let is_needed = self.cleaner.has_bad_frame
@@ -309,9 +313,10 @@ impl Store {
         self.cleaner.planned_at = (self.journal.end, size.bytes);
         (self.cleaner.planned_index, self.cleaner.plan_ticks) = (self.commit_index, PLAN_TICKS);
         let (sparse, gain) = self.choose_segments(is_short);
-        match gain >= gain_min {
-            true => Cycle::Copying(self.messages_in(&sparse)),
-            false => Cycle::Idle,
+        if gain >= gain_min {
+            Cycle::Copying(self.messages_in(&sparse))
+        } else {
+            Cycle::Idle
         }
     }
 
@@ -466,7 +471,10 @@ impl Store {
         let until = self.journal.end + self.reserve_bytes() + SPARE_SEGMENTS_MAX * length;
         let segments = &mut self.journal.segments;
         let old = segments.numbers.range(..replay_from / length);
-        let dead: Vec<u64> = old.filter(|it| !live.contains(it)).copied().collect();
+        let dead: Vec<u64> = old
+            .filter(|segment| !live.contains(segment))
+            .copied()
+            .collect();
         segments.recycle(&dead, until)?;
         segments.truncate(until)?;
         self.measure();
@@ -487,9 +495,10 @@ impl Store {
         self.sync()?;
         let own = self.marks();
         let is_same_group = self.membership.map(|own| own.group) == Some(membership.group);
-        let (terms, last_index) = match is_same_group {
-            true => (own.terms, own.last_index.max(commit_index)),
-            false => (Terms::default(), commit_index),
+        let (terms, last_index) = if is_same_group {
+            (own.terms, own.last_index.max(commit_index))
+        } else {
+            (Terms::default(), commit_index)
         };
         let marks = Marks {
             terms,

@@ -236,7 +236,10 @@ impl Store {
                 continue;
             };
             let anchors = frame.records().filter(|record| record.kind == kind::ANCHOR);
-            if let Some(Ok(anchor)) = anchors.last().map(|it| postcard::from_bytes(&it.contents)) {
+            if let Some(Ok(anchor)) = anchors
+                .last()
+                .map(|anchor| postcard::from_bytes(&anchor.contents))
+            {
                 self.anchor = anchor;
                 self.anchor.checkpoint.end = frame.end;
             }

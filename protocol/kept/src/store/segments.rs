@@ -89,9 +89,10 @@ impl Segments {
             }
             self.numbers.remove(&number);
         }
-        match dead.is_empty() {
-            true => Ok(()),
-            false => self.disk.sync_directory(),
+        if dead.is_empty() {
+            Ok(())
+        } else {
+            self.disk.sync_directory()
         }
     }
 

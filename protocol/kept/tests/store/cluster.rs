@@ -146,7 +146,7 @@ impl Cluster {
 
     pub(crate) fn leader(&self) -> Option<usize> {
         self.all()
-            .find(|node| self.status(*node).is_some_and(|it| it.is_leader))
+            .find(|node| self.status(*node).is_some_and(|status| status.is_leader))
     }
 
     /// One line for each keeper, for the message of a failure.
@@ -298,7 +298,7 @@ impl Cluster {
         {
             return;
         }
-        let trouble = (self.nodes[to].keeper.as_ref()).and_then(|it| it.status().trouble);
+        let trouble = (self.nodes[to].keeper.as_ref()).and_then(|keeper| keeper.status().trouble);
         if trouble == Some(Trouble::CatchingUp) && kind_of(&envelope) == "Pieces" {
             self.network.state_transfers += 1;
         }
@@ -315,9 +315,10 @@ impl Cluster {
     }
 
     pub(crate) fn delay_ms(&mut self) -> u64 {
-        match self.rng.random_bool(self.network.fault_rate) {
-            true => DELAY_MS_MAX >> self.rng.random_range(0..10),
-            false => self.rng.random_range(1..4),
+        if self.rng.random_bool(self.network.fault_rate) {
+            DELAY_MS_MAX >> self.rng.random_range(0..10)
+        } else {
+            self.rng.random_range(1..4)
         }
     }
 
@@ -332,15 +333,16 @@ impl Cluster {
             let disk = self.nodes[node].disk.lock();
             disk.fails_after == Some(0) || disk.scarcity.is_some()
         };
-        let is_empty = self.status(node).is_none_or(|it| it.bytes <= 8_192);
+        let is_empty = self.status(node).is_none_or(|status| status.bytes <= 8_192);
         assert!(
             is_injected || is_empty && error.kind() == io::ErrorKind::StorageFull,
             "node {node} has stopped: {error}, {}",
             self.describe()
         );
-        match self.rng.random() {
-            true => self.kill(node),
-            false => self.cut_power(node),
+        if self.rng.random() {
+            self.kill(node);
+        } else {
+            self.cut_power(node);
         }
     }
 

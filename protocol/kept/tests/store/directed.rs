@@ -60,13 +60,13 @@ fn voter_forgets_its_vote(seed: u64) {
     let (mut cluster, [leader, loyal, ..]) = founded::<5>(seed);
     let backups = Vec::from_iter(cluster.nodes.iter().map(|node| node.disk.lock().image()));
     // Each candidate reaches one voter, and the first vote decides who they are.
-    let rebels = Vec::from_iter(cluster.all().filter(|it| ![leader, loyal].contains(it)));
+    let rebels = Vec::from_iter(cluster.all().filter(|node| ![leader, loyal].contains(node)));
     let pair = Rc::new(Cell::new(None));
     let first = Rc::clone(&pair);
     cluster.split_votes(vec![leader, loyal], move |from, to, kind| match kind {
         _ if first.get().is_some() => false,
         "Vote" => first.replace(Some((to, from))).is_none(),
-        _ => rebels.iter().find(|it| **it != from) == Some(&to),
+        _ => rebels.iter().find(|node| **node != from) == Some(&to),
     });
     cluster.await_that("a vote", |_| pair.get().is_some());
     let (candidate, voter) = pair.get().expect("it has voted");
@@ -74,7 +74,11 @@ fn voter_forgets_its_vote(seed: u64) {
 
     cluster.split_votes(vec![leader, loyal, voter], |_, _, _| false);
     cluster.replace_disk(voter, backups[voter].clone());
-    let serves = |it: &Cluster| it.status(leader).is_some_and(|it| it.is_leader);
+    let serves = |cluster: &Cluster| {
+        cluster
+            .status(leader)
+            .is_some_and(|status| status.is_leader)
+    };
     let is_confirmed = cluster.run_until(600, serves) && cluster.offer(leader, "confirmed", 600);
 
     cluster.split_votes(vec![leader, loyal, voter], |_, _, _| true);
@@ -133,9 +137,8 @@ impl Cluster {
     fn offer(&mut self, node: usize, payload: &str, ms: u64) -> bool {
         let message = Message::new(&PLAIN, payload.as_bytes());
         let id = self.query(node, store_query(self.now_ms, "a", &[message]), 0);
-        let is_stored =
-            |it: &Event| matches!(it, Event::Reply(of, Some(Reply::Stored(_))) if *of == id);
-        self.run_until(ms, |it| it.events.iter().any(is_stored))
+        let is_stored = |cluster: &Event| matches!(cluster, Event::Reply(of, Some(Reply::Stored(_))) if *of == id);
+        self.run_until(ms, |cluster| cluster.events.iter().any(is_stored))
     }
 
     fn expect_after_healing(&mut self, is_confirmed: bool) {
@@ -145,7 +148,7 @@ impl Cluster {
         self.await_health();
         let payloads = self.payloads("a");
         assert_eq!(payloads[0], "first");
-        let is_there = payloads.iter().any(|it| it == "confirmed");
+        let is_there = payloads.iter().any(|payload| payload == "confirmed");
         assert!(is_there || !is_confirmed, "only {payloads:?} are left");
     }
 }
@@ -176,9 +179,9 @@ fn a_keeper_that_fetches_the_state_keeps_the_payloads_in_its_tail() {
     }
     assert!(cluster.offer(leader, "confirmed", 1_000));
     cluster.network.filter = Some(Box::new(|_, _, kind| kind != "Copies"));
-    let index = cluster.status(leader).map(|it| it.commit_index);
-    cluster.await_that("the state", |it| {
-        it.status(late).map(|it| it.commit_index) == index
+    let index = cluster.status(leader).map(|status| status.commit_index);
+    cluster.await_that("the state", |cluster| {
+        cluster.status(late).map(|status| status.commit_index) == index
     });
     cluster.run_for(100);
     cluster.cut_all_power();
@@ -197,8 +200,10 @@ fn a_keeper_that_fetches_the_state_keeps_the_payloads_in_its_tail() {
 fn a_leader_whose_disk_hangs_is_replaced() {
     let (mut cluster, [leader, follower, other]) = founded(1);
     cluster.nodes[leader].stalled_until_ms = cluster.now_ms + 60_000;
-    let leads = |it: &Cluster, node| it.status(node).is_some_and(|it| it.is_leader);
-    assert!(cluster.run_until(4_000, |it| leads(it, follower) || leads(it, other)));
+    let leads =
+        |cluster: &Cluster, node| cluster.status(node).is_some_and(|status| status.is_leader);
+    assert!(cluster.run_until(4_000, |cluster| leads(cluster, follower)
+        || leads(cluster, other)));
     let successor = if leads(&cluster, other) {
         other
     } else {

@@ -38,7 +38,7 @@ fn a_store_of_version_1_opens_whole() {
     // The same was done before the last checkpoint and after it.
     for name in ["checkpointed", "logged"] {
         let all = cluster.read(name);
-        let positions = Vec::from_iter(all.iter().map(|it| it.position));
+        let positions = Vec::from_iter(all.iter().map(|found| found.position));
         assert_eq!(positions, [1, 2, 4, 5]);
         assert_eq!(
             cluster.payloads(name),

@@ -23,7 +23,10 @@ fn messages_are_stored_delivered_and_survive_a_power_cut() {
         cluster.start_all();
         assert_eq!(cluster.payloads("a"), ["two", "three"]);
         let rest = cluster.finish(&billing, 2);
-        let attempts: Vec<_> = rest.iter().map(|it| (it.position, it.attempt)).collect();
+        let attempts: Vec<_> = rest
+            .iter()
+            .map(|delivery| (delivery.position, delivery.attempt))
+            .collect();
         assert_eq!(attempts, [(2, 2), (3, 1)]);
         assert_eq!(cluster.roles()[0].messages, 0);
         cluster.await_health();

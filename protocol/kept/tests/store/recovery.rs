@@ -29,10 +29,11 @@ impl Cluster {
     fn assert_is_stopped(&mut self) {
         self.run_for(1_000);
         let before = self.images();
-        assert!(!self.run_until(30_000, |it| it.leader().is_some()));
+        assert!(!self.run_until(30_000, |cluster| cluster.leader().is_some()));
         assert!(before == self.images(), "a directory has changed");
-        let is_waiting =
-            |it: &Option<Trouble>| matches!(it, Some(Trouble::NeedsRecovery | Trouble::Resized(_)));
+        let is_waiting = |cluster: &Option<Trouble>| {
+            matches!(cluster, Some(Trouble::NeedsRecovery | Trouble::Resized(_)))
+        };
         assert!(
             self.troubles().iter().all(is_waiting),
             "{}",

@@ -83,7 +83,7 @@ impl Cluster {
         let mut image = self.nodes[node].disk.lock().image();
         let byte = image.values_mut().find_map(|file| {
             let mut windows = file.windows(payload.len());
-            let at = windows.position(|it| it == payload.as_bytes())?;
+            let at = windows.position(|window| window == payload.as_bytes())?;
             Some(&mut file[at])
         });
         *byte.expect("the payload is on the disk") ^= 1;
@@ -119,10 +119,12 @@ impl Cluster {
     /// Whether there is a leader, and all keepers vote and have all that is committed.
     pub(crate) fn is_healthy(&self) -> bool {
         let leader = self.leader().and_then(|node| self.status(node));
-        let index = leader.map(|it| it.commit_index);
+        let index = leader.map(|status| status.commit_index);
         self.all().all(|node| {
-            self.status(node).is_some_and(|it| {
-                it.trouble.is_none() && it.missing == 0 && Some(it.commit_index) == index
+            self.status(node).is_some_and(|status| {
+                status.trouble.is_none()
+                    && status.missing == 0
+                    && Some(status.commit_index) == index
             })
         })
     }
@@ -134,7 +136,7 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn await_leader(&mut self) -> usize {
-        self.await_that("a leader", |it| it.leader().is_some());
+        self.await_that("a leader", |cluster| cluster.leader().is_some());
         self.leader().expect("it was awaited")
     }
 
@@ -143,7 +145,7 @@ impl Cluster {
     pub(crate) fn ask_node(&mut self, node: usize, query: Query) -> Option<Reply> {
         let id = self.query(node, query, 0);
         let is_reply = |event: &Event| matches!(event, Event::Reply(of, _) if *of == id);
-        self.await_that("a reply", |it| it.events.iter().any(is_reply));
+        self.await_that("a reply", |cluster| cluster.events.iter().any(is_reply));
         let index = self.events.iter().position(is_reply)?;
         match self.events.remove(index) {
             Some(Event::Reply(_, reply)) => reply,
@@ -208,7 +210,9 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn payloads(&mut self, name: &str) -> Vec<Bytes> {
         let all = self.read(name);
-        all.iter().map(|it| it.message.payload()).collect()
+        all.iter()
+            .map(|delivery| delivery.message.payload())
+            .collect()
     }
 
     #[track_caller]
@@ -261,7 +265,7 @@ impl Cluster {
         self.give(leader, Input::Want(id.clone(), count));
         while taken.len() < count {
             self.events.clear();
-            self.await_that("a delivery", |it| !it.events.is_empty());
+            self.await_that("a delivery", |cluster| !cluster.events.is_empty());
             for event in self.events.drain(..) {
                 if let Event::Deliver(_, _, all) = event {
                     taken.extend(all);
@@ -276,7 +280,7 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn work(&mut self, id: &ConsumerId, count: usize, end: &Verdict) -> Vec<Delivery> {
         let (taken, leader) = (self.take(id, count), self.await_leader());
-        let before = self.status(leader).map(|it| it.commit_index);
+        let before = self.status(leader).map(|status| status.commit_index);
         for delivery in &taken {
             let attempted = Attempted {
                 position: delivery.position,
@@ -285,8 +289,8 @@ impl Cluster {
             };
             self.give(leader, Input::Settle(id.clone(), attempted));
         }
-        self.await_that("the commit of the ends", |it| {
-            it.status(leader).map(|it| it.commit_index) > before
+        self.await_that("the commit of the ends", |cluster| {
+            cluster.status(leader).map(|status| status.commit_index) > before
         });
         taken
     }

@@ -113,8 +113,8 @@ impl World {
         self.run_for(ms);
         self.is_draining = true;
         self.end_faults();
-        self.await_that("healthy keepers", |it| it.cluster.is_healthy());
-        self.await_that("a reply to each query", |it| it.asked.is_empty());
+        self.await_that("healthy keepers", |world| world.cluster.is_healthy());
+        self.await_that("a reply to each query", |world| world.asked.is_empty());
     }
 
     fn drain(&mut self) {
@@ -122,7 +122,8 @@ impl World {
             self.run_for(1_000);
             let (only, after) = (None, None);
             if let Reply::Roles(roles, _) = self.ask_now(Query::Roles { only, after })
-                && (roles.iter().flat_map(|it| &it.consumers)).all(|it| it.waiting == 0)
+                && (roles.iter().flat_map(|role| &role.consumers))
+                    .all(|consumer| consumer.waiting == 0)
             {
                 return;
             }
@@ -159,14 +160,15 @@ impl World {
             };
             assert!(matches!(self.ask_now(purge), Reply::Purged(..)));
         }
-        assert!(self.cluster.roles().iter().all(|it| it.bytes == 0));
+        assert!(self.cluster.roles().iter().all(|role| role.bytes == 0));
         let cluster = &mut self.cluster;
-        cluster.await_that("files that shrink", |it| {
+        cluster.await_that("files that shrink", |cluster| {
             let is_small = |node| {
-                it.status(node)
-                    .is_some_and(|it| it.bytes <= it.bytes_max / 2)
+                cluster
+                    .status(node)
+                    .is_some_and(|status| status.bytes <= status.bytes_max / 2)
             };
-            it.is_healthy() && it.all().all(is_small)
+            cluster.is_healthy() && cluster.all().all(is_small)
         });
         let before = cluster.turns;
         cluster.run_for(1_000);
@@ -246,7 +248,7 @@ impl World {
     fn ask_now(&mut self, query: Query) -> Reply {
         for _ in 0..20 {
             self.ask(query.clone());
-            self.await_that("a reply", |it| it.asked.is_empty());
+            self.await_that("a reply", |world| world.asked.is_empty());
             match self.last_reply.take() {
                 Some(Reply::Elsewhere(_) | Reply::Unavailable(_) | Reply::Unknown) | None => {
                     self.run_for(500);
@@ -267,7 +269,7 @@ impl World {
     /// Sends a query, mostly to a keeper that takes itself for the leader.
     fn transmit(&mut self, query: Query) -> QueryId {
         let cluster = &mut self.cluster;
-        let leads = |node: &usize| cluster.status(*node).is_some_and(|it| it.is_leader);
+        let leads = |node: &usize| cluster.status(*node).is_some_and(|status| status.is_leader);
         let leaders: Vec<usize> = cluster.all().filter(leads).collect();
         let node = match leaders.into_iter().choose(&mut cluster.rng) {
             Some(leader) if cluster.rng.random_bool(0.95) => leader,

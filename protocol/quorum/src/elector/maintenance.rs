@@ -75,9 +75,10 @@ impl Elector {
     }
 
     fn next_tick(&self) -> Time {
-        let pause = match self.seat.is_resting() {
-            true => RESTING_TICK,
-            false => self.timing.tick,
+        let pause = if self.seat.is_resting() {
+            RESTING_TICK
+        } else {
+            self.timing.tick
         };
         self.last_tick_at.map_or(Time::ZERO, |at| at + pause)
     }
@@ -199,9 +200,10 @@ impl Elector {
         }
         let (own, (reply, ages_ms)) = (self.voter().seat, self.feed.serve_catch_up(now, &catch_up));
         let mut members = self.seat.members().iter();
-        let message = match members.any(|member| member.seat == from && !member.is_legacy()) {
-            true => PeerMessage::CatchUpWithAges(own, reply, ages_ms),
-            false => PeerMessage::CatchUp(own, reply.without_headers()),
+        let message = if members.any(|member| member.seat == from && !member.is_legacy()) {
+            PeerMessage::CatchUpWithAges(own, reply, ages_ms)
+        } else {
+            PeerMessage::CatchUp(own, reply.without_headers())
         };
         self.outputs.push_back(Output::Send(from, message));
     }

@@ -202,9 +202,10 @@ impl<M: StateMachine> Seat<M> {
             }
         }
         let lacks_directory = present.iter().any(|voter| voter.directory().is_none());
-        match lacks_directory && self.durable.has_long_lease() {
-            true => Err(WaitReason::NeedsDirectory),
-            false => Ok(present),
+        if lacks_directory && self.durable.has_long_lease() {
+            Err(WaitReason::NeedsDirectory)
+        } else {
+            Ok(present)
         }
     }
 
@@ -225,12 +226,13 @@ impl<M: StateMachine> Seat<M> {
         let occupant = |member: &Voter| {
             let voter = present.iter().find(|voter| voter.seat == member.seat);
             // A directory that has moved to another seat must not count twice.
-            let directory = member
-                .directory()
-                .map(|id| match has_directory(&present, id) {
-                    true => DirectoryId::LOST,
-                    false => id,
-                });
+            let directory = member.directory().map(|id| {
+                if has_directory(&present, id) {
+                    DirectoryId::LOST
+                } else {
+                    id
+                }
+            });
             voter.map_or_else(|| Voter::vacant(member.seat, directory), |voter| *voter)
         };
         let all: Vec<Voter> = last.members.iter().map(occupant).collect();
@@ -252,9 +254,10 @@ impl<M: StateMachine> Seat<M> {
             order == Some(seats) && is_free_for(peer, &all)
         };
         let mut peers = all.iter().filter_map(|voter| self.peers.get(*voter));
-        match peers.all(agrees) {
-            true => Ok(all),
-            false => Err(WaitReason::Recovering),
+        if peers.all(agrees) {
+            Ok(all)
+        } else {
+            Err(WaitReason::Recovering)
         }
     }
 
@@ -274,9 +277,10 @@ impl<M: StateMachine> Seat<M> {
 
     /// The voter in a seat, if it is this one or reachable.
     fn voter_in(&self, seat: u8) -> Option<Voter> {
-        match seat == self.me.seat {
-            true => Some(self.me),
-            false => self.peers.reachable_in(seat).map(|peer| peer.voter),
+        if seat == self.me.seat {
+            Some(self.me)
+        } else {
+            self.peers.reachable_in(seat).map(|peer| peer.voter)
         }
     }
 }

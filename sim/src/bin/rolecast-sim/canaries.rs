@@ -35,10 +35,7 @@ pub(crate) fn canaries(args: &CanariesArgs) -> io::Result<ExitCode> {
     } else {
         &args.canaries[..]
     };
-    let seeds = match args.short {
-        true => canary::SOON,
-        false => args.seeds,
-    };
+    let seeds = if args.short { canary::SOON } else { args.seeds };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = args.jobs.map_or(cores, usize::from);
     let mut out = anstream::stdout();

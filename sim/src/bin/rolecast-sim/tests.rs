@@ -52,7 +52,7 @@ fn failing() -> Scenario {
         ..Scenario::draw(seed, None)
     });
     let mut failing = scenarios.filter(|scenario| {
-        let Some(Broken::Agreement { message, .. }) = run(scenario).violation.map(|it| it.broken)
+        let Some(Broken::Agreement { message, .. }) = run(scenario).violation.map(|violation| violation.broken)
         else {
             return false;
         };

@@ -157,9 +157,10 @@ impl Flows {
         let overlaps = flow.due(seat, 1, past).next().is_some();
         let leaves_out = next.is_some_and(|next| next > past + 1);
         let again = flow.past.insert(seat, (first, past)).is_some();
-        match past > flow.last || overlaps || leaves_out || again {
-            true => Err(wrong),
-            false => Ok(()),
+        if past > flow.last || overlaps || leaves_out || again {
+            Err(wrong)
+        } else {
+            Ok(())
         }
     }
 }
@@ -176,9 +177,10 @@ impl Flow {
         let mut messages = self.sent.iter().flat_map(|sent| &sent.messages);
         // A short payload is the announcement of a large payload.
         let only_messages = messages.all(|(payload, call)| call.is_none() && payload.len() >= 8);
-        match plain && only_messages && cost <= kept_bytes {
-            true => asked.min((past + 1).saturating_sub(begins)),
-            false => 0,
+        if plain && only_messages && cost <= kept_bytes {
+            asked.min((past + 1).saturating_sub(begins))
+        } else {
+            0
         }
     }
 

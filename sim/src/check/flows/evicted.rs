@@ -79,9 +79,10 @@ impl Flows {
         let (&since, &patience) = (self.shut.get(&name)?, self.patience.get(&name)?);
         let shown = own.clock.at(now);
         let heard = own.resumed + patience.min(HEARD_IN);
-        let due = match own.resumed < since {
-            true => since + patience,
-            false => heard.max(since + patience),
+        let due = if own.resumed < since {
+            since + patience
+        } else {
+            heard.max(since + patience)
         };
         (shown > due + EVICTED_IN).then(|| Broken::HeldUp {
             flow: flow.0,

@@ -77,9 +77,10 @@ impl Flow {
         let came = cursor.is_some_and(|cursor| cursor.came.contains(&seq));
         if seq <= passed || came || self.was_given_up(seat, seq) {
             let message = self.name(incarnations, seq);
-            return Err(match self.was_given_up(seat, seq) {
-                true => Broken::DeliveredAfterGap { message },
-                false => Broken::Duplicated { message },
+            return Err(if self.was_given_up(seat, seq) {
+                Broken::DeliveredAfterGap { message }
+            } else {
+                Broken::Duplicated { message }
             });
         }
         if !self.is_ordered() {

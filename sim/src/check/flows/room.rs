@@ -98,9 +98,10 @@ impl Flows {
     ) -> usize {
         let asks = self.asked.contains_key(&incarnations.place_of(seat));
         let mut before = flow.overlapping(1, after.0);
-        let past = match asks && before.all(|sent| !sent.members.contains(&seat)) {
-            true => flow.bytes_of(1, after.0),
-            false => 0,
+        let past = if asks && before.all(|sent| !sent.members.contains(&seat)) {
+            flow.bytes_of(1, after.0)
+        } else {
+            0
         };
         let window = self.window_bytes.unwrap_or(usize::MAX);
         past.min(window / 2) + flow.bytes_of(after.0 + 1, upto.0)

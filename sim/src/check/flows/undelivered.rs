@@ -202,18 +202,19 @@ impl Flow {
             return self.untold(incarnations, seq, how);
         };
         let deliverer = incarnations.name_of_seat(*deliverer);
-        Some(match uniform {
-            true => Broken::Uniformity {
+        Some(if uniform {
+            Broken::Uniformity {
                 message,
                 deliverer,
                 how,
                 k: self.mode.k_safe,
-            },
-            false => Broken::Agreement {
+            }
+        } else {
+            Broken::Agreement {
                 message,
                 deliverer,
                 how,
-            },
+            }
         })
     }
 

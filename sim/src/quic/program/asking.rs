@@ -205,9 +205,10 @@ impl Program {
             }
         });
         let multicast = channel.multicast_stream(Chunks(receiver));
-        let sent = match announced {
-            true => multicast.length(length).await,
-            false => multicast.await,
+        let sent = if announced {
+            multicast.length(length).await
+        } else {
+            multicast.await
         };
         match sent {
             Ok(receipt) => {

@@ -171,9 +171,10 @@ impl World<'_> {
                 .iter()
                 .filter_map(|program| program.node().own_elector());
             let voting = electors.filter(|own| own.is_ready && own.state != ElectorState::Waits);
-            let lacks = match voting.count() < usize::from(voters) {
-                true => Some("an elector does not vote after its operator's mistake"),
-                false => electorate.lacks_work(since),
+            let lacks = if voting.count() < usize::from(voters) {
+                Some("an elector does not vote after its operator's mistake")
+            } else {
+                electorate.lacks_work(since)
             };
             match lacks {
                 None if now.since(*well_since.get_or_insert(now)) >= SETTLED => return Ok(()),

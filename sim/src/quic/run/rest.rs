@@ -35,9 +35,10 @@ impl World<'_> {
             }
             Some(violation) => {
                 self.restful_since = None;
-                let bound = match self.is_at_work() {
-                    true => self.scenario.reading_bound(),
-                    false => self.scenario.bound(),
+                let bound = if self.is_at_work() {
+                    self.scenario.reading_bound()
+                } else {
+                    self.scenario.bound()
                 };
                 if now.since(self.healed_at) > bound {
                     return Err(violation);

@@ -78,9 +78,10 @@ impl FaultPlan {
         let plan = draw.plan.in_order();
         let kinds = [FaultKind::Crash, FaultKind::CutComplete];
         let may = !plan.faults.is_empty() && kinds.iter().all(|kind| recipe.kinds.contains(kind));
-        match may && Stream::new(seed, Purpose::Faults, 8_000_000).percent(SEQUELS_PERCENT) {
-            true => plan.with_sequels(seed, nodes, busy),
-            false => plan,
+        if may && Stream::new(seed, Purpose::Faults, 8_000_000).percent(SEQUELS_PERCENT) {
+            plan.with_sequels(seed, nodes, busy)
+        } else {
+            plan
         }
     }
 

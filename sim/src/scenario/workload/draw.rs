@@ -372,11 +372,12 @@ impl Draw {
             _ if !safe => 1,
             _ => *self.stream.pick(&[2, 2, 2, 3, 3, 4]),
         };
-        let order = match self.stream.percent(self.draft.usual_percent) {
-            true => Order::default(),
-            false => *self
+        let order = if self.stream.percent(self.draft.usual_percent) {
+            Order::default()
+        } else {
+            *self
                 .stream
-                .pick(&[Order::Unordered, Order::Causal, Order::Causal]),
+                .pick(&[Order::Unordered, Order::Causal, Order::Causal])
         };
         let order = match (dissemination, order) {
             (Dissemination::BestEffort | Dissemination::Gossip { .. }, Order::Causal) => {

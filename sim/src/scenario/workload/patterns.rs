@@ -37,9 +37,10 @@ impl Subscription {
             4..=6 => format!("r{role}*"),
             _ => format!("r{role}"),
         };
-        let conditions = match stream.percent(filter_percent) {
-            true => *stream.pick(FILTERS),
-            false => &[],
+        let conditions = if stream.percent(filter_percent) {
+            *stream.pick(FILTERS)
+        } else {
+            &[]
         };
         let conditions = conditions.iter().map(ToString::to_string).collect();
         Subscription { name, conditions }
@@ -70,11 +71,12 @@ impl Workload {
                 for _ in 0..stream.between(1, 4) {
                     at_us += stream.magnitude(1, 200_000);
                     let subscription = draw(&mut stream);
-                    let ask = match stream.percent(55) {
-                        true => Ask::Register(subscription),
-                        false => Ask::Unregister {
+                    let ask = if stream.percent(55) {
+                        Ask::Register(subscription)
+                    } else {
+                        Ask::Unregister {
                             name: subscription.name,
-                        },
+                        }
                     };
                     self.operations.push(Operation {
                         id: 0,

@@ -19,9 +19,10 @@ async fn mesh(sim: &Sim) -> Vec<Node> {
             }
             texts.sort();
             let attempt = job.attempt();
-            let _ = match parts.is_complete() && texts != ["bad"] {
-                true => job.done(texts.join(" ")).await,
-                false => job.failed(format!("attempt {attempt}")).await,
+            let _ = if parts.is_complete() && texts != ["bad"] {
+                job.done(texts.join(" ")).await
+            } else {
+                job.failed(format!("attempt {attempt}")).await
             };
         }
     });

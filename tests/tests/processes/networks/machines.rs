@@ -134,12 +134,11 @@ impl Drop for Machines {
 fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
     let output = Command::new(program).args(arguments).output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => {
-            let complaint = String::from_utf8_lossy(&output.stderr);
-            let arguments = arguments.join(" ");
-            Err(format!("{program} {arguments}: {}", complaint.trim()))
-        }
+    if output.status.success() {
+        Ok(())
+    } else {
+        let complaint = String::from_utf8_lossy(&output.stderr);
+        let arguments = arguments.join(" ");
+        Err(format!("{program} {arguments}: {}", complaint.trim()))
     }
 }

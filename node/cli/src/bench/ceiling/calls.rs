@@ -84,9 +84,10 @@ async fn write_gathered(line: Rc<RefCell<Line>>, mut send: SendStream) -> Result
         // The callers run in the same task and before this, so that nothing has to wake it.
         let gathered = std::future::poll_fn(|_| {
             let gathered = line.borrow_mut().gathered.split();
-            match gathered.is_empty() {
-                true => Poll::Pending,
-                false => Poll::Ready(gathered.freeze()),
+            if gathered.is_empty() {
+                Poll::Pending
+            } else {
+                Poll::Ready(gathered.freeze())
             }
         });
         let gathered = gathered.await;
@@ -138,9 +139,10 @@ impl Caller for NumberedCaller {
                 }
             }
         });
-        match reply.await == payload {
-            true => Ok(()),
-            false => Err(Failure::failed("a reply came to another request")),
+        if reply.await == payload {
+            Ok(())
+        } else {
+            Err(Failure::failed("a reply came to another request"))
         }
     }
 }

@@ -77,9 +77,10 @@ fn draw_row(canvas: &mut Canvas, row: &Row, compared: &Compared, top: f64) {
 
 /// How many times as fast as bare QUIC: of times, the shorter is the faster.
 fn speed_of(compared: &Compared, ratio: f64) -> f64 {
-    match is_time(compared) {
-        true => 1.0 / ratio,
-        false => ratio,
+    if is_time(compared) {
+        1.0 / ratio
+    } else {
+        ratio
     }
 }
 
@@ -122,9 +123,10 @@ fn in_short(number: f64) -> String {
         _ => 2,
     };
     let text = format!("{scaled:.digits$}");
-    let text = match text.contains('.') {
-        true => text.trim_end_matches('0').trim_end_matches('.'),
-        false => &text,
+    let text = if text.contains('.') {
+        text.trim_end_matches('0').trim_end_matches('.')
+    } else {
+        &text
     };
     format!("{text}{unit}")
 }

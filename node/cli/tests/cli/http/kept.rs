@@ -360,9 +360,10 @@ fn any_node_knows_the_ticket_of_a_kept_job() {
         .spawn()
         .unwrap();
     for job in [(); 2].map(|()| take(&keeper, "a%2Fb", "")) {
-        match job["id"] == "1" {
-            true => end(&keeper, &job, "done", "small"),
-            false => end(&keeper, &job, "reject", "no photo"),
+        if job["id"] == "1" {
+            end(&keeper, &job, "done", "small");
+        } else {
+            end(&keeper, &job, "reject", "no photo");
         }
     }
     assert_eq!(output(waiting), "small");

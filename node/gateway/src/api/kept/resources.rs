@@ -124,12 +124,11 @@ impl Api {
     }
 
     async fn recover_store(&self, is_dry_run: bool) -> Result<Value, Problem> {
-        let recovery = match is_dry_run {
-            true => self.node.plan_store_recovery().await?,
-            false => {
-                self.programs.authorize("a store is recovered")?;
-                self.node.recover_store().await?
-            }
+        let recovery = if is_dry_run {
+            self.node.plan_store_recovery().await?
+        } else {
+            self.programs.authorize("a store is recovered")?;
+            self.node.recover_store().await?
         };
         Ok(describe::store_recovery(&recovery, is_dry_run))
     }
@@ -167,9 +166,10 @@ impl Api {
             let detail = format!("no stored message has the key {key:?}");
             return Err(Problem::new(StatusCode::NOT_FOUND, "no-message", detail));
         };
-        let mut response = match accepts(&parts.headers, "application/octet-stream") {
-            true => raw(message.payload.clone(), message.headers()),
-            false => object(&describe::kept_message(&message)),
+        let mut response = if accepts(&parts.headers, "application/octet-stream") {
+            raw(message.payload.clone(), message.headers())
+        } else {
+            object(&describe::kept_message(&message))
         };
         add_fields(
             response.headers_mut(),

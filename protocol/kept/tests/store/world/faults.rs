@@ -180,7 +180,8 @@ impl World {
     fn note_repairs(&mut self) {
         for node in self.cluster.all() {
             let status = self.cluster.status(node);
-            let is_well = status.is_some_and(|it| it.trouble.is_none() && it.missing == 0);
+            let is_well =
+                status.is_some_and(|status| status.trouble.is_none() && status.missing == 0);
             self.faults.joined.extend(is_well.then_some(node));
             match self.faults.bad.get(&node).map(|bad| bad.is_reopened) {
                 Some(true) if is_well => {
@@ -219,7 +220,7 @@ impl World {
     }
 
     pub(super) fn end_faults(&mut self) {
-        for (node, _) in self.faults.bad.iter().filter(|(_, it)| !it.is_reopened) {
+        for (node, _) in self.faults.bad.iter().filter(|(_, bad)| !bad.is_reopened) {
             self.cluster.kill(*node);
         }
         self.cluster.network.fault_rate = 0.0;

@@ -101,7 +101,9 @@ impl Subscription {
     }
 
     pub(super) fn of(id: &ConsumerId) -> Self {
-        let own = SUBSCRIPTIONS.into_iter().find(|it| it.name == id.name);
+        let own = SUBSCRIPTIONS
+            .into_iter()
+            .find(|subscription| subscription.name == id.name);
         own.expect("no other consumer was created")
     }
 
@@ -137,8 +139,8 @@ impl Sent {
     /// The steady consumers that have to get it.
     fn consumers(&self) -> Vec<&'static str> {
         let steady = SUBSCRIPTIONS[..STEADY].iter();
-        let matching = steady.filter(|it| it.matches(self));
-        matching.map(|it| it.name).collect()
+        let matching = steady.filter(|subscription| subscription.matches(self));
+        matching.map(|subscription| subscription.name).collect()
     }
 }
 
@@ -203,15 +205,21 @@ impl Ledger {
         self.place_id(serial, position);
     }
 
-    pub(super) fn on_delivery(&mut self, to: Subscription, feed: u64, it: &Delivery, now_ms: u64) {
-        let (position, attempt) = (it.position, it.attempt);
-        let serial = self.see(to.role, position, &it.message);
+    pub(super) fn on_delivery(
+        &mut self,
+        to: Subscription,
+        feed: u64,
+        delivery: &Delivery,
+        now_ms: u64,
+    ) {
+        let (position, attempt) = (delivery.position, delivery.attempt);
+        let serial = self.see(to.role, position, &delivery.message);
         let sent = &self.sent[serial];
         assert!(
             to.matches(sent),
             "{to:?} gets {position} despite its filter"
         );
-        let due_ms = sent.sent_ms + it.message.properties().delay_ms;
+        let due_ms = sent.sent_ms + delivery.message.properties().delay_ms;
         assert!(
             now_ms + self.clock_error_ms >= due_ms,
             "{to:?} gets {position} at {now_ms} ms, and it is due at {due_ms}"
@@ -222,7 +230,8 @@ impl Ledger {
         let earlier = self.roles[to.role].serials.range(..position);
         for (at, &serial) in earlier.filter(|_| to.is_in_order) {
             let work = self.sent[serial].work.get(to.name);
-            let has_ended = work.is_some_and(|it| !it.done.is_empty() || !it.fatal.is_empty());
+            let has_ended =
+                work.is_some_and(|work| !work.done.is_empty() || !work.fatal.is_empty());
             assert!(
                 has_ended || self.may_be_gone(serial, now_ms),
                 "{to:?} gets {position} before {at}"
@@ -277,7 +286,7 @@ impl Ledger {
             );
             for name in sent.consumers() {
                 let work = sent.work.get(name);
-                let has_ended = work.is_some_and(|it| !it.done.is_empty() || it.is_dead);
+                let has_ended = work.is_some_and(|work| !work.done.is_empty() || work.is_dead);
                 assert!(
                     has_ended || self.may_be_gone(serial, now_ms),
                     "{name} has lost {position} of {role}: {work:?}"
@@ -315,7 +324,8 @@ impl Ledger {
             }
             (Query::Outcome { role, position, .. }, Reply::Outcome(outcome)) => {
                 let serial = self.roles[role.as_str()].serials.get(position).copied();
-                let is_confirmed = |it: &usize| self.sent[*it].was_confirmed_before(during.start);
+                let is_confirmed =
+                    |serial: &usize| self.sent[*serial].was_confirmed_before(during.start);
                 if let Some(serial) = serial.filter(is_confirmed) {
                     self.on_outcome(serial, *position, outcome, during.end);
                 }
@@ -330,9 +340,13 @@ impl Ledger {
         let serials = &self.roles[role].serials;
         for (position, &serial) in serials.range(from..page.next.unwrap_or(u64::MAX)) {
             let sent = &self.sent[serial];
-            let is_done = |name: &&str| sent.work.get(name).is_some_and(|it| !it.done.is_empty());
+            let is_done = |name: &&str| {
+                sent.work
+                    .get(name)
+                    .is_some_and(|work| !work.done.is_empty())
+            };
             let stays = sent.message.properties().kind == Kind::History
-                || SUBSCRIPTIONS.iter().all(|it| it.role != role)
+                || SUBSCRIPTIONS.iter().all(|work| work.role != role)
                 || !sent.consumers().iter().all(is_done);
             let is_expected = stays && sent.was_confirmed_before(during.start);
             assert!(
@@ -348,16 +362,23 @@ impl Ledger {
             assert_eq!(found.message.properties().key, key);
         }
         let has_key = |sent: &Sent| sent.role == role && sent.message.properties().key == key;
-        let all = self.sent.iter().enumerate().filter(|(_, it)| has_key(it));
-        let confirmed = all.clone().map(|(_, it)| it);
-        let confirmed = confirmed.filter(|it| it.was_confirmed_before(during.start));
-        let newest = confirmed.filter_map(|it| it.position).max();
-        let mut candidates = all.filter(|(_, it)| {
-            !it.is_not_stored && (it.position.is_none() || it.position >= newest)
+        let all = self
+            .sent
+            .iter()
+            .enumerate()
+            .filter(|(_, sent)| has_key(sent));
+        let confirmed = all.clone().map(|(_, sent)| sent);
+        let confirmed = confirmed.filter(|sent| sent.was_confirmed_before(during.start));
+        let newest = confirmed.filter_map(|sent| sent.position).max();
+        let mut candidates = all.filter(|(_, sent)| {
+            !sent.is_not_stored && (sent.position.is_none() || sent.position >= newest)
         });
         let is_right = match found {
             Some(found) => Some(found.position) >= newest,
-            None => newest.is_none() || candidates.any(|(it, _)| self.may_be_gone(it, during.end)),
+            None => {
+                newest.is_none()
+                    || candidates.any(|(serial, _)| self.may_be_gone(serial, during.end))
+            }
         };
         assert!(is_right, "the key {key} of {role} is not at {newest:?}");
     }
@@ -372,7 +393,7 @@ impl Ledger {
             let serial = self.see(role, position, &dead.found.message);
             if dead.consumer != SUBSCRIPTIONS[STEADY].name {
                 let work = self.sent[serial].work.get_mut(dead.consumer.as_str());
-                let work = work.filter(|it| it.fatal.contains(&dead.attempts));
+                let work = work.filter(|work| work.fatal.contains(&dead.attempts));
                 let work = work.unwrap_or_else(|| panic!("{position} of {role} has not failed"));
                 work.is_dead = true;
             }
@@ -381,11 +402,15 @@ impl Ledger {
 
     fn on_outcome(&mut self, serial: usize, position: u64, outcome: &Outcome, now_ms: u64) {
         let (may_be_gone, sent) = (self.may_be_gone(serial, now_ms), &self.sent[serial]);
-        let is_done = |name: &&str| sent.work.get(name).is_some_and(|it| !it.done.is_empty());
+        let is_done = |name: &&str| {
+            sent.work
+                .get(name)
+                .is_some_and(|work| !work.done.is_empty())
+        };
         let is_right = match outcome {
             Outcome::Waiting => true,
             Outcome::Dead { .. } => {
-                sent.role == ROLES[0] || sent.work.values().any(|it| !it.fatal.is_empty())
+                sent.role == ROLES[0] || sent.work.values().any(|work| !work.fatal.is_empty())
             }
             Outcome::Expired => self.may_be_expired(serial, now_ms),
             Outcome::Purged => self.may_be_purged(serial),
@@ -400,7 +425,7 @@ impl Ledger {
                     attempts,
                     is_dropped,
                 } => {
-                    sent.work.values().any(|it| it.done.contains(&attempts))
+                    sent.work.values().any(|work| work.done.contains(&attempts))
                         && (is_dropped || result.payload() == result_of(position, attempts))
                 }
                 _ => false,

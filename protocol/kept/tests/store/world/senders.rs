@@ -72,9 +72,10 @@ impl World {
             Some(Reply::Unknown) | None => {}
             Some(other) => panic!("a batch has the reply {other:?}"),
         }
-        match batch.unrefused == 0 && self.below(3) == 0 {
-            true => (batch.serials.iter()).for_each(|serial| self.ledger.on_not_stored(*serial)),
-            false => self.senders[sender].batch = Some(batch),
+        if batch.unrefused == 0 && self.below(3) == 0 {
+            (batch.serials.iter()).for_each(|serial| self.ledger.on_not_stored(*serial));
+        } else {
+            self.senders[sender].batch = Some(batch);
         }
     }
 
@@ -157,9 +158,10 @@ impl World {
         if self.below(8) == 0 {
             properties.delay_ms = self.below(10_000);
         }
-        let bytes = match self.cluster.bytes_max >= BYTES_MIN && self.below(60) == 0 {
-            true => PAYLOAD_BYTES_MAX,
-            false => 8 + self.below(2 * self.payload_bytes as u64) as usize,
+        let bytes = if self.cluster.bytes_max >= BYTES_MIN && self.below(60) == 0 {
+            PAYLOAD_BYTES_MAX
+        } else {
+            8 + self.below(2 * self.payload_bytes as u64) as usize
         };
         Message::new(&properties, &self.ledger.next_payload(bytes))
     }

@@ -71,9 +71,10 @@ impl World {
             if delivery.attempt > 1 {
                 self.count("later attempts");
             }
-            let ms = match self.is_draining || self.below(20) > 0 {
-                true => self.below(20),
-                false => self.below(3_000),
+            let ms = if self.is_draining || self.below(20) > 0 {
+                self.below(20)
+            } else {
+                self.below(3_000)
             };
             let attempt = Attempt {
                 node,

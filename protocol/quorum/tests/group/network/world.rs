@@ -249,11 +249,12 @@ impl World {
         }
         self.committed += u64::from(is_first);
         let agreed = *self.agreed.entry((generation, link.index)).or_insert(hash);
-        match agreed == hash {
-            true => Ok(()),
-            false => Err(format!(
+        if agreed == hash {
+            Ok(())
+        } else {
+            Err(format!(
                 "fork: seat {index} has {link:?}, another one {agreed}"
-            )),
+            ))
         }
     }
 
@@ -270,12 +271,11 @@ impl World {
                 self.send(delay, (to, envelope.clone()));
             }
             if faults.repeated > 0 && self.one_in(4) {
-                match self.old.len() < OLD_MAX {
-                    true => self.old.push((to, envelope.clone())),
-                    false => {
-                        let index = self.below(OLD_MAX);
-                        self.old[index] = (to, envelope.clone());
-                    }
+                if self.old.len() < OLD_MAX {
+                    self.old.push((to, envelope.clone()));
+                } else {
+                    let index = self.below(OLD_MAX);
+                    self.old[index] = (to, envelope.clone());
                 }
             }
         }

@@ -161,12 +161,13 @@ impl Ledger {
     pub(crate) fn check_complete(&self, receivers: usize) -> Result<(), String> {
         let last = self.promised.last().copied().unwrap_or(0);
         let have = self.next.values().filter(|next| **next > last).count();
-        match have >= receivers {
-            true => Ok(()),
-            false => Err(format!(
+        if have >= receivers {
+            Ok(())
+        } else {
+            Err(format!(
                 "{have} of {receivers} have what is at {last}: {:?}",
                 self.next
-            )),
+            ))
         }
     }
 }

@@ -197,9 +197,10 @@ impl World {
         let mut trouble_at = self.now + 5 * SECOND;
         while self.now < end {
             self.go_to(trouble_at.min(end))?;
-            match self.shape.is_operated && self.rng.random_range(0..4) == 0 {
-                true => self.make_mistake(),
-                false => self.trouble(),
+            if self.shape.is_operated && self.rng.random_range(0..4) == 0 {
+                self.make_mistake();
+            } else {
+                self.trouble();
             }
             trouble_at = self.now + self.rng.random_range(MS..2 * SECOND);
         }
@@ -553,9 +554,10 @@ impl World {
         let alone = self.rng.random_range(0..3) == 0;
         for (from, row) in self.cut.iter_mut().enumerate() {
             for (to, cut) in row.iter_mut().enumerate() {
-                *cut = match alone {
-                    true => from == one || to == one,
-                    false => (sides >> from ^ sides >> to) & 1 == 1,
+                *cut = if alone {
+                    from == one || to == one
+                } else {
+                    (sides >> from ^ sides >> to) & 1 == 1
                 };
             }
         }
@@ -644,9 +646,10 @@ impl World {
             return;
         }
         let slow = !self.heals && self.rng.random_range(0..20) == 0;
-        let delay = match slow {
-            true => self.rng.random_range(0..3 * SECOND),
-            false => self.rng.random_range(100..5 * MS),
+        let delay = if slow {
+            self.rng.random_range(0..3 * SECOND)
+        } else {
+            self.rng.random_range(100..5 * MS)
         };
         let distance = if self.shape.is_far { 148 * MS } else { 0 };
         let process = self.machines[to].process;

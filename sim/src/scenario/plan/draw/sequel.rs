@@ -35,9 +35,10 @@ impl FaultPlan {
             plan: std::mem::take(&mut self),
         };
         for _ in 0..draw.stream.between(1, 3) {
-            match draw.stream.percent(50) {
-                true => draw.death_in_a_partition(),
-                false => draw.cut_after_a_comeback(),
+            if draw.stream.percent(50) {
+                draw.death_in_a_partition();
+            } else {
+                draw.cut_after_a_comeback();
             }
         }
         draw.plan.in_order()
@@ -74,30 +75,28 @@ impl Draw<'_> {
     fn cut_after_a_comeback(&mut self) {
         let (sent_us, sender, for_us) = self.busy_mortal();
         let back_us = sent_us.saturating_sub(self.stream.between(0, BACK_US_MAX));
-        match self.stream.percent(70) {
+        if self.stream.percent(70) {
             // The sender was declared down while it was alive.
-            true => {
-                let edges = both_directions(self.others(sender));
-                let at_us = back_us.saturating_sub(for_us).max(self.from_us);
-                let for_us = back_us.saturating_sub(at_us);
-                self.cut_for(at_us, for_us.max(1), CutShape::Isolate, edges);
-            }
-            false => {
-                let restart = self.restart(true);
-                let at_us = back_us.saturating_sub(restart.after_us).max(self.from_us);
-                let after_us = back_us.saturating_sub(at_us);
-                let restart = Some(Restart {
-                    after_us,
-                    ..restart
-                });
-                let node = sender;
-                self.push(at_us, Breakage::Crash { node, restart });
-            }
+            let edges = both_directions(self.others(sender));
+            let at_us = back_us.saturating_sub(for_us).max(self.from_us);
+            let for_us = back_us.saturating_sub(at_us);
+            self.cut_for(at_us, for_us.max(1), CutShape::Isolate, edges);
+        } else {
+            let restart = self.restart(true);
+            let at_us = back_us.saturating_sub(restart.after_us).max(self.from_us);
+            let after_us = back_us.saturating_sub(at_us);
+            let restart = Some(Restart {
+                after_us,
+                ..restart
+            });
+            let node = sender;
+            self.push(at_us, Breakage::Crash { node, restart });
         }
         let other = (sender + 1 + self.below(self.nodes - 1)) % self.nodes;
-        let (shape, edges) = match self.stream.percent(50) {
-            true => (CutShape::Partial, both_directions([(sender, other)])),
-            false => (CutShape::Isolate, both_directions(self.others(other))),
+        let (shape, edges) = if self.stream.percent(50) {
+            (CutShape::Partial, both_directions([(sender, other)]))
+        } else {
+            (CutShape::Isolate, both_directions(self.others(other)))
         };
         let after_us = self.stream.magnitude(1_000, BACK_US_MAX);
         let for_us = self.lasting_us();

@@ -155,10 +155,13 @@ impl<'a> History<'a> {
         let mut open = seats
             .iter()
             .filter(|held| held.process == process && held.is_open());
-        let holds = |role: &RoleName| match role.is_narrowed() {
-            false => *role == seat.role,
-            // It arrives in the inbox of the base role, at a node in that place.
-            true => role.base() == seat.role && open.any(|held| held.role == *role),
+        let holds = |role: &RoleName| {
+            if role.is_narrowed() {
+                // It arrives in the inbox of the base role, at a node in that place.
+                role.base() == seat.role && open.any(|held| held.role == *role)
+            } else {
+                *role == seat.role
+            }
         };
         let addressed = is_addressed(target, seat.node, holds);
         broken.extend(if_broken(!addressed, "routing"));

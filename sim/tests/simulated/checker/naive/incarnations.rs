@@ -363,9 +363,10 @@ impl History<'_> {
             MembershipEvent::Left(identity) => {
                 let left = later(*identity)
                     .any(|incarnation| matches!(incarnation.goes, Goes::Left { .. }));
-                match unknown(*identity) {
-                    true => BTreeSet::from(["no creation"]),
-                    false => if_broken(!left, "membership"),
+                if unknown(*identity) {
+                    BTreeSet::from(["no creation"])
+                } else {
+                    if_broken(!left, "membership")
                 }
             }
             MembershipEvent::Superseded(_) => {

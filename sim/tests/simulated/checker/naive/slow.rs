@@ -198,9 +198,10 @@ impl<'a> History<'a> {
                 .is_some_and(|role| holders(s).iter().any(|h| seat.is(h, role)))
         };
         let mut earlier = sent.iter().filter(|s| s.sending.first.0 <= after);
-        let past = match asks && earlier.all(|sent| !addressed(sent)) {
-            true => bytes_of(1, after),
-            false => 0,
+        let past = if asks && earlier.all(|sent| !addressed(sent)) {
+            bytes_of(1, after)
+        } else {
+            0
         };
         let nothing = first.is_none() && past + bytes_of(after + 1, upto) == 0;
         let early = first.is_some_and(|first| {

@@ -328,10 +328,13 @@ fn change(observation: &mut Observation, stream: &mut Stream) {
         Observation::Left { drained } => *drained ^= true,
         Observation::Crashed => *observation = Observation::Left { drained: true },
         Observation::AsksForPast { messages, .. } => *messages = nearby(*messages, stream),
-        Observation::Evicts { flow, after } => match stream.percent(50) {
-            true => flow.0 = nearby(flow.0, stream),
-            false => *after *= 2,
-        },
+        Observation::Evicts { flow, after } => {
+            if stream.percent(50) {
+                flow.0 = nearby(flow.0, stream);
+            } else {
+                *after *= 2;
+            }
+        }
         Observation::Refused { flow } | Observation::KeepsLast { flow } => {
             flow.0 = nearby(flow.0, stream);
         }
@@ -504,9 +507,10 @@ fn shorten(batch: &mut Batch) {
 
 fn near(number: u64, stream: &mut Stream) -> u64 {
     let by = stream.between(1, 3);
-    match stream.percent(50) {
-        true => number.saturating_sub(by),
-        false => number + by,
+    if stream.percent(50) {
+        number.saturating_sub(by)
+    } else {
+        number + by
     }
 }
 
