@@ -33,7 +33,8 @@ mod tests {
 
     #[test]
     fn a_burst_is_followed_by_one_action_for_each_cost() {
-        let (mut budget, second) = (Budget::default(), Duration::from_secs(1));
+        let mut budget = Budget::default();
+        let second = Duration::from_secs(1);
         let times = [9_000, 9_000, 9_000, 9_000, 9_999, 10_000, 10_000, 99_000];
         let allowed = times.map(|ms| budget.spend(Time::from_millis(ms), second, 2 * second));
         assert_eq!(allowed, [true, true, true, false, false, true, false, true]);

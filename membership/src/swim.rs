@@ -458,7 +458,8 @@ impl Swim {
             return None;
         }
         let state = self.state(doubt.id)?;
-        let (node, incarnation) = (*state.id(), state.incarnation());
+        let node = *state.id();
+        let incarnation = state.incarnation();
         if node.epoch() != doubt.epoch || incarnation > doubt.incarnation || !is_active(state) {
             return None;
         }
@@ -589,7 +590,8 @@ mod tests {
     fn a_member_that_refutes_every_suspicion_is_never_told_that_it_is_down() {
         let tempo = Tempo::of(Profile::Local);
         let mut swim = Swim::new(node(1).0, tempo, ChaCha8Rng::seed_from_u64(1));
-        let (mut now, end) = (Time::ZERO, Time::from_millis(60_000));
+        let mut now = Time::ZERO;
+        let end = Time::from_millis(60_000);
         swim.apply(now, [Member::alive(node(2))]);
         let mut suspicions = 0;
         while now < end {

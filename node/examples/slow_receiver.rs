@@ -58,7 +58,8 @@ async fn show(mut inbox: Inbox, back: oneshot::Sender<()>) -> Seen {
 
 /// What the dials show when the panel has come to the last reading of every room.
 async fn dials(panel: &mut Inbox) -> BTreeMap<String, String> {
-    let (mut dials, mut superseded) = (BTreeMap::new(), 0);
+    let mut dials = BTreeMap::new();
+    let mut superseded = 0;
     let last = format!(" {}", READINGS - 1);
     while dials.len() < ROOMS.len() || dials.values().any(|reading: &String| *reading != last) {
         match panel.next().await {
@@ -90,11 +91,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let thermometer = builder().start().await?;
     let seeds = [thermometer.addr()];
-    let (quick, slow) = (
-        builder().seeds(seeds).start().await?,
-        builder().seeds(seeds).start().await?,
-    );
-    let (quick_inbox, slow_inbox) = (quick.register(ROLE).await?, slow.register(ROLE).await?);
+    let quick = builder().seeds(seeds).start().await?;
+    let slow = builder().seeds(seeds).start().await?;
+    let quick_inbox = quick.register(ROLE).await?;
+    let slow_inbox = slow.register(ROLE).await?;
 
     let patience = SlowReceivers::Evict {
         after: Duration::from_millis(500),

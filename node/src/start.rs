@@ -88,7 +88,9 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
             return Err(trust::needs_secret("an elector"));
         }
         // It names itself as its daemon until it has found one.
-        (builder.daemon, builder.has_direct_links, builder.may) = (Some(id), false, trust.may());
+        builder.daemon = Some(id);
+        builder.has_direct_links = false;
+        builder.may = trust.may();
     }
     let mut record = record(&builder, id, listen);
     if !surroundings.are_simulated() {

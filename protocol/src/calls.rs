@@ -473,7 +473,8 @@ mod calls_tests {
 
     #[test]
     fn round_robin_gives_each_its_turn_also_when_holders_change() {
-        let (mut calls, role) = (Calls::default(), "r".parse().expect("a role"));
+        let mut calls = Calls::default();
+        let role = "r".parse().expect("a role");
         let mut turn = |holders: &[(NodeId, Epoch)]| {
             calls
                 .choose(
@@ -496,7 +497,8 @@ mod calls_tests {
 
     #[test]
     fn least_outstanding_breaks_ties_round_robin() {
-        let (mut calls, role) = (Calls::default(), "r".parse().expect("a role"));
+        let mut calls = Calls::default();
+        let role = "r".parse().expect("a role");
         let three = holders(3);
         let choose_at = |calls: &mut Calls, now| {
             let holders = three.iter().copied();
@@ -525,7 +527,8 @@ mod calls_tests {
 
     #[test]
     fn sticky_moves_only_the_keys_of_the_holder_that_went() {
-        let (mut calls, role) = (Calls::default(), "r".parse().expect("a role"));
+        let mut calls = Calls::default();
+        let role = "r".parse().expect("a role");
         let all = holders(5);
         let mut moved = 0;
         for key in 0..200u32 {

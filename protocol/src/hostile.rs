@@ -81,7 +81,8 @@ impl Linked {
             link: LinkId(1),
             now: Time::ZERO,
         };
-        let (link, peer) = (linked.link, id(2));
+        let link = linked.link;
+        let peer = id(2);
         let up = Input::LinkUp {
             link,
             peer,

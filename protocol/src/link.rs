@@ -453,7 +453,8 @@ impl Links {
                 if name == StreamName::Bulk {
                     link.send_state().bulk.on_sent(now, number);
                 }
-                let (head, body) = (frame.head.clone(), frame.body.clone());
+                let head = frame.head.clone();
+                let body = frame.body.clone();
                 bytes += link.hand_over(own_epoch, first, name, head, body, out);
             }
             relayed[name as usize] = bytes;
@@ -479,7 +480,8 @@ impl Links {
 
     /// Records that the peer has received `received` bulk frames of the session.
     fn on_bulk_acknowledged(&mut self, node: NodeId, received: u64) {
-        let (now, small) = (self.now, self.small);
+        let now = self.now;
+        let small = self.small;
         let link = self.get_mut(node).and_then(|peer| peer.link.as_mut());
         if let Some(load) = link.and_then(|link| link.send_state.as_mut()) {
             load.bulk.on_acknowledged(now, received, small);

@@ -192,7 +192,8 @@ impl FlowOut {
         // A member that leaves in the middle of a large payload misses the rest, even if it has acknowledged every chunk so far.
         let begun = self.is_unfinished_large();
         for (holder, mut member) in left {
-            let (node, after) = (holder.node, member.acked_live());
+            let node = holder.node;
+            let after = member.acked_live();
             if after < upto || begun {
                 lost.push(LostMember { node, after, upto });
             }
@@ -278,7 +279,8 @@ impl FlowOut {
         let begun = self.is_unfinished_large();
         self.eviction.reset();
         for (mut holder, mut member) in self.members.remove_if(|_, _| true) {
-            let (node, after) = (holder.node, member.acked_live());
+            let node = holder.node;
+            let after = member.acked_live();
             if node == me {
                 holder.epoch = own_epoch;
             }

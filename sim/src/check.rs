@@ -123,7 +123,8 @@ impl ReferenceModel {
 
     /// These messages of a flow came to the engine of a process, from the first to the last.
     pub fn arrived(&mut self, process: ProcessId, flow: (Origin, FlowId), messages: (Seq, Seq)) {
-        let ((origin, flow), (first, last)) = (flow, messages);
+        let (origin, flow) = flow;
+        let (first, last) = messages;
         self.flows
             .arrived(&self.incarnations, process, origin, flow, first.0, last.0);
     }

@@ -87,7 +87,8 @@ impl Stream {
 
     /// A number in `low..=high` whose magnitude is drawn evenly: as often between 10 and 100 as between 100 and 1,000.
     pub fn magnitude(&mut self, low: u64, high: u64) -> u64 {
-        let (low, high) = (low.max(1), high.max(1));
+        let low = low.max(1);
+        let high = high.max(1);
         // Bits are drawn first, then the number among those with so many bits: no floating point, whose functions may differ between machines.
         let bits = self.between(u64::from(low.ilog2()), u64::from(high.ilog2()));
         let from = (1u64 << bits).max(low);

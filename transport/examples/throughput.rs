@@ -29,7 +29,8 @@ fn main() -> Result<(), Failure> {
         Some(arg) => arg.parse(),
         None => Ok(default),
     };
-    let (receivers, size) = (number(0, 4)?, number(1, 64 << 10)?);
+    let receivers = number(0, 4)?;
+    let size = number(1, 64 << 10)?;
     let span = Duration::from_secs(number(2, 3)? as u64);
     let wanted = |what| args.get(3).is_none_or(|only| only == what);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -320,7 +321,8 @@ async fn bare_count(mut stream: RecvStream, span: Duration) -> usize {
 
 async fn bare_trips() -> Result<Vec<Duration>, Failure> {
     let bare = Bare::new()?;
-    let (asker, answerer) = (bare.endpoint()?, bare.endpoint()?);
+    let asker = bare.endpoint()?;
+    let answerer = bare.endpoint()?;
     let [out, into] = bare.connect(&asker, &answerer).await?;
     let answers = tokio::spawn(async move {
         let mut send = into.open_uni().await.expect("one stream is allowed");

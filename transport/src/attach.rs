@@ -337,7 +337,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_line_beyond_the_limit_is_refused() {
-        let (mut stream, mut line) = (&b"abc\nabcdef\n"[..], Vec::new());
+        let mut stream = &b"abc\nabcdef\n"[..];
+        let mut line = Vec::new();
         let first = read_line(&mut stream, &mut line, 4).await.unwrap();
         assert_eq!(first.as_deref(), Some("abc"));
         assert!(read_line(&mut stream, &mut line, 4).await.is_err());

@@ -105,7 +105,8 @@ impl Authority {
     ) -> CertificateDer<'static> {
         let pair = key.pair();
         let mut params = authority_params(&pair);
-        (params.not_after, params.serial_number) = (until.into(), None);
+        params.not_after = until.into();
+        params.serial_number = None;
         params.subject_alt_names = vec![SanType::URI(uri.try_into().expect("it is ASCII"))];
         let signed = params.signed_by(&pair, &self.issuer);
         signed

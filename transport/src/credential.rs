@@ -60,7 +60,8 @@ impl Credential {
             what: "the name",
             why,
         })?;
-        let (key, mesh) = (NodeKey::generate(), Authority::derive(secret));
+        let key = NodeKey::generate();
+        let mesh = Authority::derive(secret);
         let uri = CREDENTIAL_URI.to_owned() + &HEXLOWER.encode(encode(&info, mesh.id()).as_bytes());
         Ok(Credential {
             certificate: Authority::of_credentials(secret).delegate(&key, uri, expiry(id)),

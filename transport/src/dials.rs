@@ -170,7 +170,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn every_other_dial_comes_from_a_fresh_port_after_two_unanswered_ones() {
-        let (dials, addr) = (Dials::default(), ([10, 0, 0, 1], 7400).into());
+        let dials = Dials::default();
+        let addr = ([10, 0, 0, 1], 7400).into();
         let dial = |answered| {
             let begun = dials.begin(addr).expect("none is in progress");
             assert!(dials.begin(addr).is_none());
@@ -187,7 +188,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_dial_learns_that_there_is_no_route() {
-        let (dials, error) = (Dials::default(), std::io::Error::other("no route"));
+        let dials = Dials::default();
+        let error = std::io::Error::other("no route");
         let begun = dials
             .begin(([10, 0, 0, 1], 7400).into())
             .expect("the first");

@@ -293,7 +293,8 @@ async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>
             continue;
         };
         let tasks = shared.tasks.clone();
-        let (shared, settings) = (shared.clone(), settings.clone());
+        let shared = shared.clone();
+        let settings = settings.clone();
         // Slow handshakes must not lock other diallers out.
         let patience = if crowded { ANSWER } else { SETUP };
         let answer = async move {

@@ -19,7 +19,8 @@ fn frames() {
                 *byte = 0;
             }
         }
-        let (mut given, mut taken) = (0, 0);
+        let mut given = 0;
+        let mut taken = 0;
         let mut deframer = Deframer::new(FRAME_BYTES_MAX);
         for chunk in stream.chunks(1 + usize::from(*cut)) {
             given += chunk.len();

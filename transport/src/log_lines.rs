@@ -40,7 +40,8 @@ impl LogLines {
             .any(|line| line.addr == addr && line.why == why);
         let may = !is_said && recent.count() < MOST;
         if may {
-            let (at, why) = (Instant::now(), why.to_owned());
+            let at = Instant::now();
+            let why = why.to_owned();
             latest.push_back(Line { at, addr, why });
         }
         may

@@ -57,7 +57,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_was_found_is_known_for_ten_minutes() {
-        let (mut sizes, addr) = (PacketSizes::default(), ([10, 0, 0, 1], 7400).into());
+        let mut sizes = PacketSizes::default();
+        let addr = ([10, 0, 0, 1], 7400).into();
         sizes.learn(addr, 1_300, SEARCHED_AFTER / 2);
         assert_eq!(sizes.of(addr), None, "it was not open for long enough");
         sizes.learn(addr, 1_452, SEARCHED_AFTER);

@@ -317,7 +317,8 @@ mod tests {
     ///
     /// One connection becomes the link at both ends, and is never replaced.
     fn cross(connections: usize, mut choose: impl FnMut(usize) -> usize) {
-        let (decides, follows) = (0, 1);
+        let decides = 0;
+        let follows = 1;
         let mut nodes = [SMALL, LARGE].map(Peers::<Numbered>::new);
         let mut attempts = vec![0; connections];
         let nothing = |_| VecDeque::new();

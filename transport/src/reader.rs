@@ -163,7 +163,8 @@ impl StreamReader {
             frames,
             ..
         } = self;
-        let (id, stream_kind) = (sink.link, *stream_kind);
+        let id = sink.link;
+        let stream_kind = *stream_kind;
         let mut total = 0;
         for chunk in &mut sink.chunks[..count] {
             deframer

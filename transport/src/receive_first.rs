@@ -143,7 +143,8 @@ mod tests {
 
     /// A task that runs `times` times, and logs each run.
     fn runs(times: usize, name: char, log: &Arc<std::sync::Mutex<String>>) -> Task {
-        let (log, mut left) = (Arc::clone(log), times);
+        let log = Arc::clone(log);
+        let mut left = times;
         Box::pin(poll_fn(move |cx| {
             lock(&log).push(name);
             left -= 1;

@@ -91,7 +91,8 @@ impl FromStr for MeshSecrets {
         let lines: Vec<&str> = text.lines().filter(|line| !trim(line).is_empty()).collect();
         match (text.parse::<MeshSecret>(), &lines[..]) {
             (Err(_), [first, second]) if second.to_ascii_lowercase().contains(PREFIX) => {
-                let (signing, other) = (first.parse()?, second.parse()?);
+                let signing = first.parse()?;
+                let other = second.parse()?;
                 let other = Some(other).filter(|other| *other != signing);
                 Ok(MeshSecrets { signing, other })
             }

@@ -197,7 +197,8 @@ impl Setup {
 
     /// The peer's id and its restriction, from its certificates.
     fn identify(&self) -> Result<(NodeId, May), Problem> {
-        let (chain, trust) = (chain_of(&self.connection), &self.shared.trust);
+        let chain = chain_of(&self.connection);
+        let trust = &self.shared.trust;
         let none = || Problem::Violation("it shows no certificate".to_owned());
         let peer = node_id_of(chain.first().ok_or_else(none)?).map_err(Problem::Violation)?;
         let invalid = || Problem::Refused("its chain is not that of a valid credential".to_owned());

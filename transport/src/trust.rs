@@ -102,7 +102,8 @@ impl Trust {
     pub fn from_secrets(secrets: &MeshSecrets, key: &NodeKey) -> Self {
         const READABLE: &str = "a certificate made here can be read here";
         let meshes: Vec<Authority> = secrets.iter().map(Authority::derive).collect();
-        let (mut roots, mut issuers) = (RootCertStore::empty(), RootCertStore::empty());
+        let mut roots = RootCertStore::empty();
+        let mut issuers = RootCertStore::empty();
         for (secret, mesh) in secrets.iter().zip(&meshes) {
             roots.add(mesh.certificate()).expect(READABLE);
             issuers
@@ -143,10 +144,8 @@ impl Trust {
         roots
             .add(credential.mesh_ca.clone())
             .map_err(|why| unusable(why.to_string()))?;
-        let (chain, der) = (
-            [credential.sign(key), credential.certificate.clone()],
-            key.der().into(),
-        );
+        let chain = [credential.sign(key), credential.certificate.clone()];
+        let der = key.der().into();
         let may = May::of_credential(credential.info().clone());
         let material = Material {
             secrets: vec![credential.secret()],
@@ -221,7 +220,8 @@ impl Trust {
         let renewed = Trust::admitted(admission, self.key().clone_key())?;
         tls::check_own_chain(&renewed, UnixTime::now())?;
         // Each step of a rotation keeps one CA.
-        let (old, new) = (self.material(), renewed.material());
+        let old = self.material();
+        let new = renewed.material();
         if !new
             .roots
             .roots
@@ -258,7 +258,8 @@ impl Trust {
                 "it has fewer rights than the one in use, which needs a restart",
             );
         }
-        let (old, new) = (self.material(), with.material());
+        let old = self.material();
+        let new = with.material();
         if old.presented.cert == new.presented.cert && old.roots.roots == new.roots.roots {
             return Ok(false);
         }

@@ -158,7 +158,8 @@ mod tests {
     /// Runs an exchange to its end; returns what each node finds that the other lacks, the bytes sent, and the number of turns.
     fn exchange(a: &Registry, b: &Registry) -> ([BTreeSet<u16>; 2], usize, usize) {
         let mut missing = [BTreeSet::new(), BTreeSet::new()];
-        let (mut bytes, mut turns) = (0, 0);
+        let mut bytes = 0;
+        let mut turns = 0;
         let mut said = vec![tell(a, ALL_IDS)];
         while !said.is_empty() {
             turns += 1;

@@ -58,7 +58,9 @@ impl Wants {
 
     /// Asks for a version that `source` hinted at.
     pub(crate) fn add_hint(&mut self, now: Time, entry: Entry, relay: bool, source: NodeId) {
-        let (mut entry, mut vital, mut relay) = (entry, false, relay);
+        let mut entry = entry;
+        let mut vital = false;
+        let mut relay = relay;
         match self.wants.get(&entry.id) {
             Some(known) if known.stamp >= entry.stamp => return,
             Some(known) => {

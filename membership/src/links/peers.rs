@@ -341,7 +341,9 @@ mod tests {
     #[test]
     fn a_member_is_new_until_there_is_a_link_or_there_was_time_for_one() {
         let [one, two] = [identity(1), identity(2)].map(|identity| identity.id);
-        let (mut peers, now, until) = (Peers::default(), Time::ZERO, Time::from_millis(3_000));
+        let mut peers = Peers::default();
+        let now = Time::ZERO;
+        let until = Time::from_millis(3_000);
         peers.expect(now, one, until);
         peers.expect(now, two, until);
         assert!(peers.is_new(one, now) && peers.is_new(two, now));

@@ -50,7 +50,8 @@ impl Membership {
     /// Queues this node's record for the processes, if it has changed since the last call.
     pub(crate) fn pass_own_record_down(&mut self) {
         let own = self.registry.own();
-        let (id, version) = (own.identity.id, (own.identity.epoch, own.version));
+        let id = own.identity.id;
+        let version = (own.identity.epoch, own.version);
         if self.passed_down.replace(version) != Some(version) {
             self.pass_record_down(id);
         }

@@ -40,7 +40,8 @@ impl Guest {
 
     /// Postpones everything by the time for which this process did not run.
     pub(crate) fn put_off(&mut self, late: Duration) {
-        (self.heard_at, self.moves_at) = (self.heard_at + late, self.moves_at + late);
+        self.heard_at = self.heard_at + late;
+        self.moves_at = self.moves_at + late;
     }
 }
 
@@ -135,7 +136,8 @@ impl Membership {
             .as_mut()
             .filter(|_| self.peers.daemon == Some(from))
         {
-            (guest.heard_at, guest.moves_at) = (self.now, self.now + patience);
+            guest.heard_at = self.now;
+            guest.moves_at = self.now + patience;
         }
     }
 
@@ -163,7 +165,8 @@ impl Membership {
 
     /// Moves to another daemon if this one is silent.
     pub(crate) fn run_guest(&mut self) {
-        let (now, period) = (self.now, self.tempo.probe_period);
+        let now = self.now;
+        let period = self.tempo.probe_period;
         let Some(guest) = self.guest.as_mut().filter(|guest| guest.moves_at <= now) else {
             return;
         };

@@ -239,7 +239,8 @@ impl Membership {
     ///
     /// Most updates repeat what is known, and `foca` would scan all its members for each of them.
     fn is_news(&self, update: &SwimMember<SwimId>) -> bool {
-        let (id, epoch) = (update.id().id(), update.id().epoch());
+        let id = update.id().id();
+        let epoch = update.id().epoch();
         if id == self.swim.identity().id() {
             return true;
         }
@@ -312,7 +313,8 @@ mod tests {
     }
 
     fn packet_from(peer: u32, updates: impl Iterator<Item = SwimMember<SwimId>>) -> Bytes {
-        let (src, dst) = (SwimId(identity(peer)), SwimId(identity(1)));
+        let src = SwimId(identity(peer));
+        let dst = SwimId(identity(1));
         let mut swim = packet(src, dst, Message::Gossip, &[]);
         let updates: Vec<_> = updates.collect();
         swim.extend_from_slice(&u16::try_from(updates.len()).expect("few").to_be_bytes());
@@ -514,7 +516,8 @@ mod tests {
             digests += 1;
         }
         assert!(digests > 200);
-        let (from, bytes) = (identity(2).id, packet.finish());
+        let from = identity(2).id;
+        let bytes = packet.finish();
         membership.handle(Time::ZERO, Input::Datagram { from, bytes });
         let outputs = std::iter::from_fn(|| membership.poll_output());
         let frames = outputs.filter(|output| matches!(output, Output::Frame { .. }));
@@ -565,7 +568,8 @@ mod tests {
     #[test]
     fn a_refuted_suspicion_is_answered_with_the_refutation() {
         let mut membership = membership();
-        let (from, node) = (identity(2).id, SwimId(identity(3)));
+        let from = identity(2).id;
+        let node = SwimId(identity(3));
         let mut told = |state, incarnation| {
             drain(&mut membership);
             let update = SwimMember::new(node, incarnation, state);
@@ -591,7 +595,8 @@ mod tests {
 
     /// A node's answer when it is asked about these incarnations.
     fn known_to(membership: &mut Membership, incarnations: &[NodeEpoch]) -> Vec<NodeEpoch> {
-        let (from, bytes) = (identity(2).id, Frame::Ask(incarnations.to_vec()).encode());
+        let from = identity(2).id;
+        let bytes = Frame::Ask(incarnations.to_vec()).encode();
         drain(membership);
         membership.handle(Time::ZERO, Input::Frame { from, bytes });
         let outputs = std::iter::from_fn(|| membership.poll_output());
@@ -633,7 +638,8 @@ mod tests {
     #[test]
     fn an_incarnation_is_known_once_a_peer_vouches_for_it_on_request() {
         let mut membership = membership();
-        let (from, incarnation) = (identity(2).id, NodeEpoch::of(identity(9)));
+        let from = identity(2).id;
+        let incarnation = NodeEpoch::of(identity(9));
         let answer = |incarnations: &[NodeEpoch]| Input::Frame {
             from,
             bytes: Frame::Known(incarnations.to_vec()).encode(),
@@ -678,7 +684,8 @@ mod tests {
         let from = identity(2).id;
         let mut entry = membership();
         entry.certify(from, May::of_credential(info.expect("it is a name")));
-        let (own, other) = (SwimId(identity(1)), SwimId(identity(3)));
+        let own = SwimId(identity(1));
+        let other = SwimId(identity(3));
         let later = SwimId(Identity {
             epoch: Epoch(2),
             ..identity(1)

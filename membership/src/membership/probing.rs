@@ -74,7 +74,8 @@ impl Probes {
         self.next = self.next.map(|at| at + late);
         self.look_at = self.look_at.map(|at| at + late);
         for probe in &mut self.running {
-            (probe.ask_at, probe.due) = (probe.ask_at.map(|at| at + late), probe.due + late);
+            probe.ask_at = probe.ask_at.map(|at| at + late);
+            probe.due = probe.due + late;
         }
     }
 
@@ -251,7 +252,8 @@ impl Membership {
 
     /// Returns how many of the helpers can be expected to confirm.
     fn ask_helpers(&mut self, probe: &Probe) -> usize {
-        let (target, rng) = (probe.node, &mut self.rng);
+        let target = probe.node;
+        let rng = &mut self.rng;
         let peers = &self.peers;
         let is_guest = |id| {
             self.registry
@@ -313,7 +315,8 @@ mod tests {
 
     #[test]
     fn an_unanswered_probe_is_not_this_nodes_fault_if_all_helpers_were_in_reach() {
-        let (id, addr) = (NodeId::from_bytes([1; 32]), ([10, 0, 0, 1], 7400).into());
+        let id = NodeId::from_bytes([1; 32]);
+        let addr = ([10, 0, 0, 1], 7400).into();
         let mut probes = Probes::default();
         probes.running.push(Probe {
             node: SwimId(Identity {

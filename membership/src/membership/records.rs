@@ -160,10 +160,12 @@ impl Membership {
             return self.correct_guest(from, &difference.theirs);
         }
         self.rejoin_as_guest(from, &difference.theirs);
-        let (mut pull, mut gone) = (Vec::new(), Vec::new());
+        let mut pull = Vec::new();
+        let mut gone = Vec::new();
         for entry in difference.theirs {
             // If the peer lists a node that is declared down here, both should contact that node.
-            let (id, epoch) = (entry.id, entry.stamp.epoch);
+            let id = entry.id;
+            let epoch = entry.stamp.epoch;
             gone.extend(self.tombs.doubt(self.now, from, id, epoch));
             if self.is_wanted(entry) {
                 pull.push(entry.id);

@@ -35,7 +35,8 @@ impl Membership {
 
     /// Whether a record from this peer is accepted. Of a restricted peer only its own is, and only within its restriction.
     pub(crate) fn believes(&self, from: NodeId, record: &Record) -> bool {
-        let (bound, may) = (self.may(from), record.may());
+        let bound = self.may(from);
+        let may = record.may();
         let is_truthful = || {
             record.identity.id == from
                 && may.is_within(bound)
@@ -53,7 +54,8 @@ impl Membership {
 
     /// Reports the role for which a peer's own record was not believed, if that was the reason.
     pub(crate) fn note_refusal(&mut self, record: &Record) {
-        let (node, bound) = (record.identity.id, self.may(record.identity.id));
+        let node = record.identity.id;
+        let bound = self.may(record.identity.id);
         let role = record.roles.keys().find(|role| !bound.hold(role));
         let refusal = role.map(|role| Output::Refused(node, role.clone()));
         self.outputs.extend(refusal);

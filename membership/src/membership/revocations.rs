@@ -112,7 +112,8 @@ impl Membership {
     }
 
     fn merge_revocations(&mut self, entries: Vec<Revocation>, from: Option<NodeId>) {
-        let (set, mut news) = (&mut self.revocations, Vec::new());
+        let set = &mut self.revocations;
+        let mut news = Vec::new();
         for entry in entries {
             let is_current = entry.id.expires_unix_s() >= set.expired_before_unix_s;
             if is_current && set.names.len() < REVOCATIONS_MAX && !set.contains(entry.id) {

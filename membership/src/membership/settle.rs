@@ -100,7 +100,8 @@ impl Membership {
         self.add_to_round(id);
         let until = self.now + self.tempo.probe_period * MEETING_PROBES;
         self.peers.expect(self.now, id, until);
-        let (epoch, version) = (node.epoch(), 1);
+        let epoch = node.epoch();
+        let version = 1;
         let stamp = Stamp { epoch, version };
         self.wants.add_vital(self.now, Entry { id, stamp });
     }

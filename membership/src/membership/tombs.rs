@@ -305,7 +305,8 @@ impl Membership {
                 let down = SwimMember::new(*state.id(), LEFT, State::Down);
                 self.swim.apply(self.now, [down]);
             } else {
-                let (node, incarnation) = (*state.id(), state.incarnation());
+                let node = *state.id();
+                let incarnation = state.incarnation();
                 self.swim.accuse(self.now, node, incarnation);
             }
         }
@@ -330,7 +331,8 @@ mod tests {
 
     #[test]
     fn the_longer_a_node_is_down_the_less_often_it_is_contacted() {
-        let (mut tombs, mut rng) = (Tombs::default(), fork(1, 1));
+        let mut tombs = Tombs::default();
+        let mut rng = fork(1, 1);
         tombs.bury(Time::ZERO, node(1, 1), false);
         tombs.bury(Time::ZERO, node(2, 1), true);
         let period = Duration::from_secs(4);
@@ -355,7 +357,8 @@ mod tests {
 
     #[test]
     fn a_lone_node_keeps_contacting_those_that_are_down() {
-        let (mut tombs, mut rng) = (Tombs::default(), fork(1, 1));
+        let mut tombs = Tombs::default();
+        let mut rng = fork(1, 1);
         tombs.bury(Time::ZERO, node(1, 1), false);
         for second in (0..3_000).step_by(5) {
             let now = Time::from_millis(second * 1_000);

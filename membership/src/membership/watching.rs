@@ -73,7 +73,8 @@ impl Heartbeats {
 
     /// Postpones everything by the time for which this process did not run.
     pub(crate) fn put_off(&mut self, late: Duration) {
-        (self.next, self.check_at) = (self.next.map(|at| at + late), self.check_at + late);
+        self.next = self.next.map(|at| at + late);
+        self.check_at = self.check_at + late;
         self.missed_at = self.missed_at.map(|at| at + late);
         self.ended.iter_mut().for_each(|(at, _)| *at = *at + late);
     }
@@ -89,7 +90,8 @@ impl Registry {
         let Some(member) = self.member(id) else {
             return false;
         };
-        let (process, own) = (&member.record, self.own());
+        let process = &member.record;
+        let own = self.own();
         let daemon = process.daemon().and_then(|id| {
             if id == own.identity.id {
                 Some(own)
@@ -195,7 +197,8 @@ impl Membership {
         self.heartbeats.next.get_or_insert(first);
         if !self.registry.own().is_watching {
             let mut record = self.registry.own().clone();
-            (record.version, record.is_watching) = (record.version + 1, true);
+            record.version += 1;
+            record.is_watching = true;
             self.has_watchers = true;
             self.publish(self.now, record);
         }
@@ -235,7 +238,8 @@ impl Membership {
 
     /// Lets this process probe again, after a pause.
     fn end_watched(&mut self, pause: Duration) {
-        (self.is_watched, self.heartbeats.missed_at) = (false, None);
+        self.is_watched = false;
+        self.heartbeats.missed_at = None;
         self.swim.adapt(false);
         self.handshakes.not_before = self.now + pause;
         self.check_handshakes();
@@ -252,7 +256,8 @@ impl Membership {
     fn await_heartbeat(&mut self) {
         let patience = self.swim.health.scale(self.tempo.probe_rtt);
         self.heartbeats.missed_at = Some(self.now + self.heartbeat_period() + patience);
-        (self.heartbeats.is_extended, self.heartbeats.has_missed) = (false, false);
+        self.heartbeats.is_extended = false;
+        self.heartbeats.has_missed = false;
         if !std::mem::replace(&mut self.is_watched, true) {
             self.probes.cancel();
             self.swim.drop_suspicions();
@@ -294,7 +299,8 @@ impl Membership {
         // The machine is more likely to be overloaded than so many processes to have stopped.
         if silent.len() > 2 && 3 * silent.len() > self.peers.processes().count() {
             self.swim.health.worsen();
-            let (now, period) = (self.now, self.heartbeat_period());
+            let now = self.now;
+            let period = self.heartbeat_period();
             let lasts = self
                 .heartbeats
                 .crowded
@@ -316,7 +322,8 @@ impl Membership {
             .processes()
             .filter_map(|id| self.registry.member(id));
         let processes: Vec<_> = processes.map(|member| member.record.identity).collect();
-        let (digest, beats) = (self.registry.digest(), &mut self.heartbeats);
+        let digest = self.registry.digest();
+        let beats = &mut self.heartbeats;
         let mut news = vec![News::Heartbeat.encode()];
         beats.without_digest += 1;
         if beats.digest.replace(digest) == Some(digest) || beats.without_digest == DIGEST_HEARTBEATS

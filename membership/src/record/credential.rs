@@ -111,7 +111,8 @@ impl Rights {
         send: impl IntoIterator<Item: AsRef<str>>,
         hold: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<Self, String> {
-        let (send, hold) = (entries(send)?, entries(hold)?);
+        let send = entries(send)?;
+        let hold = entries(hold)?;
         Ok(Rights { send, hold })
     }
 

@@ -248,13 +248,12 @@ mod tests {
     #[test]
     fn a_credential_has_separate_rights_and_none_to_the_librarys_roles() {
         let may = |send: &[&str], hold: &[&str]| {
-            let (id, rights) = (
-                crate::CredentialId::new([1; 11], 1),
-                crate::Rights::new(send, hold),
-            );
+            let id = crate::CredentialId::new([1; 11], 1);
+            let rights = crate::Rights::new(send, hold);
             May::of_credential(CredentialInfo::new(id, "shop", rights.unwrap()).unwrap())
         };
-        let (shop, wide) = (may(&["orders:*"], &["mail"]), may(&["*"], &["r*", "*"]));
+        let shop = may(&["orders:*"], &["mail"]);
+        let wide = may(&["*"], &["r*", "*"]);
         for (may, role, hold, send) in [
             (&shop, "orders:new", false, true),
             (&shop, "mail [site=ams]", true, false),

@@ -101,7 +101,8 @@ impl Subscriptions {
         if record.inherited.is_empty() && !record.roles.keys().any(RoleName::is_pattern) {
             return None;
         }
-        let (mut plain, mut rest) = (record.clone(), Subscriptions::default());
+        let mut plain = record.clone();
+        let mut rest = Subscriptions::default();
         plain.roles.retain(|name, registration| {
             if name.is_pattern() {
                 let replay = plain.replays.remove(name).unwrap_or(0);
@@ -164,7 +165,8 @@ mod tests {
         fn a_role_keeps_its_registration_while_anything_matches_it(
             toggles in prop::collection::vec(0..NAMES.len(), 0..40),
         ) {
-            let (mut record, mut model) = (record(&[]), BTreeMap::new());
+            let mut record = record(&[]);
+            let mut model = BTreeMap::new();
             for (version, toggled) in (2..).zip(toggles) {
                 let toggled = name(NAMES[toggled]);
                 let is_held = record.roles.contains_key(&toggled);

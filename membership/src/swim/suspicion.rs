@@ -337,7 +337,8 @@ mod tests {
 
     #[test]
     fn confirmations_count_once_each_and_not_the_own_one() {
-        let (mut suspicions, me) = (Suspicions::default(), id(1));
+        let mut suspicions = Suspicions::default();
+        let me = id(1);
         let told = suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
         assert_eq!(told, Some(doubt(0, &[1])));
         assert_eq!(
@@ -364,7 +365,8 @@ mod tests {
 
     #[test]
     fn what_was_said_of_an_earlier_incarnation_is_void() {
-        let (mut suspicions, me) = (Suspicions::default(), id(1));
+        let mut suspicions = Suspicions::default();
+        let me = id(1);
         suspicions.hear(me, doubt(0, &[2, 3, 4]), patience(3));
         suspicions.accuse(Time::ZERO, me, timer(9, 1), patience(3));
         assert_eq!(suspicions.deadline(), Some(Time::from_millis(18_000)));
@@ -376,7 +378,8 @@ mod tests {
 
     #[test]
     fn a_process_that_did_not_run_puts_its_suspicions_off() {
-        let (mut suspicions, me) = (Suspicions::default(), id(1));
+        let mut suspicions = Suspicions::default();
+        let me = id(1);
         suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
         suspicions.put_off(SECOND * 5);
         suspicions.hear(me, doubt(0, &[2, 3, 4]), patience(3));
@@ -385,7 +388,8 @@ mod tests {
 
     #[test]
     fn what_is_confirmed_after_a_silence_leaves_time_for_an_answer() {
-        let (mut suspicions, me) = (Suspicions::default(), id(1));
+        let mut suspicions = Suspicions::default();
+        let me = id(1);
         suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
         suspicions.wait_until(Time::from_millis(10_500));
         suspicions.hear(me, doubt(0, &[2, 3, 4]), patience(3));
@@ -394,7 +398,8 @@ mod tests {
 
     #[test]
     fn a_node_that_receives_nothing_waits_but_not_for_ever() {
-        let (mut suspicions, me) = (Suspicions::default(), id(1));
+        let mut suspicions = Suspicions::default();
+        let me = id(1);
         suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
         suspicions.wait_until(Time::from_millis(1_000));
         assert_eq!(suspicions.deadline(), Some(Time::from_millis(18_000)));

@@ -471,7 +471,8 @@ mod tests {
 
     #[test]
     fn every_message_round_trips_through_bytes() {
-        let (a, b) = (identity(1, "10.0.0.1:7400"), identity(2, "[::1]:7400"));
+        let a = identity(1, "10.0.0.1:7400");
+        let b = identity(2, "[::1]:7400");
         let messages = [
             Message::Ping(3),
             Message::Ack(4),

@@ -12,7 +12,8 @@ const SECOND: Duration = Duration::from_secs(1);
 fn hosts(seed: u64, daemons: usize, each: usize) -> Net {
     let mut net = Net::new(Setup::new(seed, Profile::Lan), daemons * (each + 1));
     for place in 0..daemons * (each + 1) {
-        let (mut record, daemon) = (Record::new(net.identity(place, 1)), place % daemons);
+        let mut record = Record::new(net.identity(place, 1));
+        let daemon = place % daemons;
         record.attached = (place >= daemons).then(|| {
             Box::new(Attached {
                 daemon: id(daemon),

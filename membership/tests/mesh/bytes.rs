@@ -107,7 +107,8 @@ proptest! {
                 // A message claimed that a later incarnation of this node runs elsewhere, which cannot be refuted.
                 return Ok(());
             }
-            let (from, bytes) = (id(from), Bytes::from(bytes));
+            let from = id(from);
+            let bytes = Bytes::from(bytes);
             let input = if frame { Input::Frame { from, bytes } } else { Input::Datagram { from, bytes } };
             net.input(0, input);
             net.run(SECOND / 10);

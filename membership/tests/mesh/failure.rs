@@ -181,7 +181,8 @@ fn a_member_without_a_link_yet_is_given_time_for_one() {
         };
         Membership::new(config, 1, Time::ZERO)
     };
-    let (mut one, mut other) = (node(1), node(2));
+    let mut one = node(1);
+    let mut other = node(2);
     // A third one asks the other for its record, and passes that on.
     let mut third = node(3);
     third.handle(Time::ZERO, Input::PeerConnected(record(2).identity));

@@ -282,7 +282,8 @@ impl Net {
         let links = std::mem::take(&mut self.links);
         let place = |place| if place == index { displaced } else { place };
         let moved = |((a, b), link): ((usize, usize), Link)| {
-            let (a, b) = (place(a), place(b));
+            let a = place(a);
+            let b = place(b);
             ((a.min(b), a.max(b)), link)
         };
         self.links = links.into_iter().map(moved).collect();
@@ -512,8 +513,8 @@ impl Net {
                 if let Event::Joined(record) = &*event
                     && self.is_indirect(from, record)
                 {
-                    let (now, input) =
-                        (self.schedule.now(), Input::PeerIndirect(record.identity.id));
+                    let now = self.schedule.now();
+                    let input = Input::PeerIndirect(record.identity.id);
                     self.node(from).handle(now, input);
                 }
                 self.events.push((self.schedule.now(), from, *event));
@@ -541,7 +542,8 @@ impl Net {
 
     /// Whether a node would reach a member over daemons. Here their packets open a link.
     fn is_indirect(&self, place: usize, other: &Record) -> bool {
-        let (own, id) = (self.view(place).record(), other.identity.id);
+        let own = self.view(place).record();
+        let id = other.identity.id;
         let is_linked = self
             .place_of(place, id)
             .and_then(|to| self.link(place, to))

@@ -167,7 +167,9 @@ fn a_storm_of_role_changes_costs_one_record_at_a_time() {
             took.expect("all learn"),
         )
     };
-    let (idle, one, storm) = (cost(0), cost(1), cost(1_000));
+    let idle = cost(0);
+    let one = cost(1);
+    let storm = cost(1_000);
     println!(
         "packets, frames, versions learnt, last known after: idle {idle:?}, one change {one:?}, a thousand {storm:?}"
     );

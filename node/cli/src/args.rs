@@ -113,7 +113,8 @@ pub(crate) enum Command {
 /// The template of the first page of the help. clap itself lists all commands under one heading.
 fn grouped_help() -> String {
     let styles = Styles::default();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     let all = Command::augment_subcommands(clap::Command::new("rolecast"));
     for command in all

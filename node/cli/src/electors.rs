@@ -272,7 +272,8 @@ impl Electors {
             .filter(is_odd)
             .filter(|_| size > 0)
             .map(|elector| {
-                let (seat, seats) = (elector.seat, elector.seats);
+                let seat = elector.seat;
+                let seats = elector.seats;
                 format!(
                     "elector {seat} was started as {seat}/{seats}, and the group has {}\n",
                     human::number_of(size, "seat")
@@ -315,7 +316,8 @@ fn row(seat: u8, elector: Option<&(ElectorInfo, String)>) -> Vec<Cell> {
     let Some((elector, addr)) = elector else {
         return vec![seat, dash(), dash(), Cell::styled("empty", WARNING)];
     };
-    let (word, style) = (describe::elector_state(elector.state), style(elector.state));
+    let word = describe::elector_state(elector.state);
+    let style = style(elector.state);
     let decided = match elector.state {
         ElectorState::Silent => dash(),
         _ => Cell::plain(human::count(elector.decided)),

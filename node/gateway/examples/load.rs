@@ -108,11 +108,13 @@ async fn ask(address: &str, path: &str) -> Result<u64> {
     );
     let end = Instant::now() + Duration::from_secs(SECONDS);
     let asking = (0..CONNECTIONS).map(|_| {
-        let (address, request) = (address.to_owned(), request.clone());
+        let address = address.to_owned();
+        let request = request.clone();
         tokio::spawn(async move {
             let mut stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
-            let (mut answer, mut count) = (vec![0; 4_096], 0);
+            let mut answer = vec![0; 4_096];
+            let mut count = 0;
             while Instant::now() < end {
                 stream.write_all(request.as_bytes()).await?;
                 let read = stream.read(&mut answer).await?;
@@ -161,7 +163,8 @@ async fn read_streams() -> Result<()> {
             news.multicast("the price of copper is 9,312").await?;
         }
         if second % 5 == 4 {
-            let (memory, events) = (gateway.memory_mb()?, events.load(Ordering::Relaxed));
+            let memory = gateway.memory_mb()?;
+            let events = events.load(Ordering::Relaxed);
             println!(
                 "after {} s: {events} events to {READERS} readers, {memory} MB",
                 second + 1

@@ -104,10 +104,12 @@ impl Api {
     ///
     /// Instances without a restriction share the daemon's tickets: any of them can follow one, and a deploy cancels none.
     pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant) -> Self {
-        let (callers, is_restricted) = (Arc::clone(&self.callers), tenant.is_restricted);
+        let callers = Arc::clone(&self.callers);
+        let is_restricted = tenant.is_restricted;
         let mut api = Api::with_limits(node, self.budget.clone(), callers, None, Some(tenant));
         if !is_restricted {
-            (api.tickets, api.ticket_node) = (Arc::clone(&self.tickets), self.node.clone());
+            api.tickets = Arc::clone(&self.tickets);
+            api.ticket_node = self.node.clone();
         }
         api
     }
@@ -256,7 +258,8 @@ impl Api {
             }
             ["v1", "roles", role, "messages"] => {
                 let query = query(&["unique", "lease", "renew", WHERE])?;
-                let (options, filter) = (ClaimOptions::parse(&query)?, headers::filter(&query)?);
+                let options = ClaimOptions::parse(&query)?;
+                let filter = headers::filter(&query)?;
                 let role = sending::role_name_or_pattern(role)?;
                 events(self.read(parts, role, options, &filter).await?)
             }
@@ -437,7 +440,8 @@ impl Api {
                 object(&describe::queue(queue.ok_or_else(missing)?))
             }
             ["v1", "electors"] => {
-                let (electors, members) = (self.node.electors().await, self.node.members().await);
+                let electors = self.node.electors().await;
+                let members = self.node.members().await;
                 let electors = electors.iter().map(|elector| {
                     let member = members.iter().find(|member| member.id == elector.node);
                     let addr = member.map_or_else(|| "-".to_owned(), |m| m.addr.to_string());

@@ -163,7 +163,8 @@ impl Jobs {
             return Ok(None);
         };
         // Counted before the check, so that a drain that begins meanwhile waits for it.
-        let (offer, unfinished) = (offer?, self.unfinished.subscribe());
+        let offer = offer?;
+        let unfinished = self.unfinished.subscribe();
         if self.is_draining() {
             return Err(Problem::draining());
         }
@@ -271,10 +272,8 @@ async fn supervise(
         let _ = job.failed(reason).await;
         return;
     }
-    let (heartbeat_timeout, limit) = (
-        options.heartbeat_timeout,
-        options.time_limit.unwrap_or(Duration::MAX),
-    );
+    let heartbeat_timeout = options.heartbeat_timeout;
+    let limit = options.time_limit.unwrap_or(Duration::MAX);
     let mut overdue = std::pin::pin!(sleep(limit));
     loop {
         let update = tokio::select! {

@@ -48,15 +48,17 @@ impl Counters {
             if queue.is_partial {
                 queue.running = before.running;
                 if queue.waiting == 0 {
-                    (queue.waiting, queue.oldest) = (before.waiting, before.oldest);
+                    queue.waiting = before.waiting;
+                    queue.oldest = before.oldest;
                 }
             }
             known.insert(queue.name.clone(), queue);
         }
         for (name, before) in earlier.into_iter().take(QUEUES_MAX) {
             let mut gone = QueueInfo::default();
-            (gone.name, gone.done_total, gone.failed_total) =
-                (before.name, before.done_total, before.failed_total);
+            gone.name = before.name;
+            gone.done_total = before.done_total;
+            gone.failed_total = before.failed_total;
             known.insert(name, gone);
         }
         known.values().cloned().collect()
@@ -346,7 +348,8 @@ mod tests {
     fn the_metrics_of_a_queue_outlast_its_dispatcher_and_its_workers() {
         let counters = Counters::default();
         let mut queue = QueueInfo::default();
-        (queue.running, queue.done_total) = (2, 40);
+        queue.running = 2;
+        queue.done_total = 40;
         counters.merge_with_previous(vec![queue]);
         let mut stalled = QueueInfo::default();
         stalled.is_partial = true;

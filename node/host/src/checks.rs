@@ -76,9 +76,8 @@ async fn get(address: &str, path: &str) -> Result<(), String> {
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: rolecast\r\nAccept: */*\r\nConnection: close\r\n\r\n"
     );
-    let (mut line, broken) = (Vec::new(), |error| {
-        format!("{address} did not answer: {error}")
-    });
+    let mut line = Vec::new();
+    let broken = |error| format!("{address} did not answer: {error}");
     stream.write_all(request.as_bytes()).await.map_err(broken)?;
     (&mut stream)
         .take(STATUS_BYTES_MAX)
@@ -89,7 +88,8 @@ async fn get(address: &str, path: &str) -> Result<(), String> {
     let status = line
         .strip_prefix("HTTP/")
         .and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
-    let (mut rest, mut sink) = (stream.take(RESPONSE_BYTES_MAX), tokio::io::sink());
+    let mut rest = stream.take(RESPONSE_BYTES_MAX);
+    let mut sink = tokio::io::sink();
     // The status decides, whether or not the rest comes.
     let _ = timeout(
         Duration::from_millis(100),

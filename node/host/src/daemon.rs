@@ -151,7 +151,8 @@ impl Daemon {
     /// # Errors
     /// The directory, the socket, a stored state or a configured user cannot be used.
     pub async fn open(settings: Settings) -> Result<(Self, TcpListener), String> {
-        let (directory, shown) = (&settings.directory, settings.directory.display());
+        let directory = &settings.directory;
+        let shown = settings.directory.display();
         let users = users_of(&settings)?;
         // A user who could open the file could lock it.
         let create = |()| {
@@ -165,7 +166,9 @@ impl Daemon {
         let file = file.map_err(|error| format!("the directory {shown} cannot be written: {error}; name another one with `state-dir`"))?;
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
             .map_err(|_| format!("another daemon runs the programs in {shown}: stop it, or give this one its own `state-dir`"))?;
-        let (mut programs, mut events, table) = (BTreeMap::new(), Vec::new(), ProcessTable::read());
+        let mut programs = BTreeMap::new();
+        let mut events = Vec::new();
+        let table = ProcessTable::read();
         for (name, program) in &settings.programs {
             programs.insert(
                 name.clone(),
@@ -230,7 +233,8 @@ impl Daemon {
         let stops_programs = self.settings.stops_programs || process::ends_container();
         let _lock = self.lock;
         let (inputs, mut next_input) = self.inputs;
-        let (mut end, mut is_shutting_down) = (std::pin::pin!(end), false);
+        let mut end = std::pin::pin!(end);
+        let mut is_shutting_down = false;
         let mut mesh_events = node.watch();
         let (operators, known) = watch::channel(self.settings.operators.clone());
         let server = Server::new(
@@ -608,7 +612,8 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         let instance = programs.find_map(|program| program.instance_mut(attached.mark.as_ref()?));
         let has_check =
             instance.is_some_and(|instance| instance.on_delivered(Instant::now(), deliveries));
-        (attached.delivered, attached.open) = (delivered, open.saturating_sub(has_check.into()));
+        attached.delivered = delivered;
+        attached.open = open.saturating_sub(has_check.into());
     }
 
     fn refuse(&mut self, peer: &Peer, why: String) {
@@ -674,7 +679,8 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         if !is_deploy || program.refusal(&action).is_some() {
             return program.begin_change(action, 0, reply);
         }
-        let ((version, store), user) = (program.reserve_version(), program.program().user.clone());
+        let (version, store) = program.reserve_version();
+        let user = program.program().user.clone();
         let copy = move || copy_version(&store, version, action, user.as_deref());
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
@@ -725,7 +731,8 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         reply: oneshot::Sender<Response>,
     ) {
         self.tasks.spawn(async move {
-            let (mut changed, mut failures) = (Vec::new(), Vec::new());
+            let mut changed = Vec::new();
+            let mut failures = Vec::new();
             for change in changes {
                 match change.await.unwrap_or(Ok(Vec::new())) {
                     Ok(status) => changed.extend(status),
@@ -787,7 +794,8 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
             }
         }
         self.operators.send_replace(settings.operators.clone());
-        (self.settings, self.admissions.users) = (settings, users);
+        self.settings = settings;
+        self.admissions.users = users;
         Ok(changes)
     }
 }
@@ -825,7 +833,8 @@ fn copy_version(
 }
 
 async fn check(node: Node, probe: Probe, inputs: mpsc::Sender<Input>) {
-    let (mark, outcome) = (probe.mark, probe.target.check(&node, probe.within).await);
+    let mark = probe.mark;
+    let outcome = probe.target.check(&node, probe.within).await;
     let _ = inputs.send(Input::CheckFinished { mark, outcome }).await;
 }
 

@@ -68,7 +68,8 @@ impl Demand {
         if !self.queue_poll.as_ref().is_none_or(is_due) {
             return;
         }
-        let (node, inputs) = (node.clone(), inputs.clone());
+        let node = node.clone();
+        let inputs = inputs.clone();
         let task = tasks.spawn(async move {
             let queues = node.queues().await.into_iter();
             let behind =

@@ -149,7 +149,8 @@ impl Instance {
     /// Records that its guardian has started it.
     pub(crate) fn on_started(&mut self, handle: GuardianHandle) {
         handle.set_nonblocking();
-        (self.run.process, self.run.guardian) = (Some(handle.main), Some(handle.guardian));
+        self.run.process = Some(handle.main);
+        self.run.guardian = Some(handle.guardian);
         self.handle = Some(handle);
     }
 
@@ -358,19 +359,22 @@ impl Instance {
         outcome: Result<(), String>,
     ) {
         let checks = &mut self.checks;
-        (checks.is_pending, checks.answered_at) = (false, Some(now));
+        checks.is_pending = false;
+        checks.answered_at = Some(now);
         match outcome {
             Ok(()) => {
-                (checks.has_passed, checks.failures) = (true, 0);
+                checks.has_passed = true;
+                checks.failures = 0;
                 checks.due = Some(now + check.every);
             }
             // A server has `ready-within` to come up.
             Err(error) if !checks.has_passed && !checks.is_request => {
-                (checks.last_error, checks.due) =
-                    (error, Some(now + check.every.min(STARTUP_CHECK_INTERVAL)));
+                checks.last_error = error;
+                checks.due = Some(now + check.every.min(STARTUP_CHECK_INTERVAL));
             }
             Err(error) => {
-                (checks.last_error, checks.failures) = (error, checks.failures + 1);
+                checks.last_error = error;
+                checks.failures += 1;
                 // It may not have arrived.
                 checks.unreported = 0;
                 checks.due = Some(now + check.every.min(CHECK_RETRY_DELAY));
@@ -443,7 +447,8 @@ impl Instance {
             .as_ref()
             .filter(|_| is_due && missing.is_none())?;
         let target = self.target(check, program, attached)?;
-        (self.checks.is_pending, self.checks.is_request) = (true, !program.has_server_check());
+        self.checks.is_pending = true;
+        self.checks.is_request = !program.has_server_check();
         self.checks.unreported += u64::from(self.checks.is_request);
         Some(Probe {
             mark: self.run.mark.clone(),

@@ -258,7 +258,8 @@ impl Supervised {
     }
 
     fn autoscale(&mut self, cx: &ReconcileContext<'_>) {
-        let (count, program) = (self.count(), &self.desired.program);
+        let count = self.count();
+        let program = &self.desired.program;
         let mut load = Load {
             is_steady: self.state() == State::Ready && self.change.is_none(),
             has_backlog: program
@@ -281,7 +282,8 @@ impl Supervised {
     }
 
     fn advance_instances(&mut self, cx: &mut ReconcileContext<'_>, is_needed: bool) {
-        let (count, desired) = (self.count(), self.launch());
+        let count = self.count();
+        let desired = self.launch();
         let previous = self.committed().program.clone();
         let follows_load = self.change.is_none()
             && !self.stopped
@@ -405,7 +407,8 @@ impl Supervised {
     /// Cleans up after an instance that has ended or could not start.
     fn on_exited(&mut self, cx: &mut ReconcileContext<'_>, index: usize) {
         let instance = self.instances.remove(index);
-        let (program, process) = (self.name.clone(), instance.status());
+        let program = self.name.clone();
+        let process = instance.status();
         cx.tenants.remove(&instance.run.mark);
         instance.run.cgroup.as_deref().map(cgroup::remove);
         let Some(reason) = instance.failure else {
@@ -513,7 +516,8 @@ impl Supervised {
         } else {
             self.store.save(&saved)
         }) else {
-            (self.saved, self.save_error) = (Some(saved), None);
+            self.saved = Some(saved);
+            self.save_error = None;
             return;
         };
         let why = format!(

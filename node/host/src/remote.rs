@@ -254,7 +254,9 @@ async fn pack(directory: PathBuf) -> io::Result<File> {
 
 async fn read_header(path: &Path, file: &mut File) -> io::Result<FileHeader> {
     file.rewind().await?;
-    let (mut digest, mut bytes, mut piece) = (Context::new(&SHA256), 0, vec![0; PIECE_BYTES]);
+    let mut digest = Context::new(&SHA256);
+    let mut bytes = 0;
+    let mut piece = vec![0; PIECE_BYTES];
     while let read @ 1.. = file.read(&mut piece).await? {
         digest.update(&piece[..read]);
         bytes += read as u64;

@@ -101,7 +101,8 @@ pub(crate) async fn serve(
         by_process.retain(|_, count| Arc::strong_count(count) > 1);
         by_user.retain(|_, count| Arc::strong_count(count) > 1);
         // A process in another PID namespace has no id here, and only its user's limit applies.
-        let (uid, pid) = (credentials.uid(), credentials.pid().unwrap_or(0));
+        let uid = credentials.uid();
+        let pid = credentials.pid().unwrap_or(0);
         if acts_for.is_some() && pid != std::process::id().cast_signed() {
             continue;
         }
@@ -122,16 +123,14 @@ pub(crate) async fn serve(
             continue;
         }
         let (to_process, outbox) = mpsc::channel(OUTBOX_MAX);
-        let (peer, inputs) = (
-            Peer {
-                connection,
-                uid,
-                pid,
-                acts_for: acts_for.clone(),
-                to_process,
-            },
-            inputs.clone(),
-        );
+        let peer = Peer {
+            connection,
+            uid,
+            pid,
+            acts_for: acts_for.clone(),
+            to_process,
+        };
+        let inputs = inputs.clone();
         tokio::spawn(async move {
             let ended = serve_connection(stream, peer, outbox, &inputs).await;
             let by_peer = ended.is_err_and(|error| {
@@ -156,7 +155,8 @@ async fn serve_connection(
     mut outbox: mpsc::Receiver<ToProcess>,
     inputs: &mpsc::Sender<Input>,
 ) -> io::Result<()> {
-    let (mut stream, mut line) = (BufReader::new(stream), Vec::new());
+    let mut stream = BufReader::new(stream);
+    let mut line = Vec::new();
     inputs
         .send(Input::Connected(peer.clone()))
         .await

@@ -179,7 +179,8 @@ impl Tenants {
             Err(_) => return Ok(None),
             Ok(socket) => socket,
         };
-        let (table, socket) = (ProcessTable::read(), format!("socket:[{inode}]"));
+        let table = ProcessTable::read();
+        let socket = format!("socket:[{inode}]");
         let has_it = |run: &Run| {
             run.members(&table)
                 .iter()

@@ -141,7 +141,8 @@ impl Agent {
                 }
                 _ = electors.changed() => {
                     electors.mark_unchanged();
-                    let (now, seats) = (self.handle_timeouts(), self.core.electors().seats());
+                    let now = self.handle_timeouts();
+                    let seats = self.core.electors().seats();
                     self.claims.set_seats(now, &seats);
                     self.receiver.set_seats(now, &seats);
                 }

@@ -254,7 +254,8 @@ impl Feeds {
 fn deliver(feed: &Feed, delivery: Delivery) -> bool {
     match delivery {
         Delivery::Messages(ordered, known) => {
-            let (window, bytes) = (Arc::clone(&feed.waiting_bytes), ordered.batch.len_bytes());
+            let window = Arc::clone(&feed.waiting_bytes);
+            let bytes = ordered.batch.len_bytes();
             window.bytes.fetch_add(bytes, Ordering::AcqRel);
             feed.sink.deliver(ordered, known, window)
         }

@@ -102,7 +102,8 @@ pub(super) struct Reporter {
 
 impl Reporter {
     pub(super) fn report(&mut self, now: Time, elector: &Elector, local: &LocalElector) {
-        let (wait_reason, is_ready) = (elector.wait_reason(), elector.is_ready());
+        let wait_reason = elector.wait_reason();
+        let is_ready = elector.is_ready();
         let current = (wait_reason, is_ready, elector.seat().leader());
         let before = self.published.replace(current);
         if before != Some(current) {

@@ -80,7 +80,9 @@ impl OrderQueue {
             return 0;
         }
         let mut batch = BatchBuilder::default();
-        let (mut done, mut cost, mut withdrawn) = (Vec::new(), 0, 0);
+        let mut done = Vec::new();
+        let mut cost = 0;
+        let mut withdrawn = 0;
         let mut channel: Option<RoleName> = None;
         while !batch.is_full()
             && let Some(next) = self.waiting.front()

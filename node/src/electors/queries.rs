@@ -98,7 +98,8 @@ pub(super) async fn ask_all(
 ) -> Vec<(u8, Option<QueryReply>)> {
     let mut asked = FutureSet::new();
     for &seat in &seats {
-        let (core, request) = (core.clone(), query.clone().into());
+        let core = core.clone();
+        let request = query.clone().into();
         asked.push(async move {
             let deadline = deadline_in(SILENT_AFTER + core.electors().timing.slack);
             (seat, ask(&core, seat, request, deadline).await)

@@ -124,7 +124,8 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
     let role = elector_role(seat);
     let channel = core.channel(Ok(role.clone()));
     let mut changes = channel.holder_changes().ok()?;
-    let (mut has_warned, mut was_alive) = (false, false);
+    let mut has_warned = false;
+    let mut was_alive = false;
     loop {
         let holders = channel.holders().await.ok()?;
         let Some(holder) = holders.iter().find(|holder| **holder != core.id()) else {

@@ -139,7 +139,8 @@ impl Consensus for Electors {
         let Some(seat) = seat_of(role) else {
             return;
         };
-        let (occupancy, bit) = (occupancy(), 1 << (seat - 1));
+        let occupancy = occupancy();
+        let bit = 1 << (seat - 1);
         self.local
             .note_vacancy(seat, occupancy == Occupancy::Failed);
         if occupancy == Occupancy::Held {

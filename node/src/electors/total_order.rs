@@ -157,7 +157,8 @@ impl<'a> OrderedMulticast<'a> {
     async fn run(self) -> Result<OrderedReceipt, SendError> {
         let core = &self.channel.core;
         let role = self.channel.ordered_role()?;
-        let (bytes, max) = (self.payload.len(), MESSAGE_BYTES_MAX);
+        let bytes = self.payload.len();
+        let max = MESSAGE_BYTES_MAX;
         if bytes > max {
             return Err(NotSent::TooLarge { bytes, max }.into());
         }

@@ -219,10 +219,8 @@ impl<'a> ElectorTask<'a> {
                 continue;
             }
             self.rivals.push(rival);
-            let (own, within) = (
-                self.own.clone(),
-                ANSWERED_WITHIN + self.core.electors().timing.slack,
-            );
+            let own = self.own.clone();
+            let within = ANSWERED_WITHIN + self.core.electors().timing.slack;
             self.in_flight.push(async move {
                 sleep(after).await;
                 let request = own.request(encode(&Request::from(Query::Status)));
@@ -327,7 +325,8 @@ impl<'a> ElectorTask<'a> {
     /// Warns if the group's size differs from this node's configuration.
     fn compare_sizes(&mut self) {
         let seat = self.elector.seat();
-        let (told, size) = (usize::from(seat.seats()), seat.members().len());
+        let told = usize::from(seat.seats());
+        let size = seat.members().len();
         if size != self.other_size && size != told && size > 0 {
             tracing::warn!(
                 told,

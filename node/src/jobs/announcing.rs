@@ -73,7 +73,8 @@ impl Backlog {
         state.failed_at = (!has_answered).then(Instant::now);
         if !has_answered && !std::mem::replace(&mut state.has_task, true) {
             drop(state);
-            let (backlog, node) = (Arc::clone(self), core.clone());
+            let backlog = Arc::clone(self);
+            let node = core.clone();
             core.spawn(async move {
                 announce(&backlog, &node).await;
                 backlog.announcement.state().has_task = false;

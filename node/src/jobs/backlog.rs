@@ -224,7 +224,9 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
     let dispatcher = dispatcher_channel(&core, &backlog.queue);
     let mut closed = core.watch_closed();
     let mut queries: FutureSet<Option<Grants>> = FutureSet::new();
-    let (mut queries_in_flight, mut seen, mut returned) = (0_u32, 0, Vec::new());
+    let mut queries_in_flight = 0_u32;
+    let mut seen = 0;
+    let mut returned = Vec::new();
     // How many jobs the dispatcher believes to be here.
     let mut reported_jobs = 0_u64;
     loop {

@@ -73,7 +73,8 @@ impl Detached {
 
     /// Submits the job after a pause.
     pub(super) fn resubmit(mut self: Box<Self>, worker: &Arc<WorkerState>, pause: Duration) {
-        let (due, unfinished) = (deadline_in(pause), worker.core.delay_shutdown());
+        let due = deadline_in(pause);
+        let unfinished = worker.core.delay_shutdown();
         let shared = Arc::clone(worker);
         // The daemon does not stop a program as idle while it has the job.
         let busy = worker.core.mark_busy();
@@ -141,10 +142,8 @@ impl Detached {
             retries: self.retries.until(self.end_by),
             pause_ms: due.saturating_duration_since(Instant::now()).as_millis() as u64,
         };
-        let (workers, job) = (
-            super::workers_channel(&worker.core, &worker.queue),
-            pack(&header, &self.content.payload),
-        );
+        let workers = super::workers_channel(&worker.core, &worker.queue);
+        let job = pack(&header, &self.content.payload);
         let others = workers.holders().await.unwrap_or_default().into_iter();
         for other in others.filter(|other| *other != worker.core.id()) {
             match workers

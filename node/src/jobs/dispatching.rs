@@ -59,7 +59,8 @@ pub(super) async fn query_as_client(
     backlog: &Arc<Backlog>,
     query: &DispatchQuery,
 ) -> Option<DispatchReply> {
-    let (core, queue) = (&dispatcher.core(), &backlog.queue);
+    let core = &dispatcher.core();
+    let queue = &backlog.queue;
     let wants_worker = !matches!(query, DispatchQuery::Demand(demand) if demand.heads.is_empty());
     if wants_worker && core.is_startable(queue) {
         let workers = super::workers_channel(core, queue).holders().await;
@@ -122,7 +123,8 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
     };
     dispatcher.expect(core.clock().now(), before);
     let mut responders: BTreeMap<QueryId, Responder> = BTreeMap::new();
-    let (mut items, mut queries) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut queries = 0;
     loop {
         let wake = core.clock().instant(dispatcher.poll_timeout());
         tokio::select! {
@@ -236,10 +238,8 @@ async fn serve_as_owner(core: &Core, queue: &RoleName) {
 
 /// Serves as the dispatcher if no other worker does, until another worker has the role too, or electors appear.
 async fn serve_without_electors(core: &Core, queue: &RoleName) {
-    let (dispatchers, workers) = (
-        dispatcher_channel(core, queue),
-        super::workers_channel(core, queue),
-    );
+    let dispatchers = dispatcher_channel(core, queue);
+    let workers = super::workers_channel(core, queue);
     let Ok(mut changes) = dispatchers.holder_changes() else {
         return;
     };

@@ -158,7 +158,8 @@ impl Job {
             1
         };
         let limit = self.worker.core.limits().payload_bytes_max;
-        let (bytes, max) = (result.len(), limit.saturating_sub(header_bytes));
+        let bytes = result.len();
+        let max = limit.saturating_sub(header_bytes);
         if bytes <= max || !self.header.is_awaited {
             return self.end(JobOutcome::Done(result)).await;
         }
@@ -466,8 +467,10 @@ struct TimeLimit {
 
 impl TimeLimit {
     fn start(worker: &Arc<WorkerState>, reply_to: &Arc<SharedReplyTo>, time: Duration) -> Self {
-        let (at, (timer, dropped)) = (deadline_in(time), oneshot::channel());
-        let (shared, reply_to) = (Arc::clone(worker), Arc::clone(reply_to));
+        let at = deadline_in(time);
+        let (timer, dropped) = oneshot::channel();
+        let shared = Arc::clone(worker);
+        let reply_to = Arc::clone(reply_to);
         worker.core.spawn(async move {
             if timeout_at(at + STOPS_WITHIN, dropped).await.is_ok() {
                 return;

@@ -433,7 +433,8 @@ impl KeyedJob {
     where
         Sending: Future<Output = Result<(), JobError>>,
     {
-        let (core, end_by) = (&self.queue.core, deadline_in(self.timeout));
+        let core = &self.queue.core;
+        let end_by = deadline_in(self.timeout);
         let _withdraw = WithdrawOnDrop(self);
         let mut last: Option<JobError> = None;
         loop {
@@ -541,7 +542,8 @@ impl KeyedJob {
         let upload = match state.upload.take() {
             Some(upload) => upload,
             None => {
-                let (core, since) = (&self.queue.core, Instant::now());
+                let core = &self.queue.core;
+                let since = Instant::now();
                 let backlog = core.backlogs().of(core, self.name()?);
                 let _counted = backlog.count_keyed(self.key.clone()?, since);
                 let avoids = self.avoids(&mut state.failures).await?;
@@ -596,10 +598,12 @@ impl KeyedJob {
     /// Returns the job's outcome for this client, if it has ended, and updates the state.
     fn take_outcome(&self, state: &mut ClientState) -> Option<Result<JobResult, JobError>> {
         let upload = state.upload.as_ref()?;
-        let (worker, run) = (upload.worker, upload.run);
+        let worker = upload.worker;
+        let run = upload.run;
         match upload.ended()? {
             RunOutcome::Done(payload) => {
-                (state.is_outcome_seen, state.failures) = (true, KeyedFailures::default());
+                state.is_outcome_seen = true;
+                state.failures = KeyedFailures::default();
                 Some(Ok(JobResult {
                     payload,
                     worker,
@@ -613,7 +617,8 @@ impl KeyedJob {
                 if !std::mem::replace(&mut state.is_outcome_seen, true) {
                     let failures = &mut state.failures;
                     failures.count = failures.count.saturating_add(1);
-                    (failures.last_at, failures.is_rejected) = (Some(worker), is_rejected);
+                    failures.last_at = Some(worker);
+                    failures.is_rejected = is_rejected;
                 }
                 Some(Err(JobError::Failed {
                     worker,

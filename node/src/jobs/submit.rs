@@ -277,7 +277,8 @@ impl Submit {
         failures: &mut Option<Box<Failures>>,
         report: impl Fn(TicketState),
     ) -> Result<Option<Bytes>, JobError> {
-        let (core, end_by) = (&self.queue.core, self.end_by(submitted));
+        let core = &self.queue.core;
+        let end_by = self.end_by(submitted);
         let attempt = failures.as_ref().map_or(1, |failures| failures.count + 1);
         let retries = || Retries {
             origin: core.id(),
@@ -380,7 +381,8 @@ impl Attempt<'_> {
 
     /// Sends the header and the payload as one request, which the worker handles in `WorkerState::receive`.
     pub(super) async fn request(&self, header: &WorkerRequest) -> Result<Bytes, SendError> {
-        let (workers, job) = (&self.workers, pack(header, self.payload));
+        let workers = &self.workers;
+        let job = pack(header, self.payload);
         let within = || self.end_by.saturating_duration_since(Instant::now());
         let request = || {
             workers
@@ -399,7 +401,8 @@ impl Attempt<'_> {
 
     /// Decodes the reply: a [`JobReply`], followed by the result if the job is done.
     pub(super) fn interpret(&self, reply: Result<Bytes, SendError>) -> AttemptOutcome {
-        let (worker, attempts) = (self.worker, self.header.attempt);
+        let worker = self.worker;
+        let attempts = self.header.attempt;
         let failed = |reason: String| JobError::Failed {
             worker,
             attempts,

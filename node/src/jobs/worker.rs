@@ -431,7 +431,8 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
 impl WorkerState {
     /// Handles a client's message.
     fn receive(self: &Arc<Self>, message: Message, now: Instant) {
-        let (from, headers) = (message.origin(), message.headers().clone());
+        let from = message.origin();
+        let headers = message.headers().clone();
         // A malformed message is refused when its responder is dropped.
         let (packet, Some(responder)) = message.into_parts() else {
             return;
@@ -730,7 +731,9 @@ impl Reporter {
         if full.keys.is_some() {
             self.schedule_refresh(now);
         }
-        (self.last_sent, self.sent_at, self.is_in_flight) = (Some(report), now, true);
+        self.last_sent = Some(report);
+        self.sent_at = now;
+        self.is_in_flight = true;
         full
     }
 

@@ -73,7 +73,8 @@ pub(super) async fn store(
     replaces: bool,
     deadline: Instant,
 ) -> Result<Placed, KeptError> {
-    let (unsent, began) = (&core.keepers().unsent, Instant::now());
+    let unsent = &core.keepers().unsent;
+    let began = Instant::now();
     let cost = (message.as_bytes().len() + MESSAGE_BYTES) as u32;
     let closed = || KeptError::from(NotSent::Closed(core.closed_reason()));
     let turn = unsent.turn(core, deadline).await?;
@@ -180,7 +181,7 @@ impl Batcher {
         {
             // A smaller message might fit, and would leave a hole in its sender's order.
             if Some(next.began) <= self.refused_at {
-                next.is_awaited_after(next.deadline, &KeptError::Full);
+                next.fail_if_overdue(next.deadline, &KeptError::Full);
                 continue;
             }
             bytes += next.message.as_bytes().len() + next.role.as_str().len();
@@ -204,22 +205,27 @@ impl Batcher {
 
     /// Repeats a batch until each of its senders has an answer.
     async fn send(&mut self, mut batch: Vec<Outgoing>) {
-        let (mut attempts, mut query, mut full_until) = (Attempts::new(), Bytes::new(), None);
+        let mut attempts = Attempts::new();
+        let mut query = Bytes::new();
+        let mut full_until = None;
         attempts.needs_upgrade = batch.iter().any(|outgoing| outgoing.replaces);
         let mut error = crowded();
         loop {
             if !attempts.is_unknown {
                 // An attempt that its deadline cuts short would leave the outcome unknown.
-                let too_late = Instant::now()
-                    + if query.is_empty() {
-                        Duration::ZERO
-                    } else {
-                        PAUSE
-                    };
-                batch.retain_mut(|message| message.is_awaited_after(too_late, &error));
+                let margin = if query.is_empty() {
+                    Duration::ZERO
+                } else {
+                    PAUSE
+                };
+                let too_late = Instant::now() + margin;
+                for message in &mut batch {
+                    message.fail_if_overdue(too_late, &error);
+                }
+                batch.retain(Outgoing::is_awaited);
                 query = self.encode(&batch);
             }
-            let awaited = batch.iter().filter(|message| message.done.is_some());
+            let awaited = batch.iter().filter(|message| message.is_awaited());
             let Some(deadline) = awaited.map(|message| message.deadline).min() else {
                 return;
             };
@@ -239,10 +245,7 @@ impl Batcher {
             let goes_on = is_transient(&error)
                 || error == KeptError::Full
                     && Instant::now() < *full_until.get_or_insert(deadline_in(FULL_FOR));
-            if error == KeptError::Full
-                && !goes_on
-                && batch.iter().any(|message| message.done.is_some())
-            {
+            if error == KeptError::Full && !goes_on && batch.iter().any(Outgoing::is_awaited) {
                 self.refused_at = Some(Instant::now());
             }
             let until = deadline_in(2 * PAUSE);
@@ -252,7 +255,7 @@ impl Batcher {
                 error.clone()
             };
             for outgoing in &mut batch {
-                outgoing.is_awaited_after(if goes_on { until } else { outgoing.deadline }, &own);
+                outgoing.fail_if_overdue(if goes_on { until } else { outgoing.deadline }, &own);
             }
             self.fail_waiting(&error);
             if goes_on {
@@ -272,8 +275,10 @@ impl Batcher {
             other if is_transient(other) => (other.clone(), deadline_in(2 * PAUSE)),
             _ => return,
         };
-        self.waiting
-            .retain_mut(|message| message.is_awaited_after(until, &error));
+        for message in &mut self.waiting {
+            message.fail_if_overdue(until, &error);
+        }
+        self.waiting.retain(Outgoing::is_awaited);
     }
 
     fn encode(&mut self, batch: &[Outgoing]) -> Bytes {
@@ -332,13 +337,19 @@ impl Batcher {
         self.receive();
         self.waiting.retain_mut(|next| {
             let role = next.role.clone();
-            !full_roles.contains(&role)
-                || next.is_awaited_after(next.deadline, &KeptError::RoleFull { role })
+            let is_full = full_roles.contains(&role);
+            if is_full {
+                next.fail_if_overdue(next.deadline, &KeptError::RoleFull { role });
+            }
+            !is_full
         });
     }
 
     fn log_eviction(&mut self, role: &RoleName) {
-        if (self.eviction_logged_at).is_none_or(|at| at.elapsed() >= EVICTIONS_LOGGED_EVERY) {
+        if self
+            .eviction_logged_at
+            .is_none_or(|at| at.elapsed() >= EVICTIONS_LOGGED_EVERY)
+        {
             self.eviction_logged_at = Some(Instant::now());
             tracing::warn!(
                 target: "rolecast::kept::ids",
@@ -350,13 +361,16 @@ impl Batcher {
 }
 
 impl Outgoing {
-    /// Whether its sender still waits at this time. One that would time out before gets the error.
-    fn is_awaited_after(&mut self, time: Instant, error: &KeptError) -> bool {
+    /// Gives the error to a sender that would time out before this time, and forgets one that has gone.
+    fn fail_if_overdue(&mut self, time: Instant, error: &KeptError) {
         let is_over = self.deadline <= time;
         if let Some(done) = self.done.take_if(|done| is_over || done.is_closed()) {
             // The sender may have gone.
             let _ = done.send(Err(error.clone()));
         }
+    }
+
+    fn is_awaited(&self) -> bool {
         self.done.is_some()
     }
 }

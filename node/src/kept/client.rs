@@ -173,7 +173,8 @@ impl Attempts {
             Err(error) => error,
         };
         if matches!(error, KeptError::Unknown { .. }) {
-            (self.unanswered, self.is_unknown) = (self.unanswered + 1, true);
+            self.unanswered += 1;
+            self.is_unknown = true;
         }
         // Another query may have found the next leader.
         let _ = (leader.seat).compare_exchange(seat, 0, Ordering::Relaxed, Ordering::Relaxed);
@@ -287,7 +288,8 @@ async fn search(core: &Core) -> Result<u8, KeptError> {
 
 /// Asks every seat that is taken for its status; returns the answers to come, and their number.
 pub(super) async fn probe_all(core: &Core) -> Result<(FutureSet<Probe>, usize), KeptError> {
-    let (mut probes, mut count) = (FutureSet::new(), 0);
+    let mut probes = FutureSet::new();
+    let mut count = 0;
     for seat in 1..=SEATS_MAX {
         let holders = keeper_channel(core, seat).holders().await;
         let holders = holders.map_err(|_| NotSent::Closed(core.closed_reason()))?;

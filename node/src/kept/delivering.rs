@@ -50,11 +50,18 @@ struct Feed {
     failed: BTreeMap<u64, FailedWorkers>,
     /// How many messages workers have.
     running: Arc<AtomicUsize>,
-    /// How many attempts ended in the current period of [`AHEAD`] and in the one before, and when the current one began.
-    ended: (usize, usize, Instant),
+    ended: Ended,
     wanted: usize,
     /// Orders the messages in the queue's backlog.
     last_offered: Instant,
+}
+
+/// How many attempts ended in the current period of [`AHEAD`], and in the one before.
+struct Ended {
+    current: usize,
+    before: usize,
+    /// When the current period began.
+    since: Instant,
 }
 
 /// Counts a message as running, until it is dropped.
@@ -80,7 +87,11 @@ pub(super) async fn run(
         recalls: BTreeMap::new(),
         failed: BTreeMap::new(),
         running: Arc::default(),
-        ended: (0, 0, Instant::now()),
+        ended: Ended {
+            current: 0,
+            before: 0,
+            since: Instant::now(),
+        },
         wanted: 0,
         last_offered: Instant::now(),
     };
@@ -125,19 +136,25 @@ impl Feed {
     }
 
     fn report_workers(&self) {
-        (self.inputs).send(Input::Workers(self.id.clone(), self.workers.clone()));
+        self.inputs
+            .send(Input::Workers(self.id.clone(), self.workers.clone()));
     }
 
     /// Tells the keeper how many messages are wanted, if that has changed by much.
     fn adjust(&mut self) {
-        let (current, before, since) = &mut self.ended;
+        let Ended {
+            current,
+            before,
+            since,
+        } = &mut self.ended;
         if since.elapsed() >= AHEAD {
             *before = if since.elapsed() < 2 * AHEAD {
                 *current
             } else {
                 0
             };
-            (*current, *since) = (0, Instant::now());
+            *current = 0;
+            *since = Instant::now();
         }
         let demand = 2 * self.running.load(Ordering::Relaxed) + *current.max(before);
         let wanted = if !self.workers.is_empty() || self.core.is_startable(&self.queue) {
@@ -164,7 +181,9 @@ impl Feed {
             message,
             ..
         } = &delivery;
-        let (position, attempt, properties) = (*position, *attempt, message.properties());
+        let position = *position;
+        let attempt = *attempt;
+        let properties = message.properties();
         let mut handout = Handout {
             queue: self.queue.clone(),
             origin: properties.origin,
@@ -189,7 +208,8 @@ impl Feed {
         self.recalls.insert(position, recall);
         self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
         let enqueued = handout.enqueue(&self.core, self.last_offered);
-        let (core, running) = (self.core.clone(), Arc::clone(&self.running));
+        let core = self.core.clone();
+        let running = Arc::clone(&self.running);
         let offered_at = Instant::now();
         self.attempts.spawn(async move {
             let begin = || {
@@ -229,7 +249,7 @@ impl Feed {
             }
             all.push(attempted);
         }
-        self.ended.0 += all.len();
+        self.ended.current += all.len();
         self.inputs.send(Input::Settle(self.id.clone(), all));
     }
 }

@@ -111,10 +111,8 @@ impl Kept {
     /// # Errors
     /// The role or the key is invalid, or the keepers do not answer.
     pub async fn last(&self, key: impl AsRef<str>) -> Result<Option<KeptMessage>, KeptError> {
-        let (role, key) = (
-            self.role()?,
-            checked_name("key", Some(key.as_ref()))?.to_owned(),
-        );
+        let role = self.role()?;
+        let key = checked_name("key", Some(key.as_ref()))?.to_owned();
         match client::read(&self.core, &Query::Last(role.clone(), key)).await? {
             Reply::Messages(mut page) => Ok(page
                 .items
@@ -168,7 +166,8 @@ impl Kept {
     /// # Errors
     /// A name is invalid, or the keepers do not answer.
     pub async fn forget(&self, consumer: impl Into<String>) -> Result<bool, KeptError> {
-        let (role, name) = (self.role()?, consumer.into());
+        let role = self.role()?;
+        let name = consumer.into();
         let consumer = ConsumerId { role, name };
         consumer.queue().map_err(KeptError::invalid)?;
         Ok(self.count(&Query::Forget(consumer)).await? > 0)
@@ -282,7 +281,8 @@ impl<T> Pages<T> {
         {
             let reply = client::read(&self.kept.core, &query(role.clone(), from)).await?;
             let Page { items, next } = page(reply).ok_or_else(KeptError::unexpected)?;
-            (self.items, self.next) = (items.into(), next);
+            self.items = items.into();
+            self.next = next;
         }
         Ok(self.items.pop_front().map(|item| (role, item)))
     }
@@ -410,8 +410,9 @@ impl Purge {
 
     /// Only those whose header has this value, or begins with it if the value ends in `*`.
     pub fn matching(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
-        self.filter =
-            (self.filter).and_then(|filter| filter.matching(name.as_ref(), value.as_ref()));
+        self.filter = self
+            .filter
+            .and_then(|filter| filter.matching(name.as_ref(), value.as_ref()));
         self
     }
 
@@ -428,8 +429,10 @@ impl IntoFuture for Purge {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let (role, conditions) = (self.kept.role()?, conditions_of(&self.filter?));
-            let (mut left, mut total) = (self.positions, 0_u64);
+            let role = self.kept.role()?;
+            let conditions = conditions_of(&self.filter?);
+            let mut left = self.positions;
+            let mut total = 0_u64;
             while !left.is_empty() {
                 let query = Query::Purge {
                     role: role.clone(),
@@ -441,7 +444,8 @@ impl IntoFuture for Purge {
                 let Reply::Purged(count, rest) = reply else {
                     return Err(KeptError::unexpected());
                 };
-                (left, total) = (rest, total.saturating_add(count));
+                left = rest;
+                total = total.saturating_add(count);
             }
             Ok(total)
         })

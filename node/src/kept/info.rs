@@ -206,7 +206,8 @@ impl Node {
 async fn roles(core: &Core, only: Option<RoleName>) -> Result<Vec<KeptInfo>, KeptError> {
     let mut all: Vec<KeptInfo> = Vec::new();
     loop {
-        let (only, after) = (only.clone(), all.last().map(|last| last.role.clone()));
+        let only = only.clone();
+        let after = all.last().map(|last| last.role.clone());
         let Reply::Roles(page, has_more) =
             client::read(core, &Query::Roles { only, after }).await?
         else {
@@ -220,7 +221,8 @@ async fn roles(core: &Core, only: Option<RoleName>) -> Result<Vec<KeptInfo>, Kep
 }
 
 async fn probed(core: &Core) -> Result<Vec<Probe>, KeptError> {
-    let ((mut probes, count), mut answers) = (probe_all(core).await?, Vec::new());
+    let (mut probes, count) = probe_all(core).await?;
+    let mut answers = Vec::new();
     while answers.len() < count {
         answers.extend(probes.next().await);
     }
@@ -266,7 +268,10 @@ impl KeptInfo {
             waiting: status.waiting,
             dead: (status.consumers.iter())
                 .fold(0, |sum, consumer| consumer.dead.saturating_add(sum)),
-            expired: (status.consumers.iter()).fold(0, |sum, one| one.expired.saturating_add(sum)),
+            expired: status
+                .consumers
+                .iter()
+                .fold(0, |sum, one| one.expired.saturating_add(sum)),
             bytes: status.bytes,
             bytes_max: status.bytes_max,
             oldest: status.oldest_ms.map(Duration::from_millis),

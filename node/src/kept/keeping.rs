@@ -34,7 +34,8 @@ const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 /// Runs a keeper until its node stops.
 pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
     let shutdown_guard = core.delay_shutdown();
-    let (seat, (sender, events)) = (store.config.seat, mpsc::unbounded_channel());
+    let seat = store.config.seat;
+    let (sender, events) = mpsc::unbounded_channel();
     let inputs = thread::spawn(&core, store, sender);
     async move {
         let _shutdown_guard = shutdown_guard;
@@ -79,8 +80,10 @@ impl KeeperTask {
             .channel(Ok(elector_role(seat)))
             .holder_changes()
             .ok()?;
-        let (mut stopping, own) = (self.core.watch_stopping(), self.core.id());
-        let (mut inbox, mut items) = (None, Vec::new());
+        let mut stopping = self.core.watch_stopping();
+        let own = self.core.id();
+        let mut inbox = None;
+        let mut items = Vec::new();
         loop {
             tokio::select! {
                 biased;
@@ -171,7 +174,8 @@ impl KeeperTask {
     }
 
     fn send(&mut self, seat: u8, packet: Bytes) {
-        let (index, cost) = (usize::from(seat), packet.len().max(PACKET_BYTES));
+        let index = usize::from(seat);
+        let cost = packet.len().max(PACKET_BYTES);
         if self.in_flight_bytes[index] >= IN_FLIGHT_BYTES_MAX {
             return;
         }

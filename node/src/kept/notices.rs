@@ -72,7 +72,9 @@ impl Notices {
     }
 
     fn log_trouble(&mut self, status: &KeeperStatus, now: Time) {
-        let ended = (self.trouble).take_if(|known| Some(&known.cause) != status.trouble.as_ref());
+        let ended = self
+            .trouble
+            .take_if(|known| Some(&known.cause) != status.trouble.as_ref());
         let Some(cause) = &status.trouble else {
             if ended.is_some_and(|ended| ended.is_logged) {
                 tracing::info!(seat = status.seat, "this keeper works again");

@@ -45,7 +45,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_was_held_during_a_stall_or_just_after_it_is_stale() {
-        let (mut pulse, before) = (Pulse::default(), Instant::now());
+        let mut pulse = Pulse::default();
+        let before = Instant::now();
         pulse.on_turn();
         assert!(pulse.has_run_since(before));
         tokio::time::advance(2 * STALL).await;

@@ -290,19 +290,22 @@ impl MessageDraft {
     }
 
     async fn store(self, core: &Core, role: RoleName, kind: Kind) -> Result<Placed, KeptError> {
-        let (message, deadline) = (self.encode(core, kind)?, deadline_in(self.timeout));
+        let message = self.encode(core, kind)?;
+        let deadline = deadline_in(self.timeout);
         let replaces = self.replaces;
         drop(self);
         store(core, role, message, replaces, deadline).await
     }
 
     fn encode(&self, core: &Core, kind: Kind) -> Result<Message, KeptError> {
-        let (bytes, max) = (self.payload.len(), KEPT_BYTES_MAX);
+        let bytes = self.payload.len();
+        let max = KEPT_BYTES_MAX;
         if bytes > max {
             return Err(NotSent::TooLarge { bytes, max }.into());
         }
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (ttl_ms, delay_ms) = (millis(self.time_to_live), millis(self.delay));
+        let ttl_ms = millis(self.time_to_live);
+        let delay_ms = millis(self.delay);
         if delay_ms >= ttl_ms {
             return Err(KeptError::invalid(match delay_ms {
                 0 => "the time to live is at least a millisecond",

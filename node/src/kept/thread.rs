@@ -251,10 +251,8 @@ pub(super) fn spawn(
         core.spawn(thread.run_simulated(Arc::clone(&inputs.arrived)));
         return Ok(inputs);
     }
-    let (span, log) = (
-        tracing::Span::current(),
-        tracing::dispatcher::get_default(Clone::clone),
-    );
+    let span = tracing::Span::current();
+    let log = tracing::dispatcher::get_default(Clone::clone);
     let run = move || tracing::dispatcher::with_default(&log, || span.in_scope(|| thread.run()));
     std::thread::Builder::new()
         .name("rolecast-store".to_owned())
@@ -385,7 +383,8 @@ impl KeeperThread {
             Input::Query(from, query, responder) => match decode(&query) {
                 Some(query) => {
                     self.queries += 1;
-                    let (id, may) = (QueryId(self.queries), self.core.rights_of(from));
+                    let id = QueryId(self.queries);
+                    let may = self.core.rights_of(from);
                     if let Some((right, role)) = missing_right(&query, &may) {
                         self.core.log_refusal(from, right, role.as_str());
                     }
@@ -431,7 +430,8 @@ impl KeeperThread {
             match output {
                 Output::Send(seat, envelope) => {
                     let packet = packets.remove(&seat).unwrap_or_default();
-                    let packet = postcard::to_extend(&envelope, packet).expect("memory takes it");
+                    let packet = postcard::to_extend(&envelope, packet)
+                        .expect("writing to a Vec cannot fail");
                     if packet.len() < 1 << 20 {
                         packets.insert(seat, packet);
                     } else {
@@ -475,7 +475,8 @@ impl KeeperThread {
         if self.failure.as_ref() != Some(&failure) {
             tracing::error!(store = %self.store.path.display(), "{failure}");
         }
-        (self.store.keeper, self.failure) = (None, Some(failure));
+        self.store.keeper = None;
+        self.failure = Some(failure);
         self.reopen_at = is_passing.then(|| self.now().time + REOPEN_AFTER);
         for responder in std::mem::take(&mut self.responders).into_values() {
             send_reply(responder, &Reply::Unknown);
@@ -517,7 +518,8 @@ impl KeeperThread {
         let status = self.status();
         self.published_at = self.now().time;
         if self.store.keeper.is_some() {
-            (self.notices).on_status(&status, &self.store.path, self.published_at);
+            self.notices
+                .on_status(&status, &self.store.path, self.published_at);
         }
         *self.core.keepers().own() = Some(status);
     }

@@ -170,7 +170,8 @@ impl LargeMessage {
     /// # Errors
     /// [`PayloadError`]: the payload did not arrive completely.
     pub async fn into_message(self) -> Result<Message, PayloadError> {
-        let (source, seq) = (Arc::clone(&self.source), self.seq);
+        let source = Arc::clone(&self.source);
+        let seq = self.seq;
         let payload = self.into_bytes().await?;
         Ok(Message {
             payload,
@@ -302,7 +303,8 @@ impl Drop for PayloadReader {
                 .swap(true, Ordering::Relaxed)
         {
             let _node = tracing::error_span!("node", id = %shared.id).entered();
-            let (role, origin) = (self.source.role(), self.source.origin().node);
+            let role = self.source.role();
+            let origin = self.source.origin().node;
             tracing::warn!(%role, %origin, "a large payload was dropped unread; further ones are not logged");
         }
         self.download.abandon(self.source.shared());

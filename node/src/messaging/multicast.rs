@@ -208,7 +208,8 @@ impl<'a> Multicasting<'a> {
         let shared = &channel.shared;
         check_key(&self.multicast.key)?;
         self.multicast.checked_headers()?;
-        let (bytes, max) = (self.multicast.payload()?.len(), shared.whole_bytes_max());
+        let bytes = self.multicast.payload()?.len();
+        let max = shared.whole_bytes_max();
         if bytes > max && outbox.policy == SlowMembers::KeepLast {
             return Poll::Ready(Err(NotSent::TooLarge { bytes, max }.into()));
         }
@@ -222,7 +223,8 @@ impl<'a> Multicasting<'a> {
                 None => ready!(self.poll_wait(cx, outbox))?,
             },
         };
-        let (payload, key) = (self.multicast.payload()?, &self.multicast.key);
+        let payload = self.multicast.payload()?;
+        let key = &self.multicast.key;
         let seq = outbox.push(
             shared,
             payload,
@@ -238,8 +240,10 @@ impl<'a> Multicasting<'a> {
         let Multicast {
             channel, timeout, ..
         } = &self.multicast;
-        let (channel, timeout) = (*channel, *timeout);
-        let (payload, headers) = (self.multicast.payload()?, self.multicast.checked_headers()?);
+        let channel = *channel;
+        let timeout = *timeout;
+        let payload = self.multicast.payload()?;
+        let headers = self.multicast.checked_headers()?;
         let begin = || -> SendBoxed<'a> {
             let stream = MulticastStream::from_bytes(channel, payload.clone(), timeout);
             Box::pin(stream.headers(headers).run())
@@ -255,10 +259,14 @@ impl<'a> Multicasting<'a> {
             timeout,
             ..
         } = &self.multicast;
-        let (payload, headers) = (self.multicast.payload()?, self.multicast.checked_headers()?);
-        let (channel, deadline) = (*channel, timeout.or(channel.slow.deadline()));
+        let payload = self.multicast.payload()?;
+        let headers = self.multicast.checked_headers()?;
+        let channel = *channel;
+        let deadline = timeout.or(channel.slow.deadline());
         let begin = || -> SendBoxed<'a> {
-            let (bytes, headers, key) = (payload.clone(), headers.clone(), key.clone());
+            let bytes = payload.clone();
+            let headers = headers.clone();
+            let key = key.clone();
             let payload = Payload { bytes, headers };
             let deadline = deadline.map(deadline_in);
             Box::pin(pattern::multicast(channel, payload, key, deadline))
@@ -377,7 +385,8 @@ pub(crate) fn check_holders(shared: &Shared, outbox: &Outbox) -> Result<(), NotS
 
 /// Checks that a key is not too long.
 pub(crate) fn check_key(key: &Bytes) -> Result<(), NotSent> {
-    let (bytes, max) = (key.len(), KEY_BYTES_MAX);
+    let bytes = key.len();
+    let max = KEY_BYTES_MAX;
     if bytes > max {
         Err(NotSent::KeyTooLong { bytes, max })
     } else {

@@ -176,7 +176,8 @@ pub(crate) fn replace_retiring<'a>(
 /// Requests the start of a holder in the background, unless a request is in flight.
 pub(crate) fn start_holder_soon(shared: &Arc<Shared>, role: &Arc<Role>) {
     if shared.startable.has(&role.name) && !role.is_starting.swap(true, Ordering::AcqRel) {
-        let (node, role) = (Arc::clone(shared), Arc::clone(role));
+        let node = Arc::clone(shared);
+        let role = Arc::clone(role);
         shared.spawn(async move {
             await_start(&node, &role, deadline_in(ASK_AGAIN_AFTER)).await;
             role.is_starting.store(false, Ordering::Release);

@@ -176,7 +176,8 @@ impl Attachment {
         let mut renewal = interval(RENEW_EVERY);
         renewal.reset();
         let mut redial = interval(REDIAL_EVERY);
-        let (mut sampling, mut reported) = (interval(attach::WORK_PERIOD), WorkSample::default());
+        let mut sampling = interval(attach::WORK_PERIOD);
+        let mut reported = WorkSample::default();
         sampling.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let message = tokio::select! {

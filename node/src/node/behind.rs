@@ -40,7 +40,8 @@ pub(crate) struct Direct {
 
 impl Direct {
     pub(crate) fn new(shared: &Arc<Shared>, role: &RoleName) -> Arc<Self> {
-        let (shared, role) = (Arc::clone(shared), role.clone());
+        let shared = Arc::clone(shared);
+        let role = role.clone();
         let direct = Direct { shared, role };
         direct.count(true);
         Arc::new(direct)

@@ -523,7 +523,9 @@ impl NodeBuilder {
         chain_pem: impl Into<String>,
         key_pem: impl Into<String>,
     ) -> Self {
-        let (ca, chain, key) = (ca_pem.into(), chain_pem.into(), key_pem.into());
+        let ca = ca_pem.into();
+        let chain = chain_pem.into();
+        let key = key_pem.into();
         NodeBuilder {
             trust: TrustSource::Pem { ca, chain, key },
             ..self
@@ -572,7 +574,9 @@ impl NodeBuilder {
         chain: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
     ) -> Self {
-        let (ca, chain, key) = (ca.into(), chain.into(), key.into());
+        let ca = ca.into();
+        let chain = chain.into();
+        let key = key.into();
         NodeBuilder {
             trust: TrustSource::Files { ca, chain, key },
             ..self

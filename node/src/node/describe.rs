@@ -122,7 +122,8 @@ impl<'a> Describe<'a> {
     }
 
     async fn run(self) -> Result<(), DescribeError> {
-        let (shared, change) = (self.node.shared(), self.change);
+        let shared = self.node.shared();
+        let change = self.change;
         let (done, described) = oneshot::channel();
         shared.submit(Command::Describe { change, done })?;
         match described.await {

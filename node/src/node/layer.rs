@@ -370,7 +370,8 @@ impl OrderedSink {
         known: u32,
         window: Arc<dyn OrderedWindow>,
     ) -> bool {
-        let (role, ordered) = (ordered.channel.clone(), Box::new(ordered));
+        let role = ordered.channel.clone();
+        let ordered = Box::new(ordered);
         self.push(
             role,
             Arrival::Ordered {

@@ -108,7 +108,8 @@ impl MemberInfo {
     }
 
     pub(crate) fn from_record(record: Record, link: LinkState) -> Self {
-        let (everyone, service) = (RoleName::everyone(), RoleName::service());
+        let everyone = RoleName::everyone();
+        let service = RoleName::service();
         MemberInfo {
             takes_service: record.roles.contains_key(&service),
             daemon: record.daemon(),

@@ -352,7 +352,8 @@ mod tests {
             ("[::1]:7400", false),
             ("node-1:7400", true),
         ] {
-            let (text, addrs) = (text.to_owned(), addrs(&["127.0.0.1:7400"]));
+            let text = text.to_owned();
+            let addrs = addrs(&["127.0.0.1:7400"]);
             let resolved = ResolvedAddress { text, addrs };
             assert_eq!(
                 resolved.is_for_others(&seeds(&[])),

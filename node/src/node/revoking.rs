@@ -72,7 +72,8 @@ impl Node {
         &self,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Result<T, RevokeError> {
-        let (shared, (done, answer)) = (self.shared(), oneshot::channel());
+        let shared = self.shared();
+        let (done, answer) = oneshot::channel();
         if !shared.restrictions.is_unrestricted() {
             return Err(RevokeError::Forbidden);
         }

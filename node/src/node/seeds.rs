@@ -75,7 +75,8 @@ impl Seeds {
     ) {
         for (index, seed) in self.seeds.iter_mut().enumerate() {
             if seed.is_name() && !std::mem::replace(&mut seed.is_resolving, true) {
-                let (resolver, name) = (self.resolver.clone(), seed.text.clone());
+                let resolver = self.resolver.clone();
+                let name = seed.text.clone();
                 let answer = async move { (index, resolver.look_up(&name).await) };
                 self.lookups.spawn(answer);
             }
@@ -498,7 +499,8 @@ mod tests {
     #[tokio::test]
     async fn a_node_joins_when_its_seed_becomes_known_and_again_when_it_moved() {
         let joins = async {
-            let (secret, names) = (MeshSecret::generate(), Names::default());
+            let secret = MeshSecret::generate();
+            let names = Names::default();
             let mut early = builder(&secret).seeds(["mesh.example:7400"]);
             early.surroundings.resolver = names.resolver();
             let early = early.start().await.expect("an unknown name is no error");

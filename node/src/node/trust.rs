@@ -138,7 +138,8 @@ impl TrustSource {
 impl OwnTrust {
     /// Trust that this node does not read itself.
     pub(crate) fn fixed(trust: Trust) -> Self {
-        let (source, reloading) = (TrustSource::None, Mutex::default());
+        let source = TrustSource::None;
+        let reloading = Mutex::default();
         OwnTrust {
             trust,
             source,
@@ -190,7 +191,8 @@ pub(crate) fn needs_secret(what: &str) -> StartError {
 pub(crate) async fn watch(shared: Arc<Shared>) {
     let watching = async {
         let has_files = shared.trust.has_regular_files();
-        let (mut seen, mut warned_at) = (None, None);
+        let mut seen = None;
+        let mut warned_at = None;
         loop {
             report_expiry(&shared, &mut warned_at);
             sleep(POLL_INTERVAL).await;
@@ -260,7 +262,9 @@ fn report_expiry(shared: &Shared, warned_at: &mut Option<Instant>) {
     if left_s < WARN_WITHIN_S && warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
         *warned_at = Some(Instant::now());
         let left_min = left_s.div_ceil(60);
-        let (name, hours, minutes) = (&credential.name, left_min / 60, left_min % 60);
+        let name = &credential.name;
+        let hours = left_min / 60;
+        let minutes = left_min % 60;
         tracing::warn!(
             "the credential {name} expires in {hours} h {minutes} min: replace its file with a new one"
         );

@@ -277,7 +277,8 @@ mod tests {
         let (sender, receiver) = channel(0);
         let order = Arc::new(Mutex::new(Vec::new()));
         let tasks = (0..50).map(|number| {
-            let (mut receiver, order) = (receiver.clone(), Arc::clone(&order));
+            let mut receiver = receiver.clone();
+            let order = Arc::clone(&order);
             tokio::spawn(async move {
                 let seen = receiver
                     .wait_for(|value| *value > 1)

@@ -144,10 +144,12 @@ async fn an_answer_that_is_too_large_refuses_the_request() {
         let channel = mesh[0].channel("large");
         let asking = tokio::spawn(async move { channel.request("x").timeout(LONG).await });
         let request = message(&mut inboxes[0]).await;
-        let (bytes, max) = (1_001, 1_000);
+        let bytes = 1_001;
+        let max = 1_000;
         let replied = request.reply(vec![7; bytes]).await;
         assert_eq!(replied, Err(ReplyError::TooLarge { bytes, max }));
-        let (node, reason) = (mesh[1].id(), Refusal::Dropped);
+        let node = mesh[1].id();
+        let reason = Refusal::Dropped;
         let asked = asking.await.expect("no panic");
         assert_eq!(asked, Err(SendError::Refused { node, reason }));
     })

@@ -159,7 +159,9 @@ async fn the_answer_to_a_cancelled_request_does_not_wait_behind_others() {
                 channel.request(what).await.map(drop)
             })
         };
-        let (_first, given_up, _last) = (ask("first"), ask("given up"), ask("last"));
+        let _first = ask("first");
+        let given_up = ask("given up");
+        let _last = ask("last");
         let mut requests = Vec::new();
         while requests.len() < 3 {
             requests.push(message(&mut inbox).await);

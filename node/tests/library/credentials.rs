@@ -70,20 +70,17 @@ async fn await_refusal(guest: &Node, why: &str) {
 #[tokio::test]
 async fn two_processes_with_one_credential_use_its_rights_and_are_told_of_others() {
     within(async {
-        let (secret, store) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
+        let secret = MeshSecret::generate();
+        let store = tempfile::tempdir().unwrap();
         let keeper = keepers(&secret, &[store.path()]).await.remove(0);
         let far = builder(&secret).seeds(keeper.addr()).start().await.unwrap();
         let credential = shop(&secret, DAY);
-        let (one, two) = (
-            guest(&credential, &keeper).await,
-            guest(&credential, &far).await,
-        );
+        let one = guest(&credential, &keeper).await;
+        let two = guest(&credential, &far).await;
         assert_ne!(one.id(), two.id());
 
-        let (mut orders, mut all) = (
-            far.register("orders:new").await.unwrap(),
-            two.register("shop:*").await.unwrap(),
-        );
+        let mut orders = far.register("orders:new").await.unwrap();
+        let mut all = two.register("shop:*").await.unwrap();
         one.wait_for("orders:new", 1).await.unwrap();
         one.channel("orders:new").multicast("plain").await.unwrap();
         assert_eq!(message(&mut orders).await.origin(), one.id());
@@ -161,12 +158,15 @@ async fn a_holder_moves_on_when_its_node_leaves_and_goes_when_its_credential_exp
 #[tokio::test]
 async fn a_revocation_closes_links_and_survives_a_restart() {
     within(async {
-        let (secret, state) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
+        let secret = MeshSecret::generate();
+        let state = tempfile::tempdir().unwrap();
         let start = || builder(&secret).state_dir(state.path()).start();
         let entry = start().await.unwrap();
         let operator = builder(&secret).seeds(entry.addr()).start().await.unwrap();
-        let (revoked, other) = (shop(&secret, DAY), shop(&secret, DAY));
-        let (gone, stays) = (guest(&revoked, &entry).await, guest(&other, &entry).await);
+        let revoked = shop(&secret, DAY);
+        let other = shop(&secret, DAY);
+        let gone = guest(&revoked, &entry).await;
+        let stays = guest(&other, &entry).await;
         until(async || sees(&operator, &entry).await).await;
         let revocation = Revocation::new(revoked.info().id, "shop");
         assert_eq!(
@@ -191,7 +191,8 @@ async fn a_revocation_closes_links_and_survives_a_restart() {
 #[tokio::test]
 async fn an_old_credential_works_until_its_secret_is_retired_and_a_broken_file_changes_nothing() {
     within(async {
-        let (old, new) = (MeshSecret::generate(), MeshSecret::generate());
+        let old = MeshSecret::generate();
+        let new = MeshSecret::generate();
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("secret");
         std::fs::write(&file, old.to_string()).unwrap();
@@ -203,13 +204,12 @@ async fn an_old_credential_works_until_its_secret_is_retired_and_a_broken_file_c
         assert!(node.reload_trust().await.is_err());
         assert_eq!(node.members().await[0].secrets, [old.id()]);
 
-        let (signing, other) = (new.clone(), Some(old.clone()));
+        let signing = new.clone();
+        let other = Some(old.clone());
         std::fs::write(&file, MeshSecrets { signing, other }.to_string()).unwrap();
         node.reload_trust().await.unwrap();
-        let (before, after) = (
-            guest(&shop(&old, DAY), &node).await,
-            guest(&shop(&new, DAY), &node).await,
-        );
+        let before = guest(&shop(&old, DAY), &node).await;
+        let after = guest(&shop(&new, DAY), &node).await;
 
         std::fs::write(&file, new.to_string()).unwrap();
         node.reload_trust().await.unwrap();
@@ -244,13 +244,15 @@ impl Liar {
     async fn join(trust: Trust, entry: &Node) -> Self {
         let config = transport::TransportConfig::new(([127, 0, 0, 1], 0).into(), trust.clone(), 1);
         let (transport, events) = Transport::bind(config).unwrap();
-        let (id, addr) = (transport.node_id(), transport.local_addr());
+        let id = transport.node_id();
+        let addr = transport.local_addr();
         let mut record = Record::new(Identity {
             id,
             epoch: Epoch(1),
             addr,
         });
-        let (daemon, may) = (entry.id(), trust.may());
+        let daemon = entry.id();
+        let may = trust.may();
         record.attached = may.is_guest().then(|| {
             Box::new(Attached {
                 daemon,
@@ -265,7 +267,8 @@ impl Liar {
             Default::default(),
         );
         let engine = Engine::new(config, 1, Time::ZERO);
-        let (links, began) = (BTreeMap::new(), Instant::now());
+        let links = BTreeMap::new();
+        let began = Instant::now();
         let mut liar = Liar {
             engine,
             transport,
@@ -288,7 +291,8 @@ impl Liar {
     }
 
     async fn run(&mut self, time: Duration) {
-        let (until, mut events) = (Instant::now() + time, Vec::new());
+        let until = Instant::now() + time;
+        let mut events = Vec::new();
         while Instant::now() < until {
             self.engine.handle(self.now(), Input::Timeout);
             while let Some(output) = self.engine.poll_output() {
@@ -402,7 +406,8 @@ async fn a_liar_sends_to_no_role_that_it_may_only_hold() {
                 let mut inbox = holder.register(name).await.unwrap();
                 until(async || mesh[0].channel(name).holders().await.unwrap() == [holder.id()]).await;
                 let mut liar = Liar::join(trust_of(&shop(&secret, DAY)), &mesh[0]).await;
-                let (now, target) = (liar.now(), Target::Any(role(name), Pick::RoundRobin));
+                let now = liar.now();
+                let target = Target::Any(role(name), Pick::RoundRobin);
                 if holder.id() == mesh[0].id() {
                     let flow = liar.engine.open_flow(now, role(name), Dissemination::Digest).unwrap();
                     liar.engine.multicast(now, flow, Batch::single("lie".into(), None)).unwrap();
@@ -492,7 +497,8 @@ async fn a_liar_gets_no_member_declared_failed_and_revokes_nothing() {
 #[tokio::test]
 async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_name() {
     within(async {
-        let (secret, store) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
+        let secret = MeshSecret::generate();
+        let store = tempfile::tempdir().unwrap();
         let keeper = keepers(&secret, &[store.path()]).await.remove(0);
         let guest = guest(&shop(&secret, DAY), &keeper).await;
         guest.wait_for("rolecast:keeper:1", 1).await.unwrap();

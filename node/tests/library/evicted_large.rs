@@ -37,7 +37,8 @@ async fn a_reader_that_stops_is_evicted_and_readmitted_for_later_messages() {
     within(async {
         let (mesh, mut inboxes, channel) = films().await;
         let sending = channel.multicast(vec![7; 4 << 20]).into_future();
-        let (mut reads, mut stops) = (inboxes.remove(0), inboxes.remove(0));
+        let mut reads = inboxes.remove(0);
+        let mut stops = inboxes.remove(0);
         let reading = async { film(&mut reads).await.into_bytes().await };
         let stopping = async {
             let mut reader = film(&mut stops).await.into_reader();
@@ -76,7 +77,8 @@ async fn unread_payloads_keep_no_others_from_beginning() {
     const FILMS: usize = 20;
     within(async {
         let (mesh, mut inboxes, channel) = films().await;
-        let (mut reads, mut stops) = (inboxes.remove(0), inboxes.remove(0));
+        let mut reads = inboxes.remove(0);
+        let mut stops = inboxes.remove(0);
         let reading = tokio::spawn(async move {
             for _ in 0..FILMS {
                 let whole = film(&mut reads).await.into_bytes().await;

@@ -61,7 +61,8 @@ async fn calls_and_replies_carry_headers_beside_the_largest_payload() {
         let mut inbox = register_on(&nodes, &[1], "db").await.remove(0);
         let payload = vec![0; 1 << 20];
         for node in &nodes {
-            let (db, headers) = (node.channel("db"), largest());
+            let db = node.channel("db");
+            let headers = largest();
             db.anycast("!").header("kind", "anycast").await.unwrap();
             assert_eq!(message(&mut inbox).await.header("KIND"), Some("anycast"));
             let asking = async {

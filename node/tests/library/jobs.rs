@@ -175,14 +175,16 @@ async fn every_attempt_of_every_kind_of_job_has_its_headers() {
         let mut jobs = mesh[0].worker("resize").await.expect("it is free");
         let mut headers = Headers::new();
         headers.insert("tenant", "acme").expect("it is valid");
-        let (queue, pause) = (mesh[1].queue("resize"), Duration::from_millis(1));
+        let queue = mesh[1].queue("resize");
+        let pause = Duration::from_millis(1);
         let submit = queue
             .submit("a photo")
             .headers(&headers)
             .back_off(pause..pause);
         let keyed = queue.job("monday").headers(&headers).back_off(pause..pause);
         for kind in ["awaited", "ticket", "detached", "keyed"] {
-            let (submit, keyed) = (submit.clone().header("Kind", kind), keyed.clone());
+            let submit = submit.clone().header("Kind", kind);
+            let keyed = keyed.clone();
             let client = tokio::spawn(async move {
                 match kind {
                     "awaited" => submit.await,

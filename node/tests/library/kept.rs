@@ -63,7 +63,8 @@ async fn info(node: &Node, role: &str) -> KeptInfo {
 }
 
 async fn stored(node: &Node, role: &str) -> Vec<String> {
-    let (mut messages, mut all) = (node.kept(role).read(0), Vec::new());
+    let mut messages = node.kept(role).read(0);
+    let mut all = Vec::new();
     while let Some(message) = messages.next().await.unwrap() {
         all.push(String::from_utf8(message.payload.into()).unwrap());
     }
@@ -77,7 +78,8 @@ async fn each_consumer_gets_its_messages_and_then_they_go() {
         let orders = node.channel("orders").keep(DAY);
         let us = orders.multicast("us").header("region", "us").await.unwrap();
         let eu = || orders.multicast("eu").header("region", "eu").id("o-17");
-        let (first, second) = (eu().key("k").await.unwrap(), eu().await.unwrap());
+        let first = eu().key("k").await.unwrap();
+        let second = eu().await.unwrap();
         assert_eq!((us.position(), first.position()), (1, 2));
         assert_eq!((second.position(), second.is_duplicate()), (2, true));
 
@@ -134,7 +136,8 @@ async fn a_failing_message_holds_up_an_ordered_consumer_until_it_is_dead() {
             assert_eq!((&job.payload()[..], job.attempt()), (&b"bad"[..], attempt));
             job.failed("no such <user>").await.unwrap();
         }
-        let (attempts, reason) = (2, "no such <user>".to_owned());
+        let attempts = 2;
+        let reason = "no such <user>".to_owned();
         assert_eq!(bad.taken().await, Err(KeptError::Dead { attempts, reason }));
         let good = next(&mut worker).await;
         assert_eq!(good.payload(), "good");
@@ -160,7 +163,8 @@ async fn time_and_purges_decide_what_is_delivered() {
         assert_eq!(expired.taken().await, Err(KeptError::Expired));
         let news = node.channel("news").keep(DAY).history();
         let purged = news.multicast("purged").header("a", "1").await.unwrap();
-        let (began, delay) = (tokio::time::Instant::now(), Duration::from_millis(400));
+        let began = tokio::time::Instant::now();
+        let delay = Duration::from_millis(400);
         let late = news.multicast("late").delay(delay).await.unwrap();
         assert_eq!(node.kept("news").purge().older(DAY).await, Ok(0));
         assert_eq!(node.kept("news").purge().matching("a", "1").await, Ok(1));
@@ -180,7 +184,8 @@ async fn time_and_purges_decide_what_is_delivered() {
 #[tokio::test]
 async fn jobs_and_their_results_outlive_the_node() {
     within(async {
-        let (secret, directory) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
+        let secret = MeshSecret::generate();
+        let directory = tempfile::tempdir().unwrap();
         let restart = async || keepers(&secret, &[directory.path()]).await.remove(0);
         let node = restart().await;
         let submit = |text: &'static str| node.queue("resize").submit(text).keep(DAY).later();
@@ -263,7 +268,8 @@ async fn a_full_store_refuses_senders_drains_and_is_used_again() {
 #[tokio::test]
 async fn three_keepers_keep_the_order_through_a_lost_leader_and_a_lost_disk() {
     within(async {
-        let (secret, root) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
+        let secret = MeshSecret::generate();
+        let root = tempfile::tempdir().unwrap();
         let directories = ["1", "2", "3"].map(|name| root.path().join(name));
         let paths = directories.each_ref().map(|directory| directory.as_path());
         let mut nodes = keepers(&secret, &paths).await;
@@ -304,7 +310,8 @@ async fn three_keepers_keep_the_order_through_a_lost_leader_and_a_lost_disk() {
 #[tokio::test]
 async fn a_store_grows_to_three_keepers_when_an_operator_says_so() {
     within(async {
-        let (secret, root) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
+        let secret = MeshSecret::generate();
+        let root = tempfile::tempdir().unwrap();
         let directories = ["1", "2", "3"].map(|name| root.path().join(name));
         let paths = directories.each_ref().map(|directory| directory.as_path());
         let node = keepers(&secret, &paths[..1]).await.remove(0);
@@ -333,7 +340,8 @@ async fn a_store_grows_to_three_keepers_when_an_operator_says_so() {
 #[tokio::test]
 async fn what_cannot_be_kept_is_refused_with_its_cause() {
     within(async {
-        let ((_keeper, directory), secret) = (one_keeper().await, MeshSecret::generate());
+        let (_keeper, directory) = one_keeper().await;
+        let secret = MeshSecret::generate();
         let store = |seats| builder(&secret).elector(1, seats).store(directory.path());
         for (start, cause) in [
             (store(1), "another keeper uses it"),

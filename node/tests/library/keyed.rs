@@ -23,7 +23,8 @@ async fn the_last_of_each_key_comes_however_it_was_sent() {
         let channel = mesh[0].channel("state");
         let channel = channel.slow_receivers(SlowReceivers::KeepLast);
         for number in 0..MESSAGES {
-            let (key, payload) = ((number % KEYS).to_string(), format!("{number:>600}"));
+            let key = (number % KEYS).to_string();
+            let payload = format!("{number:>600}");
             match number / KEYS % 3 {
                 0 => drop(channel.multicast(payload).key(key).await.expect("a holder")),
                 1 => {
@@ -40,7 +41,8 @@ async fn the_last_of_each_key_comes_however_it_was_sent() {
                 }
             }
         }
-        let (mut last, mut superseded) = (BTreeMap::new(), 0);
+        let mut last = BTreeMap::new();
+        let mut superseded = 0;
         while last.get(&(KEYS - 1)) != Some(&(MESSAGES - 1)) {
             match inboxes[0].next().await.expect("the node is not closed") {
                 InboxItem::Message(message) => {
@@ -70,13 +72,11 @@ async fn a_key_that_is_too_long_is_refused_and_the_room_for_it_counts() {
         let channel = mesh[0].channel("state");
         let channel = channel.slow_receivers(SlowReceivers::KeepLast);
         let permit = channel.reserve(300).await.expect("there is a holder");
-        let (long, too_long) = (
-            "k".repeat(257),
-            NotSent::KeyTooLong {
-                bytes: 257,
-                max: 256,
-            },
-        );
+        let long = "k".repeat(257);
+        let too_long = NotSent::KeyTooLong {
+            bytes: 257,
+            max: 256,
+        };
         let error = permit.send_keyed("x", long.clone()).expect_err("too long");
         assert_eq!(error, too_long.clone().into());
         let permit = channel.reserve(4).await.expect("there is a holder");

@@ -230,7 +230,8 @@ async fn a_node_with_a_state_directory_is_the_same_node_in_a_later_incarnation()
                 .start()
         };
         let first = start().await.expect("it starts");
-        let (id, epoch) = (first.id(), first.epoch());
+        let id = first.id();
+        let epoch = first.epoch();
         other.wait_for("*", 2).await.expect("it is not closed");
         first.shutdown().await;
         let second = start().await.expect("it starts again");

@@ -19,7 +19,9 @@ async fn attach(secret: &MeshSecret, daemon: &Node, told: &[&str]) -> Node {
     let socket = directory.path().join("host.sock");
     let listener = UnixListener::bind(&socket).unwrap();
     let authority = Authority::derive(secret);
-    let (id, addr, told) = (daemon.id(), daemon.addr(), May::parse(told).unwrap());
+    let id = daemon.id();
+    let addr = daemon.addr();
+    let told = May::parse(told).unwrap();
     tokio::spawn(async move {
         let mut stream = BufReader::new(listener.accept().await.unwrap().0);
         let mut line = String::new();
@@ -122,7 +124,8 @@ async fn a_process_that_claims_more_than_its_certificate_allows_gets_nothing_don
 #[tokio::test]
 async fn the_keepers_hold_a_process_to_its_roles() {
     crate::kept::within(async {
-        let (secret, store) = (MeshSecret::generate(), tempfile::tempdir().unwrap());
+        let secret = MeshSecret::generate();
+        let store = tempfile::tempdir().unwrap();
         let daemon = crate::kept::keepers(&secret, &[store.path()])
             .await
             .remove(0);
@@ -146,7 +149,8 @@ async fn the_keepers_hold_a_process_to_its_roles() {
 
         // The library refuses these itself, so the process speaks the keepers' protocol.
         let role = RoleName::new("db").unwrap();
-        let (name, settings) = ("spy".to_owned(), Default::default());
+        let name = "spy".to_owned();
+        let settings = Default::default();
         let consumer = ConsumerId {
             role: role.clone(),
             name,

@@ -23,7 +23,8 @@ fn block_on<T>(work: impl IntoFuture<Output = T>) -> T {
         }
     }
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let (mut work, mut cx) = (pin!(work.into_future()), Context::from_waker(&waker));
+    let mut work = pin!(work.into_future());
+    let mut cx = Context::from_waker(&waker);
     loop {
         match work.as_mut().poll(&mut cx) {
             Poll::Ready(done) => return done,
@@ -81,7 +82,8 @@ fn a_node_of_its_own_thread_needs_no_runtime_and_leaves_when_it_is_dropped() {
     assert!(none.is_err(), "{none:?}");
     drop(answering.join().expect("no panic"));
 
-    let (mut events, id) = (first.watch(), second.id());
+    let mut events = first.watch();
+    let id = second.id();
     // It says farewell before this returns, so that a program may end here.
     drop(second);
     loop {

@@ -47,7 +47,8 @@ async fn is_pending(receipt: &Receipt) -> bool {
 async fn a_subscriber_gets_every_matching_role_also_those_without_a_holder() {
     within(async {
         let nodes = mesh(2).await;
-        let (sender, audit) = (&nodes[0], &nodes[1]);
+        let sender = &nodes[0];
+        let audit = &nodes[1];
         let early = sender.channel("orders:new");
         assert!(early.multicast("nobody").await.is_err());
         let mut all = subscribe(audit, "orders:*", sender).await;
@@ -132,7 +133,8 @@ async fn every_matching_inbox_gets_a_message_before_its_node_acknowledges_it() {
         for (sender, bytes) in [(0, 5), (1, 5), (0, 300_000), (1, 300_000)] {
             let orders = nodes[sender].channel("orders:new");
             let receipt = orders.multicast(vec![7; bytes]).await.unwrap();
-            let (one, two) = (message(&mut exact).await, message(&mut wide).await);
+            let one = message(&mut exact).await;
+            let two = message(&mut wide).await;
             assert!(is_pending(&receipt).await);
             let three = message(&mut narrow).await;
             assert_eq!(receipt.acked().await.unwrap().acknowledged, 1);

@@ -71,7 +71,8 @@ async fn a_node_declared_down_renews_its_incarnation_and_reports_a_gap() {
             .wait_for("sleeper", 1)
             .await
             .expect("it is not closed");
-        let (id, former) = (node.id(), node.epoch());
+        let id = node.id();
+        let former = node.epoch();
         let channel = node.channel("other");
         let before = channel
             .multicast("before")

@@ -52,7 +52,8 @@ async fn a_holder_that_is_not_ready_is_the_last_resort() {
         inboxes[0].set_ready(false);
         // A record spreads whole, so the later role shows that the change has arrived.
         let _first = register_on(&mesh, &[1], "first").await;
-        let (pattern, own) = (mesh[0].channel("db:*"), mesh[1].channel("db:a"));
+        let pattern = mesh[0].channel("db:*");
+        let own = mesh[1].channel("db:a");
         for channel in [&db, &near, &pattern, &own] {
             assert_eq!(chosen(channel).await, [two].into());
         }
@@ -179,7 +180,8 @@ async fn a_request_without_an_answer_says_why() {
             async move { channel.request("x").timeout(LONG).await }
         });
         drop(message(&mut inboxes[0]).await);
-        let (node, reason) = (mesh[1].id(), Refusal::Dropped);
+        let node = mesh[1].id();
+        let reason = Refusal::Dropped;
         assert_eq!(
             dropped.await.expect("no panic"),
             Err(SendError::Refused { node, reason })

@@ -156,7 +156,8 @@ async fn a_large_payload_waits_as_long_for_each_part_and_is_cut_short() {
             let Some(InboxItem::Large(film)) = inboxes[0].next().await else {
                 panic!("it is announced");
             };
-            let (mut bytes, mut reader) = (0, film.into_reader());
+            let mut bytes = 0;
+            let mut reader = film.into_reader();
             while let Some(chunk) = reader.next().await {
                 bytes += chunk.expect("it is not cut short").len();
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -391,7 +392,8 @@ async fn a_slow_holder_gets_the_last_of_each_key_and_blocks_no_sender() {
         let outcome = last.acked().await.expect("not closed");
         assert_eq!((outcome.acknowledged, outcome.is_complete()), (3, true));
         let (display, _reads) = reading.await.expect("no panic");
-        let (mut superseded, mut unstable) = (0, 0);
+        let mut superseded = 0;
+        let mut unstable = 0;
         for receipt in receipts {
             let outcome = receipt.acked().await.expect("not closed");
             assert_eq!(

@@ -204,7 +204,8 @@ async fn swap(node: &Node, inbox: &mut TypedInbox<Vec<u8>>) {
 async fn holders_that_begin_with_different_large_values_do_not_wait_for_each_other() {
     within(async {
         let mesh = narrow_mesh().await;
-        let (one, other) = (&mesh[0], &mesh[1]);
+        let one = &mesh[0];
+        let other = &mesh[1];
         let mut inbox = one.register_of("swap").await.expect("it is free");
         let mut others = other.register_of("swap").await.expect("it is free");
         for node in &mesh {

@@ -38,7 +38,8 @@ pub fn parse<C: Parser>(args: impl IntoIterator<Item: Into<OsString>>) -> Result
 /// The command with its deferred subcommands built. Each keeps its own summary, which the comment on its arguments would replace.
 #[must_use]
 pub fn complete<C: Parser>() -> Command {
-    let (declared, mut command) = (C::command(), C::command());
+    let declared = C::command();
+    let mut command = C::command();
     command.build();
     command.mut_subcommands(|built| {
         let own = declared.find_subcommand(built.get_name());

@@ -216,7 +216,8 @@ pub(crate) enum Next {
 
 pub(crate) fn encode(stamp: Stamp, command: &Command, body: &[u8]) -> Bytes {
     let buffer = Vec::with_capacity(64 + body.len());
-    let mut bytes = postcard::to_extend(&(stamp, command), buffer).expect("memory takes it");
+    let mut bytes =
+        postcard::to_extend(&(stamp, command), buffer).expect("writing to a Vec cannot fail");
     bytes.extend_from_slice(body);
     bytes.into()
 }

@@ -365,7 +365,8 @@ impl Keeper {
     ///
     /// A process takes a seat over by comparing. An earlier one that is still running is made to compare again.
     fn accepts(&mut self, envelope: &Envelope) -> bool {
-        let (seat, incarnation) = (envelope.seat, Some(envelope.incarnation));
+        let seat = envelope.seat;
+        let incarnation = Some(envelope.incarnation);
         let is_for_this = envelope.to == Some(self.incarnation);
         // A keeper that was downgraded would skip the entries that it does not know.
         if format_of(envelope.incarnation) < self.store.format() {
@@ -471,7 +472,8 @@ impl Keeper {
                 .store
                 .make_room_for(suffix.prev_index, entries, optional_until)?;
         if is_far || !is_taken && their_index > own_index {
-            (self.phase, self.refusing_since) = (Phase::Behind, None);
+            self.phase = Phase::Behind;
+            self.refusing_since = None;
             self.fetch_from(seat, group);
         } else if !is_taken {
             self.refusing_since.get_or_insert(self.now.time);
@@ -483,7 +485,9 @@ impl Keeper {
 
     /// Brings the store up to date with the replica, and takes the replica's messages.
     fn follow_replica(&mut self) {
-        let (mut applied, mut messages, mut term) = (Vec::new(), Vec::new(), None);
+        let mut applied = Vec::new();
+        let mut messages = Vec::new();
+        let mut term = None;
         if let Phase::Voting(replica) = &mut self.phase {
             applied = store_log(replica, &mut self.store);
             messages = replica.take_messages();
@@ -502,7 +506,8 @@ impl Keeper {
         }
         let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
         for (voter, message) in messages {
-            let (seat, is_append) = (voter as u8 + 1, matches!(message, Message::Append { .. }));
+            let seat = voter as u8 + 1;
+            let is_append = matches!(message, Message::Append { .. });
             let send = Output::Send(seat, self.envelope(seat, Body::Replica(nonce, message)));
             if planted!(AnswersBeforeSync) {
                 self.outputs.push_back(send);
@@ -519,7 +524,8 @@ impl Keeper {
 
     /// Makes a replica of what the store holds.
     fn vote(&mut self) {
-        let (marks, Config { seat, seats, .. }) = (self.store.marks(), self.config);
+        let marks = self.store.marks();
+        let Config { seat, seats, .. } = self.config;
         let mut replica = Replica::restore(
             usize::from(seat - 1),
             usize::from(seats),

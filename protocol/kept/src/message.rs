@@ -186,7 +186,8 @@ pub(crate) struct Item<'a> {
 
 /// The messages of a batch, up to the first malformed one.
 pub(crate) fn items(batch: &[u8]) -> impl Iterator<Item = Item<'_>> {
-    let (mut rest, mut role) = (batch, None);
+    let mut rest = batch;
+    let mut role = None;
     std::iter::from_fn(move || {
         let ((name, length), after): ((&str, usize), _) = postcard::take_from_bytes(rest).ok()?;
         if !name.is_empty() {

@@ -194,7 +194,8 @@ impl Peers {
     /// Forgets all reports, and begins to count the silence of each seat.
     pub(crate) fn forget_reports(&mut self) {
         for peer in &mut self.0 {
-            (peer.report, peer.silent_ticks) = (None, 0);
+            peer.report = None;
+            peer.silent_ticks = 0;
         }
     }
 

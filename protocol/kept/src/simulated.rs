@@ -139,7 +139,8 @@ impl Directory {
         (self.files, self.names, self.unsynced_names) = Default::default();
         for (inode, (name, cache)) in (0..).zip(image) {
             let file = self.files.entry(inode).or_default();
-            (file.durable, file.cache) = (cache.clone(), cache);
+            file.durable = cache.clone();
+            file.cache = cache;
             self.names.insert(name, inode);
         }
         self.durable_names = self.names.clone();
@@ -206,7 +207,8 @@ impl Directory {
 
     /// The free space of the file system.
     fn free_bytes(&self) -> u64 {
-        (self.capacity).saturating_sub(self.bytes() + self.set_aside_bytes)
+        self.capacity
+            .saturating_sub(self.bytes() + self.set_aside_bytes)
     }
 
     fn begin_change(&mut self) -> io::Result<()> {
@@ -295,12 +297,14 @@ impl Disk for SimDisk {
             result = Err(io::ErrorKind::StorageFull.into());
         }
         let file = all.file(name)?;
-        (file.cache, file.durable) = (vec![0; length], vec![0; length]);
+        file.cache = vec![0; length];
+        file.durable = vec![0; length];
         result
     }
 
     fn read(&mut self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let (mut all, offset) = (self.lock(), offset as usize);
+        let mut all = self.lock();
+        let offset = offset as usize;
         all.begin_operation()?;
         if all.unreadable_file.as_deref() == Some(name) {
             return Err(io::Error::from_raw_os_error(5));
@@ -316,7 +320,8 @@ impl Disk for SimDisk {
         if all.is_copy_on_write && all.free_bytes() == 0 {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let (file, start) = (all.file(name)?, offset as usize);
+        let file = all.file(name)?;
+        let start = offset as usize;
         let end = start + bytes.len();
         if end > file.cache.len() {
             file.cache.resize(end, 0);
@@ -331,7 +336,8 @@ impl Disk for SimDisk {
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
         let all = &mut *self.lock();
-        let (result, inode) = (all.begin_change(), all.inode(name)?);
+        let result = all.begin_change();
+        let inode = all.inode(name)?;
         let file = all.files.get_mut(&inode).expect("it has a name");
         // Otherwise the process has died before the call.
         if result.is_ok() || all.rng.random() {

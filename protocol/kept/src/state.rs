@@ -245,7 +245,8 @@ impl State {
     ///
     /// A leader proposes one entry for each place, so the place and the leader identify it, as index and term do in Raft.
     pub(crate) fn includes(&self, earlier: &State, entry: &[u8]) -> bool {
-        let (offset, mut leaders) = (earlier.head.log_bytes, self.head.leaders.iter());
+        let offset = earlier.head.log_bytes;
+        let mut leaders = self.head.leaders.iter();
         let leader = leaders.rfind(|(first, _)| *first <= offset);
         let pair = leader.zip(command::decode(entry));
         offset < self.head.log_bytes
@@ -307,7 +308,8 @@ impl State {
     }
 
     fn store_one(&mut self, item: &Item<'_>, batch_address: u64, earlier: Earlier) -> Stored {
-        let (properties, stored_ms) = (&item.properties, self.head.stamp.now_ms);
+        let properties = &item.properties;
+        let stored_ms = self.head.stamp.now_ms;
         let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
         if let Some(position) = hash.and_then(|hash| self.repeats.position_of(&hash)) {
             return Stored::Duplicate(position);
@@ -419,8 +421,8 @@ impl State {
         Effect::Expired((REMOVED_MAX - left) as u64, expiries)
     }
 
-    /// Whether anything has outlived its time to live.
-    pub(crate) fn has_expired(&mut self, now_ms: u64) -> bool {
+    /// Returns whether anything has outlived its time to live, and refreshes the tables in which nothing has.
+    pub(crate) fn look_for_expired(&mut self, now_ms: u64) -> bool {
         let consumers = self.roles.values().flat_map(|role| role.consumers.values());
         let mut reserved = consumers.flat_map(|consumer| &consumer.reserved);
         if reserved.any(|reserved| reserved.until_ms <= now_ms) {
@@ -510,7 +512,8 @@ fn purge(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
             let positions = role.table(table).from(range.start).map(|(at, _)| at);
             positions.take_while(|at| *at < range.end).collect()
         };
-        let (messages, results) = (within(Table::Messages), within(Table::Results));
+        let messages = within(Table::Messages);
+        let results = within(Table::Results);
         for position in messages {
             count += u64::from(role.evict(position, End::Purged));
         }

@@ -252,7 +252,8 @@ impl Store {
             && (self.state.format == Format::V2 || self.tail().any(is_upgrade))
         {
             self.anchor.format = Format::V2;
-            (self.anchor).write(&mut *self.journal.segments.disk, self.anchor_file)?;
+            self.anchor
+                .write(&mut *self.journal.segments.disk, self.anchor_file)?;
         }
         Ok(())
     }
@@ -265,7 +266,8 @@ impl Store {
     ) -> Option<Vec<Bytes>> {
         let behind = self.commit_index.saturating_sub(index);
         let first = (self.recent.len() as u64).checked_sub(behind)?;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for recent in self.recent.range(first as usize..) {
             let entry = match self.journal.read(recent.address, recent.bytes as usize) {
                 Ok(entry) if crc32fast::hash(&entry) == recent.checksum => entry,

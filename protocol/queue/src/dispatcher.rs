@@ -361,12 +361,14 @@ impl Dispatcher {
         self.rate_limiter.replace(interval, details.interval);
         self.update_worker(from, |worker| {
             if !known || arrived < worker.report.arrived {
-                (worker.granted, worker.arrived_before) = (0, arrived);
+                worker.granted = 0;
+                worker.arrived_before = arrived;
             } else {
                 before = worker.report.done.saturating_add(worker.report.failed);
             }
             let was_active = worker.is_active();
-            (worker.report, worker.details) = (report, details);
+            worker.report = report;
+            worker.details = details;
             if was_active || worker.is_active() {
                 worker.active_at = now;
             }

@@ -41,7 +41,8 @@ impl Totals {
             .copied()
             .chain(of_legacy_dispatcher)
         {
-            let (done, failed) = (0, 0);
+            let done = 0;
+            let failed = 0;
             let unseen = (
                 WorkerCounts {
                     done,

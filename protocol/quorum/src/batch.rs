@@ -44,7 +44,8 @@ impl Batch {
     ///
     /// A batch from a peer is checked with this before it is used.
     pub fn is_valid(&self) -> bool {
-        let (count, mut rest) = (self.count as usize, &self.bytes[..]);
+        let count = self.count as usize;
+        let mut rest = &self.bytes[..];
         count > 0
             && skip(&mut rest, count, MESSAGE_BYTES_MAX) == count
             && skip(&mut rest, count, HEADER_BYTES_MAX) <= count

@@ -235,7 +235,8 @@ impl DurableState {
 
     /// The last generation that this elector knows of, with the ceiling.
     pub(crate) fn past(&self) -> Option<PastGeneration> {
-        let (generation, ceiling) = (self.roster.group.as_ref()?.generation, self.ceiling);
+        let generation = self.roster.group.as_ref()?.generation;
+        let ceiling = self.ceiling;
         Some(PastGeneration {
             generation,
             ceiling,

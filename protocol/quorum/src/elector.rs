@@ -438,7 +438,8 @@ impl Elector {
         let reply = match updates {
             Some(updates) if updates.is_empty() && !is_due => return,
             Some(mut updates) => {
-                let (listener, is_claimant) = (listen.listener, listen.client.is_some());
+                let listener = listen.listener;
+                let is_claimant = listen.client.is_some();
                 let is_guest = listen.is_guest;
                 let is_caught_up = self.feed.note_sent(now, listener, is_guest, &updates);
                 if is_caught_up && !is_claimant {

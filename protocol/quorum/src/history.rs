@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn what_came_before_is_taken_over_from_another_one() {
-        let (mut old, mut new) = (History::default(), History::default());
+        let mut old = History::default();
+        let mut new = History::default();
         let large = vec![vec![0; 1 << 20]];
         for number in 0..40 {
             let channel = ["one", "two"][number as usize % 2];
@@ -277,7 +278,8 @@ mod tests {
             history.push(NOW, ordered(2 * position + 1, "two", position, &large));
         }
         assert!(history.kept_bytes <= KEPT_BYTES);
-        let (one, two) = (firsts(&history, "one", 0), firsts(&history, "two", 0));
+        let one = firsts(&history, "one", 0);
+        let two = firsts(&history, "two", 0);
         assert_eq!(one.len() + two.len(), 63);
         assert!(one.len().abs_diff(two.len()) <= 1);
     }

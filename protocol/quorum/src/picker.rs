@@ -97,7 +97,8 @@ impl ElectorPicker {
         within: Duration,
     ) -> PendingQuery {
         self.last_id += 1;
-        let (id, seat) = (self.last_id, self.seat);
+        let id = self.last_id;
+        let seat = self.seat;
         let forward = now < self.forward_until;
         self.outgoing.push_back(OutgoingQuery {
             id,

@@ -271,7 +271,8 @@ impl Receiver {
             let Some(progress) = self.channels.get_mut(channel) else {
                 continue;
             };
-            let (generation, position) = (updates.generation, *position);
+            let generation = updates.generation;
+            let position = *position;
             // The answer to the other query may have taken the channel further.
             if matches!(progress.since, Since::Position { position: next, .. } if next > position) {
                 continue;

@@ -276,7 +276,8 @@ impl<M: StateMachine> Replica<M> {
 
     /// What this voter has promised, and from whom it has its log.
     pub fn terms(&self) -> Terms {
-        let (term, log_term) = (self.term, self.log_term);
+        let term = self.term;
+        let log_term = self.log_term;
         Terms { term, log_term }
     }
 
@@ -428,7 +429,8 @@ impl<M: StateMachine> Replica<M> {
             self.campaign();
         }
         // A campaign has changed the term.
-        let (term, commit_index) = (self.term, self.log.commit_index());
+        let term = self.term;
+        let commit_index = self.log.commit_index();
         self.broadcast(|| {
             Message::Heartbeat(Heartbeat {
                 term,
@@ -447,7 +449,8 @@ impl<M: StateMachine> Replica<M> {
             RaftRole::Candidate(votes) => {
                 let silent = votes.iter().enumerate();
                 let silent = silent.filter(|(_, voter_log)| voter_log.is_none());
-                let (term, commit_index) = (self.term, self.log.commit_index());
+                let term = self.term;
+                let commit_index = self.log.commit_index();
                 let request = |(voter, _)| (voter, Message::RequestVote { term, commit_index });
                 self.messages.extend(silent.map(request));
             }
@@ -460,8 +463,8 @@ impl<M: StateMachine> Replica<M> {
                         follower.sent_index = follower.match_index;
                         follower.silent_ticks = 0;
                     }
-                    let (last_index, commit_index) =
-                        (self.log.last_index(), self.log.commit_index());
+                    let last_index = self.log.last_index();
+                    let commit_index = self.log.commit_index();
                     if is_silent
                         || follower.sent_commit < commit_index
                         || follower.sent_index < last_index
@@ -484,7 +487,8 @@ impl<M: StateMachine> Replica<M> {
             number: highest.saturating_add(1),
             voter: self.me,
         };
-        let (term, commit_index) = (self.term, self.log.commit_index());
+        let term = self.term;
+        let commit_index = self.log.commit_index();
         let mut votes: Vec<_> = (0..self.voters).map(|_| None).collect();
         votes[self.me] = Some(self.voter_log(commit_index));
         self.role = RaftRole::Candidate(votes);

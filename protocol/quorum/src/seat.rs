@@ -245,7 +245,8 @@ impl<M: StateMachine> Seat<M> {
     /// The precedence of its group.
     pub(crate) fn precedence(&self) -> Option<Precedence> {
         let (id, members) = self.group()?;
-        let (size, generation) = (members.len(), id.generation);
+        let size = members.len();
+        let generation = id.generation;
         Some(Precedence { size, generation })
     }
 
@@ -697,7 +698,8 @@ impl<M: StateMachine> Seat<M> {
             return self.become_free();
         }
         let has_led = group.replica.is_leader();
-        let (commit_index, state) = (group.replica.commit_index(), group.replica.state().clone());
+        let commit_index = group.replica.commit_index();
+        let state = group.replica.state().clone();
         for member in &next {
             if *member != self.me && !member.is_vacant() {
                 let join = Body::Join {

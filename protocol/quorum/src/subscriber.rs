@@ -77,7 +77,8 @@ impl Subscriber {
             positions: BTreeMap::new(),
         };
         self.patterns.insert(pattern, subscription);
-        (self.pending, self.ask_at) = (None, now);
+        self.pending = None;
+        self.ask_at = now;
     }
 
     pub(crate) fn end(&mut self, pattern: &RoleName) {
@@ -89,7 +90,8 @@ impl Subscriber {
             && std::mem::replace(&mut subscription.is_full, is_full)
             && !is_full
         {
-            (self.pending, self.ask_at) = (None, now);
+            self.pending = None;
+            self.ask_at = now;
             self.handle_timeout(now);
         }
     }
@@ -111,7 +113,8 @@ impl Subscriber {
         if let Some(pending) = self.pending.take() {
             self.picker.on_timeout(now, pending.seat);
         }
-        (self.covers_until, self.ask_at) = (now + self.transit, now + LISTEN_FOR);
+        self.covers_until = now + self.transit;
+        self.ask_at = now + LISTEN_FOR;
         let wanted = self.patterns.iter().filter(|(_, wanted)| !wanted.is_full);
         let wanted = wanted.map(|(pattern, subscription)| {
             let mut cursor = subscription.cursor;
@@ -125,7 +128,8 @@ impl Subscriber {
         if let Some(first) = self.queries.checked_rem(patterns.len()) {
             patterns.rotate_left(first);
             self.queries += 1;
-            let (node, slot) = (self.node, LISTENER);
+            let node = self.node;
+            let slot = LISTENER;
             let listen = Listen {
                 patterns,
                 ..Listen::new(ListenerId { node, slot }, self.bytes_max)
@@ -178,7 +182,8 @@ impl Subscriber {
 impl Subscription {
     /// Moves each channel to where the leader says that it resumes, and reports the positions in between.
     fn resume(&mut self, generation: u64, matches: &Matches, deliver: &mut impl FnMut(Delivery)) {
-        let (pattern, first) = (&matches.pattern.0, first_position(generation));
+        let pattern = &matches.pattern.0;
+        let first = first_position(generation);
         // From where a channel that has no entry in `positions` is lost.
         let lost_from = match self.cursor {
             Cursor::Start { .. } => matches.lost_from,

@@ -129,7 +129,8 @@ impl Headers {
             return Some(Headers::new());
         }
         let text = str::from_utf8(bytes).ok()?;
-        let (mut names, mut count) = ([""; HEADERS_MAX], 0);
+        let mut names = [""; HEADERS_MAX];
+        let mut count = 0;
         for line in text.strip_suffix('\n')?.split('\n') {
             let (name, value) = line.split_once(':')?;
             check(name, value).ok()?;

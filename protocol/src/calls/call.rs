@@ -33,7 +33,8 @@ impl Calls {
         if cx.lifecycle.draining {
             return Err(CallError::Leaving);
         }
-        let (bytes, max) = (payload.bytes.len(), cx.limits.payload_bytes_max);
+        let bytes = payload.bytes.len();
+        let max = cx.limits.payload_bytes_max;
         if bytes > max {
             return Err(CallError::TooLarge { bytes, max });
         }
@@ -103,7 +104,9 @@ impl Calls {
         };
         let holders = cx.group.holders_of(role);
         let holders = holders.iter().map(|holder| (holder.node, holder.epoch));
-        let (me, peers, membership) = (cx.me.id, &cx.links, &cx.group.membership);
+        let me = cx.me.id;
+        let peers = &cx.links;
+        let membership = &cx.group.membership;
         let now = cx.links.now;
         let untried = holders.filter(|(node, _)| !tried.contains(node));
         let goes_on = untried
@@ -149,7 +152,8 @@ impl Calls {
         };
         let role = role_at(cx, one.at.node, &role);
         let wants_reply = one.kind == CallKind::Request;
-        let (at, payload) = (one.at, one.payload.clone());
+        let at = one.at;
+        let payload = one.payload.clone();
         if at.node == cx.me.id {
             self.insert_one(call, one, deadline);
             let origin = Origin {
@@ -457,7 +461,8 @@ impl Calls {
             Ok(payload) => (WireAnswer::Reply, payload),
             Err(refusal) => (WireAnswer::Refused(refusal), Payload::default()),
         };
-        let (bytes, max) = (payload.bytes.len(), cx.limits.payload_bytes_max);
+        let bytes = payload.bytes.len();
+        let max = cx.limits.payload_bytes_max;
         if bytes > max {
             return Err(ReplyError::TooLarge { bytes, max });
         }

@@ -206,12 +206,14 @@ impl Context {
     fn fan_out(&mut self, role: &RoleName, mut delivery: Delivery) {
         let key = flow_of(&delivery).expect("only flows have outlets");
         if self.fan_out.is_shown {
-            let (inbox, delivery) = (WHOLE_NODE, delivery.clone());
+            let inbox = WHOLE_NODE;
+            let delivery = delivery.clone();
             self.out.push_back(Output::Deliver { inbox, delivery });
         }
         self.fan_out.last_number += 1;
         let number = self.fan_out.last_number;
-        let (mut waiting, mut is_held) = (Vec::new(), false);
+        let mut waiting = Vec::new();
+        let mut is_held = false;
         for inbox in self.group.inboxes_for(role) {
             let (started, part) = self.fan_out.clip(inbox, key, delivery.clone());
             let mut parts = Vec::from_iter(started.map(Delivery::Started));
@@ -291,7 +293,8 @@ impl Context {
                 }));
             }
             Delivery::Large { large, headers, .. } => {
-                let (origin, flow) = (key.origin(), *large);
+                let origin = key.origin();
+                let flow = *large;
                 let payload = FlowKey { flow, ..key };
                 let is_late = self.fan_out.misses_payload(id, payload)
                     || self.fan_out.has_ended_before(id, payload);
@@ -355,7 +358,8 @@ impl Context {
 
 /// The runs of consecutive messages that a filter accepts, each with the offset of its first message.
 fn accepted_runs(filter: &Filter, batch: &Batch) -> Vec<(u64, Batch)> {
-    let (mut runs, mut offset) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut offset = 0;
     let mut rest = batch.clone().into_messages();
     // A message without headers meets no condition.
     let headers = batch.headers().map_or(&[][..], |headers| headers);

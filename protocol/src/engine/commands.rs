@@ -305,7 +305,8 @@ impl Engine {
         if self.calls.len() >= max {
             return Err(MulticastError::TooManyCalls { max });
         }
-        let (bytes, max) = (payload.bytes.len(), self.cx.limits.payload_bytes_max);
+        let bytes = payload.bytes.len();
+        let max = self.cx.limits.payload_bytes_max;
         if bytes > max {
             return Err(MulticastError::TooLarge { bytes, max });
         }

@@ -46,7 +46,8 @@ impl Engine {
 
     /// Handles a frame that has come over a route.
     fn on_routed(&mut self, now: Time, routed: &Routed, frame: &Bytes) {
-        let (node, carrier) = (routed.source, routed.carrier);
+        let node = routed.source;
+        let carrier = routed.carrier;
         if let Err(what) = self.dispatch(now, node, carrier, routed.stream_kind, frame) {
             self.cx
                 .link_layer()
@@ -425,7 +426,8 @@ impl Engine {
             repair,
             ..
         } = self;
-        let (key, last) = (numbers.key, numbers.check()?);
+        let key = numbers.key;
+        let last = numbers.check()?;
         repair.on_stability(cx, receiver, key, numbers.version, numbers.stability);
         let checked = CheckedNumbers {
             numbers: &numbers,

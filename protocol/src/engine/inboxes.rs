@@ -138,10 +138,12 @@ impl Engine {
             let upto = first.map_or(delivered, |first| first.saturating_sub(1));
             return self.sender.on_own_taken(cx, key.flow, upto);
         }
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for untaken in cx.fan_out.untaken(key) {
             if let TicketKind::Flow { bytes: cost, .. } = untaken.ticket.kind {
-                (count, bytes) = (count + 1, bytes + cost);
+                count += 1;
+                bytes += cost;
             }
         }
         if let Some(flow) = self.receiver.flows.get_mut(&key) {

@@ -329,7 +329,8 @@ mod tests {
 
     #[test]
     fn random_selection_is_uniform_and_without_repeats() {
-        let (set, draws) = (set(100), 10_000);
+        let set = set(100);
+        let draws = 10_000;
         let mut rng = ChaCha8Rng::seed_from_u64(7);
         let excluded = set.members[40].node;
         let unlinked = set.members[41].node;

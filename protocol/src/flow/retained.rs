@@ -417,7 +417,8 @@ mod tests {
         for (first, known) in [(1, &one), (2, &one), (3, &two)] {
             retained.keep(Time::ZERO, referring(first, known), 10_000);
         }
-        let (set, each) = (one.len_bytes(), referring(1, &one).len_bytes());
+        let set = one.len_bytes();
+        let each = referring(1, &one).len_bytes();
         assert!(set >= 100 && each >= 10);
         assert_eq!(retained.bytes(), 3 * each + 2 * set);
         retained.raise_stability(1);
@@ -508,7 +509,8 @@ mod tests {
     #[test]
     fn messages_in_flight_are_not_resent_at_once() {
         let mut retained = Retained::default();
-        let (peer, epoch) = (node(2), Epoch(1));
+        let peer = node(2);
+        let epoch = Epoch(1);
         assert_eq!(retained.first_to_send(Time::ZERO, peer, epoch, 3), 3);
         retained.on_sent(Time::ZERO, peer, epoch, Some(9));
         retained.on_sent(Time::ZERO, peer, epoch, None);

@@ -69,7 +69,8 @@ struct Pending {
 
 impl Pending {
     fn span(&self) -> Span {
-        let (first, last) = (self.first, self.last);
+        let first = self.first;
+        let last = self.last;
         Span { first, last }
     }
 }
@@ -218,7 +219,8 @@ impl Safety {
 
     /// Records in `known` that the messages up to `upto` are safe, so that the claim still says so after later ones are given up.
     fn remember_safe(&mut self, upto: u64) {
-        let (first, last) = (self.from, upto);
+        let first = self.from;
+        let last = upto;
         if first <= last {
             let known = Span { first, last };
             let joined = self.known.and_then(|before| before.joined(known));
@@ -498,7 +500,8 @@ impl Safety {
         self.pending = queue;
         // Only the first batch can be given up: a safe batch goes before later ones, whatever it is waiting for.
         let pending = self.pending.front()?;
-        let (since, last) = (pending.hopeless_since?, pending.last);
+        let since = pending.hopeless_since?;
+        let last = pending.last;
         let silent = |member: &DestMember| {
             let report = self.report_of(member);
             member.node != self.me

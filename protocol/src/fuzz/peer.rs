@@ -63,7 +63,8 @@ impl Peer {
         if place == LARGE && !self.talks[LARGE].begun {
             // A large payload is announced in the ordinary flow, at its position among the messages.
             return if self.talks[0].begun && script.byte() < 128 {
-                let (flow, length) = (self.talks[LARGE].key.flow, None);
+                let flow = self.talks[LARGE].key.flow;
+                let length = None;
                 let note = Batch::note(Note::Large { flow, length });
                 self.talks[0].batch(&note)
             } else {

@@ -246,7 +246,9 @@ impl<'a> Script<'a> {
     fn data(&mut self) -> (StreamKind, Bytes) {
         let (head, body) = match self.below(19) {
             0 => {
-                let (from, to, first) = (self.epoch(), self.epoch(), self.number());
+                let from = self.epoch();
+                let to = self.epoch();
+                let first = self.number();
                 let head = DataHead::Resume {
                     from,
                     to,
@@ -263,7 +265,8 @@ impl<'a> Script<'a> {
                 (DataHead::Skipped { count, flows }, Bytes::new())
             }
             12 => {
-                let (call, wants_reply) = (self.number(), self.byte() % 2 == 1);
+                let call = self.number();
+                let wants_reply = self.byte() % 2 == 1;
                 let role = role();
                 let head = DataHead::Call {
                     call,
@@ -278,7 +281,8 @@ impl<'a> Script<'a> {
                 (DataHead::Cancel { call }, Bytes::new())
             }
             15 => {
-                let (key, upto) = (self.key(), self.number());
+                let key = self.key();
+                let upto = self.number();
                 (
                     DataHead::GivenUp {
                         key,
@@ -340,7 +344,8 @@ impl<'a> Script<'a> {
         let (what, inner) = match self.below(8) {
             0 => (Relayed::Datagram, self.datagram()),
             1 => {
-                let (to, route) = (self.node(), self.number());
+                let to = self.node();
+                let route = self.number();
                 let beyond = self.maybe(Self::node);
                 (
                     Relayed::Failed(Failed {
@@ -384,7 +389,8 @@ impl<'a> Script<'a> {
         let batch = match self.byte() {
             0..=199 => Batch::single(self.payload(), None),
             200..=219 => {
-                let (flow, length) = (self.flow(), self.maybe(Self::number));
+                let flow = self.flow();
+                let length = self.maybe(Self::number);
                 Batch::note(Note::Large { flow, length })
             }
             220..=229 => Batch::note(Note::End {

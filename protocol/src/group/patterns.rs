@@ -22,7 +22,8 @@ impl Group {
     /// The members that a flow to this role has.
     pub(crate) fn receivers_of(&self, role: &RoleName) -> Vec<Holder> {
         let mut holders = self.holders_of(role);
-        let (base, place) = (role.base(), role.place());
+        let base = role.base();
+        let place = role.place();
         let registration = |node| {
             let record = self.record_of(node)?;
             place.registration(record, record.oldest_registration(&base)?)

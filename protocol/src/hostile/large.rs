@@ -104,7 +104,8 @@ fn an_invalid_large_payload_closes_the_link() {
         ("something other than a chunk", |liar| {
             let set = liar.set.clone();
             assert_eq!(liar.announce(&set), None);
-            let (flow, length) = (set.key.flow, None);
+            let flow = set.key.flow;
+            let length = None;
             liar.batch(flow, 1, &Batch::note(Note::Large { flow, length }))
         }),
         ("in another flow", |liar| {

@@ -209,7 +209,9 @@ fn a_digest_or_a_pull_of_another_incarnation_of_this_node_is_harmless() {
                 ..peer.own()
             };
             assert_eq!(peer.digest(forged, 1_000, 1_000, 1_000), None);
-            let (key, first, last) = (forged, 1, SEQ_MAX);
+            let key = forged;
+            let first = 1;
+            let last = SEQ_MAX;
             let pull = Control::Pull(pull_of(key, first, last));
             let outputs = peer.hear(StreamKind::Control, encode_control(&pull));
             // Nothing is left of an earlier incarnation, and nothing is known of a later one.

@@ -123,7 +123,8 @@ impl Linked {
             } = output
                 && let Some(Control::Membership(bytes)) = decode_control(head)
             {
-                let (from, bytes) = (id(1), Bytes::copy_from_slice(bytes));
+                let from = id(1);
+                let bytes = Bytes::copy_from_slice(bytes);
                 let frame = MembershipInput::Frame { from, bytes };
                 membership.handle(Time::ZERO, frame);
             }
@@ -191,14 +192,16 @@ fn messages_of_an_incarnation_long_over_are_not_delivered() {
 #[test]
 fn a_peer_addressed_before_its_hello_vouches_for_that_incarnation() {
     let mut peer = Linked::new(Limits::default());
-    let (link, node) = (LinkId(4), id(4));
+    let link = LinkId(4);
+    let node = id(4);
     let up = Input::LinkUp {
         link,
         peer: node,
         addr: addr(),
     };
     peer.handle(Time::ZERO, up);
-    let (stream_kind, bytes) = (StreamKind::Data, crate::hostile::resume(1));
+    let stream_kind = StreamKind::Data;
+    let bytes = crate::hostile::resume(1);
     peer.handle(
         Time::ZERO,
         Input::Frame {
@@ -220,7 +223,8 @@ fn a_peer_addressed_before_its_hello_vouches_for_that_incarnation() {
         if let Output::Frame { head, .. } = output
             && let Some(Control::Membership(bytes)) = decode_control(&head)
         {
-            let (from, bytes) = (id(1), Bytes::copy_from_slice(bytes));
+            let from = id(1);
+            let bytes = Bytes::copy_from_slice(bytes);
             asking.handle(Time::ZERO, MembershipInput::Frame { from, bytes });
         }
     }
@@ -317,7 +321,8 @@ struct Other(LinkId);
 
 impl Other {
     fn join(engine: &mut Engine) -> Self {
-        let (link, peer) = (LinkId(4), id(4));
+        let link = LinkId(4);
+        let peer = id(4);
         let up = Input::LinkUp {
             link,
             peer,

@@ -250,7 +250,9 @@ fn a_session_of_another_incarnation_than_its_route_is_refused() {
 #[test]
 fn a_link_to_a_node_with_the_same_key_is_closed() {
     let mut peer = Linked::new(Limits::default());
-    let (link, own, addr) = (LinkId(9), id(1), addr());
+    let link = LinkId(9);
+    let own = id(1);
+    let addr = addr();
     let up = Input::LinkUp {
         link,
         peer: own,

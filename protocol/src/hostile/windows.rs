@@ -34,7 +34,8 @@ fn an_origin_that_ignores_the_window_loses_its_link_and_fills_no_inbox() {
     });
     let refused = closed.unwrap_or_else(|| panic!("{delivered} were delivered"));
     // What was refused comes again over the next link: before it were the destination set and the batches.
-    let (link, peer) = (LinkId(2), id(2));
+    let link = LinkId(2);
+    let peer = id(2);
     let up = Input::LinkUp {
         link,
         peer,

@@ -141,7 +141,8 @@ impl Links {
         }
         let (since, frames) = early.entry(head.source()).or_default();
         if frames.is_empty() || now.since(*since) >= EARLY_FOR {
-            (*since, *frames) = (now, Vec::new());
+            *since = now;
+            *frames = Vec::new();
         }
         if frames.len() < EARLY_FRAMES_MAX {
             // A copy does not keep the transport's buffer alive.
@@ -202,7 +203,8 @@ impl LinkLayer<'_> {
 
     /// The route to an indirect member over the daemons of both ends, if its first link is up.
     fn route_over_daemons(&self, node: NodeId) -> Option<Vec<NodeId>> {
-        let (own, member) = (self.membership.record(), self.membership.member(node)?);
+        let own = self.membership.record();
+        let member = self.membership.member(node)?;
         let between = [own.daemon(), member.record.daemon()].into_iter().flatten();
         let mut hops: Vec<NodeId> = [self.me.id].into_iter().chain(between).collect();
         hops.dedup();
@@ -324,7 +326,8 @@ impl LinkLayer<'_> {
             self.links.indirect.unanswered_since = now;
         }
         let next = hops[1];
-        let (inner, body) = (Bytes::new(), bytes.clone());
+        let inner = Bytes::new();
+        let body = bytes.clone();
         let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, inner, body);
         // SWIM copes with a lost packet.
         let _ = self.links.forward(next, envelope, self.out);
@@ -343,7 +346,8 @@ impl LinkLayer<'_> {
         let open = self.links.awake().filter(|(_, peer)| is_open(peer));
         let open: BTreeSet<NodeId> = open.map(|(node, _)| node).collect();
         let any = self.links.iter().any(|(_, peer)| peer.is_indirect());
-        (self.links.indirect.any, self.links.indirect.any_link) = (any, !open.is_empty());
+        self.links.indirect.any = any;
+        self.links.indirect.any_link = !open.is_empty();
         for node in open {
             if self.links.is_linked(node) {
                 // Packets that waited for a dial would keep the link or route from being idle.

@@ -167,7 +167,8 @@ impl Peer {
     pub(super) fn admit_hello(&mut self, now: Time) -> bool {
         let (since, count) = &mut self.contact.hellos;
         if *since + Duration::from_secs(1) <= now {
-            (*since, *count) = (now, 0);
+            *since = now;
+            *count = 0;
         }
         *count += 1;
         *count <= HELLOS_MAX

@@ -201,7 +201,8 @@ impl Links {
     /// Records that this node has asked the peer to close their link as idle.
     fn note_close_request(&mut self, now: Time, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
-            (peer.activity.asked_at, peer.activity.has_crossed_close) = (Some(now), false);
+            peer.activity.asked_at = Some(now);
+            peer.activity.has_crossed_close = false;
         }
     }
 
@@ -254,8 +255,10 @@ impl Links {
         if let Some(inbound) = &mut peer.inbound_route {
             inbound.close();
         }
-        (peer.unlinked_since, peer.activity.asked_at) = (None, None);
-        (peer.failed_routes, peer.next_route_at) = (0, Time::ZERO);
+        peer.unlinked_since = None;
+        peer.activity.asked_at = None;
+        peer.failed_routes = 0;
+        peer.next_route_at = Time::ZERO;
         peer.dial = Dial {
             addr: peer.dial.addr,
             ..Dial::default()

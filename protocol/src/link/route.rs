@@ -593,7 +593,8 @@ impl Links {
         }
         if peer.is_indirect() {
             peer.activity.reopened = is_reopened;
-            (peer.activity.at, peer.activity.asked_at) = (now, None);
+            peer.activity.at = now;
+            peer.activity.asked_at = None;
         }
         peer.link = Some(link);
         self.awake_peers.insert(node);

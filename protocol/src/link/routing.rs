@@ -271,7 +271,8 @@ impl LinkLayer<'_> {
 
     fn report_failure(&mut self, back: Vec<NodeId>, failed: Failed) {
         let next = back[1];
-        let (inner, body) = (Bytes::new(), Bytes::new());
+        let inner = Bytes::new();
+        let body = Bytes::new();
         let envelope = Envelope::new(back, self.me.epoch, Relayed::Failed(failed), inner, body);
         // If the report is lost, the source notices the silence.
         let _ = self.links.forward(next, envelope, self.out);
@@ -290,7 +291,8 @@ impl LinkLayer<'_> {
             // Two nodes that have declared each other down may have no link, and only relayed datagrams to find out that both are alive.
             // The source has to be a known incarnation, so that an unknown node cannot join over a route.
             Relayed::Datagram if self.membership.knows_incarnation(source, head.incarnation) => {
-                let (from, bytes) = (source, body.clone());
+                let from = source;
+                let bytes = body.clone();
                 let input = if member.is_some() {
                     MembershipInput::Datagram { from, bytes }
                 } else {
@@ -325,7 +327,9 @@ impl LinkLayer<'_> {
         match InboundRoute::on_frame(&mut peer.inbound_route, now, head, &frame) {
             RouteOrder::Stale => return None,
             RouteOrder::Missing => {
-                let (to, route, beyond) = (self.me.id, frame.route, None);
+                let to = self.me.id;
+                let route = frame.route;
+                let beyond = None;
                 self.report_failure(
                     head.route_back(),
                     Failed {
@@ -532,7 +536,8 @@ impl LinkLayer<'_> {
     /// The attached members whose daemons are members and reach them, each with its daemon.
     fn working_daemons(&self) -> BTreeMap<NodeId, NodeId> {
         let attached = self.membership.members().filter_map(|member| {
-            let (id, daemon) = (member.record.identity.id, member.record.daemon()?);
+            let id = member.record.identity.id;
+            let daemon = member.record.daemon()?;
             let record = if daemon == self.me.id {
                 self.membership.record()
             } else {
@@ -601,7 +606,8 @@ impl LinkLayer<'_> {
     fn resume_traffic(&mut self, now: Time, node: NodeId) {
         let link = self.links.get(node).and_then(|peer| peer.link.as_ref());
         let incarnation = link.and_then(|link| link.hello);
-        let (ended, membership) = (self.links.dead_epoch(node), &*self.membership);
+        let ended = self.links.dead_epoch(node);
+        let membership = &*self.membership;
         if let Some(epoch) = incarnation.filter(|&epoch| !is_over(ended, membership, node, epoch)) {
             let addr = self.membership.member(node).map(|m| m.record.identity.addr);
             if let Some(addr) = addr {
@@ -709,7 +715,8 @@ impl LinkLayer<'_> {
             return false;
         };
         let next = hops[1];
-        let (inner, body) = (Bytes::new(), bytes.clone());
+        let inner = Bytes::new();
+        let body = bytes.clone();
         let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, inner, body);
         let sent = self.links.forward(next, envelope, self.out);
         sent.is_ok()

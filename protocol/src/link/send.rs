@@ -87,7 +87,8 @@ impl Context {
             return;
         }
         session.announce(key, version, oldest);
-        let (head, body) = (announcement.clone(), Bytes::new());
+        let head = announcement.clone();
+        let body = Bytes::new();
         let frame = OutFrame { head, body, cargo };
         let stream = StreamName::of_flow(key.flow);
         self.links
@@ -109,7 +110,8 @@ impl Context {
             upto: batch.last,
             awaited: false,
         };
-        let (head, body) = (batch.head, batch.body);
+        let head = batch.head;
+        let body = batch.body;
         let frame = OutFrame { head, body, cargo };
         let stream = StreamName::of_flow(key.flow);
         let pushed = self
@@ -164,7 +166,8 @@ impl Context {
         // The session may have to be created: the last one ended with the peer's previous incarnation, and none was needed since.
         let session = epoch.and_then(|epoch| self.links.session(node, epoch));
         let Some(session) = session else { return };
-        let (to, received) = (session.peer_epoch, session.take_received());
+        let to = session.peer_epoch;
+        let received = session.take_received();
         let acks = Acks {
             from: self.me.epoch,
             to,
@@ -204,10 +207,8 @@ impl Context {
     /// However often the peer pulls, no more is queued for it than may be queued for any other peer.
     pub(crate) fn may_answer_pull(&self, node: NodeId, key: FlowKey) -> bool {
         let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
-        let (bytes_max, stream) = (
-            self.limits.session_bytes_max / 2,
-            StreamName::of_flow(key.flow),
-        );
+        let bytes_max = self.limits.session_bytes_max / 2;
+        let stream = StreamName::of_flow(key.flow);
         session.is_none_or(|session| session.stream(stream).bytes() < bytes_max)
     }
 }

@@ -612,7 +612,8 @@ mod tests {
     #[test]
     fn only_what_was_never_handed_over_can_be_withdrawn() {
         let mut stream = Stream::new();
-        let (a, b) = (stream.push(frame("a")), stream.push(frame("b")));
+        let a = stream.push(frame("a"));
+        let b = stream.push(frame("b"));
         stream.next_frame();
         assert!(!stream.withdraw(a));
         assert!(stream.withdraw(b));

@@ -364,7 +364,8 @@ fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
         return;
     };
     let (first, own, larges) = flow.give_up(last, cx.me.id);
-    let (first, upto) = (Seq(first), Seq(last));
+    let first = Seq(first);
+    let upto = Seq(last);
     cx.event(Event::Unstable {
         flow: id,
         first,

@@ -139,9 +139,12 @@ impl FlowIn {
 
     /// Returns the acknowledgement for the origin if it differs from the last one, and marks it as sent.
     pub(super) fn take_acknowledgement(&mut self) -> Option<FlowAck> {
-        let (upto, held) = (self.acknowledgeable(), self.reportable_held());
-        let (taken, held_more) = (upto > self.marks.acked, held > self.marks.reported_held);
-        let (final_ack_sent, is_final) = (self.final_ack_sent, self.is_final_ack_due());
+        let upto = self.acknowledgeable();
+        let held = self.reportable_held();
+        let taken = upto > self.marks.acked;
+        let held_more = held > self.marks.reported_held;
+        let final_ack_sent = self.final_ack_sent;
+        let is_final = self.is_final_ack_due();
         self.final_ack_sent = is_final;
         if taken {
             self.marks.acked = upto;
@@ -269,7 +272,8 @@ impl Receiver {
     pub(crate) fn ack_at_next_tick(&mut self, cx: &Context, key: FlowKey) {
         self.acks.flows.insert(key);
         if !self.acks.is_pending(key.origin) {
-            let (due, latest) = (cx.lifecycle.tick_at, cx.lifecycle.tick_at);
+            let due = cx.lifecycle.tick_at;
+            let latest = cx.lifecycle.tick_at;
             self.acks.set(key.origin, Waiting { due, latest });
         }
     }
@@ -416,7 +420,8 @@ mod tests {
     #[test]
     fn a_lazy_acknowledgement_is_sent_with_an_urgent_one() {
         let mut acks = DueAcks::default();
-        let (due, latest) = (ms(500), ms(500));
+        let due = ms(500);
+        let latest = ms(500);
         acks.set(node(1), Waiting { due, latest });
         acks.schedule(ms(300), node(1));
         assert_eq!(acks.at(), Some(ms(305)));

@@ -31,7 +31,8 @@ impl Receiver {
                 node: key.origin,
                 epoch: key.epoch,
             };
-            let (bytes, inbox) = (batch.cost_bytes(), flow.inbox());
+            let bytes = batch.cost_bytes();
+            let inbox = flow.inbox();
             let batch = batch.without_first(skip);
             match inbox {
                 Some(inbox) => {
@@ -44,7 +45,8 @@ impl Receiver {
                         },
                     };
                     let announced = batch.as_note().copied();
-                    let (flow, first) = (key.flow, Seq(first));
+                    let flow = key.flow;
+                    let first = Seq(first);
                     let delivery = match batch.as_note() {
                         Some(&Note::Large {
                             flow: large,
@@ -89,7 +91,8 @@ impl Receiver {
         if let Some(flow) = self.flows.get_mut(&key) {
             flow.on_taken(upto, bytes);
             let much = flow.unacked_bytes >= cx.limits.flow_window_bytes / WINDOW_PARTS;
-            let (is_large, is_evicted) = (flow.large.is_some(), flow.evicted.is_some());
+            let is_large = flow.large.is_some();
+            let is_evicted = flow.evicted.is_some();
             self.ack_later(now, key);
             if much {
                 self.send_acks_to(cx, key.origin);

@@ -356,7 +356,8 @@ mod addressees_tests {
     #[test]
     fn only_sets_with_a_removed_node_are_kept_and_they_are_bounded() {
         let mut former = FormerSets::default();
-        let (two, one) = (known(1, &[1, 2], 1), known(2, &[1], 1));
+        let two = known(1, &[1, 2], 1);
+        let one = known(2, &[1], 1);
         former.supersede(one.clone(), 3, &two.set);
         former.supersede(two.clone(), 0, &one.set);
         assert_eq!(former.latest_first().count(), 0);

@@ -100,7 +100,8 @@ impl FlowIn {
         if start <= evicted.upto {
             return None;
         }
-        let (lags, upto) = (evicted.lags, evicted.upto);
+        let lags = evicted.lags;
+        let upto = evicted.upto;
         self.evicted = None;
         if lags {
             // The origin itself sends the kept messages before `start`, and a `LeftOut` in place of the others.

@@ -276,7 +276,8 @@ impl UnawareOfFlow {
     fn take_due(&mut self, me: NodeId, live: impl Fn(NodeId) -> Option<Epoch>) -> Vec<Addressee> {
         let witnesses = self.witnesses.iter().copied();
         let alive = witnesses.filter(|&node| node != me && live(node).is_some());
-        let (mut count, mut own) = (1, 0);
+        let mut count = 1;
+        let mut own = 0;
         for node in alive {
             count += 1;
             own += usize::from(node < me);
@@ -421,7 +422,8 @@ mod unaware_tests {
             large: None,
             sources: Vec::new(),
         };
-        let (set, encoded) = (set.into(), Bytes::from_static(b"a set"));
+        let set = set.into();
+        let encoded = Bytes::from_static(b"a set");
         Addressee {
             incarnation: (node(number), Epoch(2)),
             upto,

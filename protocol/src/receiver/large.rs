@@ -137,7 +137,8 @@ impl FinishedRanges {
         if self.contains(number) {
             return;
         }
-        let (mut first, mut last) = (number, number);
+        let mut first = number;
+        let mut last = number;
         let before = self.ranges.range(..number).next_back();
         if let Some((&start, &end)) = before
             && end.checked_add(1) == Some(number)
@@ -300,11 +301,13 @@ impl Receiver {
             undelivered: Vec::new(),
         };
         let mode = dissemination::mode_of_large(parent.mode);
-        let (inbox, dead_since) = (parent.inbox(), parent.dead_since);
+        let inbox = parent.inbox();
+        let dead_since = parent.dead_since;
         let announcer = parent.announcer;
         if self.may_announce(announcer, key) != Ok(true) {
             if let Some(inbox) = inbox {
-                let (origin, flow) = (origin_of(key), key.flow);
+                let origin = origin_of(key);
+                let flow = key.flow;
                 let end = LargeEnd::CutShort;
                 cx.deliver_to(&inbox, Delivery::LargeEnd { origin, flow, end });
             }
@@ -332,7 +335,8 @@ impl Receiver {
         length: Option<u64>,
     ) {
         if let Some(inbox) = self.flows.get(&parent).and_then(FlowIn::inbox) {
-            let (origin, large) = (origin_of(key), key.flow);
+            let origin = origin_of(key);
+            let large = key.flow;
             cx.deliver_to(&inbox, Delivery::Unannounced { origin, large });
             self.expect_large(cx, now, parent, key, length);
         }
@@ -367,7 +371,8 @@ impl Receiver {
         let unheard = flow.large.as_mut().filter(|large| !large.announced);
         if let Some((inbox, large)) = inbox.zip(unheard) {
             large.announced = true;
-            let (origin, large) = (origin_of(key), key.flow);
+            let origin = origin_of(key);
+            let large = key.flow;
             cx.deliver_to(&inbox, Delivery::Unannounced { origin, large });
         }
     }
@@ -401,7 +406,8 @@ impl Receiver {
         let Some(flow) = self.flows.get_mut(&key) else {
             return;
         };
-        let (inbox, large) = (flow.inbox(), flow.large.as_mut());
+        let inbox = flow.inbox();
+        let large = flow.large.as_mut();
         let (Some(inbox), Some(large)) = (inbox, large) else {
             return;
         };
@@ -465,7 +471,8 @@ impl Receiver {
         };
         flow.clear_early();
         if let Some(inbox) = inbox {
-            let (origin, flow) = (origin_of(key), key.flow);
+            let origin = origin_of(key);
+            let flow = key.flow;
             cx.deliver_to(&inbox, Delivery::LargeEnd { origin, flow, end });
         }
     }

@@ -190,8 +190,10 @@ impl Receiver {
 
     /// The delivery that reports messages that will never arrive: `Lagged` if this node is evicted, and a gap otherwise.
     fn loss(&self, key: FlowKey, first: u64, last: u64) -> Delivery {
-        let (origin, flow) = (key.origin(), key.flow);
-        let (first, last) = (Seq(first), Seq(last));
+        let origin = key.origin();
+        let flow = key.flow;
+        let first = Seq(first);
+        let last = Seq(last);
         let evicted = self.flows.get(&key).is_some_and(FlowIn::is_evicted);
         if evicted {
             Delivery::Lagged(Lagged {

@@ -550,7 +550,8 @@ mod tests {
     fn each_peer_has_its_own_deadline_and_queries_back_off() {
         let mut quarantined = Quarantine::default();
         let at = |millis| Time::from_millis(millis);
-        let (one, two) = (incarnation(2, 1), incarnation(3, 1));
+        let one = incarnation(2, 1);
+        let two = incarnation(3, 1);
         quarantined.announce(at(0), one, key(9, 1), frame(), ROOM);
         quarantined.announce(at(10_000), two, key(9, 1), frame(), ROOM);
         let mut asked = Vec::new();

@@ -208,7 +208,8 @@ impl Receiver {
         given_up: &impl Fn(FlowKey) -> u64,
     ) -> Result<(), &'static str> {
         self.check_dest_set(&set)?;
-        let (key, large) = (set.key, set.large);
+        let key = set.key;
+        let large = set.large;
         if key.origin == cx.me.id || self.is_obsolete_set(cx, from.node, &set) {
             return Ok(());
         }
@@ -225,7 +226,8 @@ impl Receiver {
             let start = member.start.max(given_up(key) + 1);
             self.ensure_flow(from.node, key, set.mode, member, start)?;
         }
-        let (born, mode) = (set.first_epoch, set.mode);
+        let born = set.first_epoch;
+        let mode = set.mode;
 
         let Some(flow) = self.flows.get_mut(&key) else {
             return Ok(());
@@ -390,7 +392,8 @@ impl Receiver {
         let epoch = undelivered.epoch;
         let earlier = FlowKey { epoch, ..key };
         let had = self.watermark_across_incarnations(born, earlier);
-        let (first, upto) = (undelivered.first.max(had + 1), undelivered.last);
+        let first = undelivered.first.max(had + 1);
+        let upto = undelivered.last;
         if first > upto {
             return Ok(());
         }
@@ -577,7 +580,8 @@ impl Receiver {
         known: &KnownDestSet,
         with_batch: bool,
     ) {
-        let (key, version) = (known.set.key, known.set.version);
+        let key = known.set.key;
+        let version = known.set.version;
         let oldest = self.flows.get(&key).map_or(version, FlowIn::oldest_version);
         let cargo = if with_batch {
             Cargo::Set { key, version }

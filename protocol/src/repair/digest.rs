@@ -228,7 +228,9 @@ fn put_digests_of(
     let count = few.unwrap_or(dissemination::of(flow.mode).digest_fanout());
     let known = flow.newest_dest_set().map(|known| known.set.clone());
     let members = known.as_ref().map_or(&[][..], |set| &set.members);
-    let (me, peers, membership) = (cx.me.id, &cx.links, &cx.group.membership);
+    let me = cx.me.id;
+    let peers = &cx.links;
+    let membership = &cx.group.membership;
     // A route that opens makes further digests due at both ends, so one slow holder would have all attached holders open routes to each other.
     let opens_routes = waits
         || cx.lifecycle.stopping

@@ -52,10 +52,8 @@ impl Repair {
         }
         fetch_offered(cx, receiver, now, node, digest);
         let flow = receiver.flows.get(&digest.key)?;
-        let (may_lose, newer) = (
-            dissemination::of(flow.mode).interest_after_equal_digest() != Interest::Kept,
-            digest.version < flow.newest_version(),
-        );
+        let may_lose = dissemination::of(flow.mode).interest_after_equal_digest() != Interest::Kept;
+        let newer = digest.version < flow.newest_version();
         if may_lose {
             self.maybe_lose_interest(cx, receiver, now, digest);
         }
@@ -396,7 +394,8 @@ pub(crate) fn on_gone(
 ) {
     let pull = &gone.pull;
     if let Some(flow) = receiver.flows.get_mut(&pull.key) {
-        let (first, last) = (pull.first, pull.last);
+        let first = pull.first;
+        let last = pull.last;
         flow.others.on_gone(node, Span { first, last });
     }
     // If a member left and came back, only the origin is sure to know that it was a member before.
@@ -408,7 +407,8 @@ pub(crate) fn on_gone(
         GoneReason::LeftOut => true,
     };
     if not_addressed {
-        let (first, last) = (pull.first, pull.last.min(SEQ_MAX));
+        let first = pull.first;
+        let last = pull.last.min(SEQ_MAX);
         ordering.on_not_addressed(cx, sender, receiver, now, pull.key, Span { first, last });
     }
 }

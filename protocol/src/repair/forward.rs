@@ -64,7 +64,8 @@ impl Repair {
         let audience = dissemination::of(known.set.mode).forward_audience();
         let to_forward = (audience != Audience::None).then(|| known.clone());
         if keeps {
-            let (head, body) = (head.clone(), body.clone());
+            let head = head.clone();
+            let body = body.clone();
             let batch = RetainedBatch {
                 first,
                 last,
@@ -150,7 +151,8 @@ pub(crate) fn forward(
         head,
         body,
     } = batch;
-    let (key, version) = (known.set.key, known.set.version);
+    let key = known.set.key;
+    let version = known.set.version;
     let awaits = dissemination::of(known.set.mode).awaits_forward_acks();
     let with_set = receiver.forwards_set(key, version, audience);
     let have_it = [cx.me.id, from, key.origin];

@@ -96,7 +96,8 @@ fn concerned_by<'a>(
     receiver: &'a Receiver,
     flow: &'a FlowIn,
 ) -> Option<Concerned<'a>> {
-    let (key, upto) = (flow.key, flow.addressed_upto());
+    let key = flow.key;
+    let upto = flow.addressed_upto();
     let sets = receiver.flows.range(key..);
     let sets = sets.take_while(|(other, _)| other.origin == key.origin);
     let sets = sets.filter(|(other, _)| other.flow == key.flow);
@@ -316,7 +317,8 @@ pub(crate) fn notify_lagging(cx: &mut Context, receiver: &mut Receiver) {
         .collect();
     for key in news {
         let flow = &receiver.flows[&key];
-        let (held, known) = (flow.held(), flow.newest_dest_set().cloned());
+        let held = flow.held();
+        let known = flow.newest_dest_set().cloned();
         let Some(known) = known else {
             continue;
         };
@@ -450,7 +452,8 @@ fn forget_dead_flows(
             }
         }
         if let Some(flow) = receiver.flows.remove(&key) {
-            let (watermark, registration) = (flow.watermark(), flow.registration());
+            let watermark = flow.watermark();
+            let registration = flow.registration();
             if key.flow.is_large() {
                 receiver.forgotten.insert_incarnation(key.origin, key.epoch);
             } else {

@@ -117,7 +117,8 @@ pub(super) fn put_own_digests_of(
     let behind: Vec<(NodeId, u64)> = behind.map(|(node, _, start)| (node, start)).collect();
     let own = behind.partition_point(|&(node, _)| node < cx.me.id);
     let flow = sender.flows.get_mut(&key.flow).expect("it is due");
-    let (upto, stability) = (flow.next() - 1, flow.stability());
+    let upto = flow.next() - 1;
+    let stability = flow.stability();
     let version = flow.version();
     let count = dissemination::of(flow.mode).digest_fanout();
     let targets = flow.digest_targets.take(own, &behind, count);

@@ -140,7 +140,9 @@ impl Sender {
             return;
         };
         let (version, announcement) = flow.announcement(key);
-        let (flow, after, upto) = (id, Seq(lost.after), Seq(lost.upto));
+        let flow = id;
+        let after = Seq(lost.after);
+        let upto = Seq(lost.upto);
         cx.event(if self.flows[&id].keeps_last() {
             Event::Lags {
                 flow,
@@ -211,7 +213,8 @@ impl Sender {
 
     /// Readmits this node to its own flow, after its program has taken the messages from before the eviction.
     pub(super) fn readmit_own(&mut self, cx: &mut Context, id: FlowId) {
-        let (node, epoch) = (cx.me.id, cx.me.epoch);
+        let node = cx.me.id;
+        let epoch = cx.me.epoch;
         let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
@@ -434,7 +437,8 @@ mod tests {
                 flow_window_bytes,
                 ..Limits::default()
             };
-            let (record, seeds) = (Record::new(identity), Vec::new());
+            let record = Record::new(identity);
+            let seeds = Vec::new();
             let config = Config::new(record, seeds, Profile::Local, limits);
             let mut engine = Engine::new(config, 1, at(0));
             let role: rolecast_membership::RoleName = "r".parse().expect("a role");

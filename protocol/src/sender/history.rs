@@ -45,7 +45,9 @@ impl History {
 
     /// The last `wanted` messages, or fewer if they would use more than `bytes_max` of a window.
     fn last(&self, wanted: u32, bytes_max: usize) -> VecDeque<Run> {
-        let (mut runs, mut bytes, mut wanted) = (VecDeque::new(), 0, wanted);
+        let mut runs = VecDeque::new();
+        let mut bytes = 0;
+        let mut wanted = wanted;
         for (first, batch) in self.batches.iter().rev() {
             let count = batch.count();
             let taken = count.min(wanted);

@@ -102,7 +102,8 @@ impl KeptLast {
 
     /// The kept messages after `after`, in order, until they use `bytes_max` of a window or slightly more.
     pub(crate) fn runs(&self, after: u64, bytes_max: usize) -> Vec<Run> {
-        let (mut runs, mut bytes) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut bytes = 0;
         let mut left = self.messages.range(after + 1..).peekable();
         while bytes < bytes_max.max(1)
             && let Some((&first, message)) = left.next()

@@ -143,7 +143,8 @@ impl Sender {
         let flow = &self.flows[&parent];
         // The announcement waits until it is k-safe, so the chunks need not wait too.
         let mode = dissemination::mode_of_large(flow.mode);
-        let (role, slow) = (flow.role.clone(), flow.slow());
+        let role = flow.role.clone();
+        let slow = flow.slow();
         self.last_large += 1;
         let mut holders = cx.group.receivers_of(&role);
         // Members evicted from the parent flow do not get the announcement.
@@ -201,7 +202,8 @@ impl Sender {
         flow.stop_eviction_timer();
         let refused = cx.is_too_large(bytes);
         let outgoing = self.outgoing(id)?;
-        (outgoing.bytes, outgoing.refused_locally) = (bytes, refused);
+        outgoing.bytes = bytes;
+        outgoing.refused_locally = refused;
         self.number_and_queue(cx, now, id, Batch::single(chunk, None), Vec::new());
         if refused {
             self.refuse_own(cx, id);
@@ -265,7 +267,8 @@ impl Sender {
 
     /// Refuses a payload of this node that exceeds its own limit, if this node is a member.
     fn refuse_own(&mut self, cx: &mut Context, id: FlowId) {
-        let (me, epoch) = (cx.me.id, cx.me.epoch);
+        let me = cx.me.id;
+        let epoch = cx.me.epoch;
         let registration = self.flows.get(&id).and_then(|f| f.registration_of(me));
         if let Some(registration) = registration {
             self.end_own(cx, id, epoch, LargeEnd::TooLarge);
@@ -404,7 +407,8 @@ impl Sender {
         cx: &mut Context,
         read: Vec<(FlowId, Outlet)>,
     ) {
-        let (node, epoch) = (cx.me.id, cx.me.epoch);
+        let node = cx.me.id;
+        let epoch = cx.me.epoch;
         for (flow, inbox) in read {
             let out = &self.flows[&flow];
             let registration = out.any_registration_of(node);

@@ -30,7 +30,8 @@ impl FlowOut {
         last: u64,
         batch: &Batch,
     ) {
-        let (set, registration) = (self.dest_set(key), self.registration_of(me));
+        let set = self.dest_set(key);
+        let registration = self.registration_of(me);
         let Some(own) = &mut self.safety else { return };
         own.safety.hold(first, last, set);
         if let Some(registration) = registration {

@@ -38,7 +38,8 @@ impl Sender {
     /// Checks that the flow's role has enough holders for its messages to become k-safe.
     pub(crate) fn check_holders(&self, id: FlowId) -> Result<(), MulticastError> {
         let flow = self.flows.get(&id).ok_or(MulticastError::UnknownFlow)?;
-        let (holders, wanted) = (flow.member_count(), usize::from(flow.mode.k_safe));
+        let holders = flow.member_count();
+        let wanted = usize::from(flow.mode.k_safe);
         if wanted > 1 && holders < wanted {
             Err(MulticastError::TooFewHolders { holders, wanted })
         } else {
@@ -120,7 +121,8 @@ impl Sender {
         last: u64,
         batch: Batch,
     ) -> (Accepted, bool) {
-        let (key, me) = (cx.own_key(id), cx.me.id);
+        let key = cx.own_key(id);
+        let me = cx.me.id;
         let flow = self.flows.get_mut(&id).expect("it was just found");
         let own = flow.registration_of(me);
         if let Some(registration) = own {
@@ -163,7 +165,8 @@ impl Sender {
             head,
             body,
         } = batch;
-        let (key, me) = (cx.own_key(id), cx.me.id);
+        let key = cx.own_key(id);
+        let me = cx.me.id;
         let flow = self.flows.get_mut(&id).expect("it was just found");
         let audience = dissemination::of(flow.mode).origin_audience();
         let others = |&(node, _): &(NodeId, Epoch)| node != me;
@@ -370,7 +373,8 @@ impl Sender {
 
     /// The program has taken messages that this node sent to itself.
     pub(crate) fn on_own_taken(&mut self, cx: &mut Context, id: FlowId, upto: u64) {
-        let (node, epoch) = (cx.me.id, cx.me.epoch);
+        let node = cx.me.id;
+        let epoch = cx.me.epoch;
         let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
@@ -418,12 +422,15 @@ impl Sender {
     /// Restarts every flow in this node's current incarnation.
     pub(crate) fn renew_flows(&mut self, cx: &mut Context) {
         for id in self.flows.keys().copied().collect::<Vec<_>>() {
-            let (me, epoch) = (cx.me.id, cx.me.epoch);
+            let me = cx.me.id;
+            let epoch = cx.me.epoch;
             let flow = self.flows.get_mut(&id).expect("it is there");
             let former = flow.epoch();
-            let (lost, unstable) = (flow.renew(me, epoch), flow.abandon());
+            let lost = flow.renew(me, epoch);
+            let unstable = flow.abandon();
             if let Some((first, upto)) = unstable {
-                let (first, upto) = (Seq(first), Seq(upto));
+                let first = Seq(first);
+                let upto = Seq(upto);
                 cx.event(Event::Unstable {
                     flow: id,
                     first,

@@ -126,7 +126,8 @@ impl FlowOut {
 
     /// Evicts a member; returns the range that it has not acknowledged.
     pub(super) fn evict(&mut self, node: NodeId) -> Option<LostMember> {
-        let (upto, lags) = (self.next - 1, self.keeps_last());
+        let upto = self.next - 1;
+        let lags = self.keeps_last();
         let (_, member) = self.members.active_of_mut(node)?;
         let after = member.acked_live();
         member.state = if lags {
@@ -188,9 +189,11 @@ impl FlowOut {
         let left = self.members.remove_if(|holder, member| {
             member.evicted_upto().is_some() && !holders.contains(holder)
         });
-        let (any, mut lost) = (!left.is_empty(), Vec::new());
+        let any = !left.is_empty();
+        let mut lost = Vec::new();
         for (holder, mut member) in left {
-            let (node, after) = (holder.node, member.acked_live());
+            let node = holder.node;
+            let after = member.acked_live();
             if member.is_lagging() && after < upto {
                 lost.push(LostMember { node, after, upto });
             }

@@ -97,7 +97,8 @@ impl FlowOut {
 impl Sender {
     /// Sends the final watermark of a burst, if all members have all messages and no further batch is expected to carry it.
     pub(crate) fn send_final_watermark(&mut self, cx: &mut Context, id: FlowId) {
-        let (now, me) = (cx.links.now, cx.me.id);
+        let now = cx.links.now;
+        let me = cx.me.id;
         let flow = self.flows.get_mut(&id);
         let Some(flow) =
             flow.filter(|flow| flow.large.is_none() && dissemination::keeps(flow.mode))
@@ -113,7 +114,8 @@ impl Sender {
             }
             return;
         }
-        let (version, stability) = (flow.version(), flow.close());
+        let version = flow.version();
+        let stability = flow.close();
         let members = others(flow, me);
         send_watermark(cx, cx.own_key(id), version, stability, &members);
     }

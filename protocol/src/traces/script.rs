@@ -38,7 +38,8 @@ impl<'a> Words<'a> {
 
     /// Two nodes, the lesser first.
     fn pair(&self) -> (u8, u8) {
-        let (a, b) = (self.node(1), self.node(2));
+        let a = self.node(1);
+        let b = self.node(2);
         (a.min(b), a.max(b))
     }
 
@@ -78,7 +79,8 @@ impl Net {
             "links" => self.links_max = words.number(1) as usize,
             "replays" => self.replay_bytes = words.number(1) as usize,
             "start" => {
-                let (node, epoch) = (words.node(1), words.number_or(2, 1));
+                let node = words.node(1);
+                let epoch = words.number_or(2, 1);
                 self.start(node, epoch, words.number_or(3, node.into()) as u8);
             }
             "crash" => self.crash(words.node(1)),
@@ -113,7 +115,8 @@ impl Net {
                 self.lines.clear();
             }
             "dials" => {
-                let (from, to) = (words.node(1), words.node(2));
+                let from = words.node(1);
+                let to = words.node(2);
                 let dials = self.dials.remove(&(from, to)).unwrap_or_default();
                 writeln!(self.lines, "{from} dialled {to} {dials} times").expect("a string");
             }
@@ -202,7 +205,8 @@ impl Net {
                 self.large(words.node(1), flow, length);
             }
             "large-safe" => {
-                let (k_safe, rest) = (words.number(1) as u8, Words(words.0[1..].to_vec()));
+                let k_safe = words.number(1) as u8;
+                let rest = Words(words.0[1..].to_vec());
                 let mode = Mode {
                     k_safe,
                     ..Mode::default()
@@ -243,7 +247,8 @@ impl Net {
     }
 
     fn hold(&mut self, words: &Words<'_>) {
-        let (node, role) = (words.node(1), words.role(2));
+        let node = words.node(1);
+        let role = words.role(2);
         let replay = words.0.get(3).map_or(0, |_| words.number(3) as u32);
         let inbox = self.act(node, |engine, now| engine.take_up_with(now, role, replay));
         let inbox = inbox.expect("it is not held");
@@ -286,7 +291,8 @@ impl Net {
         let accepted = self.act(node, |engine, now| engine.multicast(now, flow, batch));
         match accepted {
             Ok(accepted) => {
-                let (first, last) = (accepted.first.0, accepted.last.0);
+                let first = accepted.first.0;
+                let last = accepted.last.0;
                 self.say(&format!(
                     "accepted #{first}..{last} for {}",
                     accepted.members
@@ -308,7 +314,8 @@ impl Net {
         let slow = SlowMembers::Evict {
             after: words.millis(1),
         };
-        let (node, role) = (words.node(2), words.role(3));
+        let node = words.node(2);
+        let role = words.role(3);
         let flow = self.act(node, |engine, now| {
             engine.open_flow_for(now, role, spread, slow)
         });
@@ -317,7 +324,8 @@ impl Net {
 
     /// Sends over a flow that keeps the last of each key for members that lag: what stands before the colon is the key.
     fn multicast_keep_last(&mut self, words: &Words<'_>) {
-        let (node, role) = (words.node(1), words.role(2));
+        let node = words.node(1);
+        let role = words.role(2);
         let flow = self.act(node, |engine, now| {
             engine.open_flow_for(now, role, Mode::default(), SlowMembers::KeepLast)
         });
@@ -338,7 +346,8 @@ impl Net {
         match opened {
             Ok((large, accepted)) => {
                 self.larges.insert(node, large);
-                let (seq, members) = (accepted.first.0, accepted.members);
+                let seq = accepted.first.0;
+                let members = accepted.members;
                 self.say(&format!("accepted #{seq} for {members}"));
             }
             Err(error) => self.say(&format!("error: {error}")),
@@ -420,7 +429,8 @@ impl Net {
 
     /// Sends raw bytes from one node to another, as a hostile peer would.
     fn forge(&mut self, words: &Words<'_>) {
-        let (a, b) = (words.node(1), words.node(2));
+        let a = words.node(1);
+        let b = words.node(2);
         let stream_kind = match words.text(3) {
             "control" => StreamKind::Control,
             "bulk" => StreamKind::Bulk,

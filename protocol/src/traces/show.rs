@@ -439,7 +439,8 @@ fn digest_text(digest: &FlowDigest) -> String {
     let beyond: String = beyond.collect();
     let claim = claim.map(claim_text);
     let heard = heard.iter().map(|heard| {
-        let (node, held) = (name(heard.node), heard.held);
+        let node = name(heard.node);
+        let held = heard.held;
         format!(" ({node}: #{held}{})", claim_text(heard.claim))
     });
     let claim: String = claim.into_iter().chain(heard).collect();

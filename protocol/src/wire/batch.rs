@@ -320,7 +320,8 @@ impl Batch {
             return self;
         }
         debug_assert!(count < self.count, "a batch holds at least one message");
-        let (left, asks) = (self.count - count, self.has_requests);
+        let left = self.count - count;
+        let asks = self.has_requests;
         let keys = self.keys().get(count as usize..).unwrap_or_default();
         let headers = self.header_list().get(count as usize..).unwrap_or_default();
         let extras = Extras::of(keys.to_vec(), headers.to_vec());
@@ -419,7 +420,8 @@ impl BatchBuilder {
 impl Messages {
     /// Takes as many plain messages as there are `headers` off the front, as a batch that shares their memory.
     pub(crate) fn split_off_front(&mut self, headers: &[Headers]) -> Batch {
-        let (head, mut body) = (self.head.clone(), self.body.clone());
+        let head = self.head.clone();
+        let mut body = self.body.clone();
         let count = self.by_ref().take(headers.len()).count();
         body.truncate(body.len() - self.body.len());
         Batch {

@@ -121,7 +121,8 @@ impl DestSet {
     /// Whether the evicted entries are sorted, unique, disjoint from the members, within the limit, and have valid sequence numbers.
     fn are_evicted_well_formed(&self) -> bool {
         let possible = |evicted: &DestEvicted| {
-            let (start, upto) = (evicted.start, evicted.upto);
+            let start = evicted.start;
+            let upto = evicted.upto;
             let known = evicted.lags.unwrap_or(upto);
             start >= 1 && upto <= known && known <= SEQ_MAX && start <= upto + 1
         };

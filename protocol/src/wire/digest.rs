@@ -190,14 +190,16 @@ impl Claim {
 impl Span {
     /// The union of both spans, if they overlap or are adjacent.
     pub(crate) fn joined(self, other: Span) -> Option<Span> {
-        let (first, last) = (self.first.min(other.first), self.last.max(other.last));
+        let first = self.first.min(other.first);
+        let last = self.last.max(other.last);
         let gap = self.first.max(other.first) > self.last.min(other.last).saturating_add(1);
         (!gap).then_some(Span { first, last })
     }
 
     /// The intersection of both spans, if it is not empty.
     pub(crate) fn common(self, other: Span) -> Option<Span> {
-        let (first, last) = (self.first.max(other.first), self.last.min(other.last));
+        let first = self.first.max(other.first);
+        let last = self.last.min(other.last);
         (first <= last).then_some(Span { first, last })
     }
 

@@ -169,10 +169,12 @@ impl RelayHead {
     ///
     /// The bytes are those of the derived encoding, which would take several times as long: it writes an id byte by byte.
     pub(crate) fn encode(&self, inner: &[u8]) -> Bytes {
-        let (mut start, mut end) = ([0; 2 * VARINT_BYTES_MAX], [0; END_BYTES_MAX]);
+        let mut start = [0; 2 * VARINT_BYTES_MAX];
+        let mut end = [0; END_BYTES_MAX];
         let start = postcard::to_slice(&(RELAY_TAG, self.hops.len()), &mut start);
         let end = postcard::to_slice(&(self.at, self.incarnation, &self.what), &mut end);
-        let (start, end) = (start.expect("it has room"), end.expect("it has room"));
+        let start = start.expect("it has room");
+        let end = end.expect("it has room");
         let head_bytes = start.len() + self.hops.len() * ID_BYTES + end.len();
         let mut length = [0; VARINT_BYTES_MAX];
         let length = postcard::to_slice(&head_bytes, &mut length).expect("it has room");
@@ -287,7 +289,8 @@ mod tests {
                     incarnation: Epoch(u64::MAX),
                     ..head(&[1, 2, 3, 4, 5][..nodes], 1)
                 };
-                let (bytes, frame) = (head.encode(&[]), head.encode(b"inner"));
+                let bytes = head.encode(&[]);
+                let frame = head.encode(b"inner");
                 let head = DataHead::Relay(head);
                 assert_eq!(bytes, crate::wire::encode_head(&head));
                 assert_eq!(decode_data(&frame), Some((head, "inner".into())));

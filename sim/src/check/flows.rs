@@ -236,7 +236,8 @@ impl Flow {
 
 /// Checks that a batch follows the sequence number `before`, and that its numbers match its length.
 fn check_numbers(sending: &Sending, before: u64) -> Result<(), Broken> {
-    let (first, last) = (sending.first.0, sending.last.0);
+    let first = sending.first.0;
+    let last = sending.last.0;
     let count = u64::from(sending.batch.count());
     if first != before + 1 || last + 1 != first + count {
         return Err(Broken::Misnumbered {
@@ -271,7 +272,8 @@ impl Flows {
             arrivals.are_wanted = true;
         }
         let receipt = self.receipts.entry((process, sending.flow)).or_default();
-        let (first, last) = (sending.first.0, sending.last.0);
+        let first = sending.first.0;
+        let last = sending.last.0;
         check_numbers(&sending, receipt.last)?;
         receipt.last = last;
         let keeps_last = self.keeping.contains(&(process, sending.flow));
@@ -296,7 +298,8 @@ impl Flows {
             });
         }
         let members = flow.seats(incarnations, &sending.holders)?;
-        let (keys, cost_bytes) = (sending.batch.keys().to_vec(), sending.batch.cost_bytes());
+        let keys = sending.batch.keys().to_vec();
+        let cost_bytes = sending.batch.cost_bytes();
         let headers = sending.batch.headers().map(|all| all.to_vec());
         let messages = sending
             .batch

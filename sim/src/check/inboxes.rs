@@ -222,7 +222,8 @@ impl Inboxes {
             let own = parts.iter().filter(|(to, _)| to == id);
             let got = own.flat_map(|(_, part)| items_of(part)).collect();
             if let Err(why) = inbox.compare(&arrival, got) {
-                let (flow, node) = (arrival.position.flow.0, arrival.position.origin.node);
+                let flow = arrival.position.flow.0;
+                let node = arrival.position.origin.node;
                 return Err(inbox.broken(format!("{why}, in {node}'s flow {flow}")));
             }
         }
@@ -360,7 +361,8 @@ impl Inbox {
         if !fits || cursor.begins.is_some() || started.replayed > 0 {
             return Err(format!("was told {started:?} at {cursor:?}"));
         }
-        (cursor.begins, cursor.late_start) = (Some(first), first);
+        cursor.begins = Some(first);
+        cursor.late_start = first;
         Ok(())
     }
 
@@ -411,7 +413,8 @@ impl Cursor {
     fn get(&mut self, item: &Item) -> Result<(), String> {
         let first = match item {
             Item::Started(started) => {
-                (self.missed, self.late_start) = (0, 0);
+                self.missed = 0;
+                self.late_start = 0;
                 started.first.0
             }
             Item::Chunk(_) | Item::End(..) if self.has_ended => {
@@ -500,7 +503,8 @@ fn items_of(delivery: &Delivery) -> Vec<Item> {
 fn messages_of(first: u64, batch: &Batch) -> Vec<Item> {
     let messages = batch.clone().into_messages().enumerate();
     let items = messages.map(|(index, message)| {
-        let (seq, headers) = (first + index as u64, batch.headers_of(index));
+        let seq = first + index as u64;
+        let headers = batch.headers_of(index);
         Item::Message(seq, message.payload, message.call, headers)
     });
     items.collect()

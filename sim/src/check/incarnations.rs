@@ -228,7 +228,8 @@ impl Incarnations {
         if let Some(inbox) = self.processes[process.0 as usize].inboxes.get_mut(&inbox) {
             inbox.open = false;
             let seat = &mut self.seats[inbox.seat.0 as usize];
-            (seat.open, seat.dropped) = (false, true);
+            seat.open = false;
+            seat.dropped = true;
         }
     }
 
@@ -236,10 +237,8 @@ impl Incarnations {
     pub(crate) fn notice(&mut self, by: ProcessId, identity: Identity) -> Result<(), Broken> {
         let incarnation = self.named(identity)?;
         self.processes[by.0 as usize].dead.remove(&incarnation);
-        let (known_by, by) = (
-            &mut self.incarnations[incarnation.0 as usize].known_by,
-            by.0 as usize,
-        );
+        let known_by = &mut self.incarnations[incarnation.0 as usize].known_by;
+        let by = by.0 as usize;
         known_by.resize(known_by.len().max(by + 1), false);
         known_by[by] = true;
         Ok(())

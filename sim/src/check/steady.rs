@@ -310,7 +310,8 @@ impl Steady {
             .collect();
         let count = Slot::try_from(up.len()).expect("one at each place");
         let works = |&(a, b): &Edge| {
-            let (a, b) = (up[usize::from(a)], up[usize::from(b)]);
+            let a = up[usize::from(a)];
+            let b = up[usize::from(b)];
             !dead.contains(&(a, b)) && !dead.contains(&(b, a))
         };
         let pairs = (0..count).flat_map(|a| (a + 1..count).map(move |b| (a, b)));

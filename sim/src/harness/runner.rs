@@ -199,7 +199,8 @@ impl Check {
 impl Check {
     /// The seeds that the test and the environment name, each once.
     fn wanted(&self, asked: Option<Asked>) -> impl Iterator<Item = u64> + use<> {
-        let (also, named) = (self.also.clone(), self.seeds.clone());
+        let also = self.also.clone();
+        let named = self.seeds.clone();
         let (also, first, further) = match asked {
             Some(Asked::Only(seed)) => (vec![seed], 0..0, 0..0),
             // Seeds that a test names itself have failed before, so they always run.
@@ -326,7 +327,8 @@ impl Watchdog {
     fn start(seed: u64, patience: Duration) -> Self {
         let pats = Arc::new(AtomicU64::new(0));
         let (run, ended) = mpsc::channel();
-        let (seen, replay) = (Arc::clone(&pats), how_to_replay(seed));
+        let seen = Arc::clone(&pats);
+        let replay = how_to_replay(seed);
         std::thread::spawn(move || {
             let mut before = None;
             while ended.recv_timeout(patience) == Err(mpsc::RecvTimeoutError::Timeout) {
@@ -379,7 +381,8 @@ fn asked_for() -> Option<Asked> {
     }
     let text = named("ROLECAST_SIM_SEEDS")?;
     let range = text.split_once("..").and_then(|(first, end)| {
-        let (first, end) = (first.trim().parse().ok()?, end.trim().parse().ok()?);
+        let first = first.trim().parse().ok()?;
+        let end = end.trim().parse().ok()?;
         (first < end).then_some(first..end)
     });
     Some(Asked::Further(range.unwrap_or_else(|| {

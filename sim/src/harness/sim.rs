@@ -246,7 +246,8 @@ impl Sim {
     pub fn crash(&self, place: usize) {
         let state = self.state();
         let spot = state.spot(place);
-        let (addr, process) = (spot.addr, spot.process.clone());
+        let addr = spot.addr;
+        let process = spot.process.clone();
         drop(state);
         if let Some(addr) = addr {
             self.0.network.close(addr);

@@ -330,7 +330,8 @@ impl State {
 
     /// When something arrives that is sent at this time.
     fn arrival_us(&mut self, edge: Edge, sent_us: u64) -> u64 {
-        let (seed, shape) = (self.seed, self.shape);
+        let seed = self.seed;
+        let shape = self.shape;
         let path = self.paths.entry(edge).or_insert_with(|| {
             let place = u64::from(edge.0) << 16 | u64::from(edge.1);
             let mut stream = Stream::new(seed, Purpose::Path, place);

@@ -302,7 +302,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timers_follow_the_clock_of_the_process() {
-        let (process, start) = (Process::default(), TokioRuntime.now());
+        let process = Process::default();
+        let start = TokioRuntime.now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let due = |timer: Pin<Box<dyn AsyncTimer>>| async move {
             let mut timer = timer;

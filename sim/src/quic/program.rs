@@ -252,7 +252,8 @@ impl Program {
                     node: message.origin(),
                     epoch: message.epoch(),
                 };
-                let (payload, asks) = (message.payload().clone(), message.is_request());
+                let payload = message.payload().clone();
+                let asks = message.is_request();
                 match message.seq() {
                     Some(seq) => Entry::Message(origin, seq.0, payload, asks),
                     None => Entry::Call(origin, payload, asks),

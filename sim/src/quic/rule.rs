@@ -368,7 +368,9 @@ mod tests {
             ecn: None,
             bytes: Bytes::from(vec![7; 1_000]),
         };
-        let (mut lost, mut held, mut fates) = (0, 0, Vec::new());
+        let mut lost = 0;
+        let mut held = 0;
+        let mut fates = Vec::new();
         for number in 0..datagrams {
             let mut fate = Fate::default();
             let now = Time::from_millis(u64::from(number));

@@ -159,7 +159,8 @@ impl<'a> World<'a> {
             self.schedule.put(at, Happening::Break(number));
             for imposed in rules_of(scenario.seed, fault) {
                 let at = at + Duration::from_micros(imposed.after_us);
-                let (id, for_us) = (imposed.id, imposed.for_us);
+                let id = imposed.id;
+                let for_us = imposed.for_us;
                 self.imposed.push((number, id));
                 // Scheduled before the lift, or a rule of zero duration would last forever.
                 self.schedule.put(at, Happening::Impose(imposed));
@@ -378,7 +379,8 @@ impl<'a> World<'a> {
             addr: start.addr,
         };
         self.mesh.seats()[usize::from(slot)].current = Some(running);
-        let (mesh, network) = (self.mesh.clone(), self.network.clone());
+        let mesh = self.mesh.clone();
+        let network = self.network.clone();
         tokio::spawn(async move {
             program.node().closed().await;
             mesh.remove(slot, program.id(), &network);

@@ -379,7 +379,8 @@ impl Watch {
 impl Seen {
     /// Notes the probes that this observation reaches.
     fn probe(&mut self, process: ProcessId, observation: &Observation) {
-        let (reached, seen) = (&mut self.reached, &mut self.sightings);
+        let reached = &mut self.reached;
+        let seen = &mut self.sightings;
         match observation {
             Observation::Started { identity, .. } => {
                 seen.nodes.insert(process, identity.id);

@@ -298,7 +298,8 @@ impl ProcessWitness {
 
     /// Reports the start of the process, with its clock and its broadcast inbox.
     fn saw_start(&mut self, engine: &Engine, everyone: InboxId) {
-        let (name, identity) = (self.name, engine.identity());
+        let name = self.name;
+        let identity = engine.identity();
         self.observe(Observation::Started { name, identity });
         let clock = self.clock;
         self.observe(Observation::ClockSet { clock });
@@ -369,7 +370,8 @@ impl ProcessWitness {
                 payload,
                 deadline,
             } => {
-                let (target, payload) = (target.clone(), payload.clone());
+                let target = target.clone();
+                let payload = payload.clone();
                 let to = Callee::One {
                     target,
                     kind,
@@ -608,7 +610,8 @@ fn holders(engine: &Engine, flow: FlowId, role: &RoleName) -> Arc<[Holder]> {
     let nodes = nodes.filter(|node| !left_out.contains(node));
     let holders = nodes.filter_map(|node| {
         let record = members.get(&node)?;
-        let (epoch, registration) = (record.identity.epoch, record.registration(role)?);
+        let epoch = record.identity.epoch;
+        let registration = record.registration(role)?;
         Some(Holder {
             node,
             epoch,

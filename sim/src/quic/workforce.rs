@@ -149,7 +149,8 @@ impl Workforce {
         if slot >= PLACES {
             return;
         }
-        let (node, process) = (node.clone(), process.clone());
+        let node = node.clone();
+        let process = process.clone();
         let member = Member { id, node, process };
         self.state().members.insert(slot, member.clone());
         let stream = |number: u64| {
@@ -180,7 +181,8 @@ impl Workforce {
             if Arc::strong_count(&running) > AT_ONCE as usize {
                 self.complain(member.id, "a worker has more jobs than it takes".to_owned());
             }
-            let (this, running) = (self.clone(), Arc::clone(&running));
+            let this = self.clone();
+            let running = Arc::clone(&running);
             member.process.spawn(async move {
                 let outcome = match job.key() {
                     Some(_) => this.merge(member.id, &job).await,
@@ -199,7 +201,8 @@ impl Workforce {
     }
 
     async fn run(&self, id: ProcessId, slot: Slot, job: &Job) -> Result<String, &'static str> {
-        let (number, attempt) = (number_in(job.payload()), job.attempt());
+        let number = number_in(job.payload());
+        let attempt = job.attempt();
         let (kind, index, is_first) = {
             let mut state = self.state();
             let Submitted {
@@ -242,7 +245,9 @@ impl Workforce {
     }
 
     async fn merge(&self, id: ProcessId, job: &Job) -> Result<String, &'static str> {
-        let (mut parts, mut merged, mut names) = (job.parts(), Vec::new(), Vec::new());
+        let mut parts = job.parts();
+        let mut merged = Vec::new();
+        let mut names = Vec::new();
         let read = async {
             while let Some(part) = parts.next().await {
                 names.extend(part.name().map(str::to_owned));
@@ -298,7 +303,9 @@ impl Workforce {
             Kind::Impatient => job.timeout(Duration::from_millis(number as u64 * 53 % 500 + 1)),
             _ => job,
         };
-        let (this, id, ended) = (self.clone(), member.id, self.clone());
+        let this = self.clone();
+        let id = member.id;
+        let ended = self.clone();
         let on_end = OnEnd(move || ended.state().jobs[number].is_over = true);
         member.process.spawn(async move {
             let end = job.await;
@@ -323,12 +330,14 @@ impl Workforce {
             } else {
                 job
             };
-            let (this, late) = (self.clone(), stream.micros(0, 2_000_000));
+            let this = self.clone();
+            let late = stream.micros(0, 2_000_000);
             let early = Some(stream.micros(1_000, 1_000_000)).filter(|_| stream.percent(50));
             member.process.spawn(async move {
                 sleep(late).await;
                 for patience in early.into_iter().chain([KEYED_EVERY]) {
-                    let (began, number) = (this.0.watch.now(), this.state().parts.len());
+                    let began = this.0.watch.now();
+                    let number = this.state().parts.len();
                     this.state().parts.push(SentPart { began, ended: None });
                     let on_end =
                         OnEnd(|| this.state().parts[number].ended = Some(this.0.watch.now()));

@@ -100,7 +100,8 @@ fn links(stream: &mut Stream, nodes: Slot) -> (Vec<Edge>, Vec<Edge>) {
             continue;
         }
         alive = rest;
-        let (there, back) = (pair, (pair.1, pair.0));
+        let there = pair;
+        let back = (pair.1, pair.0);
         match stream.between(0, 3) {
             0 => dead.push(there),
             1 => dead.push(back),

@@ -268,7 +268,8 @@ mod tests {
     #[test]
     fn a_seed_stands_for_the_same_scenario_every_time() {
         for seed in 0..20 {
-            let (one, other) = (Scenario::draw(seed, None), Scenario::draw(seed, None));
+            let one = Scenario::draw(seed, None);
+            let other = Scenario::draw(seed, None);
             assert_eq!(written(&one), written(&other));
             assert_eq!(one.starts_us.len(), usize::from(one.nodes));
         }

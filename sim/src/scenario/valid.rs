@@ -37,7 +37,8 @@ impl Scenario {
                 "{nodes} nodes were asked for, and there are 1 to {NODES_MAX}"
             ));
         }
-        let (starts, held) = (self.starts_us.len(), self.workload.held.len());
+        let starts = self.starts_us.len();
+        let held = self.workload.held.len();
         if starts != usize::from(nodes) || held != usize::from(nodes) {
             return Some(format!(
                 "there are {nodes} nodes, but {starts} starts and {held} lists of roles"

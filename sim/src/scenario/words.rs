@@ -253,7 +253,8 @@ fn write_cut(
         match span.after_us {
             0 => write!(f, "; {edges} for {}", Lasting(span.for_us))?,
             after => {
-                let (after, time) = (Lasting(after), Lasting(span.for_us));
+                let after = Lasting(after);
+                let time = Lasting(span.for_us);
                 write!(f, "; {edges} after {after} for {time}")?;
             }
         }
@@ -272,7 +273,8 @@ impl Display for Fault {
             }
             Breakage::Drift { node, ppm, for_us } => {
                 let how = if *ppm < 0 { "slow" } else { "fast" };
-                let (by, time) = (ppm.unsigned_abs(), Lasting(*for_us));
+                let by = ppm.unsigned_abs();
+                let time = Lasting(*for_us);
                 write!(
                     f,
                     "the clock of n{node} is {by} µs a second too {how} for {time}"
@@ -300,8 +302,10 @@ impl Display for Fault {
                 jitter_us,
                 for_us,
             } => {
-                let (least, most) = (Lasting(*extra_us), Lasting(extra_us + jitter_us));
-                let (on, time) = (On(paths), Lasting(*for_us));
+                let least = Lasting(*extra_us);
+                let most = Lasting(extra_us + jitter_us);
+                let on = On(paths);
+                let time = Lasting(*for_us);
                 write!(f, "packets take {least} to {most} longer {on} for {time}")
             }
             Breakage::Narrow {
@@ -310,7 +314,8 @@ impl Display for Fault {
                 queue_bytes,
                 for_us,
             } => {
-                let (on, time) = (On(paths), Lasting(*for_us));
+                let on = On(paths);
+                let time = Lasting(*for_us);
                 write!(
                     f,
                     "only {bytes_per_s} bytes a second get through {on}, with a queue of {queue_bytes}, for {time}"

@@ -26,7 +26,9 @@ pub fn in_order<T: Send>(
     let (sender, receiver) = mpsc::sync_channel(threads * 64);
     std::thread::scope(|scope| {
         for _ in 0..threads {
-            let (sender, job, begin) = (sender.clone(), &job, &begin);
+            let sender = sender.clone();
+            let job = &job;
+            let begin = &begin;
             scope.spawn(move || {
                 while let Some(index) = begin() {
                     if sender.send((index, job(index))).is_err() {

@@ -340,10 +340,8 @@ impl Application {
     }
 
     fn reply_payload(&mut self) -> Bytes {
-        let (mark, bytes) = (
-            self.stream.between(0, u64::MAX),
-            self.stream.magnitude(8, 512),
-        );
+        let mark = self.stream.between(0, u64::MAX);
+        let bytes = self.stream.magnitude(8, 512);
         payload(mark, u32::try_from(bytes).expect("at most 512"))
     }
 }

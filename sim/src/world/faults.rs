@@ -41,7 +41,8 @@ impl World<'_> {
             Breakage::Reset { a, b } => self.reset(now, *a, *b),
             Breakage::Cut { spans, .. } => {
                 for (span, part) in (0..).zip(spans) {
-                    let (begin, end) = (part.after_us, part.ends_after_us());
+                    let begin = part.after_us;
+                    let end = part.ends_after_us();
                     self.put_change(now, begin, Happening::Cut(number, span));
                     self.put_change(now, end, Happening::Uncut(number, span));
                 }
@@ -370,7 +371,8 @@ impl World<'_> {
         let entry = &mut self.processes[process.0 as usize];
         entry.state = State::Ended;
         entry.backlog.clear();
-        let (addr, slot) = (entry.addr, entry.name.slot);
+        let addr = entry.addr;
+        let slot = entry.name.slot;
         let place = &mut self.places[usize::from(slot)];
         // A later process with this key starts with a higher epoch than any that this one had.
         place.last_epoch = place.last_epoch.max(entry.engine.identity().epoch);

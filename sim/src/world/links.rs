@@ -72,7 +72,8 @@ impl World<'_> {
             return Ok(());
         };
         let target = self.processes[target.0 as usize].party();
-        let (here, there) = (dialler.slot, target.slot);
+        let here = dialler.slot;
+        let there = target.slot;
         let cut = self.network.is_cut(here, there) || self.network.is_cut(there, here);
         if cut || !self.runs(process) || !self.runs(target.process) {
             let again = now + HANDSHAKE_RETRY * 2u32.saturating_pow(tries.min(4));

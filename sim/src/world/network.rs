@@ -140,10 +140,8 @@ impl Network {
 
     /// The ends that two places have towards each other, those at `to` of links from `from`.
     pub(crate) fn ends_between(&self, from: Slot, to: Slot) -> Vec<EndId> {
-        let (there, here) = (
-            &self.residents[usize::from(from)],
-            &self.residents[usize::from(to)],
-        );
+        let there = &self.residents[usize::from(from)];
+        let here = &self.residents[usize::from(to)];
         here.iter()
             .flat_map(|&at| {
                 there
@@ -195,7 +193,8 @@ impl Network {
 
     fn path_and_effects(&mut self, from: Slot, to: Slot) -> (&mut Path, &mut [bool]) {
         let index = usize::from(from) * self.slots + usize::from(to);
-        let (seed, (low_us, high_us)) = (self.seed, self.shape.latency_us);
+        let seed = self.seed;
+        let (low_us, high_us) = self.shape.latency_us;
         let path = self.paths[index].get_or_insert_with(|| {
             Box::new(Path::new(seed, edge_number(from, to), low_us, high_us))
         });

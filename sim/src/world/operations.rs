@@ -126,7 +126,8 @@ impl World<'_> {
                 bytes,
                 within_us,
             } => {
-                let (role, pick) = (self.role(role), pick(choice));
+                let role = self.role(role);
+                let pick = pick(choice);
                 let target = match near {
                     None => Target::Any(role, pick),
                     Some(site) => Target::Near {

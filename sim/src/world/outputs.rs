@@ -321,7 +321,7 @@ impl World<'_> {
             }
             Event::Holders(_) => entry.forget_destinations(),
             Event::Writable(flow) if flow.is_large() => {
-                let (process, flow) = (process, *flow);
+                let flow = *flow;
                 self.schedule.put(now, Happening::Feed { process, flow });
             }
             Event::LargeOver { flow } => {
@@ -554,7 +554,9 @@ impl std::fmt::Display for BriefOut<'_> {
                     },
             } => {
                 let last = first.0 + u64::from(batch.count()) - 1;
-                let (node, epoch, first) = (origin.node, origin.epoch, first.0);
+                let node = origin.node;
+                let epoch = origin.epoch;
+                let first = first.0;
                 write!(
                     f,
                     "deliver {first}..={last} of {node}/{epoch} {flow:?} to {inbox:?}"

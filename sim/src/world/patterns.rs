@@ -47,7 +47,8 @@ impl World<'_> {
         let replay = self.scenario.workload.replay(self.name(process).slot);
         let entry = &mut self.processes[process.0 as usize];
         let is_open = entry.app.inbox_of(name).is_some();
-        let (shown, engine) = (entry.clock.at(now), &mut entry.engine);
+        let shown = entry.clock.at(now);
+        let engine = &mut entry.engine;
         let inbox = match engine.take_up_matching(shown, name.clone(), replay, filter.clone()) {
             Ok(inbox) if !is_open => inbox,
             Err(TakeUpError::Held) if is_open => return self.carry_out(now, process),
@@ -343,7 +344,8 @@ impl World<'_> {
         if sent == *headers {
             return Ok(());
         }
-        let (what, got) = ("a call or a reply".to_string(), headers.clone());
+        let what = "a call or a reply".to_string();
+        let got = headers.clone();
         Err(self.violation(now, process, Broken::HeadersAltered { what, sent, got }))
     }
 }

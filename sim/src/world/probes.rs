@@ -60,7 +60,8 @@ impl World<'_> {
         let Some(sender) = self.latest(origin.node).filter(|p| p.id != process) else {
             return;
         };
-        let (dead, from) = (sender.state == State::Ended, sender.name.slot);
+        let dead = sender.state == State::Ended;
+        let from = sender.name.slot;
         sometimes!(self.reached, RelayAfterDeath, if dead);
         let to = self.name(process).slot;
         let cut = !dead && self.network.is_cut(from, to);

@@ -185,7 +185,8 @@ impl Process {
                 } else {
                     &self.engine.other(node)?.record
                 };
-                let (epoch, registration) = (record.identity.epoch, record.registration(role)?);
+                let epoch = record.identity.epoch;
+                let registration = record.registration(role)?;
                 Some(Holder {
                     node,
                     epoch,
@@ -204,7 +205,8 @@ impl Process {
 
     /// The reference model's inboxes for roles without a scope.
     pub(crate) fn seats(&self) -> Vec<(InboxId, RoleName)> {
-        let (seats, inboxes) = (&self.shared.seats, self.app.inboxes.iter());
+        let seats = &self.shared.seats;
+        let inboxes = self.app.inboxes.iter();
         if seats.is_empty() {
             Vec::from_iter(inboxes.map(|(&id, inbox)| (id, inbox.role.clone())))
         } else {

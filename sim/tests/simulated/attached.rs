@@ -136,7 +136,8 @@ async fn ask(sim: &Sim, from: &Node, bytes: usize, time: Duration) {
 fn a_process_has_a_second_link_only_while_it_wants_one_or_sends_much() {
     check(|sim| async move {
         let nodes = hosts(&sim, |builder| builder).await;
-        let (caller, processes) = (&nodes[2], &nodes[2..]);
+        let caller = &nodes[2];
+        let processes = &nodes[2..];
         for _ in 0..3 {
             ask(&sim, caller, 100, secs(2)).await;
             assert_over_daemons(&nodes).await;
@@ -186,7 +187,8 @@ fn a_process_without_direct_links_sends_much_over_the_daemons() {
 fn processes_outlive_a_daemon_that_falls_silent_and_come_back_to_it() {
     check(|sim| async move {
         let mut nodes = hosts(&sim, |builder| builder).await;
-        let (daemon, processes) = (sim.below(2), &nodes[2..].to_vec());
+        let daemon = sim.below(2);
+        let processes = &nodes[2..].to_vec();
         let ids = [processes[0].id(), processes[1].id()];
         let mut events = nodes[1 - daemon].watch();
         sim.spawn(1 - daemon, async move {

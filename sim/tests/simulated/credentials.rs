@@ -7,7 +7,8 @@ use crate::check;
 
 /// Three full nodes, and at place 3 a guest that may use the role `a`.
 async fn mesh(sim: &Sim) -> (Vec<Node>, Credential) {
-    let (secret, mut nodes) = (MeshSecret::from_bytes([7; 32]), Vec::new());
+    let secret = MeshSecret::from_bytes([7; 32]);
+    let mut nodes = Vec::new();
     for _ in 0..3 {
         nodes.push(sim.builder().secret(&secret).start().await.unwrap());
     }
@@ -42,7 +43,8 @@ async fn sees_guest(nodes: &[Node], place: usize) -> bool {
 fn a_guest_whose_node_crashes_moves_on_and_loses_no_message() {
     check(|sim| async move {
         let (nodes, _) = mesh(&sim).await;
-        let (entry, epoch) = (entry(&nodes).await, nodes[3].epoch());
+        let entry = entry(&nodes).await;
+        let epoch = nodes[3].epoch();
         let other = &nodes[(entry + 1) % 3];
         let mut inboxes = [
             other.register("a").await.unwrap(),

@@ -54,8 +54,10 @@ fn a_holder_that_is_back_at_once_went_and_came() {
 fn the_end_of_an_incarnation_is_known_however_soon_the_node_is_back() {
     check(|sim| async move {
         let (nodes, _inbox) = with_worker(&sim).await;
-        let (watcher, worker) = (&nodes[0], &nodes[1]);
-        let (id, former) = (worker.id(), worker.epoch());
+        let watcher = &nodes[0];
+        let worker = &nodes[1];
+        let id = worker.id();
+        let former = worker.epoch();
         let incarnations = tokio::time::timeout(secs(60), watcher.ended(id, former)).await;
         assert!(incarnations.is_err(), "it is there: {incarnations:?}");
 
@@ -178,7 +180,8 @@ fn a_node_with_another_secret_waits_in_vain_and_is_told_why() {
 
         // Every send that finds no holder for that reason says so.
         let workers = stranger.channel("worker");
-        let (one, all) = (workers.request("add 1"), workers.request_all("add 1"));
+        let one = workers.request("add 1");
+        let all = workers.request_all("add 1");
         let failed = [
             one.await.map(drop),
             all.await.map(drop),

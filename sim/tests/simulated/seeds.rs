@@ -77,7 +77,9 @@ fn a_node_with_one_link_left_is_not_declared_down() {
 
 #[test]
 fn what_takes_long_over_others_is_sent_once() {
-    let (from, to, bytes) = (0, 3, 5_000_000);
+    let from = 0;
+    let to = 3;
+    let bytes = 5_000_000;
     let mut scenario = LinkCuts::of_edges(4, vec![(from, to), (to, from)], FOREVER_US);
     let paths = [(1, to), (2, to), (to, 1), (to, 2)];
     // Ten seconds for each link that it goes over.
@@ -162,10 +164,8 @@ fn seeds_with_relays_dead_links_and_attached_processes_hold() {
 #[test]
 fn a_seed_gives_the_same_run_every_time() {
     for seed in 500..520 {
-        let (one, other) = (
-            run(&Scenario::draw(seed, None)),
-            run(&Scenario::draw(seed, None)),
-        );
+        let one = run(&Scenario::draw(seed, None));
+        let other = run(&Scenario::draw(seed, None));
         assert_eq!(one.hash, other.hash, "seed {seed}");
         assert_eq!(
             one.statistics.events, other.statistics.events,
@@ -388,10 +388,8 @@ fn what_was_passed_on_came_over_more_than_one_link() {
     let mut passed_on = 0;
     for seed in 0..20 {
         let outcome = run(&Scenario::draw_from(family, seed, None));
-        let (statistics, relayed) = (
-            &outcome.statistics,
-            outcome.reached.count(Probe::RelayFirst) > 0,
-        );
+        let statistics = &outcome.statistics;
+        let relayed = outcome.reached.count(Probe::RelayFirst) > 0;
         assert_eq!(statistics.last_hop_max > Some(1), relayed, "seed {seed}");
         let frames = statistics.frames_per_delivery * statistics.deliveries as f64;
         assert_eq!(frames.round() as u64, statistics.frames, "seed {seed}");

@@ -40,7 +40,8 @@ fn an_unknown_scenario_is_refused() {
 fn a_mesh_that_cannot_be_is_refused() {
     for nodes in ["0", "5001", "70000", "-1", "many"] {
         let nodes = format!("--nodes={nodes}");
-        let (run, sweep) = (["run", "--seed", "1"], ["sweep", "--seeds", "0..5"]);
+        let run = ["run", "--seed", "1"];
+        let sweep = ["sweep", "--seeds", "0..5"];
         for command in [run, sweep] {
             let words: Vec<&str> = command.into_iter().chain([nodes.as_str()]).collect();
             refuses(&words, "'--nodes <NODES>'");
@@ -61,11 +62,12 @@ fn a_line_that_cannot_be_replayed_is_refused() {
     let cut = &good[..good.len() - 7];
     let mut foreign = Scenario::draw(1, Some(3));
     foreign.nodes = 4;
-    let (foreign, unknown) = (replay::encode(&foreign), {
+    let foreign = replay::encode(&foreign);
+    let unknown = {
         let mut planted = Scenario::draw(1, Some(3));
         planted.canary = Some("NoSuchBug".to_string());
         replay::encode(&planted)
-    });
+    };
     let lines = [
         ("", "starts with \"v1:\""),
         ("seed 17", "starts with \"v1:\""),

@@ -42,7 +42,8 @@ impl TodoList {
             items: Arc::default(),
             copies: node.channel_of(COPY),
         };
-        let (mut mesh, this) = (node.watch(), list.clone());
+        let mut mesh = node.watch();
+        let this = list.clone();
         tokio::spawn(async move {
             while let Some(event) = mesh.next().await {
                 // A node that was away, or may think that this one was, gets everything.

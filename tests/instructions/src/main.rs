@@ -189,7 +189,8 @@ fn parse(text: &str) -> BTreeMap<String, Kept> {
         .filter_map(|line| {
             let (what, counts) = line.split_once(": ")?;
             let (present, released) = counts.split_once(' ')?;
-            let (present, released) = (present.parse().ok()?, released.parse().ok()?);
+            let present = present.parse().ok()?;
+            let released = released.parse().ok()?;
             Some((what.to_owned(), Kept { present, released }))
         })
         .collect()

@@ -77,7 +77,8 @@ impl Pair {
     /// Chooses the receivers of so many multicasts and as many calls, and queues them; its name tells Callgrind when to count.
     #[inline(never)]
     pub(crate) fn choose_holders(&mut self, messages: u32) {
-        let (now, payload) = (self.now, Bytes::from_static(&PAYLOAD));
+        let now = self.now;
+        let payload = Bytes::from_static(&PAYLOAD);
         let role = RoleName::new(ROLE).expect("it is a name");
         for _ in 0..messages {
             let batch = Batch::single(payload.clone(), None);

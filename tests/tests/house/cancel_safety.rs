@@ -51,7 +51,8 @@ impl Stream for Plain {}
 /// The public items of a file that are awaited, and whether the documentation of each says what dropping it does.
 fn awaited<'a>(source: &'a str, futures: &BTreeSet<&str>) -> Vec<(&'a str, bool)> {
     let mut items = Vec::new();
-    let (mut says, mut in_attribute) = (false, false);
+    let mut says = false;
+    let mut in_attribute = false;
     let lines = source.lines().take_while(|line| *line != "mod tests {");
     for line in lines.map(str::trim) {
         if in_attribute || line.starts_with("#[") {

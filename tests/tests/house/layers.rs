@@ -203,7 +203,8 @@ impl Source {
 
 fn sources(folder: &str, without: &[&str]) -> Vec<Source> {
     let folder = root().join(folder);
-    let (mut paths, mut sources) = (vec![folder.clone()], Vec::new());
+    let mut paths = vec![folder.clone()];
+    let mut sources = Vec::new();
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             let entries = std::fs::read_dir(&path).expect("it is a folder");
@@ -229,7 +230,8 @@ fn sources(folder: &str, without: &[&str]) -> Vec<Source> {
 
 fn code_of(text: &str) -> Vec<String> {
     let mut code = Vec::new();
-    let (mut previous, mut in_tests) = ("", false);
+    let mut previous = "";
+    let mut in_tests = false;
     for line in text.lines() {
         in_tests |= previous == "#[cfg(test)]" && line.contains("mod ") && line.ends_with('{');
         if !in_tests && !line.trim_start().starts_with("//") {

@@ -3,6 +3,7 @@
 mod cancel_safety;
 mod layers;
 mod links;
+mod style;
 mod workspace;
 
 use std::collections::{BTreeMap, BTreeSet};

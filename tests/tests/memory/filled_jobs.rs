@@ -87,7 +87,8 @@ async fn fill_and_measure() {
 }
 
 async fn count(job: &Job) -> Result<usize, PayloadError> {
-    let (mut parts, mut bytes) = (job.parts(), 0);
+    let mut parts = job.parts();
+    let mut bytes = 0;
     while let Some(mut part) = parts.next().await {
         while let Some(chunk) = part.chunk().await? {
             bytes += chunk.len();

@@ -171,7 +171,8 @@ impl Candidates {
         for holder in places("holder") {
             self.0[holder].wait_for_line(last.expect("something was sent"));
         }
-        let (owners, lines) = (self.check_owners(), self.check_lines());
+        let owners = self.check_owners();
+        let lines = self.check_lines();
         println!("{owners} owners, one after the other; {lines} lines in one order");
     }
 

@@ -35,7 +35,8 @@ fn five_processes_know_each_other_from_one_seed() {
 fn nodes_whose_seed_is_not_there_yet_join_when_it_comes() {
     let mut mesh = Mesh::new();
     let seed = mesh.member(&["node"]);
-    let (addr, mut process) = (seed.addr.clone(), seed.process);
+    let addr = seed.addr.clone();
+    let mut process = seed.process;
     process.kill();
     let early: Vec<Member> = (0..2).map(|_| mesh.member(&["node"])).collect();
     let late = Member::from(mesh.process_at(&["node"], &addr));

@@ -80,7 +80,8 @@ fn every_confirmed_message_is_delivered_after_everything_is_killed() {
 
 #[test]
 fn a_leader_that_resumes_hands_out_nothing_that_its_successor_has_finished() {
-    let (stores, mut mesh) = (tempfile::tempdir().expect("there is room"), Mesh::new());
+    let stores = tempfile::tempdir().expect("there is room");
+    let mut mesh = Mesh::new();
     let start = |seat: usize| start_keeper(&mut mesh, seat, &stores.path().join(seat.to_string()));
     let keepers: Vec<Member> = (1..=SEATS).map(start).collect();
     let leader = &keepers[await_health(&mesh, &keepers)].process;
@@ -92,7 +93,8 @@ fn a_leader_that_resumes_hands_out_nothing_that_its_successor_has_finished() {
     let consumer = mesh.member(&["listen", "orders", "--kept"]).process;
     let mut delivered = Vec::new();
     let mut await_more = |count: usize| {
-        let (wanted, lines) = (delivered.len() + count, &mut delivered);
+        let wanted = delivered.len() + count;
+        let lines = &mut delivered;
         while lines.len() < wanted {
             lines.extend(consumer.lines_after(lines.len()));
         }

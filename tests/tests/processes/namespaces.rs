@@ -265,7 +265,9 @@ impl Places {
     }
 
     fn add(&self, place: usize) -> Result<(), String> {
-        let (name, hub, port) = (self.name(place), self.hub(), format!("port{place}"));
+        let name = self.name(place);
+        let hub = self.hub();
+        let port = format!("port{place}");
         run("ip", &["netns", "add", &name])?;
         let veth = ["link", "add", &port, "type", "veth", "peer", "name", "eth0"];
         let there = ["netns", &name];
@@ -307,7 +309,8 @@ impl Places {
     /// Starts a `rolecast` command at a place, whose node belongs to the mesh with its seed at place 0.
     fn run(&self, mesh: &Mesh, place: usize, arguments: &[&str], port: &str) -> Process {
         let name = self.name(place);
-        let (secret, listen) = (mesh.path("secret"), format!("{}{port}", addr(place)));
+        let secret = mesh.path("secret");
+        let listen = format!("{}{port}", addr(place));
         let secret = secret.to_str().expect("temporary paths are text");
         let seed = format!("{}:7400", addr(0));
         let mut all = vec!["netns", "exec", &name, ROLECAST];

@@ -29,7 +29,8 @@ fn a_first_request_goes_over_the_one_node_that_both_ends_reach() {
     machines.plug("pc", "eth0", "10.77.2.10/24", "right");
 
     let mesh = Mesh::new();
-    let (left, right) = ("10.77.1.1:7400", "10.77.2.1:7400");
+    let left = "10.77.1.1:7400";
+    let right = "10.77.2.1:7400";
     let station = ["node", "--advertise", left];
     let station = machines.process("station", &mesh, &station, "0.0.0.0:7400", left);
     let station = Member::from(station);
@@ -59,7 +60,8 @@ fn a_member_whose_interface_comes_back_with_another_address_goes_on() {
     machines.switch("hub");
     machines.plug("stays", "eth0", "10.77.0.1/24", "hub");
     machines.plug("away", "eth0", "10.77.0.2/24", "hub");
-    let (mesh, seed) = (Mesh::new(), "10.77.0.1:7400");
+    let mesh = Mesh::new();
+    let seed = "10.77.0.1:7400";
     let stays = machines.process("stays", &mesh, &["node"], seed, seed);
     let stays = Member::from(stays);
     let away = ["listen", "log", "--reply", "heard"];
@@ -102,7 +104,8 @@ fn a_stream_goes_on_when_its_path_becomes_narrower() {
     machines.ip("sender", "route add default via 10.77.1.1");
     machines.ip("taker", "route add default via 10.77.2.1");
     machines.forward("router");
-    let (mesh, seed) = (Mesh::new(), "10.77.2.2:7400");
+    let mesh = Mesh::new();
+    let seed = "10.77.2.2:7400";
     let taker = machines.process("taker", &mesh, &["listen", "log"], seed, seed);
     let taker = Member::from(taker);
     let send = ["send", "log", "--timeout", "60s"];

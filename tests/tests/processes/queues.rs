@@ -21,7 +21,8 @@ async fn every_job_is_done_though_workers_and_their_dispatcher_are_killed() {
 
     let (ended, mut ends) = tokio::sync::mpsc::unbounded_channel();
     let jobs = (0..JOBS).map(|number| {
-        let (queue, ended) = (clients[number % 4].queue("count"), ended.clone());
+        let queue = clients[number % 4].queue("count");
+        let ended = ended.clone();
         tokio::spawn(async move {
             let result = queue.submit(vec![b'x'; number]).attempts(10).await;
             ended.send(()).expect("the test waits");

@@ -34,7 +34,8 @@ async fn each_of_many_requests_is_answered_or_says_whether_it_may_have_arrived()
     dying.process.signal(Signal::SIGSTOP);
     let (answered, mut answers) = tokio::sync::mpsc::unbounded_channel();
     let requests = (0..REQUESTS).map(|number| {
-        let (channel, answered) = (channel.clone(), answered.clone());
+        let channel = channel.clone();
+        let answered = answered.clone();
         tokio::spawn(async move {
             let payload = format!("request {number}");
             let end = channel.request(payload).timeout(PATIENCE).await;

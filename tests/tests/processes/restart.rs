@@ -59,7 +59,8 @@ async fn epoch_of(node: &rolecast::Node, member: &Member) -> rolecast::Epoch {
 fn of_two_processes_with_one_key_the_earlier_incarnation_stops_and_says_why() {
     let mut mesh = Mesh::new();
     let witness = mesh.member(&["node"]);
-    let (one, two) = (mesh.path("one"), mesh.path("two"));
+    let one = mesh.path("one");
+    let two = mesh.path("two");
     let text = |path: &std::path::Path| path.to_str().expect("temporary paths are text").to_owned();
     let mut first = mesh.member(&["node", "--state-dir", &text(&one)]);
     witness.wait_until_joined(&first.id);

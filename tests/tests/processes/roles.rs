@@ -106,7 +106,8 @@ async fn wait_for_both(registrations: &watch::Sender<Registrations>, index: usiz
 async fn wait_for_handover(registrations: &watch::Sender<Registrations>, index: usize) {
     let is_over = |former: &[(String, u64)], next: &[(String, u64)], name| matches!((run(former, name), run(next, name)), (Some((_, last)), Some((first, _))) if last >= first);
     wait_until(registrations, |all| {
-        let (former, next) = (&all[index - 1], &all[index]);
+        let former = &all[index - 1];
+        let next = &all[index];
         NAMES.iter().all(|name| is_over(former, next, name))
     })
     .await;

@@ -22,12 +22,12 @@ impl Sender {
     pub(crate) fn start(mesh: &Mesh, role: &str, name: &str) -> Self {
         let mut process = mesh.process(&["send", role, "--timeout", "60s"]);
         let mut stdin = process.take_stdin();
-        let (stop, fed) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicU64::new(0)),
-        );
+        let stop = Arc::new(AtomicBool::new(false));
+        let fed = Arc::new(AtomicU64::new(0));
         let feeder = thread::spawn({
-            let (stop, fed, name) = (Arc::clone(&stop), Arc::clone(&fed), name.to_owned());
+            let stop = Arc::clone(&stop);
+            let fed = Arc::clone(&fed);
+            let name = name.to_owned();
             move || {
                 for number in 1.. {
                     // A killed process breaks the pipe.

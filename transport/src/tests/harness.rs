@@ -125,9 +125,11 @@ impl Node {
 
 /// Two nodes and their link, seen from each.
 pub(crate) async fn linked() -> (Node, Link, Node, Link) {
-    let (mut a, mut b) = (Node::start(), Node::start());
+    let mut a = Node::start();
+    let mut b = Node::start();
     a.dial(&b);
-    let (to_b, to_a) = (a.link_up().await, b.link_up().await);
+    let to_b = a.link_up().await;
+    let to_a = b.link_up().await;
     (a, to_b, b, to_a)
 }
 
@@ -142,7 +144,8 @@ pub(crate) fn config(trust: Trust, instance: u64) -> TransportConfig {
 
 /// Two keys, the one with the smaller node id first.
 pub(crate) fn ordered_keys() -> (NodeKey, NodeKey) {
-    let (one, other) = (NodeKey::from_seed(&[1; 32]), NodeKey::from_seed(&[2; 32]));
+    let one = NodeKey::from_seed(&[1; 32]);
+    let other = NodeKey::from_seed(&[2; 32]);
     if mesh(&one).node_id() < mesh(&other).node_id() {
         (one, other)
     } else {

@@ -38,14 +38,17 @@ async fn frames_of_all_sizes_arrive_in_order_on_every_stream() {
         9,
     ];
     for (salt, &size) in sizes.iter().enumerate() {
-        let (head, body) = (pattern(size / 3, salt), pattern(size - size / 3, salt + 1));
+        let head = pattern(size / 3, salt);
+        let body = pattern(size - size / 3, salt + 1);
         to_b.send_frame(StreamKind::Data, head.clone(), body.clone());
         to_b.send_frame(StreamKind::Bulk, head.clone(), body.clone());
         if size <= 1 << 20 {
             to_b.send_frame(StreamKind::Control, head, body);
         }
     }
-    let (mut control, mut data, mut bulk) = (Vec::new(), Vec::new(), Vec::new());
+    let mut control = Vec::new();
+    let mut data = Vec::new();
+    let mut bulk = Vec::new();
     let expected = 2 * sizes.len() + sizes.iter().filter(|&&size| size <= 1 << 20).count();
     b.until(|event| {
         if let TransportEvent::Frame {
@@ -155,7 +158,8 @@ async fn settle(nodes: &[&Node], is_settled: impl Fn(&mut dyn Iterator<Item = Co
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dial_from_both_ends_leaves_one_link() {
     for round in 0..100 {
-        let (mut a, mut b) = (Node::start(), Node::start());
+        let mut a = Node::start();
+        let mut b = Node::start();
         if round % 2 == 0 {
             a.dial(&b);
             b.dial(&a);
@@ -163,7 +167,8 @@ async fn a_dial_from_both_ends_leaves_one_link() {
             b.dial(&a);
             a.dial(&b);
         }
-        let (to_b, to_a) = (a.link_up().await, b.link_up().await);
+        let to_b = a.link_up().await;
+        let to_a = b.link_up().await;
         to_b.send_frame(
             StreamKind::Control,
             Bytes::new(),
@@ -249,7 +254,8 @@ async fn closing_ends_every_link_and_then_the_events() {
 
 #[tokio::test]
 async fn dials_to_one_address_are_merged() {
-    let (mut a, mut b) = (Node::start(), Node::start());
+    let mut a = Node::start();
+    let mut b = Node::start();
     a.dial(&b);
     a.dial(&b);
     a.link_up().await;
@@ -283,7 +289,8 @@ async fn a_dial_to_a_linked_node_ends_in_silence() {
 async fn dials_that_come_to_nothing_say_why() {
     let failed = dial_failed;
     let key = NodeKey::generate();
-    let (mut a, b) = (Node::with_key(&key, 1), Node::start());
+    let mut a = Node::with_key(&key, 1);
+    let b = Node::start();
     a.transport.dial(a.addr(), None);
     assert_eq!(a.until(failed).await, DialError::Myself);
     a.transport.dial(b.addr(), Some(a.id()));
@@ -314,7 +321,8 @@ async fn an_unanswered_dial_times_out() {
 async fn forward(port: tokio::net::UdpSocket, to: SocketAddr, stale: SocketAddr) {
     let onward = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     onward.connect(to).await.unwrap();
-    let (mut there, mut back) = ([0; 1 << 16], [0; 1 << 16]);
+    let mut there = [0; 1 << 16];
+    let mut back = [0; 1 << 16];
     let mut client = None;
     loop {
         tokio::select! {
@@ -335,7 +343,8 @@ async fn forward(port: tokio::net::UdpSocket, to: SocketAddr, stale: SocketAddr)
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_replaced_behind_a_forwarded_port_is_reached_from_another_port() {
-    let (mut a, mut b) = (Node::start(), Node::start());
+    let mut a = Node::start();
+    let mut b = Node::start();
     let port = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let forwarded = port.local_addr().unwrap();
     tokio::spawn(forward(port, b.addr(), a.addr()));
@@ -377,7 +386,8 @@ async fn a_closing_link_delivers_what_was_sent_before() {
         Bytes::new(),
         Bytes::from_static(b"too late"),
     );
-    let (mut frames, mut datagrams) = (0u32, 0);
+    let mut frames = 0u32;
+    let mut datagrams = 0;
     let why = b
         .until(|event| match event {
             TransportEvent::Frame { bytes, .. } => {
@@ -450,7 +460,8 @@ async fn data_does_not_wait_behind_bulk() {
         to_b.send_frame(StreamKind::Bulk, Bytes::new(), megabyte.clone());
     }
     to_b.send_frame(StreamKind::Data, Bytes::new(), Bytes::from_static(b"small"));
-    let (mut bulk, mut before) = (0, None);
+    let mut bulk = 0;
+    let mut before = None;
     b.until(|event| {
         match event {
             TransportEvent::Frame {

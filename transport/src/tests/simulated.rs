@@ -26,7 +26,8 @@ fn node(wire: &Wire, number: u8) -> Node {
 }
 
 async fn linked(wire: &Wire) -> (Node, Link, Node) {
-    let (mut a, mut b) = (node(wire, 1), node(wire, 2));
+    let mut a = node(wire, 1);
+    let mut b = node(wire, 2);
     a.dial(&b);
     let link = a.link_up().await;
     b.link_up().await;
@@ -98,7 +99,8 @@ async fn a_close_is_no_violation_whichever_packet_is_the_last_to_arrive() {
 #[tokio::test(start_paused = true)]
 async fn the_next_link_knows_of_a_reduced_path_mtu() {
     let wire = Wire::new(LAN);
-    let (mut a, mut b) = (node(&wire, 1), node(&wire, 2));
+    let mut a = node(&wire, 1);
+    let mut b = node(&wire, 2);
     let mut began_with = Vec::new();
     for packet_bytes_max in [LAN.packet_bytes_max, 1300, 1300] {
         wire.narrow(packet_bytes_max);
@@ -161,7 +163,8 @@ fn the_same_seeds_tell_the_same_story() {
             .unwrap()
             .block_on(story())
     };
-    let (once, again) = (tell(), tell());
+    let once = tell();
+    let again = tell();
     assert!(once.len() > 400, "{}", once.len());
     let differ = once
         .iter()

@@ -51,7 +51,8 @@ async fn another_secret_is_refused_at_both_ends() {
 async fn another_protocol_version_is_refused_at_both_ends() {
     let trust = mesh(&NodeKey::generate());
     let (transport, events) = Transport::bind_speaking(config(trust, 1), b"rolecast/9").unwrap();
-    let (mut future, mut present) = (Node::of(transport, events), Node::start());
+    let mut future = Node::of(transport, events);
+    let mut present = Node::start();
     future.dial(&present);
     assert!(matches!(future.until(failed).await, DialError::Version(_)));
     assert!(matches!(
@@ -85,7 +86,8 @@ async fn too_many_handshakes_are_turned_away() {
         handshakes_max: 0,
         ..Limits::default()
     };
-    let (mut a, busy) = (Node::start(), Node::with_config(config));
+    let mut a = Node::start();
+    let busy = Node::with_config(config);
     a.dial(&busy);
     assert!(matches!(a.until(failed).await, DialError::Closed(_)));
     assert_eq!(busy.transport.counters().overloaded, 1);
@@ -159,7 +161,8 @@ fn expired(params: &mut CertificateParams) {
 async fn certificates_of_an_own_ca_work() {
     let ca = OwnCa::new("own");
     let start = || Node::with_trust(ca.trust(&ca.sign(|_| {})).unwrap());
-    let (mut a, mut b) = (start(), start());
+    let mut a = start();
+    let mut b = start();
     a.dial(&b);
     assert_eq!(a.link_up().await.peer(), b.id());
     assert_eq!(b.link_up().await.peer(), a.id());
@@ -244,7 +247,8 @@ fn an_invalid_authority_vouches_for_no_node() {
 
 #[tokio::test]
 async fn an_authority_of_the_same_name_is_another_one() {
-    let (former, ca) = (OwnCa::new("own"), OwnCa::new("own"));
+    let former = OwnCa::new("own");
+    let ca = OwnCa::new("own");
     let mut old = Node::with_trust(former.trust(&former.sign(|_| {})).unwrap());
     let mut member = Node::with_trust(ca.trust(&ca.sign(|_| {})).unwrap());
     old.dial(&member);
@@ -268,9 +272,11 @@ fn a_mesh_with_a_secret_needs_no_clock() {
 
 #[test]
 fn files_that_peers_would_refuse_are_refused_at_the_start() {
-    let (ca, other) = (OwnCa::new("own"), OwnCa::new("other"));
+    let ca = OwnCa::new("own");
+    let other = OwnCa::new("other");
     let good = ca.sign(|_| {});
-    let (cert, key) = (good.certificate.pem(), good.key.serialize_pem());
+    let cert = good.certificate.pem();
+    let key = good.key.serialize_pem();
     assert!(Trust::from_pem(&ca.pem, &cert, &key).is_ok());
 
     let not_trusted = |signed: &Signed| match ca.trust(signed) {
@@ -323,14 +329,13 @@ BA==
 async fn an_attached_process_is_refused_when_its_certificate_has_ended_and_gets_in_with_a_renewed_one()
  {
     let authority = crate::Authority::derive(&MeshSecret::from_bytes([42; 32]));
-    let (key, now, hour) = (
-        NodeKey::generate(),
-        std::time::SystemTime::now(),
-        std::time::Duration::from_secs(3_600),
-    );
+    let key = NodeKey::generate();
+    let now = std::time::SystemTime::now();
+    let hour = std::time::Duration::from_secs(3_600);
     let (id, ended) = authority.admit(key.public_key(), now - hour, &rolecast_membership::May::ALL);
     let trust = Trust::from_admission(&ended, &key).unwrap();
-    let (mut attached, mut member) = (Node::with_trust(trust.clone()), Node::start());
+    let mut attached = Node::with_trust(trust.clone());
+    let mut member = Node::start();
     assert_eq!(attached.id(), id);
     member.dial(&attached);
     member.until(failed).await;

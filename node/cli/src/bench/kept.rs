@@ -246,7 +246,8 @@ async fn send(
     let mut confirmations = stream::iter(0..count)
         .map(confirm)
         .buffer_unordered(args.inflight as usize);
-    let (mut times, mut done) = (Histogram::default(), 0);
+    let mut times = Histogram::default();
+    let mut done = 0;
     while let Some(took) = confirmations.next().await {
         times.record(took.map_err(failed)?.as_nanos() as u64);
         done += 1;
@@ -271,7 +272,8 @@ async fn drain(
         .timeout(PATIENCE);
     let mut jobs = worker.await.map_err(failed)?;
     let mut is_seen = vec![false; count as usize];
-    let (mut drained, mut began) = (0, None);
+    let mut drained = 0;
+    let mut began = None;
     while drained < count {
         let Ok(Some(job)) = timeout(PATIENCE, jobs.next()).await else {
             return Ok((drained, PATIENCE));
@@ -287,7 +289,8 @@ async fn drain(
             progress.part(drained, count);
         }
     }
-    let (kept, all_came) = (node.kept(ROLE), Instant::now());
+    let kept = node.kept(ROLE);
+    let all_came = Instant::now();
     while kept
         .info()
         .await

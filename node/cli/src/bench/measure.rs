@@ -86,7 +86,8 @@ async fn start_daemons(plan: Plan) -> Result<(Vec<Process>, [Access; 2]), Failur
         ));
     }
     let secret = MeshSecret::generate().to_string();
-    let (mut daemons, mut addrs) = (Vec::new(), Vec::new());
+    let mut daemons = Vec::new();
+    let mut addrs = Vec::new();
     let mut accesses = [
         Access::Secret(secret.clone()),
         Access::Secret(secret.clone()),

@@ -111,7 +111,8 @@ pub(crate) async fn run(args: OrderArgs, output: &Output) -> Result<(), Failure>
     } else {
         1
     };
-    let (mut ordered, mut plain) = (Vec::new(), Vec::new());
+    let mut ordered = Vec::new();
+    let mut plain = Vec::new();
     for pair in 1..=pairs {
         progress.title(format!("one order, {pair} of {pairs}"));
         ordered.push(Run::of(args, true, &progress).await?);
@@ -266,7 +267,8 @@ impl Comparison {
             pairs.map(ratio).collect()
         };
         let middle = |figure: &dyn Fn(&Run) -> f64| median(plain.iter().map(figure).collect());
-        let (per_s, p50) = (ratios(&Run::per_s), ratios(&|run| run.times().0));
+        let per_s = ratios(&Run::per_s);
+        let p50 = ratios(&|run| run.times().0);
         Comparison {
             against: "multicast",
             ratio: median(per_s.clone()),

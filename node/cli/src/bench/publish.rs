@@ -75,7 +75,8 @@ pub(crate) async fn send_at(
     rate: u64,
     desk: &Desk,
 ) -> Result<(), Failure> {
-    let (start, start_ns) = (Instant::now(), now_ns());
+    let start = Instant::now();
+    let start_ns = now_ns();
     let mut progress_at = start;
     let mut sent = 0;
     while sent < count {

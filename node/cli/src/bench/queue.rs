@@ -98,7 +98,8 @@ struct Run {
 pub(crate) async fn run(args: QueueArgs, output: &Output) -> Result<(), Failure> {
     let mut progress = Progress::new();
     let pairs = args.against.map_or(1, |_| args.pairs);
-    let (mut jobs, mut requests) = (Vec::new(), Vec::new());
+    let mut jobs = Vec::new();
+    let mut requests = Vec::new();
     for pair in 1..=pairs {
         progress.title(format!("a queue, {pair} of {pairs}"));
         let scenario = |count, inflight| {
@@ -195,7 +196,8 @@ impl Comparison {
             let ratio = |(job, request)| rounded(figure(job) / figure(request), 3);
             pairs.map(ratio).collect()
         };
-        let (per_s, p50) = (ratios(Run::per_s), ratios(Run::p50_us));
+        let per_s = ratios(Run::per_s);
+        let p50 = ratios(Run::p50_us);
         Comparison {
             against: "requests",
             ratio: median(per_s.clone()),

@@ -220,7 +220,8 @@ pub(crate) fn check_lost(lost: u64) -> Result<(), Failure> {
 
 pub(crate) fn median(mut numbers: Vec<f64>) -> f64 {
     numbers.sort_by(f64::total_cmp);
-    let (low, high) = ((numbers.len() - 1) / 2, numbers.len() / 2);
+    let low = (numbers.len() - 1) / 2;
+    let high = numbers.len() / 2;
     rounded((numbers[low] + numbers[high]) / 2.0, 3)
 }
 

@@ -42,7 +42,8 @@ pub(crate) async fn run(grid: Grid<'_>, output: &Output) -> Result<(), Failure> 
     let all = grid.subs.len() * grid.sizes.len();
     for &size in grid.sizes {
         for &subs in grid.subs {
-            let (subs, size) = (subs as usize, size as usize);
+            let subs = subs as usize;
+            let size = size as usize;
             let done = rows.len() + 1;
             progress.title(format!("{size} bytes to {subs}, {done} of {all}"));
             let plan = |system| Plan {

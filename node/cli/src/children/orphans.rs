@@ -86,7 +86,8 @@ fn is_dead_child(id: u32) -> Option<bool> {
     // The name before it is in brackets, and may have some in it.
     let (_, rest) = stat.rsplit_once(") ")?;
     let mut fields = rest.split(' ');
-    let (state, parent) = (fields.next()?, fields.next()?);
+    let state = fields.next()?;
+    let parent = fields.next()?;
     Some(state == "Z" && parent.parse() == Ok(std::process::id()))
 }
 
@@ -121,7 +122,8 @@ mod tests {
         let mut stdout = shell.stdout.take().unwrap();
         stdout.read_to_string(&mut said).await.unwrap();
         drop(shell.stdin.take());
-        let (orphan, shell_id) = (said.trim().parse().unwrap(), shell.id().unwrap());
+        let orphan = said.trim().parse().unwrap();
+        let shell_id = shell.id().unwrap();
 
         let deadline = Instant::now() + Duration::from_secs(60);
         while ![orphan, shell_id]

@@ -145,8 +145,12 @@ async fn supervise(
     reading: impl Future<Output = Result<(), FilterError>>,
     cancelled: impl Future<Output = ()>,
 ) -> Result<ExitStatus, FilterError> {
-    let (mut feeding, mut reading, mut cancelled) = (pin!(feeding), pin!(reading), pin!(cancelled));
-    let (mut is_fed, mut is_read, mut status) = (false, false, None);
+    let mut feeding = pin!(feeding);
+    let mut reading = pin!(reading);
+    let mut cancelled = pin!(cancelled);
+    let mut is_fed = false;
+    let mut is_read = false;
+    let mut status = None;
     let mut _unfinished_input = None;
     let outcome = loop {
         // A failure is final, while a result counts only with the whole input.

@@ -164,7 +164,8 @@ impl Actor {
             .await
             .map_err(|error| error.to_string())?;
         let (give_up, given_up) = oneshot::channel();
-        let (name, journal) = (self.name.clone(), Arc::clone(&self.journal));
+        let name = self.name.clone();
+        let journal = Arc::clone(&self.journal);
         let task = tokio::spawn(hold(inbox, given_up, name, journal));
         self.held
             .insert(role.clone(), Registration { give_up, task });

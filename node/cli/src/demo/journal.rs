@@ -54,7 +54,8 @@ pub(crate) struct Journal {
 impl Journal {
     /// Writes down one message.
     pub(crate) fn deliver(&mut self, message: &Message) {
-        let (role, origin) = (message.role().as_str(), message.origin().to_hex());
+        let role = message.role().as_str();
+        let origin = message.origin().to_hex();
         let number = read_payload(role, &origin, message.payload());
         let planted = match &self.planted {
             Some((_, at)) if *at == origin => self.planted.take(),

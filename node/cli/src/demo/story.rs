@@ -133,7 +133,8 @@ impl Story<'_> {
 
     /// Two nodes multicast to one role at once; gives how many messages each sent.
     async fn stream(&mut self) -> Result<u64, Failure> {
-        let (sender, victim) = (self.parts.sender, self.parts.victim);
+        let sender = self.parts.sender;
+        let victim = self.parts.victim;
         let start = Instant::now();
         for index in [sender, victim] {
             self.send(index, FEED, Some(STREAM), None).await?;

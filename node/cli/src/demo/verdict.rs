@@ -169,8 +169,8 @@ fn validity(evidence: &Evidence) -> Promise {
                 }
             }
             Holders::Moved { from, to } => {
-                let (before, after) =
-                    (evidence.delivered(flow, from), evidence.delivered(flow, to));
+                let before = evidence.delivered(flow, from);
+                let after = evidence.delivered(flow, to);
                 // While a node holds the role it takes everything: the first from the beginning, the second to the end.
                 let until = before.last().copied().unwrap_or(0);
                 let since = after.first().copied().unwrap_or(finished + 1);
@@ -226,7 +226,8 @@ fn no_loss(evidence: &Evidence) -> Promise {
     let mut broken = Vec::new();
     for (node, entry) in evidence.all_entries() {
         for gap in &entry.gaps {
-            let (role, origin) = (&entry.role, &entry.origin);
+            let role = &entry.role;
+            let origin = &entry.origin;
             broken.push(format!("{node} saw a gap in {role} from {origin}: {gap}"));
         }
     }

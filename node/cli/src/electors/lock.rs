@@ -118,7 +118,9 @@ async fn acquire(
     let mut role = claim
         .await
         .map_err(|error| Failure::failed(error.to_string()))?;
-    let (name, mut taken_by, mut explained) = (&args.role, None, None);
+    let name = &args.role;
+    let mut taken_by = None;
+    let mut explained = None;
     loop {
         let event = tokio::select! {
             biased;
@@ -139,7 +141,8 @@ async fn acquire(
             Ownership::Owner(owner) if owner.is_owner() => return Ok((role, owner)),
             Ownership::Owner(_) => {}
             Ownership::Taken { by, fence } => {
-                (taken_by, explained) = (Some(by), None);
+                taken_by = Some(by);
+                explained = None;
                 output.report(
                     &json!({ "event": "taken", "role": name, "by": by.to_hex(), "fence": fence }),
                 );
@@ -197,7 +200,8 @@ async fn supervise(
     });
     let mut command = spawned
         .map_err(|error| Failure::failed(format!("the command cannot be started: {error}")))?;
-    let (mut lost, mut reason) = (owner.lost(), None);
+    let mut lost = owner.lost();
+    let mut reason = None;
     let ending = loop {
         tokio::select! {
             biased;

@@ -88,7 +88,8 @@ pub(crate) fn show(event: &Event, output: &Output) -> Result<(), Failure> {
             return Ok(());
         }
     };
-    let (instance, version) = (process.instance, process.version);
+    let instance = process.instance;
+    let version = process.version;
     let pid = Some(process.pid).filter(|pid| *pid != 0);
     if output.is_json() {
         return output.object(&json!({

@@ -118,7 +118,8 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         }
         None => None,
     };
-    let (runs_programs, http_control) = (daemon.is_some(), settings.http.control);
+    let runs_programs = daemon.is_some();
+    let http_control = settings.http.control;
     // A full disk under the daemon's log must not end supervision.
     let output = &output.clone().lossy(runs_programs);
     if runs_programs {
@@ -150,7 +151,8 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         };
         let page = gateway.url();
         if page.is_some() || runs_programs {
-            let (end, unfinished) = (end.clone(), end.postpone());
+            let unfinished = end.postpone();
+            let end = end.clone();
             tokio::spawn(serve(
                 gateway,
                 node.clone(),
@@ -243,7 +245,8 @@ impl Banner {
         socket: Option<PathBuf>,
         output: &Output,
     ) -> Result<(), Failure> {
-        let (id, addr) = (node.id(), node.addr());
+        let id = node.id();
+        let addr = node.addr();
         if output.is_json() {
             let roles = role_names(&self.roles);
             return output.object(&json!({

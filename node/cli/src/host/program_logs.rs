@@ -50,7 +50,8 @@ pub(crate) fn run(args: &LogsArgs, output: &Output) -> Result<(), Failure> {
             )));
         };
         let mut logs: Vec<Log> = program.logs.iter().cloned().map(Log::new).collect();
-        let (has_several, mut is_first) = (logs.len() > 1, true);
+        let has_several = logs.len() > 1;
+        let mut is_first = true;
         loop {
             for (log, instance) in logs.iter_mut().zip(1..) {
                 let lines = if is_first {

@@ -362,11 +362,9 @@ fn render(programs: &[Status]) -> String {
             } else {
                 BAD
             };
-            let (name, ago, exit) = (
-                &program.program,
-                ago(exit.at_ms),
-                human::text(&exit.to_string()),
-            );
+            let name = &program.program;
+            let ago = ago(exit.at_ms);
+            let exit = human::text(&exit.to_string());
             let _ = writeln!(text, "{style}{name} failed {ago} ago: {exit}{style:#}");
         }
     }

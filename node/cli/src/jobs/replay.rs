@@ -63,7 +63,8 @@ impl AsyncRead for Replay {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Replay { source, position } = self.get_mut();
-        let (mut source, before) = (lock(source), buffer.filled().len());
+        let mut source = lock(source);
+        let before = buffer.filled().len();
         let unread = source.kept.as_ref().and_then(|kept| kept.get(*position..));
         if let Some(unread) = unread.filter(|unread| !unread.is_empty()) {
             buffer.put_slice(&unread[..unread.len().min(buffer.remaining())]);

@@ -175,8 +175,10 @@ async fn work(
     output: &Output,
 ) -> Result<(), Failure> {
     let (lines, mut shown) = show_in_thread(args, output).map_err(no_thread)?;
-    let (mut running, mut is_shown) = (JoinSet::new(), None);
-    let (mut ends, mut number) = (false, 0);
+    let mut running = JoinSet::new();
+    let mut is_shown = None;
+    let mut ends = false;
+    let mut number = 0;
     loop {
         tokio::select! {
             biased;
@@ -192,7 +194,8 @@ async fn work(
             }
             // An output that cannot be written ends the worker, once its jobs are done.
             failure = &mut shown, if !ends => {
-                (ends, is_shown) = (true, Some(failure));
+                ends = true;
+                is_shown = Some(failure);
                 jobs.stop();
             }
             job = jobs.next(), if !ends => match job {
@@ -223,8 +226,10 @@ fn show_in_thread(
     args: &Arc<WorkArgs>,
     output: &Output,
 ) -> io::Result<(mpsc::SyncSender<Worked>, oneshot::Receiver<Failure>)> {
-    let ((lines, jobs), (failed, failure)) = (mpsc::sync_channel(LINES_MAX), oneshot::channel());
-    let (args, output) = (Arc::clone(args), output.clone());
+    let (lines, jobs) = mpsc::sync_channel(LINES_MAX);
+    let (failed, failure) = oneshot::channel();
+    let args = Arc::clone(args);
+    let output = output.clone();
     std::thread::Builder::new().spawn(move || {
         if let Err(failure) = jobs
             .iter()
@@ -245,9 +250,13 @@ async fn run_job(
     log: JobLog,
     interrupt: Interrupt,
 ) -> Worked {
-    let (began, _unfinished) = (Instant::now(), interrupt.postpone());
-    let (key, from, attempt) = (job.key().map(str::to_owned), job.origin(), job.attempt());
-    let (headers, kept) = (job.headers().clone(), job.kept().cloned());
+    let began = Instant::now();
+    let _unfinished = interrupt.postpone();
+    let key = job.key().map(str::to_owned);
+    let from = job.origin();
+    let attempt = job.attempt();
+    let headers = job.headers().clone();
+    let kept = job.kept().cloned();
     let mut errors = log.of(number);
     let mut input = JobInput {
         job: &job,
@@ -281,7 +290,8 @@ async fn run_job(
     let JobInput {
         bytes, is_given_up, ..
     } = input;
-    let (took, last_line) = (began.elapsed(), errors.finish());
+    let took = began.elapsed();
+    let last_line = errors.finish();
     let mut is_rejected = match &outcome {
         Err(FilterError::Failed(status)) => status
             .code()
@@ -306,7 +316,8 @@ async fn run_job(
         Err(reason) => job.failed(reason).await,
     };
     if let Err(error @ ReplyError::TooLarge { .. }) = sent {
-        (result, is_rejected) = (Err(error.to_string()), true);
+        result = Err(error.to_string());
+        is_rejected = true;
     }
     Worked {
         number,

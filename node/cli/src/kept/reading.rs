@@ -192,7 +192,8 @@ pub(super) async fn dead(node: &Node, args: &DeadArgs, output: &Output) -> Resul
         return again(node, args, output).await;
     }
     let role = &args.role;
-    let (mut letters, mut is_empty) = (node.kept(role).dead_from(args.position.unwrap_or(0)), true);
+    let mut letters = node.kept(role).dead_from(args.position.unwrap_or(0));
+    let mut is_empty = true;
     while let Some(letter) = letters.next().await.map_err(failure)?
         && args
             .position

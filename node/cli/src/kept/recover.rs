@@ -59,7 +59,8 @@ fn show(recovery: &StoreRecovery, is_plan: bool, output: &Output) -> Result<(), 
         return output.line(sentence);
     }
     let mut object = describe::store_recovery(recovery, is_plan);
-    (object["event"], object["message"]) = (event.into(), sentence.into());
+    object["event"] = event.into();
+    object["message"] = sentence.into();
     output.object(&object)
 }
 

@@ -132,7 +132,8 @@ impl KeptSend {
                 find_keepers(node, &seeds, self.wait)
                     .await
                     .map_err(not_stored)?;
-                let (role, headers) = (self.role.clone(), self.headers.clone());
+                let role = self.role.clone();
+                let headers = self.headers.clone();
                 let lines = Messages::within(one, KEPT_BYTES_MAX, role, headers, interrupt.clone());
                 let receipts = self.store(node, lines, output).await?;
                 match self.options.until_taken {
@@ -160,7 +161,8 @@ impl KeptSend {
         } = &self.options;
         let channel = node.channel(&self.role).keep(self.time_to_live);
         let channel = if *history { channel.history() } else { channel };
-        let (begun, unknown) = (Cell::new(0), Cell::new(0));
+        let begun = Cell::new(0);
+        let unknown = Cell::new(0);
         let send = |payload| {
             begun.set(begun.get() + 1);
             let mut send = channel.multicast(payload).headers(&self.headers);
@@ -180,11 +182,13 @@ impl KeptSend {
                 |error: &KeptError| unknown.set(unknown.get() + u64::from(error.may_be_stored()));
             IntoFuture::into_future(send).inspect_err(count)
         };
-        let (mut stored, began) = (Stored::default(), Instant::now());
+        let mut stored = Stored::default();
+        let began = Instant::now();
         let are_lines = lines.are_lines();
         let shows_each = output.is_json() && are_lines;
         let each = |line, receipt: KeptReceipt| {
-            let (position, is_duplicate) = (receipt.position(), receipt.is_duplicate());
+            let position = receipt.position();
+            let is_duplicate = receipt.is_duplicate();
             stored.messages += 1;
             stored.duplicates += u64::from(is_duplicate);
             stored.last_position = Some(position);
@@ -321,7 +325,8 @@ fn id_of_line(id: &str, line: u64) -> String {
 }
 
 fn read_file(path: &Path) -> Result<Bytes, Failure> {
-    let (mut bytes, shown) = (Vec::new(), path.display());
+    let mut bytes = Vec::new();
+    let shown = path.display();
     File::open(path)
         .and_then(|file| file.take(KEPT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| Failure::usage(format!("{shown} cannot be read: {error}")))?;

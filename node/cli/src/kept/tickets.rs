@@ -120,7 +120,8 @@ fn show(
     result: Result<Option<JobResult>, KeptError>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (id, queue) = (ticket.id(), queue_of(ticket));
+    let id = ticket.id();
+    let queue = queue_of(ticket);
     let (state, failure) = match result {
         Ok(Some(result)) if output.is_json() => {
             let mut object = json!({

@@ -141,7 +141,8 @@ fn show(
     field: Option<(&str, String)>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (info, secret) = (credential.info(), credential.secret());
+    let info = credential.info();
+    let secret = credential.secret();
     if output.is_json() {
         let mut object = describe::credential(info);
         object["event"] = json!("credential");

@@ -60,10 +60,8 @@ pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
     let named = || std::env::var_os(SECRET_FILE_VARIABLE).filter(|path| !path.is_empty());
     let path = file.or_else(|| named().map(PathBuf::from));
     let path = path.ok_or_else(|| Failure::usage("name the secret file with --file"))?;
-    let (before, shown) = (
-        SecretSource::File(path.clone()).read()?.secrets,
-        path.display(),
-    );
+    let before = SecretSource::File(path.clone()).read()?.secrets;
+    let shown = path.display();
     let (after, next) =
         step(before.clone()).map_err(|why| Failure::usage(format!("{shown} {why}")))?;
     if after != before {
@@ -103,7 +101,8 @@ fn add(secrets: MeshSecrets) -> Step {
 }
 
 fn promote(secrets: MeshSecrets) -> Step {
-    let (signing, other) = (secrets.other.ok_or(ONLY_ONE)?, Some(secrets.signing));
+    let signing = secrets.other.ok_or(ONLY_ONE)?;
+    let other = Some(secrets.signing);
     Ok((
         MeshSecrets { signing, other },
         "give clients new credentials and run `rolecast secret retire`",
@@ -122,7 +121,8 @@ fn retire(secrets: MeshSecrets) -> Step {
 /// Replaces a file's content in one step, and keeps its owner and its permissions.
 fn replace(path: &Path, secrets: &MeshSecrets) -> io::Result<()> {
     let path = path.canonicalize()?;
-    let (before, mut draft) = (path.metadata()?, path.clone().into_os_string());
+    let before = path.metadata()?;
+    let mut draft = path.clone().into_os_string();
     draft.push(format!(".{}.new", std::process::id()));
     let draft = PathBuf::from(draft);
     write_new(&draft, secrets)?;

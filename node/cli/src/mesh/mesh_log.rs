@@ -116,10 +116,8 @@ impl<'a> MeshLog<'a> {
             let missing = roles.iter().filter(|role| !others.contains(role));
             missing.cloned().collect()
         };
-        let (taken, dropped) = (
-            missing_in(&member.roles, before),
-            missing_in(before, &member.roles),
-        );
+        let taken = missing_in(&member.roles, before);
+        let dropped = missing_in(before, &member.roles);
         let mut parts = Vec::new();
         if !taken.is_empty() {
             parts.push(registrations(
@@ -157,7 +155,8 @@ impl<'a> MeshLog<'a> {
             return Ok(());
         }
         let text = described(&member).unwrap_or_else(|| "nowhere in particular".to_owned());
-        let (node, details) = (member.id, identity(&member));
+        let node = member.id;
+        let details = identity(&member);
         self.known.insert(node, member);
         self.show("described", NAME, node, &text, details)
     }

@@ -65,7 +65,8 @@ impl Obstacles {
 ///
 /// Waits for ever if another node is met.
 pub(crate) async fn refusal(node: &Node, seeds: usize) -> Failure {
-    let (mut events, mut obstacles) = (node.watch(), Obstacles::default());
+    let mut events = node.watch();
+    let mut obstacles = Obstacles::default();
     let mut refusers = BTreeSet::new();
     let mut end = None;
     let members = node.members().await;

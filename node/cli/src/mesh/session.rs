@@ -71,7 +71,8 @@ pub(crate) fn with_node(
             tokio::select! {
                 biased;
                 () = interrupt.wait(), if on_interrupt != OnInterrupt::PassesOn => {
-                    let (output, note) = (output.clone(), "leaving the mesh; a second Ctrl-C stops at once");
+                    let output = output.clone();
+                    let note = "leaving the mesh; a second Ctrl-C stops at once";
                     // A command of the user's may have filled the pipe of the standard error.
                     let _ = timeout(NOTE_PATIENCE, spawn_blocking(move || output.note(note))).await;
                     match on_interrupt {

@@ -101,8 +101,10 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
     };
     let answerer = answerer.with_headers(reply_headers);
     with_node(settings, OnInterrupt::Done, output, async |node, _| {
-        let (mut events, mut obstacles) = (node.watch(), Obstacles::default());
-        let (mut inboxes, mut claims) = (Vec::new(), Claims::default());
+        let mut events = node.watch();
+        let mut obstacles = Obstacles::default();
+        let mut inboxes = Vec::new();
+        let mut claims = Claims::default();
         if args.unique {
             claims = Claims::make(node, &roles, args.lease).await?;
         } else {
@@ -300,8 +302,9 @@ fn announce(
             "where": conditions(filter),
         }));
     }
-    let (id, addr) = (node.id(), node.addr());
-    let (is, it) = match roles.len() {
+    let id = node.id();
+    let addr = node.addr();
+    let (verb, pronoun) = match roles.len() {
         1 => ("is", "it"),
         _ => ("are", "them"),
     };
@@ -311,7 +314,7 @@ fn announce(
         format!(", only where {}", conditions(filter).join(" and "))
     };
     output.line(format_args!(
-        "{NAME}{}{NAME:#} {is} {held} by {NAME}{id}{NAME:#} at {addr}{only} {DIM}(Ctrl-C gives {it} up){DIM:#}",
+        "{NAME}{}{NAME:#} {verb} {held} by {NAME}{id}{NAME:#} at {addr}{only} {DIM}(Ctrl-C gives {pronoun} up){DIM:#}",
         names(roles)
     ))?;
     if alone {

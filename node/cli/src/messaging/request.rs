@@ -257,7 +257,8 @@ impl PendingRequest<'_> {
             Ok(answers) => answers,
             Err(error) => return Err(self.failure(&error)?),
         };
-        let (mut asked, mut answered) = (0, 0);
+        let mut asked = 0;
+        let mut answered = 0;
         loop {
             let answer = tokio::select! {
                 biased;
@@ -300,7 +301,8 @@ impl PendingRequest<'_> {
     }
 
     fn show_answer(&self, answer: &Answer) -> Result<(), Failure> {
-        let (node, result) = (answer.node, &answer.result);
+        let node = answer.node;
+        let result = &answer.result;
         if self.output.is_json() {
             return match result {
                 Ok(reply) => self.show_reply_object(node, reply, answer.headers()),

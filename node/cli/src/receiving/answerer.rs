@@ -89,7 +89,8 @@ impl Answerer {
                 let Ok(room) = waiting.acquire_many_owned(room).await else {
                     return;
                 };
-                let (command, output) = (Arc::clone(command), self.output.clone());
+                let command = Arc::clone(command);
+                let output = self.output.clone();
                 let headers = self.headers.clone();
                 tokio::spawn(async move {
                     tokio::select! {

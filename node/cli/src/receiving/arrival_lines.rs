@@ -200,7 +200,8 @@ impl ArrivalLines {
         role: &RoleName,
         positions: &Range<u64>,
     ) -> Result<(), Failure> {
-        let (first, last) = (positions.start, positions.end.saturating_sub(1));
+        let first = positions.start;
+        let last = positions.end.saturating_sub(1);
         let about = About {
             event: "missed",
             style: BAD,
@@ -241,7 +242,8 @@ impl ArrivalLines {
         if self.role_width > 0 {
             // The roles that a pattern matches are not known in advance.
             self.role_width = self.role_width.max(role.as_str().chars().count());
-            let (role, width) = (role.as_str(), self.role_width);
+            let role = role.as_str();
+            let width = self.role_width;
             let _ = write!(self.text, "{NAME}{role:<width$}{NAME:#}  ");
         }
     }

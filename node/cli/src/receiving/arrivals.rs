@@ -370,7 +370,8 @@ impl<'a> Arrivals<'a> {
     }
 
     async fn answer(&mut self, request: Message) {
-        let (role, origin) = (request.role().clone(), request.origin());
+        let role = request.role().clone();
+        let origin = request.origin();
         let headers = request.headers().clone();
         if let (payload, Some(responder)) = request.into_parts() {
             let request = Request {

@@ -100,7 +100,9 @@ impl Claims {
         };
         let (what, inbox) = match event {
             Ownership::Owner(owner) => {
-                let (fence, lost, role) = (owner.fence(), owner.lost(), role.clone());
+                let fence = owner.fence();
+                let lost = owner.lost();
+                let role = role.clone();
                 let lost = lost.map(move |reason| (role, fence, reason));
                 self.owned.push(lost.boxed());
                 (What::Owner { fence }, Some(owner.inbox()))

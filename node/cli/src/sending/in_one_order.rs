@@ -26,7 +26,8 @@ pub(crate) async fn send_in_order(
         success: "taken",
     };
     let start = Instant::now();
-    let (mut sent, mut last) = (0, None);
+    let mut sent = 0;
+    let mut last = None;
     let headers = messages.headers().clone();
     let send = |payload| {
         channel

@@ -44,8 +44,11 @@ where
     F: IntoFuture<Output = Result<T, E>>,
 {
     let mut outstanding = FuturesOrdered::new();
-    let (mut more, mut ended, mut taken) = (true, 0, 0);
-    let (mut failed, mut unread) = (None, None);
+    let mut more = true;
+    let mut ended = 0;
+    let mut taken = 0;
+    let mut failed = None;
+    let mut unread = None;
     let mut interrupt = messages.interrupt();
     let mut grace = pin!(interrupt.grace());
     while more || !outstanding.is_empty() {

@@ -147,7 +147,8 @@ impl Tally {
                     .map(|(node, messages)| json!({ "node": node.to_hex(), "messages": messages }))
                     .collect()
             };
-            let (lost, too_large) = (by_node(&self.lost), by_node(&self.too_large));
+            let lost = by_node(&self.lost);
+            let too_large = by_node(&self.too_large);
             let superseded = by_node(&self.superseded);
             return output.object(&json!({
                 "event": "receipt", "mode": "multicast", "role": role.as_str(),

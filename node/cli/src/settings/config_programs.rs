@@ -41,7 +41,8 @@ pub(crate) fn programs(text: &str, table: Value<'_>) -> Result<BTreeMap<String, 
 
 /// Checks that a program's keys fit together.
 fn check_whole(program: &Program) -> Result<(), String> {
-    let (roles, may_grow) = (&program.roles, program.instances < program.instances_max());
+    let roles = &program.roles;
+    let may_grow = program.instances < program.instances_max();
     let is_too_long = |role: &&RoleName| RoleName::new(&format!("{START_PREFIX}{role}")).is_err();
     let test = program.check.as_ref().map(|check| &check.test);
     let is_asked = matches!(test, Some(Test::Request(_)));
@@ -184,7 +185,9 @@ fn command(key: &str, value: Value<'_>) -> Result<Vec<String>, String> {
 }
 
 fn check(table: Value<'_>) -> Result<Check, Problem> {
-    let (mut check, mut test, mut within) = (Check::default(), None, None);
+    let mut check = Check::default();
+    let mut test = None;
+    let mut within = None;
     let wanted = "`check` should be a table, such as { request = \"ping\", every = \"10s\", within = \"1s\" } or { http = \"http://127.0.0.1:8000/health\" }";
     for (at, key, value) in entries(table, wanted)? {
         let set = match key.as_str() {

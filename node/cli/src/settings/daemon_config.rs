@@ -87,10 +87,8 @@ impl DaemonConfig {
 
     /// The directory of the programs without `state-dir`: the same however the path is spelled, and after a link in it was switched.
     fn usual_directory(&self) -> PathBuf {
-        let (real, alias) = (
-            default_directory(&self.first),
-            default_directory(&self.spelled),
-        );
+        let real = default_directory(&self.first);
+        let alias = default_directory(&self.spelled);
         let goes_up = self
             .spelled
             .components()

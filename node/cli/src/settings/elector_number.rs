@@ -52,7 +52,8 @@ pub(crate) fn watch_seat(
     output: &Output,
 ) {
     let seat = node.channel(format!("{SEAT_ROLES}{}", number.seat));
-    let (node, output) = (node.clone(), output.clone());
+    let node = node.clone();
+    let output = output.clone();
     tokio::spawn(async move {
         let mut interrupt = interrupt;
         tokio::select! {
@@ -97,7 +98,8 @@ async fn warn_of_other_numbers(node: &Node, number: ElectorNumber, output: &Outp
     // One that does not answer says nothing of their number.
     let mut others = electors.iter().filter(|elector| elector.seats != 0);
     if let Some(other) = others.find(|elector| elector.seats != number.seats) {
-        let (seat, seats) = (other.seat, other.seats);
+        let seat = other.seat;
+        let seats = other.seats;
         output.warn(format_args!(
             "this node was started as elector {number}, and node {} as {seat}/{seats}: there are as many electors as before until all of them are restarted with the same number",
             other.node

@@ -239,7 +239,8 @@ impl NodeOptions {
         if let Some(warning) = warning {
             output.warn(warning);
         }
-        let (roles, http) = (file.roles.clone(), file.http.clone());
+        let roles = file.roles.clone();
+        let http = file.http.clone();
         let has_socket = file.socket().is_some();
         let mut own = self.own_description(file, part);
         if has_socket && part == Part::Daemon && own.host.is_none() {

@@ -182,7 +182,8 @@ pub(crate) const CREDENTIAL_FILE_VARIABLE: &str = "ROLECAST_CREDENTIAL_FILE";
 
 /// Reads a credential's file.
 pub(crate) fn read_credential(path: &Path) -> Result<Credential, Failure> {
-    let (shown, mut bytes) = (path.display(), Vec::new());
+    let shown = path.display();
+    let mut bytes = Vec::new();
     let read =
         std::fs::File::open(path).and_then(|file| file.take(1 << 20).read_to_end(&mut bytes));
     read.map_err(|error| {

@@ -103,7 +103,8 @@ fn split<'a>(flag: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
             human::text(text)
         )));
     };
-    let (name, value) = (&text[..at], &text[at + 1..]);
+    let name = &text[..at];
+    let value = &text[at + 1..];
     if text[at..].starts_with(':') {
         Ok((name, value.trim_matches([' ', '\t'])))
     } else {

@@ -69,7 +69,8 @@ pub(crate) fn number_of(number: usize, thing: &str) -> String {
 
 /// The time of day in UTC, to the millisecond: `05:12:03.123Z`.
 pub(crate) fn time_of_day(unix_ms: u64) -> String {
-    let (s, ms) = (unix_ms / 1_000, unix_ms % 1_000);
+    let s = unix_ms / 1_000;
+    let ms = unix_ms % 1_000;
     format!(
         "{:02}:{:02}:{:02}.{ms:03}Z",
         s / 3_600 % 24,

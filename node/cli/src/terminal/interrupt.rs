@@ -47,7 +47,8 @@ impl Interrupt {
             _ => None,
         };
         let (ask, asked) = watch::channel(None);
-        let (is_patient, unfinished) = (Arc::default(), watch::Sender::new(()));
+        let is_patient = Arc::default();
+        let unfinished = watch::Sender::new(());
         tokio::spawn(obey(
             interrupt,
             terminate,

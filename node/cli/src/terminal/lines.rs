@@ -183,7 +183,8 @@ mod tests {
         let (send, mut receive) = mpsc::channel(16);
         read_blocks(BufReader::new(text.as_ref()), bytes_max, &send);
         drop(send);
-        let (mut blocks, mut failed) = (Vec::new(), None);
+        let mut blocks = Vec::new();
+        let mut failed = None;
         while let Some((lines, error)) = receive.blocking_recv() {
             let lines = lines
                 .iter()

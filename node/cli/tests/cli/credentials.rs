@@ -91,7 +91,9 @@ fn a_rotation_under_load_restarts_nothing_and_loses_nothing() {
     let mut machine = Machine::new();
     machine.node = machine.node.replace("'local'", "'lan'");
     machine.start("elector = '1/3'\n[program.answer]\ncommand = './one'\nroles = ['answer']");
-    let (pids, place, seed) = (machine.await_ready("answer"), &machine.place, &machine.addr);
+    let pids = machine.await_ready("answer");
+    let place = &machine.place;
+    let seed = &machine.addr;
     let command = |line: &str| {
         place.command(&words(&format!(
             "--json {line} --seed {seed} --listen 127.0.0.1:0"

@@ -105,7 +105,8 @@ fn a_deploy_and_a_revert_lose_no_request() {
     machine.await_ready("answer");
     let is_over = AtomicBool::new(false);
     let ask = async |node: &Node| {
-        let (channel, mut seen) = (node.channel("answer"), Vec::new());
+        let channel = node.channel("answer");
+        let mut seen = Vec::new();
         channel.wait_for_holders(2).await.unwrap();
         let mut is_last = false;
         while !is_last {

@@ -137,7 +137,8 @@ impl Reader {
     /// The next event of this name: its id and its data.
     #[track_caller]
     fn next(&self, name: &str) -> (String, Value) {
-        let (mut id, mut is_named) = (String::new(), false);
+        let mut id = String::new();
+        let mut is_named = false;
         loop {
             let line = self.0.line();
             match line.split_once(": ") {
@@ -159,7 +160,8 @@ fn programs_hold_roles_and_send_to_them() {
     let nobody = served.get("v1/roles/chat/messages", &["-d", "hello"]);
     nobody.is_problem(503, "no-holder", false);
 
-    let (one, other) = (served.read("chat", None), served.read("chat", None));
+    let one = served.read("chat", None);
+    let other = served.read("chat", None);
     served.post("v1/roles/chat/messages", "hello\nall");
     let (_, message) = one.next("message");
     assert_eq!(
@@ -533,7 +535,8 @@ fn waiting_jobs_leave_connections_for_workers() {
             .contains("\"waiting\":96")
     });
     let refused = (0..50).map(|_| {
-        let (mut stream, mut answer) = (submit(), String::new());
+        let mut stream = submit();
+        let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         assert!(answer.contains("urn:rolecast:busy"), "{answer}");
         stream

@@ -23,7 +23,8 @@ fn what_is_sent_is_received_and_acknowledged() {
     let receipt = &sent.objects()[0];
     assert_eq!(receipt["holders"], 2);
     assert_eq!(receipt["acknowledged"], 2);
-    let (first, second) = (one.event("message"), two.event("message"));
+    let first = one.event("message");
+    let second = two.event("message");
     for message in [&first, &second] {
         assert_eq!(message["payload"], "hello");
         assert_eq!(message["kind"], "multicast");
@@ -190,7 +191,8 @@ fn places_patterns_and_services_are_addressed() {
     ];
     thread::scope(|scope| {
         for (args, why) in unmatched {
-            let (place, seed) = (&place, &seed);
+            let place = &place;
+            let seed = &seed;
             let args = [args, &WAIT_IN_VAIN].concat();
             scope.spawn(move || place.visit(seed, &args).assert_error(1, &[why]));
         }
@@ -440,7 +442,8 @@ fn a_role_without_holder_suggests_another() {
     let parts = ["no node holds the role db:mastr", "did you mean db:master?"];
     thread::scope(|scope| {
         for command in ["send", "request"] {
-            let (place, seed) = (&place, &seed);
+            let place = &place;
+            let seed = &seed;
             let args = [&[command, "db:mastr", "hi"][..], &WAIT_IN_VAIN].concat();
             scope.spawn(move || place.visit(seed, &args).assert_error(1, &parts));
         }

@@ -83,7 +83,8 @@ impl Place {
             // A command that fails early reads nothing.
             let _ = stdin.write_all(input.as_bytes());
         });
-        let (stdout, stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
+        let stdout = child.stdout.take().unwrap();
+        let stderr = child.stderr.take().unwrap();
         let read_all = |mut from: Box<dyn std::io::Read + Send>| {
             thread::spawn(move || {
                 let mut text = String::new();
@@ -91,7 +92,8 @@ impl Place {
                 text
             })
         };
-        let (stdout, stderr) = (read_all(Box::new(stdout)), read_all(Box::new(stderr)));
+        let stdout = read_all(Box::new(stdout));
+        let stderr = read_all(Box::new(stderr));
         let status = wait_within(&mut child, PATIENCE);
         writer.join().unwrap();
         Ended {

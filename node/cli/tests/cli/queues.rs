@@ -175,7 +175,8 @@ fn parts_of_a_job_come_together() {
         (submit("apples.csv"), pears.join().unwrap())
     });
     for merged in [pears, apples] {
-        let (code, text) = (merged.code, merged.stdout.as_str());
+        let code = merged.code;
+        let text = merged.stdout.as_str();
         assert_eq!((code, text), (Some(0), "apples 12\npears 3\nmonday\n"));
     }
     assert_eq!(worker.event("job")["key"], "monday");

@@ -49,7 +49,8 @@ fn who_began_last_may_end_first() {
         let holds = |member: &&Value| member["roles"][0] == "long";
         members.iter().filter(holds).count() == 2
     });
-    let (a, b) = ("a".repeat(LONG), "b".repeat(LONG));
+    let a = "a".repeat(LONG);
+    let b = "b".repeat(LONG);
     let first = Feed::start(&place, &seed, "long", a.clone());
     let last = Feed::start(&place, &seed, "long", b.clone());
     for (feed, text) in [(last, b), (first, a)] {

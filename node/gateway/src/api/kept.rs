@@ -62,7 +62,12 @@ impl Api {
     /// Checks that the keepers answer. An error says that nothing was changed, which a change that is given up halfway could not.
     async fn reach_keepers(&self, kept: &Kept, within: Duration) -> Result<(), KeptError> {
         // The option is well-formed at every point.
-        let answered_at = || (self.kept.answered_at.lock()).unwrap_or_else(PoisonError::into_inner);
+        let answered_at = || {
+            self.kept
+                .answered_at
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
         if answered_at().is_none_or(|at| at.elapsed() > ANSWER_VALID_FOR) {
             self.ask_keepers(within.min(PATIENCE), kept.info()).await?;
             *answered_at() = Some(Instant::now());

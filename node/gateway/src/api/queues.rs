@@ -146,7 +146,8 @@ fn job_response(number: u64, job: &Job, wants_bytes: bool) -> Response<Body> {
         });
         if let Some(kept) = job.kept() {
             taken["position"] = kept.position.into();
-            (taken["id"], taken["key"]) = (json!(kept.id), json!(kept.key));
+            taken["id"] = json!(kept.id);
+            taken["key"] = json!(kept.key);
         }
         describe::add_payload(&mut taken, job.payload());
         object(&taken)

@@ -51,12 +51,11 @@ impl Api {
         headers: &Headers,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
-        let (channel, _caller) = (self.node.channel(role.as_str()), self.admit_caller()?);
+        let channel = self.node.channel(role.as_str());
+        let _caller = self.admit_caller()?;
         let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
-        let (to, wants_ack) = (
-            query.text("to").filter(|to| *to != "all"),
-            query.flag("ack")?,
-        );
+        let to = query.text("to").filter(|to| *to != "all");
+        let wants_ack = query.flag("ack")?;
         let refusal = match (query.text("order"), to) {
             (None, None) => {
                 let began = Instant::now();
@@ -119,7 +118,8 @@ impl Api {
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         let query = Query::parse(parts.uri.query(), &["to", "timeout"])?;
-        let (channel, to) = (self.node.channel(role), query.text("to"));
+        let channel = self.node.channel(role);
+        let to = query.text("to");
         let is_to_all = to == Some("all");
         if channel.role().is_none() {
             role_name_or_pattern(role)?;
@@ -138,7 +138,8 @@ impl Api {
             request = request.to(node);
         }
         let reply = request.await?;
-        let (headers, details) = (reply.headers().clone(), json!({}));
+        let headers = reply.headers().clone();
+        let details = json!({});
         Ok(payload_response(
             &parts.headers,
             reply.payload,
@@ -182,7 +183,8 @@ impl Api {
             .headers(headers)
             .timeout(limit)
             .await?;
-        let (mut all, mut held) = (Vec::new(), self.budget.reserve(0)?);
+        let mut all = Vec::new();
+        let mut held = self.budget.reserve(0)?;
         while let Some(answer) = answers.next().await {
             let permit = self.budget.reserve(answer_bytes(&answer));
             held.merge(permit.map_err(|problem| problem.may_have_arrived(true))?);

@@ -102,7 +102,8 @@ impl Api {
                     let _permit = permit;
                     ticket_for_task.result().await
                 };
-                let (outcome, ticket) = (outcome.boxed(), Some(ticket));
+                let outcome = outcome.boxed();
+                let ticket = Some(ticket);
                 (PendingJob { outcome, ticket }, caller)
             }
         };
@@ -247,7 +248,8 @@ fn keyed_job(
     query: &Query,
     options: &JobOptions,
 ) -> Result<Option<KeyedJob>, Problem> {
-    let (parts, part) = (query.number("parts")?, query.text("part"));
+    let parts = query.number("parts")?;
+    let part = query.text("part");
     let refusal = match query.text("key") {
         None if parts.is_none() && part.is_none() => return Ok(None),
         None => "only a keyed job has parts: add key=KEY",

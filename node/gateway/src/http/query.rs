@@ -24,7 +24,8 @@ impl Query {
         let pairs = text.unwrap_or_default().split('&');
         for pair in pairs.filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, "true"));
-            let (name, value) = (decode_form(name)?, decode_form(value)?);
+            let name = decode_form(name)?;
+            let value = decode_form(value)?;
             // The flags of the command have hyphens.
             let name = Some(name.replace('-', "_"))
                 .filter(|name| known.contains(&name.as_str()))

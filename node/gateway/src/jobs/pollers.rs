@@ -34,7 +34,8 @@ impl Rate {
     fn record(&mut self, interval: Option<Duration>) {
         let now = Instant::now();
         if interval >= self.interval || now >= self.until {
-            (self.interval, self.until) = (interval, now + RATE_TTL);
+            self.interval = interval;
+            self.until = now + RATE_TTL;
         }
     }
 }

@@ -98,7 +98,8 @@ impl Tickets {
 
     /// Keeps a job until it has ended, and then its outcome; returns the ticket's number.
     pub(crate) fn insert(self: &Arc<Self>, job: PendingJob) -> u64 {
-        let (number, tickets) = (next_id(), Arc::clone(self));
+        let number = next_id();
+        let tickets = Arc::clone(self);
         // The task waits for this lock, so it finds its entry.
         let mut table = self.table();
         let task = tokio::spawn(async move {
@@ -150,7 +151,8 @@ impl Tickets {
     /// Waits for the jobs while workers are doing them. Cancel safe.
     pub(crate) async fn drain(&self) {
         let began = Instant::now();
-        let (mut left, mut progress_at) = (self.unfinished(), began);
+        let mut left = self.unfinished();
+        let mut progress_at = began;
         while left > 0 && began.elapsed() < DRAIN_TIMEOUT && progress_at.elapsed() < STALL_TIMEOUT {
             sleep(POLL_INTERVAL).await;
             let table = self.table();
@@ -251,7 +253,8 @@ mod tests {
             number
         };
         let is_kept = |number| tickets.table().outcomes.contains_key(&number);
-        let (first, second) = (end(1).await, end(1).await);
+        let first = end(1).await;
+        let second = end(1).await;
         let large = end(RESULT_BYTES_MAX - 1).await;
         assert_eq!([first, second, large].map(is_kept), [false, true, true]);
         tickets.table().trim(Instant::now() + RETENTION);

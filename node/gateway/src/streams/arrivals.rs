@@ -40,7 +40,8 @@ impl Arrivals {
 
     /// Delivers the item that was last taken from this inbox. One that every reader's filter leaves out is dropped, and counts as taken.
     pub(crate) fn deliver(&self, inbox: &Inbox, hub: &Arc<Hub>, item: InboxItem) {
-        let (role, now) = (inbox.item_role(), unix_ms());
+        let role = inbox.item_role();
+        let now = unix_ms();
         let (is_one_way, filtered_by) = match &item {
             InboxItem::Message(message) if message.is_request() => (false, None),
             InboxItem::Message(message) => (true, is_to_all(message).then(|| message.headers())),
@@ -62,7 +63,8 @@ impl Arrivals {
             InboxItem::Lagged(lagged) => ("lagged", describe::lagged(role, lagged, now)),
             InboxItem::Started(started) => ("started", describe::started(role, started, now)),
             InboxItem::Missed(positions) => {
-                let (first, last) = (positions.start, positions.end.saturating_sub(1));
+                let first = positions.start;
+                let last = positions.end.saturating_sub(1);
                 role_event("missed", role, now, json!({ "first": first, "last": last }))
             }
             InboxItem::Closed(reason) => {
@@ -97,7 +99,9 @@ impl Arrivals {
 
     /// Reads a large payload in the background and emits it when it is complete. One that is too long to inline is kept for the readers to fetch.
     fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage, held: &RoleName) {
-        let (origin, bytes, seq) = (large.origin(), large.length(), large.seq());
+        let origin = large.origin();
+        let bytes = large.length();
+        let seq = large.seq();
         let mut data = json!({
             "event": "large", "role": large.role().as_str(), "origin": origin.to_hex(),
             "epoch": large.epoch().0, "seq": seq.map(|seq| seq.0), "bytes": bytes, "unix_ms": unix_ms(),

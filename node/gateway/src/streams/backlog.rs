@@ -171,7 +171,8 @@ impl Backlog {
     /// If no other reader with its filter is connected, the new one takes over the unread events.
     fn add_reader(&mut self, filter: &Filter) -> Cursor {
         self.last_reader += 1;
-        let (reader, connection) = (self.last_reader, 0);
+        let reader = self.last_reader;
+        let connection = 0;
         let log = self.log_of(filter).unwrap_or_else(|| {
             self.logs.insert(reader, self.begin_log(filter));
             reader
@@ -196,7 +197,8 @@ impl Backlog {
 
     /// A log for another filter. If no reader is connected, it takes over their unread events: a program may restart with a changed filter.
     fn begin_log(&self, filter: &Filter) -> EventLog {
-        let (mut unread, mut missed) = (BTreeMap::new(), 0);
+        let mut unread = BTreeMap::new();
+        let mut missed = 0;
         if self.connected_readers() == 0 {
             for (key, log) in &self.logs {
                 let next = self.first_unread(*key);
@@ -472,7 +474,8 @@ mod tests {
 
     /// The numbers of the events that a reader gets, and those that it is told to have missed.
     fn read(backlog: &mut Backlog, cursor: Cursor) -> (Vec<u64>, Vec<String>) {
-        let (mut events, mut skipped) = (Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut skipped = Vec::new();
         while let Ok(Some(chunk)) = backlog.read(cursor) {
             let text = String::from_utf8(chunk.to_vec()).unwrap();
             for event in text.split_terminator("\n\n") {
@@ -679,7 +682,8 @@ mod tests {
 
     #[test]
     fn a_reader_that_restarts_succeeds_the_one_with_its_filter() {
-        let (mut backlog, now) = (Backlog::new(7), Instant::now());
+        let mut backlog = Backlog::new(7);
+        let now = Instant::now();
         let (eu, _) = join_where(&mut backlog, None, &only("eu"));
         let (us, _) = join_where(&mut backlog, None, &only("us"));
         push(&mut backlog, 10..12, Recipient::One(None));
@@ -695,7 +699,8 @@ mod tests {
 
     #[test]
     fn a_changed_filter_gets_its_part_of_what_nobody_has_read() {
-        let (mut backlog, now) = (Backlog::new(7), Instant::now());
+        let mut backlog = Backlog::new(7);
+        let now = Instant::now();
         let (all, _) = join(&mut backlog, None);
         let (west, _) = join_where(&mut backlog, None, &only("eu-west"));
         for (number, region) in (0..).zip(["eu-west", "us", "eu-north", "eu-west"]) {

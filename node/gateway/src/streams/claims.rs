@@ -49,7 +49,8 @@ pub(crate) struct ClaimOptions {
 impl ClaimOptions {
     /// Reads the parameters of a stream; `None` if its role is an ordinary one.
     pub(crate) fn parse(query: &Query) -> Result<Option<Self>, Problem> {
-        let (lease, is_renewed) = (query.duration("lease")?, query.flag("renew")?);
+        let lease = query.duration("lease")?;
+        let is_renewed = query.flag("renew")?;
         if !query.flag("unique")? {
             let detail = "only a unique role has a lease: add unique=true";
             return if lease.is_some() || is_renewed {
@@ -314,7 +315,9 @@ impl Claims {
     /// Delivers the role's messages to the claim's reader, until the node loses the role.
     async fn own(&self, claim: &Claim, owner: Owner) {
         // Dropping the inbox would release the role, so it stays even after its end.
-        let (fence, mut inbox, lost) = (owner.fence(), owner.inbox(), owner.lost());
+        let fence = owner.fence();
+        let mut inbox = owner.inbox();
+        let lost = owner.lost();
         lock(&claim.state).owner = Some(owner);
         claim.announce("owner", json!({ "fence": fence }));
         let by = self.node.id();

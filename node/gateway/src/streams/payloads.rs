@@ -53,7 +53,8 @@ impl Payloads {
         audience: Audience,
         budget: &MemoryBudget,
     ) -> u64 {
-        let (number, spool) = (next_id(), Spool::new(audience.readers));
+        let number = next_id();
+        let spool = Spool::new(audience.readers);
         let announced = Announced {
             spool: spool.clone(),
             length: large.length(),
@@ -65,7 +66,8 @@ impl Payloads {
         } else {
             LATECOMER_WAIT
         };
-        let (payloads, budget) = (Arc::clone(self), budget.for_spools());
+        let payloads = Arc::clone(self);
+        let budget = budget.for_spools();
         tokio::spawn(async move {
             let expiry = async {
                 spool.close_after(FETCH_TIMEOUT).await;

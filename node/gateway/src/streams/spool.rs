@@ -71,7 +71,8 @@ impl Spool {
         budget: &MemoryBudget,
         patience: Duration,
     ) {
-        let (mut source, first_by) = (pin!(source), Instant::now() + patience);
+        let mut source = pin!(source);
+        let first_by = Instant::now() + patience;
         let filling = async {
             while let Some(chunk) = source.next().await.transpose()? {
                 let permit = self.room_for(chunk.len(), budget, first_by).await;

@@ -220,7 +220,8 @@ pub(super) fn run() -> ExitCode {
             std::thread::spawn(move || copied.send(copy_with_tail(output, io::sink())));
             std::thread::spawn(move || {
                 std::thread::sleep(within);
-                let (how, output) = (format!("it took more than {within:?}"), String::new());
+                let how = format!("it took more than {within:?}");
+                let output = String::new();
                 report(&Report::Ended(ExitReport {
                     how,
                     is_success: false,
@@ -307,7 +308,8 @@ fn wait_for(main: Pid) -> ExitReport {
 
 /// Copies a program's output until it ends, and returns the last of it.
 fn copy_with_tail(mut output: PipeReader, mut log: impl io::Write) -> String {
-    let (mut tail, mut piece) = (Vec::new(), [0; 8 << 10]);
+    let mut tail = Vec::new();
+    let mut piece = [0; 8 << 10];
     loop {
         let length = match output.read(&mut piece) {
             Ok(length @ 1..) => length,
@@ -371,10 +373,8 @@ impl Service {
 
     /// Why a file could not be started.
     fn explain(&self, file: &str, error: &io::Error) -> String {
-        let (directory, is_here) = (
-            self.directory.display(),
-            self.directory.join(file).is_file(),
-        );
+        let directory = self.directory.display();
+        let is_here = self.directory.join(file).is_file();
         let path = self
             .env
             .get("PATH")
@@ -422,10 +422,8 @@ fn as_user<T>(user: Option<&User>, spawn: impl FnOnce() -> Result<T, String>) ->
     let Some(user) = user else {
         return spawn();
     };
-    let (root, name) = (
-        geteuid(),
-        std::ffi::CString::new(user.name.clone()).unwrap_or_default(),
-    );
+    let root = geteuid();
+    let name = std::ffi::CString::new(user.name.clone()).unwrap_or_default();
     unistd::initgroups(&name, user.gid)
         .and_then(|()| unistd::setgid(user.gid))
         .and_then(|()| unistd::setresuid(user.uid, user.uid, root))

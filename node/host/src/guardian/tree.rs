@@ -61,10 +61,8 @@ impl Stat {
     fn parse(pid: i32, stat: &str) -> Option<Self> {
         // The name before the fields is in brackets, and may hold any bytes.
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-        let (start_time, ignored) = (
-            fields.get(19)?.parse().ok()?,
-            fields.get(30)?.parse::<u64>().ok()?,
-        );
+        let start_time = fields.get(19)?.parse().ok()?;
+        let ignored = fields.get(30)?.parse::<u64>().ok()?;
         Some(Stat {
             process: Process { pid, start_time },
             has_ended: matches!((*fields.first()?, *fields.get(17)?), ("Z" | "X", "0" | "1")),
@@ -103,7 +101,8 @@ impl ProcessTable {
 
     /// Parents come before their children.
     pub(crate) fn descendants(&self, root: i32) -> Vec<Stat> {
-        let (mut found, mut next) = (self.children(root).to_vec(), 0);
+        let mut found = self.children(root).to_vec();
+        let mut next = 0;
         // A table that was read while ids were reused may have a cycle.
         let processes = self.by_parent.values().map(Vec::len).sum();
         while let Some(stat) = found.get(next).copied().filter(|_| next < processes) {

@@ -117,7 +117,8 @@ fn guard(pipes: Pipes, callers_group: i32, mode: Mode, args: &[OsString]) -> io:
         input,
     } = pipes;
     let mut input = (input >= 0).then(|| inherit(input, true)).transpose()?;
-    let (instructions, mut report) = (inherit(instructions, false)?, inherit(report, true)?);
+    let instructions = inherit(instructions, false)?;
+    let mut report = inherit(report, true)?;
     // `pkill rolecast` and `killall rolecast` spare a process of another name.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_name(c"guardian");

@@ -219,7 +219,8 @@ impl Supervised {
 
     /// Applies a program's settings. Deployed versions are dropped if the configured file is a different one.
     pub(super) fn configure(&mut self, program: Program) {
-        let (release, home) = (&mut self.desired.release, &program.resolved.home);
+        let release = &mut self.desired.release;
+        let home = &program.resolved.home;
         let has_moved = release.home.is_some() && home.is_some() && release.home != *home;
         if release.configured != program.command[0] || has_moved {
             self.last_version += 1;
@@ -281,7 +282,8 @@ impl Supervised {
             return change.finish(cx, Err(save_error));
         }
         self.prune_versions();
-        let (name, version) = (&self.name, self.desired.release.current().number);
+        let name = &self.name;
+        let version = self.desired.release.current().number;
         let response = match change.failure.take() {
             None => Ok(vec![self.status()]),
             Some(why) => Err(format!(

@@ -78,8 +78,10 @@ impl Supervised {
             rejected,
             ..
         } = saved;
-        (this.stopped, this.last_version) = (saved.stopped, saved.last_version);
-        (this.is_meshed, this.originals) = (saved.is_meshed, saved.originals);
+        this.stopped = saved.stopped;
+        this.last_version = saved.last_version;
+        this.is_meshed = saved.is_meshed;
+        this.originals = saved.originals;
         this.desired.release = release;
         this.configure(good.clone().unwrap_or_else(|| program.clone()));
         this.adopt(
@@ -126,7 +128,8 @@ impl Supervised {
 
     /// Adopts the stored runs, and those with a running guardian that a full disk or a crash kept from being stored.
     fn adopt(&mut self, mut runs: Vec<Run>, table: &ProcessTable) {
-        let (launch, own) = (self.launch(), self.store.0.to_string_lossy());
+        let launch = self.launch();
+        let own = self.store.0.to_string_lossy();
         for (guardian, label) in find_all(table) {
             let [directory, instance, mark, fingerprint] = &label[..] else {
                 continue;

@@ -350,7 +350,8 @@ mod tests {
             archive: None,
         };
         let order = serde_json::to_string(&order).unwrap();
-        let (operator, signature) = (key.operator().to_string(), key.sign(&order));
+        let operator = key.operator().to_string();
+        let signature = key.sign(&order);
         line(
             &RemoteRequest::Order {
                 order,
@@ -367,7 +368,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_order_counts_once_and_only_as_it_was_signed() {
-        let (key, directory) = (OperatorKey::generate(), tempfile::tempdir().unwrap());
+        let key = OperatorKey::generate();
+        let directory = tempfile::tempdir().unwrap();
         let mut server = server(&key, directory.path()).await;
         let from = server.node.id();
         let order = signed(&mut server, &key, None);
@@ -388,7 +390,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_file_counts_only_with_the_digest_that_was_signed() {
-        let (key, directory) = (OperatorKey::generate(), tempfile::tempdir().unwrap());
+        let key = OperatorKey::generate();
+        let directory = tempfile::tempdir().unwrap();
         let mut server = server(&key, directory.path()).await;
         let from = server.node.id();
         for (sent, is_taken) in [(b"evil", false), (b"good", true)] {

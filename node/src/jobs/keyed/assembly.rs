@@ -300,8 +300,8 @@ impl Assembly {
         let cancelled = responder.on_cancel();
         participant.joins += 1;
         participant.responder = Some(responder);
-        (participant.presence, participant.is_conditional) =
-            (Presence::Connected, header.is_conditional);
+        participant.presence = Presence::Connected;
+        participant.is_conditional = header.is_conditional;
         let number = participant.joins;
         if state.absent.remove(&submission) {
             self.all_present.send_replace(state.absent.is_empty());
@@ -435,7 +435,8 @@ impl Assembly {
         first: Chunk,
     ) {
         let is_duplicate = name.clone().is_some_and(|name| !state.names.insert(name));
-        let (ends, (part, chunks)) = (first.ends, mpsc::channel(1));
+        let ends = first.ends;
+        let (part, chunks) = mpsc::channel(1);
         let chunks = Some(chunks).filter(|_| !is_duplicate);
         forward(&part, first, &self.sizer);
         let participant = state.participants.entry(submission).or_default();

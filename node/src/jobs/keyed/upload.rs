@@ -236,7 +236,8 @@ impl Drop for Upload {
         if !self.withdraws || !self.has_begun() || self.ended().is_some() {
             return;
         }
-        let (workers, worker) = (self.workers.clone(), self.worker);
+        let workers = self.workers.clone();
+        let worker = self.worker;
         let notice = pack(
             &WorkerRequest::Withdraw {
                 submission: self.submission,

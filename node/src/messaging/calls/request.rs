@@ -383,7 +383,8 @@ fn await_holder<'a>(
         if node.is_none() && shared.startable.has(&role.name) {
             return await_start(shared, role, deadline).await;
         }
-        let (core, consensus) = (Core::new(shared), &shared.layers.consensus);
+        let core = Core::new(shared);
+        let consensus = &shared.layers.consensus;
         consensus.await_owner(&core, &role.name, deadline).await
     })
 }

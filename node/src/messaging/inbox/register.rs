@@ -115,7 +115,8 @@ impl<'a> Register<'a> {
     }
 
     async fn run(self) -> Result<Inbox, RegisterError> {
-        let (core, consensus) = (self.node.core(), &self.node.shared().layers.consensus);
+        let core = self.node.core();
+        let consensus = &self.node.shared().layers.consensus;
         let role = self.role?;
         if role.is_pattern() && role.as_str().starts_with(INTERNAL_PREFIX) {
             return Err(RegisterError::InternalPattern);

@@ -29,7 +29,8 @@ pub(crate) async fn multicast(
 ) -> Result<Receipt, SendError> {
     let shared = &channel.shared;
     check_key(&key)?;
-    let (bytes, max) = (payload.bytes.len(), shared.whole_bytes_max());
+    let bytes = payload.bytes.len();
+    let max = shared.whole_bytes_max();
     if bytes > max {
         return Err(NotSent::TooLarge { bytes, max }.into());
     }
@@ -75,7 +76,8 @@ pub(crate) async fn request_all(
             Err(_) => return Err(Unknown::Closed(shared.closed_reason()).into()),
         }
     }
-    let (mut all, mut failure) = (Vec::new(), None::<SendError>);
+    let mut all = Vec::new();
+    let mut failure = None::<SendError>;
     for pending in pending {
         match pending.sent(shared, deadline).await {
             Ok(answers) => all.push(answers),

@@ -68,7 +68,9 @@ impl Permit<'_> {
         payload: impl Into<Bytes>,
         key: impl Into<Bytes>,
     ) -> Result<Receipt, SendError> {
-        let (payload, key, max) = (payload.into(), key.into(), self.payload_bytes);
+        let payload = payload.into();
+        let key = key.into();
+        let max = self.payload_bytes;
         check_key(&key)?;
         let bytes = payload.len() + key.len();
         if bytes > max {
@@ -161,7 +163,8 @@ impl Channel {
         payload: impl Into<Bytes>,
         key: impl Into<Bytes>,
     ) -> Result<Receipt, TrySendError> {
-        let (payload, key) = (payload.into(), key.into());
+        let payload = payload.into();
+        let key = key.into();
         let not_sent = |why: NotSent| TrySendError::NotSent {
             why,
             payload: payload.clone(),

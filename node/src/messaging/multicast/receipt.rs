@@ -129,7 +129,8 @@ impl Receipt {
         if let Some(upload) = &self.upload {
             return self.acked_large(upload).await;
         }
-        let (settlement, k_safe) = (&self.outbox.settlement, self.outbox.mode.k_safe);
+        let settlement = &self.outbox.settlement;
+        let k_safe = self.outbox.mode.k_safe;
         let settled = match settlement.wait(self.seq).await {
             // A message that was given up is settled too, so its stability has to be checked.
             WaitOutcome::Done if k_safe > 1 => settlement.wait_stable(self.seq, k_safe).await,

@@ -355,7 +355,8 @@ mod tests {
         let members = |all| MemberCount { all, others: all };
         let nodes = |count: u8| (0..count).map(|number| node(7 - number)).collect();
         let sent = |first, version, count: u8| {
-            let (first, last) = (Seq(first), Seq(first + 3));
+            let last = Seq(first + 3);
+            let first = Seq(first);
             settlement.sent(first, last, version, members(count.into()), || nodes(count));
         };
         sent(1, 1, 3);

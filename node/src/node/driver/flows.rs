@@ -60,10 +60,8 @@ impl Flows {
 
     pub(super) fn lost(&self, id: FlowId, node: NodeId, why: HolderOutcome, after: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&id) {
-            let (after, upto) = (
-                flow.skipped.to_outbox_seq(after),
-                flow.skipped.to_outbox_seq(upto),
-            );
+            let after = flow.skipped.to_outbox_seq(after);
+            let upto = flow.skipped.to_outbox_seq(upto);
             tracing::debug!(role = %flow.outbox.role.name, %node, ?why, ?after, ?upto, "a holder is lost");
             flow.outbox.settlement.lost(node, why, after, upto);
         }
@@ -71,10 +69,8 @@ impl Flows {
 
     pub(super) fn evicted(&self, id: FlowId, node: NodeId, after: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&id) {
-            let (after, upto) = (
-                flow.skipped.to_outbox_seq(after),
-                flow.skipped.to_outbox_seq(upto),
-            );
+            let after = flow.skipped.to_outbox_seq(after);
+            let upto = flow.skipped.to_outbox_seq(upto);
             tracing::warn!(role = %flow.outbox.role.name, %node, ?after, ?upto, "a holder is too slow and left out");
             flow.outbox.settlement.evicted(node, after, upto);
         }
@@ -82,20 +78,16 @@ impl Flows {
 
     pub(super) fn lags(&self, id: FlowId, node: NodeId, after: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&id) {
-            let (after, upto) = (
-                flow.skipped.to_outbox_seq(after),
-                flow.skipped.to_outbox_seq(upto),
-            );
+            let after = flow.skipped.to_outbox_seq(after);
+            let upto = flow.skipped.to_outbox_seq(upto);
             tracing::debug!(role = %flow.outbox.role.name, %node, ?after, ?upto, "a holder lags behind");
         }
     }
 
     pub(super) fn superseded(&self, id: FlowId, node: NodeId, first: Seq, last: Seq) {
         if let Some(flow) = self.flows.get(&id) {
-            let (first, last) = (
-                flow.skipped.to_outbox_seq(first),
-                flow.skipped.to_outbox_seq(last),
-            );
+            let first = flow.skipped.to_outbox_seq(first);
+            let last = flow.skipped.to_outbox_seq(last);
             tracing::debug!(role = %flow.outbox.role.name, %node, ?first, ?last, "a holder gets later messages instead");
             flow.outbox.settlement.superseded(node, first, last);
         }
@@ -118,10 +110,8 @@ impl Flows {
 
     pub(super) fn unstable(&self, flow: FlowId, first: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&flow) {
-            let (first, upto) = (
-                flow.skipped.to_outbox_seq(first),
-                flow.skipped.to_outbox_seq(upto),
-            );
+            let first = flow.skipped.to_outbox_seq(first);
+            let upto = flow.skipped.to_outbox_seq(upto);
             flow.outbox.settlement.unstable(first, upto);
         }
     }

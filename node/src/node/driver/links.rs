@@ -313,7 +313,8 @@ mod tests {
     #[test]
     fn joining_fails_when_all_seeds_refuse_for_long() {
         let [one, other] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let (refuses, silent) = (DialError::AnotherMesh, DialError::TimedOut);
+        let refuses = DialError::AnotherMesh;
+        let silent = DialError::TimedOut;
         let mut dials = Dials::default();
         for (at_s, addr, why, reported, has_failed) in [
             (0, one, &silent, (one, &silent), false),
@@ -328,7 +329,8 @@ mod tests {
         ] {
             let now = Time::from_millis(at_s * 1_000);
             let known = dials.note(now, addr, why.clone());
-            let (addr, why) = (reported.0, reported.1.clone());
+            let addr = reported.0;
+            let why = reported.1.clone();
             let why = Some(JoinError::Seed { addr, why });
             assert_eq!(known, Some(DialStatus { why, has_failed }), "at {at_s} s");
         }

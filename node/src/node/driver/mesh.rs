@@ -344,7 +344,8 @@ impl Driver {
 
     /// Notifies the waiters of every incarnation that has ended.
     pub(super) fn notify_ended_incarnations(&mut self) {
-        let (engine, now) = (&self.engine, self.now);
+        let engine = &self.engine;
+        let now = self.now;
         let incarnations = &mut self.incarnations;
         let is_due = incarnations.due.is_some_and(|due| due <= now);
         if !std::mem::take(&mut incarnations.changed) && !is_due {

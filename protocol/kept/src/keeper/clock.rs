@@ -66,7 +66,10 @@ impl Lead<'_> {
 
     /// The stamp for the next entry.
     pub(super) fn stamp(&self) -> Stamp {
-        let believed_ms = (self.leading.clock).map_or(0, |clock| clock.last.believed_wall_ms());
+        let believed_ms = self
+            .leading
+            .clock
+            .map_or(0, |clock| clock.last.believed_wall_ms());
         let wall = self.wall_ms();
         let is_doubtful = wall.start.saturating_add(TOLERANCE_MS) < wall.end.max(believed_ms);
         Stamp {
@@ -111,7 +114,8 @@ impl Lead<'_> {
         let own = self.now.wall_ms;
         let mut all: Vec<u64> = self.peers.wall_clocks(self.now.time).chain([own]).collect();
         all.sort_unstable();
-        let (lower, upper) = (all[(all.len() - 1) / 2], all[all.len() / 2]);
+        let lower = all[(all.len() - 1) / 2];
+        let upper = all[all.len() / 2];
         match own.checked_sub(upper) {
             Some(..REPORT_AGE_MS_MAX) => lower..own,
             _ => lower..upper,

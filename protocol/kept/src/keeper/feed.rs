@@ -170,7 +170,8 @@ impl Lead<'_> {
     }
 
     pub(super) fn on_begun(&mut self, id: ConsumerId, fetched: Vec<Fetched>) {
-        let (now_ms, mut deliveries) = (self.now_ms(), Vec::new());
+        let now_ms = self.now_ms();
+        let mut deliveries = Vec::new();
         let term = self.leading.term;
         let leadership = term
             .number
@@ -211,7 +212,8 @@ impl Lead<'_> {
     }
 
     pub(super) fn settle(&mut self, id: &ConsumerId, attempted: Attempted) {
-        let (position, attempts) = (attempted.position, attempted.attempt);
+        let position = attempted.position;
+        let attempts = attempted.attempt;
         let feed = self.leading.feeds.get_mut(id);
         let (Some(feed), Some((_, consumer))) = (feed, self.store.state.consumer(id)) else {
             return;
@@ -221,7 +223,8 @@ impl Lead<'_> {
             return;
         };
         taken.attempt = None;
-        let (job, settings) = (taken.job.unwrap_or_default(), &consumer.settings);
+        let job = taken.job.unwrap_or_default();
+        let settings = &consumer.settings;
         let failures = consumer
             .progress
             .get(&position)
@@ -272,7 +275,8 @@ impl Lead<'_> {
 
     fn propose_ends(&mut self, id: &ConsumerId, feed: &mut Feed) -> io::Result<()> {
         while !feed.settled.is_empty() {
-            let (mut ends, mut results) = (Vec::new(), Vec::new());
+            let mut ends = Vec::new();
+            let mut results = Vec::new();
             for (end, result) in feed.settled.iter().take(TURN_MESSAGES / 4) {
                 ends.push(end.clone());
                 results.extend_from_slice(result.as_ref().map_or(&[], Message::as_bytes));
@@ -281,7 +285,8 @@ impl Lead<'_> {
                 }
             }
             let positions: Vec<u64> = ends.iter().map(|end| end.position).collect();
-            let (count, proposal) = (ends.len(), Proposal::Settle(id.clone(), positions));
+            let count = ends.len();
+            let proposal = Proposal::Settle(id.clone(), positions);
             if !self.propose(&Command::Settle(id.clone(), ends), &results, proposal)? {
                 break;
             }
@@ -468,7 +473,8 @@ impl Feed {
         fetched: Fetched,
         selection: &mut Selection,
     ) {
-        let (position, message) = (fetched.0, &fetched.1);
+        let position = fetched.0;
+        let message = &fetched.1;
         let Some((_, consumer)) = store.state.consumer(id) else {
             return;
         };

@@ -50,7 +50,8 @@ impl Keeper {
     }
 
     pub(super) fn report(&self) -> Report {
-        let (membership, seats) = (self.store.membership(), self.config.seats);
+        let membership = self.store.membership();
+        let seats = self.config.seats;
         let standing = match (self.store.damage(), membership) {
             (Some(damage), _) => Standing::Damaged {
                 lost_entries: damage.lost_entries,
@@ -84,7 +85,8 @@ impl Keeper {
         if !matches!(self.phase, Phase::Comparing(_)) || self.transfers.is_fetching() {
             return Ok(());
         }
-        let (own, answers) = (self.report(), self.answers());
+        let own = self.report();
+        let answers = self.answers();
         self.adopt_promises(&own, &answers);
         let step = match self.choose_group(&own, &answers) {
             Ok(Some(group)) => self.join(group, &answers)?,
@@ -207,7 +209,8 @@ impl Keeper {
 
     /// Founds the next era from this keeper's store, if that is the best one of a group that has stopped.
     pub(super) fn recover(&mut self, is_dry_run: bool) -> io::Result<Reply> {
-        let (own, answers) = (self.report(), self.answers());
+        let own = self.report();
+        let answers = self.answers();
         if !answers.absent.is_empty() {
             return Ok(Reply::Unavailable(Trouble::Absent(answers.absent)));
         }
@@ -234,7 +237,8 @@ impl Keeper {
         for entry in self.store.tail() {
             state.apply(entry, 0);
         }
-        let (size, stamp) = (state.size(), state.head.stamp);
+        let size = state.size();
+        let stamp = state.head.stamp;
         let is_backup = self
             .store
             .membership()

@@ -349,10 +349,8 @@ impl Lead<'_> {
         let Some(role) = self.store.state.roles.get(&name) else {
             return Ok(Some(Reply::Purged(0, 0..0)));
         };
-        let (filter, stored_by) = (
-            filter_of(conditions).unwrap_or_default(),
-            self.now_ms().checked_sub(older_ms),
-        );
+        let filter = filter_of(conditions).unwrap_or_default();
+        let stored_by = self.now_ms().checked_sub(older_ms);
         left.end = left.end.min(role.next_position);
         let tables = [Table::Messages, Table::Results].into_iter();
         let mut candidates = BTreeSet::new();
@@ -362,7 +360,8 @@ impl Lead<'_> {
                 slots.take_while(|(at, slot)| *at < left.end && Some(slot.stored_ms) <= stored_by);
             candidates.extend(slots.map(|(at, _)| at).take(REMOVED_MAX));
         }
-        let (mut ranges, mut read_bytes): (Vec<Range<u64>>, _) = (Vec::new(), 0);
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        let mut read_bytes = 0;
         if candidates.is_empty() {
             return Ok(Some(Reply::Purged(0, 0..0)));
         }
@@ -495,7 +494,7 @@ impl Lead<'_> {
         };
         let command = if is_hold_over {
             Command::EndHold
-        } else if self.store.state.has_expired(now_ms)
+        } else if self.store.state.look_for_expired(now_ms)
             || self.store.state.era.hold == Hold::Beginning
             || self.needs_stamp()
         {

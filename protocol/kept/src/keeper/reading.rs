@@ -151,7 +151,10 @@ impl Lead<'_> {
         wanted: Vec<(u64, X)>,
         item: impl Fn(Found, X) -> T,
     ) -> Result<Page<T>, Trouble> {
-        let (now_ms, mut items, mut bytes, mut last) = (self.now_ms(), Vec::new(), 0, None);
+        let now_ms = self.now_ms();
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
         for (index, (position, extra)) in wanted.into_iter().enumerate() {
             let next = Some(position);
             if (index >= PAGE_ITEMS || bytes >= PAGE_BYTES) && last != next {
@@ -171,7 +174,8 @@ impl Lead<'_> {
                 Err(trouble) if items.is_empty() => return Err(trouble),
                 Err(_) => return Ok(Page { items, next }),
             };
-            (bytes, last) = (bytes + message.as_bytes().len(), next);
+            bytes += message.as_bytes().len();
+            last = next;
             // Up to 64 consumers may have given one message up, and a reply has to fit into a request's.
             if bytes <= 8 * PAGE_BYTES {
                 let found = Found {

@@ -29,7 +29,10 @@ impl Keeper {
         if !matches!(self.phase, Phase::Voting(_)) {
             return NOT_VOTING;
         }
-        let bytes = (self.store.log_bytes()).saturating_add(self.store.room_bytes());
+        let bytes = self
+            .store
+            .log_bytes()
+            .saturating_add(self.store.room_bytes());
         if self.store.is_bound_by_disk() {
             bytes | BOUND_BY_DISK
         } else {
@@ -43,7 +46,10 @@ impl Keeper {
         if !self.store.is_bound_by_disk() || own >= LEADER_ROOM_BYTES {
             return false;
         }
-        let needed = (self.store.log_bytes()).saturating_add(2 * own + self.store.segment_bytes());
+        let needed = self
+            .store
+            .log_bytes()
+            .saturating_add(2 * own + self.store.segment_bytes());
         let better = rooms(&self.peers, &self.store).filter(|room| room.log_bytes_max >= needed);
         better.count() > usize::from(self.config.seats) / 2
     }

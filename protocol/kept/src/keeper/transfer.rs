@@ -308,7 +308,8 @@ impl Keeper {
 impl Keeper {
     /// Asks for the next missing messages, unless a request is in flight.
     pub(super) fn repair(&mut self) {
-        let (missing, repair) = (self.store.size().missing, &mut self.transfers.repair);
+        let missing = self.store.size().missing;
+        let repair = &mut self.transfers.repair;
         if missing > std::mem::replace(&mut repair.missing, missing) || missing == 0 {
             repair.tried.clear();
         }
@@ -347,7 +348,8 @@ impl Keeper {
         for (id, message) in &copies {
             if !self.store.repair(id, message)? {
                 let repair = &mut self.transfers.repair;
-                (repair.pass, repair.pause_ticks) = (None, REPEAT_TICKS);
+                repair.pass = None;
+                repair.pause_ticks = REPEAT_TICKS;
                 self.transfers.full_ticks = FULL_TICKS;
                 return Ok(());
             }
@@ -371,7 +373,10 @@ impl Keeper {
 /// Serving.
 impl Keeper {
     pub(super) fn serve_fetch(&mut self, seat: u8, nonce: u64, want: Want) -> Part {
-        let is_own = (self.store.membership()).is_some_and(|own| own.group.nonce == nonce);
+        let is_own = self
+            .store
+            .membership()
+            .is_some_and(|own| own.group.nonce == nonce);
         if !is_own || self.store.damage().is_some() {
             return Part::Nothing;
         }
@@ -489,7 +494,8 @@ impl Request {
 
 /// The next missing messages, as many as one reply holds.
 pub(crate) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId> {
-    let (mut ids, mut bytes) = (Vec::new(), 0);
+    let mut ids = Vec::new();
+    let mut bytes = 0;
     for (role, table, slots) in state.tables().filter(|(_, _, slots)| slots.missing() > 0) {
         let first = match after {
             Some(after) if (role, table) < (&after.role, after.table) => continue,

@@ -91,7 +91,8 @@ impl Consumer {
     }
 
     pub(super) fn unreserve(&mut self, conditions: &[(String, String)]) {
-        (self.reserved).retain(|reserved| !is_same_filter(&reserved.conditions, conditions));
+        self.reserved
+            .retain(|reserved| !is_same_filter(&reserved.conditions, conditions));
     }
 
     /// The reason as it is stored.

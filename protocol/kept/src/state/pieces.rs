@@ -104,7 +104,8 @@ impl State {
             Part::Batches(all) => all.into_iter().for_each(|one| self.repeats.add_batch(one)),
             Part::Role(name, next_position, ends) => {
                 let role = self.roles.entry(name).or_default();
-                (role.next_position, role.ends) = (next_position, ends);
+                role.next_position = next_position;
+                role.ends = ends;
             }
             Part::Slots(name, table, deltas) => {
                 let role = self.roles.entry(name).or_default();
@@ -224,7 +225,8 @@ fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Itera
     let keys = keys.chain(earlier.map(|(name, list)| Part::EarlierKeys(name, list)));
     let consumers = role.consumers.into_iter();
     let consumers = consumers.flat_map(move |(own, consumer)| {
-        let (role, name) = (name.clone(), own);
+        let role = name.clone();
+        let name = own;
         parts_of_consumer(ConsumerId { role, name }, consumer)
     });
     let head = [head].into_iter().chain(details);

@@ -57,7 +57,8 @@ impl Ranges {
         {
             self.ends.remove(&other_start);
             self.count -= other_end - other_start;
-            (start, end) = (start.min(other_start), end.max(other_end));
+            start = start.min(other_start);
+            end = end.max(other_end);
         }
         self.ends.insert(start, end);
         self.count += end - start;
@@ -101,7 +102,8 @@ mod tests {
     #[test]
     fn it_agrees_with_a_plain_set() {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
-        let (mut ranges, mut plain) = (Ranges::default(), BTreeSet::new());
+        let mut ranges = Ranges::default();
+        let mut plain = BTreeSet::new();
         for _ in 0..5_000 {
             let at = rng.random_range(0..60);
             match rng.random_range(0..8) {

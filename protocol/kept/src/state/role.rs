@@ -68,8 +68,11 @@ pub(super) struct Ends {
 
 impl Role {
     pub(super) fn starting_at(position: u64) -> Self {
-        let mut role = Role::default();
-        (role.next_position, role.ends.known_from) = (position, position);
+        let mut role = Role {
+            next_position: position,
+            ..Role::default()
+        };
+        role.ends.known_from = position;
         role
     }
 
@@ -284,7 +287,8 @@ impl Role {
             Next::Done { result_bytes } => {
                 consumer.pending.remove(position);
                 if let Some(job) = self.messages.get(position).filter(|_| result_bytes > 0) {
-                    let (address, bytes) = (result, result_bytes);
+                    let address = result;
+                    let bytes = result_bytes;
                     let slot = Slot {
                         address,
                         bytes,
@@ -338,7 +342,10 @@ impl Role {
             || self.is_holding
             || self.consumers.values().any(holds)
             || self.keys.is_newest(position)
-            || (self.messages.get(position)).is_none_or(|slot| slot.is_history);
+            || self
+                .messages
+                .get(position)
+                .is_none_or(|slot| slot.is_history);
         if !is_held {
             self.messages.remove(position);
             self.keys.remove(position);
@@ -419,7 +426,8 @@ impl Role {
         let mut is_waiting = consumers.peek().is_none();
         for consumer in consumers {
             if let Some(Dead { attempts, reason }) = consumer.dead.get(&position) {
-                let (attempts, reason) = (*attempts, reason.to_string());
+                let attempts = *attempts;
+                let reason = reason.to_string();
                 return Outcome::Dead { attempts, reason };
             }
             is_waiting |= consumer.pending.contains(position);

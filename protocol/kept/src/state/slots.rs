@@ -132,14 +132,16 @@ impl Slots {
             && let Ok(index) = chunk.find(position)
         {
             let packed = &mut Arc::make_mut(chunk).slots[index];
-            let (bytes, before) = (packed.bytes, packed.address);
+            let bytes = packed.bytes;
+            let before = packed.address;
             packed.address = address;
             self.note_address(bytes, before, address);
         }
     }
 
     pub(crate) fn relocate_all(&mut self, address_of: impl Fn(u64, Slot) -> u64) {
-        (self.missing, self.missing_bytes) = (0, 0);
+        self.missing = 0;
+        self.missing_bytes = 0;
         for (&number, chunk) in &mut self.chunks {
             for packed in &mut Arc::make_mut(chunk).slots {
                 packed.address = address_of(packed.position(number), packed.unpack());
@@ -153,7 +155,8 @@ impl Slots {
 
     /// Keeps count of what is missing when a slot's address changes.
     fn note_address(&mut self, bytes: u32, before: u64, after: u64) {
-        let (was, is) = (u64::from(before == MISSING), u64::from(after == MISSING));
+        let was = u64::from(before == MISSING);
+        let is = u64::from(after == MISSING);
         self.missing = self.missing + is - was;
         self.missing_bytes = self.missing_bytes + is * u64::from(bytes) - was * u64::from(bytes);
     }

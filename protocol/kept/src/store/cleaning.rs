@@ -121,7 +121,11 @@ impl Store {
     /// How many bytes can be written within the limit, the reserve included.
     fn available_bytes(&self) -> u64 {
         let length = self.anchor.segment_bytes;
-        let spare = (self.journal.segments.end()).saturating_sub(self.journal.position());
+        let spare = self
+            .journal
+            .segments
+            .end()
+            .saturating_sub(self.journal.position());
         let below_limit = self.bytes_max.saturating_sub(self.file_bytes());
         let above_limit = self.file_bytes().saturating_sub(self.bytes_max);
         let growth = below_limit.min(self.cleaner.free_bytes / FREE_SPACE_SHARE);
@@ -164,9 +168,12 @@ impl Store {
         optional_until: LogIndex,
     ) -> io::Result<bool> {
         let committed = self.commit_index.saturating_sub(prev_index) as usize;
-        let mut own = (self.tail()).skip(prev_index.saturating_sub(self.commit_index) as usize);
+        let mut own = self
+            .tail()
+            .skip(prev_index.saturating_sub(self.commit_index) as usize);
         let entries = (1..).zip(entries).skip(committed);
-        let (mut bytes, mut may_wait) = (0, false);
+        let mut bytes = 0;
+        let mut may_wait = false;
         for (offset, entry) in entries.skip_while(|(_, entry)| own.next() == Some(entry)) {
             bytes += entry.len() as u64 + RECORD_BYTES;
             if prev_index.saturating_add(offset) <= optional_until
@@ -194,8 +201,10 @@ impl Store {
 
     /// Allocates space for the checkpoint of another keeper's state, unless no room would be left for the next one.
     pub(crate) fn make_room_for_state(&mut self, state: &State) -> io::Result<bool> {
-        let (bytes, length) = (state.size().checkpoint_bytes, self.anchor.segment_bytes);
-        let (live, numbers) = (self.costs(state), &self.journal.segments.numbers);
+        let bytes = state.size().checkpoint_bytes;
+        let length = self.anchor.segment_bytes;
+        let live = self.costs(state);
+        let numbers = &self.journal.segments.numbers;
         let old = numbers.range(..self.journal.end / length);
         let gain = old.filter(|segment| !live.contains_key(segment)).count() as u64 * length;
         self.allocate(bytes + bytes.saturating_sub(gain))
@@ -203,7 +212,8 @@ impl Store {
 
     /// Allocates space within the limit. A store whose limit was lowered is beyond it, and still has to drain.
     fn allocate(&mut self, bytes: u64) -> io::Result<bool> {
-        let (bytes, length) = (bytes + MARGIN_BYTES, self.anchor.segment_bytes);
+        let bytes = bytes + MARGIN_BYTES;
+        let length = self.anchor.segment_bytes;
         let growth = self.journal.shortfall(bytes).next_multiple_of(length);
         let below_limit = self.bytes_max.checked_sub(self.file_bytes());
         Ok(below_limit.is_none_or(|below| growth <= below) && self.journal.reserve(bytes)?)
@@ -252,13 +262,18 @@ impl Store {
             Cycle::Idle if self.renew_tail()? => {}
             Cycle::Idle => self.cleaner.cycle = self.plan(),
             Cycle::Copying(ids) if ids.is_empty() => {
-                let (state, marks) = (self.state.clone(), self.marks());
+                let state = self.state.clone();
+                let marks = self.marks();
                 self.begin_checkpoint(state, marks, self.membership)?;
             }
             Cycle::Written(anchor, live) => self.finish_checkpoint(anchor, &live)?,
             unfinished => self.cleaner.cycle = unfinished,
         }
-        let spare = (self.journal.segments.end()).saturating_sub(self.journal.position());
+        let spare = self
+            .journal
+            .segments
+            .end()
+            .saturating_sub(self.journal.position());
         let wanted = self.reserve_bytes().min(self.available_bytes());
         if wanted > spare + self.anchor.segment_bytes {
             self.journal.reserve(spare)?;
@@ -283,7 +298,8 @@ impl Store {
 
     /// Starts a cycle if it is worthwhile.
     fn plan(&mut self) -> Cycle {
-        let (size, length) = (self.cleaner.size, self.anchor.segment_bytes);
+        let size = self.cleaner.size;
+        let length = self.anchor.segment_bytes;
         let is_short = self.room_bytes() < size.bytes / 2 + RESERVE_SEGMENTS * length;
         let gain_min = if !is_short {
             (2 * size.checkpoint_bytes + 4 * length).max(size.bytes / 4)
@@ -298,9 +314,9 @@ impl Store {
         if is_needed && self.available_bytes() >= 2 * size.checkpoint_bytes + MARGIN_BYTES {
             return Cycle::Copying(VecDeque::new());
         }
-        let spare = (self.journal.segments.end()).saturating_sub(self.journal.end);
+        let spare = self.journal.segments.end().saturating_sub(self.journal.end);
         let live = size.bytes - size.missing_bytes;
-        let garbage = (self.journal.segments.bytes()).saturating_sub(spare + live);
+        let garbage = self.journal.segments.bytes().saturating_sub(spare + live);
         let (end, bytes) = self.cleaner.planned_at;
         let changed = self.journal.end.saturating_sub(end) + bytes.saturating_sub(size.bytes);
         // Planning looks at every message, which must not happen for each few that come or go.
@@ -311,7 +327,8 @@ impl Store {
             return Cycle::Idle;
         }
         self.cleaner.planned_at = (self.journal.end, size.bytes);
-        (self.cleaner.planned_index, self.cleaner.plan_ticks) = (self.commit_index, PLAN_TICKS);
+        self.cleaner.planned_index = self.commit_index;
+        self.cleaner.plan_ticks = PLAN_TICKS;
         let (sparse, gain) = self.choose_segments(is_short);
         if gain >= gain_min {
             Cycle::Copying(self.messages_in(&sparse))
@@ -335,12 +352,14 @@ impl Store {
         old.sort_unstable();
         let needed = self.cleaner.size.checkpoint_bytes + 2 * length;
         let mut budget = (self.available_bytes().saturating_sub(needed)).min(COPIED_BYTES_MAX);
-        let (mut sparse, mut gain) = (BTreeSet::new(), 0);
+        let mut sparse = BTreeSet::new();
+        let mut gain = 0;
         for (cost, number) in old {
             let Some(left) = budget.checked_sub(cost) else {
                 break;
             };
-            (budget, gain) = (left, gain + length - cost);
+            budget = left;
+            gain = gain + length - cost;
             if cost > 0 {
                 sparse.insert(number);
             }
@@ -352,14 +371,16 @@ impl Store {
     fn costs(&self, state: &State) -> BTreeMap<u64, u64> {
         let mut costs = BTreeMap::new();
         // Neighbours mostly share a segment.
-        let (mut current, mut sum) = (0, 0);
+        let mut current = 0;
+        let mut sum = 0;
         let slots = state.tables().flat_map(|(_, _, slots)| slots.from(0));
         for (_, slot) in slots.filter(|(_, slot)| slot.address != MISSING) {
             for number in self.journal.segments.span(slot.address, slot.bytes.into()) {
                 if number != current && sum > 0 {
                     *costs.entry(current).or_default() += std::mem::take(&mut sum);
                 }
-                (current, sum) = (number, sum + u64::from(slot.bytes) + 8);
+                current = number;
+                sum = sum + u64::from(slot.bytes) + 8;
             }
         }
         if sum > 0 {
@@ -417,7 +438,8 @@ impl Store {
         marks: Marks,
         membership: Option<Membership>,
     ) -> io::Result<()> {
-        (self.cleaner.has_bad_frame, self.cleaner.repaired_bytes) = (false, 0);
+        self.cleaner.has_bad_frame = false;
+        self.cleaner.repaired_bytes = 0;
         if !self.journal.reserve(MARGIN_BYTES)? {
             return Ok(());
         }
@@ -464,8 +486,11 @@ impl Store {
         anchor.format = self.anchor.format.max(self.state.format);
         anchor.write(&mut *self.journal.segments.disk, self.anchor_file)?;
         self.anchor = anchor;
-        let (replay_from, length) = (self.anchor.replay_from, self.anchor.segment_bytes);
-        let outdated = (self.recent).partition_point(|recent| recent.address < replay_from);
+        let replay_from = self.anchor.replay_from;
+        let length = self.anchor.segment_bytes;
+        let outdated = self
+            .recent
+            .partition_point(|recent| recent.address < replay_from);
         self.recent.drain(..outdated);
         self.measure();
         let until = self.journal.end + self.reserve_bytes() + SPARE_SEGMENTS_MAX * length;
@@ -517,8 +542,11 @@ impl Store {
         let covered = self.tail.len() - (last_index - commit_index) as usize;
         self.tail.drain(..covered);
         self.recent.clear();
-        (self.state, self.commit_index) = (state, commit_index);
-        (self.terms, self.written, self.membership) = (terms, marks, Some(membership));
+        self.state = state;
+        self.commit_index = commit_index;
+        self.terms = terms;
+        self.written = marks;
+        self.membership = Some(membership);
         self.finish_checkpoint(anchor, &live)
     }
 }

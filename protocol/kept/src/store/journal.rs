@@ -204,7 +204,8 @@ impl Journal {
 
     /// The address of the first tag after this one.
     pub(super) fn next_tag(&mut self, after: u64) -> Option<u64> {
-        let (length, salt) = (self.segments.length, self.segments.salt);
+        let length = self.segments.length;
+        let salt = self.segments.salt;
         let numbers: Vec<u64> = self
             .segments
             .numbers

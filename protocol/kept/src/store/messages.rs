@@ -102,7 +102,9 @@ impl Store {
             return;
         }
         let state = &self.state;
-        (self.unreadable.slots).retain(|id, slot| is_missing_in(state, id, *slot));
+        self.unreadable
+            .slots
+            .retain(|id, slot| is_missing_in(state, id, *slot));
         let mut bytes = 0;
         while bytes < RETRY_BYTES
             && let Some((id, slot)) = self.unreadable.next_to_try()

@@ -107,12 +107,15 @@ impl Store {
         disk.sync_directory()?;
         self.anchor = new_anchor(salt, self.bytes_max);
         let segments = &mut self.journal.segments;
-        (segments.salt, segments.length) = (salt, self.anchor.segment_bytes);
+        segments.salt = salt;
+        segments.length = self.anchor.segment_bytes;
         (segments.numbers, segments.misshapen) = Default::default();
         (self.state, self.tail, self.recent) = Default::default();
         (self.terms, self.written, self.cleaner) = Default::default();
-        (self.commit_index, self.journal.end) = (0, 0);
-        (self.membership, self.damage) = (None, None);
+        self.commit_index = 0;
+        self.journal.end = 0;
+        self.membership = None;
+        self.damage = None;
         self.unreadable = Unreadable::default();
         self.create()
     }
@@ -217,10 +220,8 @@ impl Store {
 
     fn note_bad_frame(&mut self, address: u64, lost_entries: u64) {
         let segments = &self.journal.segments;
-        let (name, offset) = (
-            segments.name(address / segments.length),
-            address % segments.length,
-        );
+        let name = segments.name(address / segments.length);
+        let offset = address % segments.length;
         self.note_damage(lost_entries, || {
             format!("the frame at byte {offset} of {name} is damaged or missing")
         });
@@ -254,12 +255,14 @@ impl Store {
             self.state.forget_progress();
             self.state.skip_positions(wall_ms);
         }
-        let (mut address, mut last_frame) = (self.anchor.replay_from, self.anchor.replay_from);
+        let mut address = self.anchor.replay_from;
+        let mut last_frame = self.anchor.replay_from;
         loop {
             let found = self.journal.frame_at(address);
             if let Found::Frame(frame) = &found {
                 self.replay(frame, has_gap);
-                (last_frame, address) = (address, frame.end);
+                last_frame = address;
+                address = frame.end;
                 continue;
             }
             let next = self.journal.next_tag(address);
@@ -281,15 +284,14 @@ impl Store {
 
     /// Returns whether all of the checkpoint was there.
     fn load_checkpoint(&mut self) -> bool {
-        let (mut next, end) = (
-            Some(self.anchor.checkpoint.start),
-            self.anchor.checkpoint.end,
-        );
+        let mut next = Some(self.anchor.checkpoint.start);
+        let end = self.anchor.checkpoint.end;
         let mut is_whole = true;
         while let Some(address) = next.filter(|address| *address < end) {
             let Found::Frame(frame) = self.journal.frame_at(address) else {
                 self.note_bad_frame(address, UNKNOWN_ENTRIES);
-                (next, is_whole) = (self.journal.next_tag(address), false);
+                next = self.journal.next_tag(address);
+                is_whole = false;
                 continue;
             };
             for Record { kind, contents, .. } in frame.records() {
@@ -300,7 +302,8 @@ impl Store {
                 } else if kind == kind::CHECKPOINT
                     && let Ok((marks, membership)) = postcard::from_bytes::<(Marks, _)>(&contents)
                 {
-                    (self.terms, self.commit_index) = (marks.terms, marks.commit_index);
+                    self.terms = marks.terms;
+                    self.commit_index = marks.commit_index;
                     self.membership = membership;
                 }
             }
@@ -335,7 +338,8 @@ impl Store {
         else {
             return;
         };
-        let (entry, address) = (record.contents.slice(8..), record.address + 8);
+        let entry = record.contents.slice(8..);
+        let address = record.address + 8;
         let Some(before) = index.checked_sub(self.commit_index + 1) else {
             return self.tail.clear();
         };
@@ -368,8 +372,8 @@ impl Store {
                 .filter(|(_, slot)| slot.address != MISSING && is_old(slot))
                 .peekable();
             while let Some(first) = slots.next() {
-                let (start, mut end) =
-                    (first.1.address, first.1.address + u64::from(first.1.bytes));
+                let start = first.1.address;
+                let mut end = first.1.address + u64::from(first.1.bytes);
                 let mut run = vec![first];
                 while let Some(next) = slots.next_if(|(_, slot)| {
                     (end..end + GAP_BYTES_MAX).contains(&slot.address)

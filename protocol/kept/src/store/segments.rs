@@ -80,7 +80,8 @@ impl Segments {
     /// Uses these segments again until the last one ends at an address, and deletes the rest.
     pub(super) fn recycle(&mut self, dead: &[u64], until: u64) -> io::Result<()> {
         for &number in dead {
-            let (name, next) = (self.name(number), self.end() / self.length);
+            let name = self.name(number);
+            let next = self.end() / self.length;
             if !self.misshapen.remove(&number) && self.end() < until {
                 self.disk.rename(&name, &self.name(next))?;
                 self.numbers.insert(next);
@@ -108,7 +109,8 @@ impl Segments {
             let (name, offset, bytes) = self.locate(address, buffer.len());
             let (part, rest) = buffer.split_at_mut(bytes);
             self.disk.read(&name, offset, part)?;
-            (address, buffer) = (address + bytes as u64, rest);
+            address += bytes as u64;
+            buffer = rest;
         }
         Ok(())
     }
@@ -128,7 +130,8 @@ impl Segments {
         while !buffer.is_empty() {
             let (name, offset, bytes) = self.locate(address, buffer.len());
             self.disk.write(&name, offset, &buffer[..bytes])?;
-            (address, buffer) = (address + bytes as u64, &buffer[bytes..]);
+            address += bytes as u64;
+            buffer = &buffer[bytes..];
         }
         Ok(())
     }

@@ -177,7 +177,9 @@ impl Cluster {
         match Keeper::open(self.now(node), config, disk) {
             Ok(keeper) => {
                 let own = &mut self.nodes[node];
-                (own.keeper, own.wake_ms, own.checked_index) = (Some(keeper), self.now_ms, 0);
+                own.keeper = Some(keeper);
+                own.wake_ms = self.now_ms;
+                own.checked_index = 0;
             }
             Err(OpenError::Io(error)) => self.on_error(node, &error),
             Err(error) => panic!("node {node} does not start: {error}"),
@@ -187,7 +189,8 @@ impl Cluster {
     /// Kills a keeper's process. The cache of its disk survives.
     pub(crate) fn kill(&mut self, node: usize) {
         let own = &mut self.nodes[node];
-        (own.keeper, own.flush_ms) = (None, None);
+        own.keeper = None;
+        own.flush_ms = None;
         own.disk.lock().fails_after = None;
         let queued = own.inbox.drain(..).filter_map(|input| match input {
             Input::Query(id, ..) => Some(id),
@@ -241,7 +244,8 @@ impl Cluster {
 
     /// Either hands in what has arrived, or ends the flush after that.
     fn turn(&mut self, node: usize) -> io::Result<()> {
-        let (now, own) = (self.now(node), &mut self.nodes[node]);
+        let now = self.now(node);
+        let own = &mut self.nodes[node];
         let keeper = own.keeper.as_mut().expect("it was due");
         if own.flush_ms.take().is_some() {
             keeper.flush()?;

@@ -195,7 +195,8 @@ fn mangled_messages_panic_no_keeper() {
     sweep(40, |seed| {
         let mut cluster = Cluster::founded(3, BYTES_MAX, seed);
         cluster.subscribe(&consumer("a", "b"));
-        (cluster.states, cluster.network.tap) = (None, Some(Vec::new()));
+        cluster.states = None;
+        cluster.network.tap = Some(Vec::new());
         for step in 0..4_000 {
             let node = cluster.rng.random_range(0..3);
             match step % 1_000 {

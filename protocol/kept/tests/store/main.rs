@@ -55,7 +55,8 @@ fn seeds(thorough: u64) -> Range<u64> {
 
 /// Runs a test with each seed, and prints the lines that repeat its failures. Returns the number of seeds.
 fn sweep(thorough: u64, mut run: impl FnMut(u64)) -> u64 {
-    let (seeds, thread) = (seeds(thorough), std::thread::current());
+    let seeds = seeds(thorough);
+    let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main").unwrap_or("");
     let failed = seeds.clone().filter_map(|seed| {
         catch_unwind(AssertUnwindSafe(|| run(seed))).err()?;

@@ -11,7 +11,8 @@ const SMALL: u64 = 256 << 10;
 #[test]
 fn messages_are_stored_delivered_and_survive_a_power_cut() {
     for seats in [1, 3, 5] {
-        let (mut cluster, billing) = (Cluster::founded(seats, BYTES_MAX, 1), consumer("a", "b"));
+        let mut cluster = Cluster::founded(seats, BYTES_MAX, 1);
+        let billing = consumer("a", "b");
         for (position, payload) in (1..).zip(["one", "two", "three"]) {
             assert_eq!(cluster.store("a", payload.as_bytes()), position);
         }
@@ -36,7 +37,8 @@ fn messages_are_stored_delivered_and_survive_a_power_cut() {
 #[test]
 fn space_is_reused_while_old_messages_stay() {
     for seats in [1, 3] {
-        let (mut cluster, busy) = (Cluster::founded(seats, BYTES_MAX, 2), consumer("busy", "b"));
+        let mut cluster = Cluster::founded(seats, BYTES_MAX, 2);
+        let busy = consumer("busy", "b");
         cluster.subscribe(&busy);
         let batch = vec![Message::new(&PLAIN, &[5; 1_000]); 20];
         // Each segment gets a message that stays.
@@ -60,7 +62,8 @@ fn space_is_reused_while_old_messages_stay() {
 fn consumers_drain_at_the_limit_and_on_a_full_disk() {
     for (seats, is_disk_full) in [(1, false), (3, false), (1, true), (3, true)] {
         for payload_bytes in [1, 100, 2_000] {
-            let (mut cluster, id) = (Cluster::founded(seats, SMALL, 3), consumer("a", "b"));
+            let mut cluster = Cluster::founded(seats, SMALL, 3);
+            let id = consumer("a", "b");
             let batch = vec![Message::new(&PLAIN, &vec![1; payload_bytes]); 10];
             cluster.states = None;
             let mut batches = 0;

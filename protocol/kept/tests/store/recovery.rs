@@ -138,7 +138,8 @@ fn a_directory_that_is_damaged_before_the_founding_is_recovered() {
 
 #[test]
 fn the_directory_of_another_store_is_neither_used_nor_changed() {
-    let (mut cluster, other) = (filled(3, 1), filled(3, 2));
+    let mut cluster = filled(3, 1);
+    let other = filled(3, 2);
     cluster.states = None;
     cluster.replace_disk(2, other.images().remove(2));
     cluster.run_for(1_000);

@@ -194,7 +194,8 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn read(&mut self, name: &str) -> Vec<Found> {
-        let (mut all, mut next) = (Vec::new(), Some(0));
+        let mut all = Vec::new();
+        let mut next = Some(0);
         while let Some(from) = next {
             match self.ask(Query::Read(role(name), from)) {
                 Reply::Messages(page) => {
@@ -217,7 +218,8 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn roles(&mut self) -> Vec<RoleStatus> {
-        let (only, after) = (None, None);
+        let only = None;
+        let after = None;
         match self.ask(Query::Roles { only, after }) {
             Reply::Roles(roles, false) => roles,
             other => panic!("no roles: {other:?}"),
@@ -261,7 +263,8 @@ impl Cluster {
     /// Takes so many of a consumer's messages, and does not settle them.
     #[track_caller]
     pub(crate) fn take(&mut self, id: &ConsumerId, count: usize) -> Vec<Delivery> {
-        let (leader, mut taken) = (self.await_leader(), Vec::new());
+        let leader = self.await_leader();
+        let mut taken = Vec::new();
         self.give(leader, Input::Want(id.clone(), count));
         while taken.len() < count {
             self.events.clear();
@@ -279,7 +282,8 @@ impl Cluster {
     /// Takes so many messages, and ends their attempts.
     #[track_caller]
     pub(crate) fn work(&mut self, id: &ConsumerId, count: usize, end: &Verdict) -> Vec<Delivery> {
-        let (taken, leader) = (self.take(id, count), self.await_leader());
+        let taken = self.take(id, count);
+        let leader = self.await_leader();
         let before = self.status(leader).map(|status| status.commit_index);
         for delivery in &taken {
             let attempted = Attempted {

@@ -104,7 +104,8 @@ impl World {
                 *self.counts.entry(what).or_default() += count;
             }
         }
-        (self.counts).insert("state transfers", self.cluster.network.state_transfers);
+        self.counts
+            .insert("state transfers", self.cluster.network.state_transfers);
         self.counts
     }
 
@@ -120,7 +121,8 @@ impl World {
     fn drain(&mut self) {
         for _ in 0..60 {
             self.run_for(1_000);
-            let (only, after) = (None, None);
+            let only = None;
+            let after = None;
             if let Reply::Roles(roles, _) = self.ask_now(Query::Roles { only, after })
                 && (roles.iter().flat_map(|role| &role.consumers))
                     .all(|consumer| consumer.waiting == 0)

@@ -124,7 +124,8 @@ impl Elector {
             && replica.state().is_raised_by(max_fence)
         {
             // It reports the fence as a client would, which every release understands. That client expires unused.
-            let (node, nonce) = (NodeId::from_bytes([0; 32]), self.rng.random());
+            let node = NodeId::from_bytes([0; 32]);
+            let nonce = self.rng.random();
             self.seat.append([Command::Register {
                 node,
                 nonce,
@@ -198,7 +199,8 @@ impl Elector {
             let next = self.feed.on_catch_up_reply(from, catch_up, &moments);
             return self.send_catch_up(next);
         }
-        let (own, (reply, ages_ms)) = (self.voter().seat, self.feed.serve_catch_up(now, &catch_up));
+        let own = self.voter().seat;
+        let (reply, ages_ms) = self.feed.serve_catch_up(now, &catch_up);
         let mut members = self.seat.members().iter();
         let message = if members.any(|member| member.seat == from && !member.is_legacy()) {
             PeerMessage::CatchUpWithAges(own, reply, ages_ms)
@@ -232,7 +234,8 @@ impl Elector {
 
     /// This elector's view of itself and its group.
     pub fn status(&self) -> Status {
-        let (replica, wait_reason) = (self.seat.replica(), self.wait_reason());
+        let replica = self.seat.replica();
+        let wait_reason = self.wait_reason();
         let is_full_member = !matches!(
             wait_reason,
             Some(WaitReason::CatchingUp | WaitReason::Storing)

@@ -45,10 +45,8 @@ fn append_to(channel: &str, client: Client, number: u64) -> Query {
     let mut batch = BatchBuilder::default();
     batch.push(&vec![0; 1 << 20]);
     batch.set_headers(b"a:1\n");
-    let (channel, batch) = (
-        channel.parse().expect("it is a name"),
-        batch.finish(Epoch(1)),
-    );
+    let channel = channel.parse().expect("it is a name");
+    let batch = batch.finish(Epoch(1));
     Query::Execute {
         client,
         number,
@@ -140,7 +138,8 @@ fn a_legacy_listener_gets_a_batch_without_its_headers() {
 #[test]
 fn senders_wait_for_a_listener_that_is_far_behind() {
     let (mut elector, client, now) = lone_elector();
-    let (node, ledger) = (client.node, RoleName::new("ledger").expect("it is a name"));
+    let node = client.node;
+    let ledger = RoleName::new("ledger").expect("it is a name");
     let append = |number| append_to("ledger", client, number);
     let listen = |position| {
         Query::Listen(Listen {

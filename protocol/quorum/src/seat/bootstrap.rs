@@ -193,7 +193,8 @@ impl<M: StateMachine> Seat<M> {
             return Err(WaitReason::EmptySeats(empty));
         }
         for peer in (1..=self.seats).filter_map(|seat| self.peers.reachable_in(seat)) {
-            let (seat, seats) = (peer.voter.seat, peer.presence.seats);
+            let seat = peer.voter.seat;
+            let seats = peer.presence.seats;
             if seats != self.seats {
                 return Err(WaitReason::OtherSize { seat, seats });
             }
@@ -264,10 +265,8 @@ impl<M: StateMachine> Seat<M> {
     /// Whether these voters succeed a majority of every group that may exist.
     fn check_roster(&self, voters: &[Voter], trusts_seats: bool) -> Result<(), WaitReason> {
         for config in self.durable.roster.configs() {
-            let (back, of) = (
-                config.succeeded_by(voters, trusts_seats),
-                config.members.len(),
-            );
+            let back = config.succeeded_by(voters, trusts_seats);
+            let of = config.members.len();
             if back <= of / 2 {
                 return Err(WaitReason::FormerMajority { back, of });
             }

@@ -89,7 +89,8 @@ impl Trio {
     }
 
     fn begin(&mut self, max_fence: u64) -> QueryReply {
-        let (node, lease) = (NodeId::from_bytes([1; 32]), LeaseLength::DEFAULT);
+        let node = NodeId::from_bytes([1; 32]);
+        let lease = LeaseLength::DEFAULT;
         self.ask(Query::Register {
             node,
             max_fence,
@@ -165,7 +166,8 @@ fn a_newcomer_is_not_ready_before_it_has_the_history_however_long_that_takes() {
     let client = trio.client();
     let mut batch = BatchBuilder::default();
     batch.push(b"kept");
-    let (channel, batch) = (name("ledger"), batch.finish(Epoch(1)));
+    let channel = name("ledger");
+    let batch = batch.finish(Epoch(1));
     trio.act(client, 1, Action::Append { channel, batch });
     trio.loses_catch_ups = true;
     trio.electors[2] = trio.with_empty_directory(3);

@@ -15,7 +15,9 @@ fn sweep(seats: usize, crashes: Crashes) {
         crashes,
         ..Faults::ALL
     };
-    let (mut committed, mut generations, mut groups) = (0, 0, 0);
+    let mut committed = 0;
+    let mut generations = 0;
+    let mut groups = 0;
     let seeds = crate::seeds(300);
     let count = seeds.end - seeds.start;
     for seed in seeds {

@@ -16,8 +16,11 @@ const SECONDS: u64 = 60;
 
 /// Returns the mistakes that were made.
 fn sweep(shape: impl Fn(u64) -> Shape) -> BTreeSet<&'static str> {
-    let (electors, mut mistakes) = (shape(0).electors, BTreeSet::new());
-    let (mut grants, mut losses, mut received) = (0, 0, 0);
+    let electors = shape(0).electors;
+    let mut mistakes = BTreeSet::new();
+    let mut grants = 0;
+    let mut losses = 0;
+    let mut received = 0;
     let seeds = crate::seeds(200);
     let count = seeds.end - seeds.start;
     for seed in seeds {

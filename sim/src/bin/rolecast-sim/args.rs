@@ -14,7 +14,8 @@ pub(crate) fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
             .parse::<u64>()
             .map_err(|_| whole())
     };
-    let (first, end) = (number(first)?, number(end)?);
+    let first = number(first)?;
+    let end = number(end)?;
     if first >= end {
         return Err(format!(
             "no seed lies in {first}..{end}: END has to be greater than FIRST"

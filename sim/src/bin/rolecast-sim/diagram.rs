@@ -186,7 +186,8 @@ struct Names {
 
 impl Names {
     fn of(observations: &[Recorded]) -> Self {
-        let (mut names, mut ids) = (Vec::new(), BTreeMap::new());
+        let mut names = Vec::new();
+        let mut ids = BTreeMap::new();
         for recorded in observations {
             if let Observation::Started { name, identity } = &recorded.observation {
                 names.push(*name);

@@ -52,7 +52,8 @@ struct Part {
 
 fn parse_part(text: &str) -> Result<Part, String> {
     let part = text.split_once('/').and_then(|(number, of)| {
-        let (number, of) = (number.parse().ok()?, of.parse().ok()?);
+        let number = number.parse().ok()?;
+        let of = of.parse().ok()?;
         (1..=of).contains(&number).then_some(Part { number, of })
     });
     part.ok_or_else(|| "a part is a number and how many there are, as in 1/10".to_owned())

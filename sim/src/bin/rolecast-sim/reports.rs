@@ -228,7 +228,9 @@ pub(crate) fn bench(args: &BenchArgs) -> io::Result<ExitCode> {
         };
         sweep.run(|_, _| {})
     });
-    let (mut runs, mut events, mut seconds) = (0, 0, 0.0);
+    let mut runs = 0;
+    let mut events = 0;
+    let mut seconds = 0.0;
     for summary in summaries {
         runs += summary.runs;
         events += summary.events;
@@ -353,7 +355,8 @@ fn dissemination(seeds: u64, printer: &mut Printer) -> io::Result<()> {
     for family in COMPARED {
         let runs = all(family, seeds);
         let sum = |of: fn(&Statistics) -> u64| runs.iter().map(of).sum::<u64>();
-        let (deliveries, n) = (sum(|s| s.deliveries), runs.len() as u64);
+        let deliveries = sum(|s| s.deliveries);
+        let n = runs.len() as u64;
         let per_delivery = |value: u64| value as f64 / deliveries.max(1) as f64;
         let frames = per_delivery(sum(|s| s.frames));
         printer.print(&Figure::new(
@@ -362,10 +365,8 @@ fn dissemination(seeds: u64, printer: &mut Printer) -> io::Result<()> {
             frames,
             "frames",
         ))?;
-        let (sent, got) = (
-            sum(|s| s.payload_bytes_sent),
-            sum(|s| s.payload_bytes_delivered),
-        );
+        let sent = sum(|s| s.payload_bytes_sent);
+        let got = sum(|s| s.payload_bytes_delivered);
         let redundancy = sent as f64 / got.max(1) as f64;
         printer.print(&Figure::new(
             format!("{family}: payload sent for each delivered"),

@@ -57,10 +57,8 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> io::Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     };
-    let (after, line) = (
-        Size::of(&shrunk.scenario),
-        replay::command(&shrunk.scenario),
-    );
+    let after = Size::of(&shrunk.scenario);
+    let line = replay::command(&shrunk.scenario);
     let left = words::describe(&shrunk.scenario);
     if args.json {
         let object = serde_json::json!({

@@ -66,7 +66,8 @@ fn failing() -> Scenario {
 fn a_failure_is_the_same_when_it_is_replayed() {
     let scenario = failing();
     let again = replay::decode(&replay::encode(&scenario)).expect("as written");
-    let (one, other) = (run(&scenario), run(&again));
+    let one = run(&scenario);
+    let other = run(&again);
     assert_eq!(one.hash, other.hash);
     assert_eq!(one.violation, other.violation);
 }

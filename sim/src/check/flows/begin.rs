@@ -131,7 +131,8 @@ impl Flows {
     ) -> Result<(), Broken> {
         let place = (process, inbox);
         let asked = self.asked.get(&place).copied().unwrap_or(0);
-        let (first, replayed) = (started.first.0, started.replayed);
+        let first = started.first.0;
+        let replayed = started.replayed;
         let kept = self.replay_bytes.zip(self.window_bytes);
         let kept = kept.map(|(kept, window)| kept.min(window / 2));
         let calm = self.calm

@@ -61,7 +61,8 @@ impl Flows {
 
     /// A flow of this process that has had no room for too long.
     pub(crate) fn held_up(&self, now: Time, own: OwnTime, process: ProcessId) -> Option<Broken> {
-        let (first, last) = ((process, FlowId(0)), (process, FlowId(u32::MAX)));
+        let first = (process, FlowId(0));
+        let last = (process, FlowId(u32::MAX));
         let mut shut = self.shut.range(first..=last);
         shut.find_map(|(&(_, flow), _)| self.waits_for_too_long(now, own, process, flow))
     }
@@ -76,7 +77,8 @@ impl Flows {
         flow: FlowId,
     ) -> Option<Broken> {
         let name = (process, flow);
-        let (&since, &patience) = (self.shut.get(&name)?, self.patience.get(&name)?);
+        let &since = self.shut.get(&name)?;
+        let &patience = self.patience.get(&name)?;
         let shown = own.clock.at(now);
         let heard = own.resumed + patience.min(HEARD_IN);
         let due = if own.resumed < since {
@@ -244,7 +246,8 @@ impl Flows {
         let Some(incarnation) = incarnations.find(lagged.origin) else {
             return Err(wrong);
         };
-        let (first, last) = (lagged.first.0, lagged.last.0);
+        let first = lagged.first.0;
+        let last = lagged.last.0;
         let name = (incarnation, lagged.flow);
         let early = self.was_left_out_early(name, incarnations.node_of(process), first);
         let kept_bytes = self.sessions.bytes_max;

@@ -81,7 +81,8 @@ impl Flows {
             ranges.any(|&(first, upto)| (first..=upto).contains(&seq))
         };
         for sent in of.overlapping(first, last).filter(|s| !given_up(s.first)) {
-            let (from, upto) = (sent.first.max(first), sent.last().min(last));
+            let from = sent.first.max(first);
+            let upto = sent.last().min(last);
             let holds = |incarnation: IncarnationId| {
                 incarnation == of.origin || arrivals.has(incarnation, flow, from, upto)
             };
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn adjacent_ranges_are_merged() {
-        let (to, flow) = (IncarnationId(1), (IncarnationId(0), FlowId(3)));
+        let to = IncarnationId(1);
+        let flow = (IncarnationId(0), FlowId(3));
         let mut arrivals = Arrivals::default();
         for (first, last) in [(5, 6), (1, 2), (9, 9), (3, 3), (6, 7)] {
             arrivals.add(to, flow, first, last);

@@ -159,7 +159,8 @@ impl Flows {
         lagged: Lagged,
         kept_bytes: Option<usize>,
     ) -> Result<(), Broken> {
-        let (first, last) = (lagged.first.0, lagged.last.0);
+        let first = lagged.first.0;
+        let last = lagged.last.0;
         let wrong = Err(Broken::LaggedWrong { lagged });
         let told = flow.was_told_of(seat, first, last) || first > last || last > flow.last;
         let mut lags = flow.lags.iter().filter(|lag| lag.seat == seat);

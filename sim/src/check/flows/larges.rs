@@ -44,7 +44,8 @@ impl Flows {
             .into_messages()
             .map(|message| (message.payload, message.call))
             .collect();
-        let (first, last) = ((incarnation, FlowId(0)), (incarnation, FlowId(u32::MAX)));
+        let first = (incarnation, FlowId(0));
+        let last = (incarnation, FlowId(u32::MAX));
         let announced_by = self.flows.range(first..=last).find_map(|(_, flow)| {
             let sent = flow.sent.last().filter(|sent| sent.messages == said)?;
             Some((flow.id, sent.first))
@@ -144,7 +145,8 @@ impl Flows {
             return Err(wrong("it was never announced"));
         };
         if large.ended.insert(seat, end).is_some() {
-            let (flow, origin) = (id.0, incarnations.name_of_incarnation(incarnation));
+            let flow = id.0;
+            let origin = incarnations.name_of_incarnation(incarnation);
             return Err(Broken::EndedTwice { flow, origin });
         }
         let too_large = large.length > self.large_bytes_max;
@@ -193,7 +195,8 @@ impl Flows {
                 .is_some_and(|l| l.length > max),
         };
         if !too_large {
-            let (flow, by) = (id.0, node.to_string());
+            let flow = id.0;
+            let by = node.to_string();
             return Err(Broken::NeverRefused { flow, by });
         }
         let receipt = self.receipts.entry((process, id)).or_default();
@@ -318,7 +321,8 @@ impl Flow {
         end: LargeEnd,
         max: Option<u64>,
     ) -> Result<(), Broken> {
-        let (flow, origin) = (self.id.0, incarnations.name_of_incarnation(self.origin));
+        let flow = self.id.0;
+        let origin = incarnations.name_of_incarnation(self.origin);
         let passed = self.cursors.get(&seat).map_or(0, |cursor| cursor.passed);
         if self.has_ended(seat) {
             return Err(Broken::EndedTwice { flow, origin });

@@ -122,7 +122,8 @@ impl Flows {
         } = member;
         let may = after == upto && self.may_be_full(incarnations, process, node);
         if may {
-            let (after, back) = (after.0, false);
+            let after = after.0;
+            let back = false;
             let name = (incarnations.incarnation_of(process), id);
             let early = self.sessions.left_out.entry(name).or_default();
             early.push(Early { node, after, back });

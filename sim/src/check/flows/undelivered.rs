@@ -237,10 +237,8 @@ impl Flow {
                 && !self.was_evicted(other, seq)
                 && !self.lagged(other, seq)
         })?;
-        let (message, told) = (
-            self.name(incarnations, seq),
-            incarnations.name_of_seat(*told),
-        );
+        let message = self.name(incarnations, seq);
+        let told = incarnations.name_of_seat(*told);
         Some(Broken::Untold { message, told })
     }
 

@@ -98,7 +98,8 @@ impl Program {
                 bytes,
                 within_us,
             } => {
-                let (role, within) = (world.role(role), Duration::from_micros(within_us));
+                let role = world.role(role);
+                let within = Duration::from_micros(within_us);
                 let sent = payload(mark << 8, bytes);
                 self.call(|this| this.gather(role, mode, sent, within));
             }

@@ -97,7 +97,8 @@ impl World<'_> {
         let (Some(one), Some(other)) = (self.mesh.current(a), self.mesh.current(b)) else {
             return false;
         };
-        let (one, other) = (one.program.node(), other.program.node().id());
+        let one = one.program.node();
+        let other = other.program.node().id();
         sever(one, other);
         // Without a model, nothing knows which links are up.
         !self.watch.has_model() || self.watch.is_linked(one.id(), other)
@@ -138,7 +139,8 @@ impl World<'_> {
         let Some(Running { program, .. }) = self.mesh.current(node) else {
             return false;
         };
-        let (id, process) = (program.id(), program.process().clone());
+        let id = program.id();
+        let process = program.process().clone();
         *self.paused.entry(id).or_default() += 1;
         process.pause();
         let at = self.network.now() + Duration::from_micros(for_us);

@@ -132,7 +132,8 @@ impl World<'_> {
             .clone()
             .flat_map(|from| nodes.clone().map(move |to| (from, to)));
         let edges = edges.filter(|(from, to)| is_apart(*from) != is_apart(*to));
-        let (id, seed) = (RuleId(u64::MAX - u64::from(number)), self.scenario.seed);
+        let id = RuleId(u64::MAX - u64::from(number));
+        let seed = self.scenario.seed;
         let dice = Dice {
             seed,
             fault: 0,

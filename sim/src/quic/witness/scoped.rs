@@ -77,7 +77,8 @@ impl ProcessWitness {
             registration,
         });
         if replay > 0 {
-            let (inbox, messages) = (own, replay);
+            let inbox = own;
+            let messages = replay;
             self.done(Observation::AsksForPast { inbox, messages });
         }
         self.see_scoped();

@@ -204,7 +204,8 @@ impl Draw<'_> {
                 self.cut(shape, Manner::Jam)?
             }
             FaultKind::Crawl => {
-                let (shape, us) = (self.shape(), self.stream.magnitude(500_000, 5_000_000));
+                let shape = self.shape();
+                let us = self.stream.magnitude(500_000, 5_000_000);
                 self.cut(shape, Manner::Slow(us))?
             }
             FaultKind::Reset => {
@@ -386,10 +387,8 @@ impl Draw<'_> {
             1 => both_directions([self.two()]),
             _ => vec![self.two()],
         };
-        let (down_us, up_us) = (
-            self.stream.magnitude(10_000, 3_000_000),
-            self.stream.magnitude(10_000, 3_000_000),
-        );
+        let down_us = self.stream.magnitude(10_000, 3_000_000);
+        let up_us = self.stream.magnitude(10_000, 3_000_000);
         (0..self.stream.between(2, 8))
             .map(|number| Span {
                 after_us: number * (down_us + up_us),
@@ -405,7 +404,8 @@ impl Draw<'_> {
         order.truncate(usize::from(1 + self.below(self.nodes)));
         let mut back: Vec<u64> = (1..=order.len() as u64).collect();
         self.stream.shuffle(&mut back);
-        let (step_us, rest_us) = (self.stream.magnitude(10_000, 2_000_000), self.lasting_us());
+        let step_us = self.stream.magnitude(10_000, 2_000_000);
+        let rest_us = self.lasting_us();
         let all_cut_us = step_us * order.len() as u64;
         (0..)
             .zip(order.into_iter().zip(back))
@@ -564,7 +564,8 @@ mod tests {
     #[test]
     fn nodes_outside_the_core_stay_broken() {
         for seed in 0..50 {
-            let (core, at) = ([1, 3, 4], Time::from_millis(9_000));
+            let core = [1, 3, 4];
+            let at = Time::from_millis(9_000);
             let plan = draw(seed, 5).with_outsiders(seed, 5, &core, at);
             for outsider in [0, 2] {
                 let hit = |fault: &Fault| {

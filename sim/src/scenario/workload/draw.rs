@@ -233,7 +233,8 @@ impl Draw {
 
     /// A few messages to one role, at an even pace.
     fn stream_of_multicasts(&mut self, from_us: u64, window_us: u64, to: &mut Vec<Operation>) {
-        let (role, mode) = (self.role(), self.mode());
+        let role = self.role();
+        let mode = self.mode();
         let step_us = self.stream.between(20_000, 100_000);
         let first_us = self.stream.between(0, step_us);
         for after_us in (first_us..window_us).step_by(usize::try_from(step_us).expect("small")) {

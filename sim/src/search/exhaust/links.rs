@@ -176,7 +176,8 @@ impl LinkCuts {
                 edges,
             }],
         };
-        let (id, at_us) = (0, CUT_US);
+        let id = 0;
+        let at_us = CUT_US;
         Scenario {
             family: FAMILY.to_string(),
             level: Level::Engine,
@@ -348,7 +349,8 @@ fn one_of_each(nodes: Slot, pairs: &[Edge], cuts: &[Cut]) -> Vec<Cut> {
         .map(|name| {
             let both = pairs.iter().flat_map(|&(a, b)| [(a, b), (b, a)]);
             let moved = both.map(|(a, b)| {
-                let (a, b) = (name[usize::from(a)], name[usize::from(b)]);
+                let a = name[usize::from(a)];
+                let b = name[usize::from(b)];
                 let pair = pairs.iter().position(|&p| p == (a.min(b), a.max(b)));
                 2 * pair.expect("a pair of nodes") + usize::from(a > b)
             });

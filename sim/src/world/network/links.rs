@@ -54,7 +54,8 @@ impl Network {
         self.set_current(dialler.process, target.process, Some(link));
         for side in 0..2 {
             let end = EndId { link, side };
-            let (up_at, process) = (self.end(end).up_at, self.end(end).party.process);
+            let up_at = self.end(end).up_at;
+            let process = self.end(end).party.process;
             let replaced = old.and_then(|old| self.replace(self.end_of(old, process), up_at));
             let first = self.chance(dialler.slot, target.slot).percent(50);
             if let (Some(old), true) = (replaced, first) {
@@ -112,7 +113,8 @@ impl Network {
         entry.unwritten = [0; 3];
         let one = entry.party.process;
         let other = self.end(end.other());
-        let (both, other) = (other.state == EndState::Down, other.party.process);
+        let both = other.state == EndState::Down;
+        let other = other.party.process;
         if both && self.current(one, other) == Some(end.link) {
             self.set_current(one, other, None);
         }
@@ -169,7 +171,8 @@ impl Network {
             return false;
         }
         let idle = Duration::from_micros(self.shape.idle_us);
-        let (here, there) = (entry.party.slot, self.end(end.other()).party.slot);
+        let here = entry.party.slot;
+        let there = self.end(end.other()).party.slot;
         let told = self.end(end.other()).state == EndState::Down
             && other_runs
             && !self.is_cut(here, there)

@@ -47,7 +47,9 @@ impl Network {
         if sender.closing || !matches!(sender.state, EndState::Up(_)) {
             return;
         }
-        let (from_slot, to_slot, to) = (sender.party.slot, sender.peer_slot, from.other());
+        let from_slot = sender.party.slot;
+        let to_slot = sender.peer_slot;
+        let to = from.other();
         let up_at = self.end(to).up_at;
         if self.end(to).state == EndState::Down {
             self.note_unwritten(schedule, from, stream_kind, bytes.len(), now);
@@ -129,11 +131,13 @@ impl Network {
         bytes: Bytes,
         stamp: Stamp,
     ) -> usize {
-        let (sender, to) = (self.end(from), from.other());
+        let sender = self.end(from);
+        let to = from.other();
         if sender.closing || !matches!(sender.state, EndState::Up(_)) {
             return 0;
         }
-        let (edge, up_at) = ((sender.party.slot, sender.peer_slot), self.end(to).up_at);
+        let edge = (sender.party.slot, sender.peer_slot);
+        let up_at = self.end(to).up_at;
         let arrivals = self.datagram_arrives(schedule.now(), edge, bytes.len());
         for due in arrivals.into_iter().flatten() {
             let bytes = bytes.clone();
@@ -151,7 +155,8 @@ impl Network {
 
     /// The bytes of each stream that this end's transport has taken on since it last said so.
     pub(crate) fn written(&mut self, end: EndId) -> Option<(LinkId, [usize; 3])> {
-        let (from, to) = (self.end(end).party.slot, self.end(end.other()).party.slot);
+        let from = self.end(end).party.slot;
+        let to = self.end(end.other()).party.slot;
         let held = self.is_cut(from, to) && !self.links[end.link as usize].cushioned;
         let entry = self.end_mut(end);
         entry.writing = false;

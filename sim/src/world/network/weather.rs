@@ -255,7 +255,8 @@ impl Network {
             let due = now + Duration::from_micros(path.latency_us(jitter_us));
             return [Some(due), None];
         }
-        let (mut lost, mut doubled) = (false, false);
+        let mut lost = false;
+        let mut doubled = false;
         // When the datagram really leaves.
         let mut sent_at = now;
         let mut delay_us = path.latency_us(jitter_us);
@@ -280,7 +281,8 @@ impl Network {
                     }
                 },
                 _ => {
-                    let (loses, doubles) = (acting.loses(), acting.doubles());
+                    let loses = acting.loses();
+                    let doubles = acting.doubles();
                     let later_us = acting.delay_us();
                     lost |= loses;
                     doubled |= doubles;
@@ -363,10 +365,8 @@ mod tests {
             dice: Stream::new(1, Purpose::Fault, 0),
         };
         let lost: Vec<bool> = (0..10_000).map(|_| acting.loses()).collect();
-        let (share, pairs) = (
-            lost.iter().filter(|lost| **lost).count(),
-            lost.windows(2).filter(|two| two[0] && two[1]).count(),
-        );
+        let share = lost.iter().filter(|lost| **lost).count();
+        let pairs = lost.windows(2).filter(|two| two[0] && two[1]).count();
         // A tenth or so is lost, and nine of ten times the next one is lost too.
         assert!((500..1_500).contains(&share), "{share}");
         assert!(pairs * 10 > share * 8, "{pairs} of {share}");

@@ -70,10 +70,8 @@ fn judged(then: impl IntoIterator<Item = (u32, Observation)>) -> Option<Broken> 
 
 #[test]
 fn a_reply_is_delivered_after_its_cause() {
-    let (cause, answer) = (
-        || (2, hears(1, 1, "question")),
-        || (2, hears(0, 1, "answer")),
-    );
+    let cause = || (2, hears(1, 1, "question"));
+    let answer = || (2, hears(0, 1, "answer"));
     assert_eq!(judged([cause(), answer()]), None);
     assert!(matches!(judged([answer()]), Some(Broken::Causality { .. })));
 }

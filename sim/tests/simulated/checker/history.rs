@@ -73,7 +73,9 @@ pub(crate) fn sent(first: u64, payloads: &[&'static str]) -> Observation {
 }
 
 pub(crate) fn delivered(first: u64, payloads: &[&'static str]) -> Observation {
-    let (inbox, flow, first) = (INBOX, FLOW, Seq(first));
+    let inbox = INBOX;
+    let flow = FLOW;
+    let first = Seq(first);
     let batch = batch(payloads);
     Observation::Delivered(Receiving {
         inbox,
@@ -231,7 +233,8 @@ pub(crate) fn down(number: u32) -> Observation {
 }
 
 pub(crate) fn range_gap(first: u64, last: u64) -> Observation {
-    let (first, last) = (Seq(first), Seq(last));
+    let first = Seq(first);
+    let last = Seq(last);
     Observation::Gapped {
         inbox: INBOX,
         gap: Gap::Range {

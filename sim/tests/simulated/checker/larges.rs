@@ -35,8 +35,10 @@ fn chunk(mut observation: Observation) -> Observation {
 fn cut_short(announcement: &Observation) -> Result<(), Violation> {
     let mut all = history();
     all.truncate(position(&all, |_, o| matches!(o, Observation::Sent(_))));
-    let (flow, length) = (LARGE, None);
-    let (inbox, origin) = (INBOX, origin(0));
+    let flow = LARGE;
+    let length = None;
+    let inbox = INBOX;
+    let origin = origin(0);
     let end = LargeEnd::CutShort;
     all.extend([
         (0, announcing(sent(1, &["a"]))),

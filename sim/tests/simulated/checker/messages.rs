@@ -70,14 +70,16 @@ fn a_message_that_comes_twice_is_refused() {
 fn disorder_is_refused() {
     refused(
         |h| {
-            let (one, other) = (nth_delivery(h, 1, 0), nth_delivery(h, 1, 1));
+            let one = nth_delivery(h, 1, 0);
+            let other = nth_delivery(h, 1, 1);
             h.swap(one, other);
         },
         |b| matches!(b, Broken::OutOfOrder { missing: 1, .. }),
     );
     refused(
         |h| {
-            let (one, other) = (nth_delivery(h, 2, 1), nth_delivery(h, 2, 2));
+            let one = nth_delivery(h, 2, 1);
+            let other = nth_delivery(h, 2, 2);
             h.swap(one, other);
         },
         |b| matches!(b, Broken::OutOfOrder { missing: 2, .. }),

@@ -42,7 +42,8 @@ fn judge(run: &[Recorded]) -> Option<(usize, String)> {
 
 /// Compares what the two say of a history, and gives the promise that it breaks.
 fn agreed(run: &[Recorded], how: &dyn std::fmt::Display) -> Option<String> {
-    let (one, other) = (judge(run), naive::judge(run));
+    let one = judge(run);
+    let other = naive::judge(run);
     let agree = match (&one, &other) {
         (None, None) => true,
         (Some((at, promise)), Some((where_, broken))) => {

@@ -20,7 +20,9 @@ fn sent_to_one(first: u64, payloads: &[&'static str]) -> Observation {
 }
 
 fn begins(first: u64, replayed: u64) -> Observation {
-    let (origin, flow, first) = (origin(0), FLOW, Seq(first));
+    let origin = origin(0);
+    let flow = FLOW;
+    let first = Seq(first);
     Observation::Begun {
         inbox: INBOX,
         started: Started {
@@ -36,7 +38,8 @@ fn begins(first: u64, replayed: u64) -> Observation {
 pub(crate) fn later() -> Vec<(u32, Observation)> {
     let mut all = history();
     all.truncate(position(&all, |_, o| matches!(o, Observation::Sent(_))));
-    let (inbox, messages) = (INBOX, 2);
+    let inbox = INBOX;
+    let messages = 2;
     all.extend([
         (2, Observation::AsksForPast { inbox, messages }),
         (0, sent_to_one(1, &["a", "b", "c"])),

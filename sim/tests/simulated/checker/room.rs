@@ -118,7 +118,8 @@ fn calls_and_answers_count_as_in_flight() {
 
 #[test]
 fn earlier_messages_count_as_in_flight_if_the_member_asked_for_a_replay() {
-    let (inbox, messages) = (INBOX, 2);
+    let inbox = INBOX;
+    let messages = 2;
     let before = || {
         let sending = sending(1, &["b", "c"]);
         let holders = Arc::new([sending.holders[0]]);

@@ -151,7 +151,8 @@ fn of_two_equal_groups_that_meet_the_later_one_takes_all_seats() {
         let side = |side: usize| (0..nodes.len()).filter(move |place| place % 2 == side);
         let _apart = sim.partition(side(0), side(1));
         sim.sleep(secs(15)).await;
-        let (mut electors, mut owners) = (Vec::new(), Vec::new());
+        let mut electors = Vec::new();
+        let mut owners = Vec::new();
         for client in [0, 1] {
             for (seat, place) in (1..).zip(side(client).skip(1)) {
                 let directory = place.to_string();

@@ -42,7 +42,8 @@ fn jobs_without_a_worker_are_shown_everywhere_and_keep_their_order() {
             let job = new.next().await.unwrap();
             assert_eq!(job.payload(), name);
             sim.sleep(secs(2)).await;
-            let (queue, waited) = (&nodes[3].queues().await[0], sim.now() - began);
+            let queue = &nodes[3].queues().await[0];
+            let waited = sim.now() - began;
             assert!(
                 queue.oldest + secs(5) >= waited,
                 "{queue:?} after {waited:?}"
@@ -74,7 +75,8 @@ fn the_lowest_rate_holds_for_all_workers() {
             });
         }
         sim.sleep(secs(2)).await;
-        let (began, mut letters) = (sim.now(), Vec::new());
+        let began = sim.now();
+        let mut letters = Vec::new();
         for _ in 0..6 {
             letters.push(nodes[2].queue("mail").submit("").later().await.unwrap());
         }

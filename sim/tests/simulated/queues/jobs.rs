@@ -23,7 +23,8 @@ fn work(sim: &Sim, place: usize, node: Node, log: &Log) {
     sim.spawn(place, async move {
         let mut jobs = node.worker("resize").at_once(2).await.expect("it is free");
         while let Some(job) = jobs.next().await {
-            let (log, sim) = (Arc::clone(&log), here.clone());
+            let log = Arc::clone(&log);
+            let sim = here.clone();
             here.spawn(place, async move {
                 let name = String::from_utf8_lossy(job.payload()).into_owned();
                 sim.sleep(Duration::from_millis(sim.below(800) as u64))
@@ -52,10 +53,12 @@ async fn break_workers(sim: Sim) {
     let ends: Arc<Mutex<BTreeMap<String, Result<u32, JobError>>>> = Arc::default();
     let count = 60;
     for number in 0..count {
-        let (name, ends) = (format!("photo {number}"), Arc::clone(&ends));
+        let name = format!("photo {number}");
+        let ends = Arc::clone(&ends);
         // The last node never fails, and neither do its clients.
         let client = nodes[5].queue("resize");
-        let (sim, at) = (sim.clone(), sim.below(20_000) as u64);
+        let sim = sim.clone();
+        let at = sim.below(20_000) as u64;
         let attempts = if number % 3 == 0 { 1 } else { 50 };
         tokio::spawn(async move {
             sim.sleep(Duration::from_millis(at)).await;
@@ -138,7 +141,8 @@ fn a_job_runs_at_one_place_though_there_are_two_dispatchers() {
         }
         sim.until(secs(30), async || log.lock().unwrap().len() >= 20)
             .await;
-        let (one, other) = (dispatchers(clients[0]).await, dispatchers(clients[1]).await);
+        let one = dispatchers(clients[0]).await;
+        let other = dispatchers(clients[1]).await;
         assert!(
             !one.is_empty() && !other.is_empty() && one.is_disjoint(&other),
             "{one:?} and {other:?}"

@@ -154,7 +154,9 @@ async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>, sending: Sending, scal
         for (client, count) in each.iter().copied().enumerate() {
             let job = nodes[3 + client].queue("merge").job(key.clone());
             let job = job.parts(each.iter().sum::<usize>() as u64).attempts(100);
-            let (sim, key, ends) = (sim.clone(), key.clone(), Arc::clone(&ends));
+            let sim = sim.clone();
+            let key = key.clone();
+            let ends = Arc::clone(&ends);
             let at = sim.below(15_000 * scale) as u64;
             tokio::spawn(async move {
                 sim.sleep(Duration::from_millis(at)).await;
@@ -224,7 +226,8 @@ fn a_key_names_the_next_job_once_one_has_ended() {
                 async move { job.submit_all(|| parts_of(client, 1)).await }
             };
             let (one, other) = tokio::join!(send(0), send(1));
-            let (one, other) = (one.unwrap(), other.unwrap());
+            let one = one.unwrap();
+            let other = other.unwrap();
             assert_eq!(one.payload, other.payload, "round {round}");
             assert_complete(std::str::from_utf8(&one.payload).unwrap(), &[1, 1]);
         }

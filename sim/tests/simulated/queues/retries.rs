@@ -28,7 +28,8 @@ fn retries_back_off_beyond_the_deadline_and_end_with_the_timeout() {
             .back_off(secs(2)..secs(60))
             .deadline(secs(1))
             .timeout(secs(13));
-        let (ticket, submitted) = (job.later().await.unwrap(), sim.now());
+        let ticket = job.later().await.unwrap();
+        let submitted = sim.now();
         let mut began = Vec::new();
         for _ in 0..3 {
             let job = jobs.next().await.unwrap();
@@ -142,7 +143,8 @@ fn workers_retry_a_job_that_its_client_has_left_to_them() {
         let mut old = nodes[0].worker("mail").await.unwrap();
         let letter = nodes[2].queue("mail").submit("a letter").until_taken();
         let letter = letter.attempts(2).back_off(secs(20)..secs(20)).later();
-        let (letter, job) = (letter.await.unwrap(), old.next().await.unwrap());
+        let letter = letter.await.unwrap();
+        let job = old.next().await.unwrap();
         letter.result().await.unwrap();
         let mut new = nodes[1].worker("mail").await.unwrap();
         nodes[2].shutdown().await;

@@ -12,7 +12,8 @@ async fn mesh(sim: &Sim) -> Vec<Node> {
     let mut jobs = nodes[0].worker("report").await.unwrap();
     tokio::spawn(async move {
         while let Some(job) = jobs.next().await {
-            let (mut parts, mut texts) = (job.parts(), Vec::new());
+            let mut parts = job.parts();
+            let mut texts = Vec::new();
             while let Some(part) = parts.next().await {
                 let bytes = part.into_bytes().await.unwrap_or_default();
                 texts.push(String::from_utf8(bytes.into()).unwrap());

@@ -54,10 +54,8 @@ impl Axes {
         subs.sort_unstable();
         subs.dedup();
         let costs = || rows.iter().map(|row| row.cpu_us_per_delivery.max(COST_MIN));
-        let (low, high) = (
-            costs().min_by(f64::total_cmp)?,
-            costs().max_by(f64::total_cmp)?,
-        );
+        let low = costs().min_by(f64::total_cmp)?;
+        let high = costs().max_by(f64::total_cmp)?;
         let cost_min = low.log10().floor() as i32;
         (subs.len() > 1).then_some(Axes {
             subs,
@@ -89,7 +87,8 @@ impl Axes {
 
     fn x_of(&self, subs: u64) -> f64 {
         let log = |subs: u64| (subs.max(1) as f64).log2();
-        let (first, last) = (log(self.subs[0]), log(self.subs[self.subs.len() - 1]));
+        let first = log(self.subs[0]);
+        let last = log(self.subs[self.subs.len() - 1]);
         LEFT + 16.0 + (log(subs) - first) / (last - first) * (RIGHT - LEFT - 32.0)
     }
 

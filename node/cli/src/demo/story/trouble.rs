@@ -17,7 +17,9 @@ use crate::terminal::human;
 impl Story<'_> {
     /// A role moves from one node to another while messages to it are in flight.
     pub(super) async fn move_role(&mut self) -> Result<Flow, Failure> {
-        let (sender, from, to) = (self.parts.sender, FIRST_LEDGER, SECOND_LEDGER);
+        let sender = self.parts.sender;
+        let from = FIRST_LEDGER;
+        let to = SECOND_LEDGER;
         self.send(sender, LEDGER, None, Some(PACE_PER_S)).await?;
         self.cast
             .await_announced(sender, LEDGER, MOVE_AFTER)

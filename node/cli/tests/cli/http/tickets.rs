@@ -144,7 +144,8 @@ fn clients_send_the_parts_of_a_keyed_job() {
 fn a_streamed_part_of_a_job_that_is_retried_has_to_be_posted_again() {
     let place = Place::new();
     let served = Served::start(&place, &[]);
-    let (seed, fail) = (served.addr(), "cat; echo no space >&2; exit 1");
+    let seed = served.addr();
+    let fail = "cat; echo no space >&2; exit 1";
     let _worker = place.start(&[
         "work",
         "fail",

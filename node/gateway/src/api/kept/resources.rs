@@ -134,7 +134,8 @@ impl Api {
     }
 
     async fn read_kept(&self, kept: &Kept, query: &Query) -> Result<Value, Problem> {
-        let (mut page, _permit) = (Page::new(query)?, self.new_work_budget.reserve(PAGE_BYTES)?);
+        let mut page = Page::new(query)?;
+        let _permit = self.new_work_budget.reserve(PAGE_BYTES)?;
         let mut messages = kept.read(query.number("from")?.unwrap_or_default());
         while let Some(message) = self.ask_keepers(PATIENCE, messages.next()).await?
             && page.admit(&message)
@@ -145,7 +146,8 @@ impl Api {
     }
 
     async fn read_dead(&self, kept: &Kept, query: &Query) -> Result<Value, Problem> {
-        let (mut page, _permit) = (Page::new(query)?, self.new_work_budget.reserve(PAGE_BYTES)?);
+        let mut page = Page::new(query)?;
+        let _permit = self.new_work_budget.reserve(PAGE_BYTES)?;
         let mut letters = kept.dead_from(query.number("from")?.unwrap_or_default());
         while let Some(letter) = self.ask_keepers(PATIENCE, letters.next()).await?
             && page.admit(&letter.message)
@@ -215,7 +217,8 @@ impl Api {
     }
 
     async fn forget(&self, role: &str, name: &str) -> Result<Response<Body>, Problem> {
-        let (kept, checked_role) = (self.node.kept(role), role_name(role)?);
+        let kept = self.node.kept(role);
+        let checked_role = role_name(role)?;
         self.reach_keepers(&kept, PATIENCE).await?;
         let existed = kept.forget(name).await;
         self.kept.consumers.forget(checked_role, name);

@@ -118,10 +118,12 @@ impl Api {
         headers: &Headers,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
-        let (wants_ack, is_history) = (query.flag("ack")?, query.flag("history")?);
+        let wants_ack = query.flag("ack")?;
+        let is_history = query.flag("history")?;
         let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
         let (payload, permit) = body::read(body, KEPT_BYTES_MAX, &self.new_work_budget).await?;
-        let (_caller, began) = (self.admit_caller()?, Instant::now());
+        let _caller = self.admit_caller()?;
+        let began = Instant::now();
         let left = || limit.saturating_sub(began.elapsed());
         self.reach_keepers(&self.node.kept(role.as_str()), limit)
             .await?;
@@ -159,7 +161,8 @@ impl Api {
             Err(KeptError::Expired) => "expired",
             Err(KeptError::Purged) => "purged",
             Err(KeptError::Dead { attempts, reason }) => {
-                (stored["attempts"], stored["reason"]) = (attempts.into(), reason.into());
+                stored["attempts"] = attempts.into();
+                stored["reason"] = reason.into();
                 "dead"
             }
             Err(_) => "unknown",
@@ -178,7 +181,8 @@ impl Api {
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         let (payload, permit) = body::read(body, KEPT_BYTES_MAX, &self.new_work_budget).await?;
-        let (_caller, began) = (self.admit_caller()?, Instant::now());
+        let _caller = self.admit_caller()?;
+        let began = Instant::now();
         let limit = job_options.timeout.unwrap_or(DEFAULT_TIMEOUT);
         self.reach_keepers(&self.node.kept(queue.as_str()), limit)
             .await?;
@@ -234,7 +238,8 @@ impl Api {
         query: &Query,
     ) -> Result<Response<Body>, Problem> {
         let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
-        let (_caller, ticket) = (self.admit_caller()?, self.node.ticket(id));
+        let _caller = self.admit_caller()?;
+        let ticket = self.node.ticket(id);
         if let Some(done) = self.ask_keepers(PATIENCE, ticket.try_result()).await? {
             return result(fields, Ok(done));
         }
@@ -245,7 +250,8 @@ impl Api {
     /// Removes a kept job, or its result.
     pub(crate) async fn cancel_kept_ticket(&self, id: &str) -> Result<Response<Body>, Problem> {
         use KeptError::{Dead, Expired, ResultDropped};
-        let (_caller, ticket) = (self.admit_caller()?, self.node.ticket(id));
+        let _caller = self.admit_caller()?;
+        let ticket = self.node.ticket(id);
         match self.ask_keepers(PATIENCE, ticket.try_result()).await {
             Ok(_) | Err(Dead { .. } | Expired | ResultDropped) => ticket.cancel().await?,
             Err(error) => return Err(error.into()),

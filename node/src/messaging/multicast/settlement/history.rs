@@ -211,7 +211,8 @@ impl History {
         while self.node_ids > NODE_IDS_MAX
             && let [oldest, next, ..] = self.sent.make_contiguous()
         {
-            let (cost, upto) = (oldest.cost(), Seq(next.first.0 - 1));
+            let cost = oldest.cost();
+            let upto = Seq(next.first.0 - 1);
             self.sent.pop_front();
             self.node_ids -= cost;
             self.forget(upto);

@@ -141,13 +141,15 @@ impl World {
     fn damage_disk(&mut self, node: usize) {
         let bad = &self.faults.bad;
         let other = (node + 1) % self.cluster.nodes.len();
-        let (is_bad, is_other_bad) = (bad.contains_key(&node), bad.contains_key(&other));
+        let is_bad = bad.contains_key(&node);
+        let is_other_bad = bad.contains_key(&other);
         // A directory that has never voted is as good as a lost one.
         let is_founded = self.faults.joined.len() == self.cluster.nodes.len();
         if !is_founded || !is_bad && bad.len() >= self.cluster.nodes.len() / 2 {
             return;
         }
-        let (disk, way) = (self.cluster.nodes[node].disk.clone(), self.below(8));
+        let disk = self.cluster.nodes[node].disk.clone();
+        let way = self.below(8);
         if way >= 2 {
             self.cluster.cut_power(node);
         }
@@ -213,7 +215,8 @@ impl World {
             let own = &mut self.cluster.nodes[node];
             own.stalled_until_ms = 0;
             let mut disk = own.disk.lock();
-            (disk.fails_after, disk.capacity) = (None, u64::MAX);
+            disk.fails_after = None;
+            disk.capacity = u64::MAX;
             drop(disk);
             self.start(node);
         }

@@ -114,7 +114,9 @@ impl Subscription {
     pub(super) fn query(&self) -> Query {
         let pauses = Duration::from_millis(50)..Duration::from_secs(1);
         let settings = ConsumerSettings {
-            conditions: (self.region).map(|region| vec![("region".into(), region.into())]),
+            conditions: self
+                .region
+                .map(|region| vec![("region".into(), region.into())]),
             attempts: Some(2),
             back_off: Some(BackOff::doubling(pauses)),
             is_in_order: Some(self.is_in_order),
@@ -212,7 +214,8 @@ impl Ledger {
         delivery: &Delivery,
         now_ms: u64,
     ) {
-        let (position, attempt) = (delivery.position, delivery.attempt);
+        let position = delivery.position;
+        let attempt = delivery.attempt;
         let serial = self.see(to.role, position, &delivery.message);
         let sent = &self.sent[serial];
         assert!(
@@ -401,7 +404,8 @@ impl Ledger {
     }
 
     fn on_outcome(&mut self, serial: usize, position: u64, outcome: &Outcome, now_ms: u64) {
-        let (may_be_gone, sent) = (self.may_be_gone(serial, now_ms), &self.sent[serial]);
+        let may_be_gone = self.may_be_gone(serial, now_ms);
+        let sent = &self.sent[serial];
         let is_done = |name: &&str| {
             sent.work
                 .get(name)
@@ -431,7 +435,8 @@ impl Ledger {
                 _ => false,
             },
         };
-        let (role, work) = (sent.role, &sent.work);
+        let role = sent.role;
+        let work = &sent.work;
         assert!(
             is_right,
             "{position} of {role} is not {outcome:?} at {now_ms} ms: {work:?}"
@@ -472,7 +477,8 @@ impl Ledger {
 
     fn place_id(&mut self, serial: usize, position: u64) {
         let sent = &self.sent[serial];
-        let (role, id) = (sent.role, sent.message.properties().id.to_owned());
+        let role = sent.role;
+        let id = sent.message.properties().id.to_owned();
         if !id.is_empty() {
             let before = *self.role_mut(role).ids.entry(id).or_insert(position);
             assert_eq!(before, position, "an id of {role} has two positions");

@@ -18,7 +18,8 @@ impl World {
         }
         let name = ROLES[self.below(ROLES.len() as u64) as usize];
         let end = self.ledger.last_position(name) + 1;
-        let (role, position) = (role(name), end.saturating_sub(1 + self.below(12)));
+        let role = role(name);
+        let position = end.saturating_sub(1 + self.below(12));
         let query = match self.below(32) {
             0 | 1 => Query::Purge {
                 role,
@@ -51,7 +52,8 @@ impl World {
     }
 
     pub(super) fn on_answer(&mut self, query: &Query, asked_ms: u64, reply: &Reply) {
-        (self.ledger).on_answer(query, reply, asked_ms..self.cluster.now_ms);
+        self.ledger
+            .on_answer(query, reply, asked_ms..self.cluster.now_ms);
         match reply {
             Reply::Count(_) if self.subscribed < STEADY => {
                 self.subscribed += usize::from(*query == SUBSCRIPTIONS[self.subscribed].query());

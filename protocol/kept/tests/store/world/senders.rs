@@ -46,10 +46,8 @@ impl World {
             self.count("repeated batches");
         }
         batch.unrefused += 1;
-        let (id, number) = (
-            self.transmit(batch.query.clone()),
-            self.senders[sender].number,
-        );
+        let id = self.transmit(batch.query.clone());
+        let number = self.senders[sender].number;
         self.asked.insert(id, Asked::Batch { sender, number });
         self.senders[sender].batch = Some(batch);
     }
@@ -73,7 +71,10 @@ impl World {
             Some(other) => panic!("a batch has the reply {other:?}"),
         }
         if batch.unrefused == 0 && self.below(3) == 0 {
-            (batch.serials.iter()).for_each(|serial| self.ledger.on_not_stored(*serial));
+            batch
+                .serials
+                .iter()
+                .for_each(|serial| self.ledger.on_not_stored(*serial));
         } else {
             self.senders[sender].batch = Some(batch);
         }
@@ -81,7 +82,8 @@ impl World {
 
     fn on_stored(&mut self, serials: &[usize], outcomes: Vec<Stored>) {
         self.count("confirmed batches");
-        let (mut serials, now_ms) = (serials.iter().copied(), self.cluster.now_ms);
+        let mut serials = serials.iter().copied();
+        let now_ms = self.cluster.now_ms;
         let mut next = || {
             serials
                 .next()
@@ -108,13 +110,18 @@ impl World {
     }
 
     fn new_batch(&mut self, sender: usize) -> Batch {
-        let (mut builder, mut serials, mut bytes) = (BatchBuilder::default(), Vec::new(), 0);
+        let mut builder = BatchBuilder::default();
+        let mut serials = Vec::new();
+        let mut bytes = 0;
         for _ in 0..=self.below(6) {
             let name = ROLES[self.below(ROLES.len() as u64) as usize];
             let message = self.new_message(name);
             builder.push(&role(name), &message);
             bytes += message.as_bytes().len();
-            serials.push((self.ledger).on_sent(sender, name, message, self.cluster.now_ms));
+            serials.push(
+                self.ledger
+                    .on_sent(sender, name, message, self.cluster.now_ms),
+            );
             if bytes >= BatchBuilder::BYTES_MAX {
                 break;
             }
@@ -140,7 +147,8 @@ impl World {
             0 => self.below(of).to_string(),
             _ => String::new(),
         };
-        let (id, key) = (name(5, 20), name(6, 4));
+        let id = name(5, 20);
+        let key = name(6, 4);
         let mut properties = Properties {
             id: &id,
             key: &key,

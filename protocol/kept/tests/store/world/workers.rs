@@ -56,7 +56,8 @@ impl World {
         for delivery in all {
             let feed = self.feeds.0.get_mut(&(node, id.clone()));
             let feed = feed.expect("only a feed that was announced delivers");
-            let (position, serial) = (delivery.position, feed.serial);
+            let position = delivery.position;
+            let serial = feed.serial;
             let was_held = feed.held.insert(position, delivery.attempt).is_some();
             assert!(!was_held, "{id:?} gets {position}, which it has");
             assert!(
@@ -67,7 +68,8 @@ impl World {
                 !subscription.is_in_order || feed.held.len() == 1,
                 "{id:?} has two messages at once"
             );
-            (self.ledger).on_delivery(subscription, serial, &delivery, self.cluster.now_ms);
+            self.ledger
+                .on_delivery(subscription, serial, &delivery, self.cluster.now_ms);
             if delivery.attempt > 1 {
                 self.count("later attempts");
             }
@@ -90,12 +92,14 @@ impl World {
     pub(super) fn on_recall(&mut self, node: usize, consumer: ConsumerId, position: u64) {
         let subscription = Subscription::of(&consumer);
         assert!(self.feeds.0.contains_key(&(node, consumer)));
-        (self.ledger).on_recall(subscription, position, self.cluster.now_ms);
+        self.ledger
+            .on_recall(subscription, position, self.cluster.now_ms);
         self.count("recalls");
     }
 
     pub(super) fn end_attempt(&mut self, ended: Attempt) {
-        let (position, attempt) = (ended.delivery.position, ended.delivery.attempt);
+        let position = ended.delivery.position;
+        let attempt = ended.delivery.attempt;
         let reason = || "no".repeat(1 + position as usize % 40);
         let verdict = match self.below(24) {
             _ if self.is_draining => Verdict::Done(CLIENT, result_of(position, attempt)),
@@ -113,12 +117,14 @@ impl World {
         if matches!(verdict, Verdict::Done(..)) {
             feed.done.insert(position);
         }
-        (self.ledger).on_verdict(Subscription::of(&ended.consumer), &ended.delivery, &verdict);
+        self.ledger
+            .on_verdict(Subscription::of(&ended.consumer), &ended.delivery, &verdict);
         let attempted = Attempted {
             position,
             attempt,
             verdict,
         };
-        (self.cluster).give(ended.node, Input::Settle(ended.consumer, attempted));
+        self.cluster
+            .give(ended.node, Input::Settle(ended.consumer, attempted));
     }
 }

@@ -221,7 +221,8 @@ impl World {
         let Some(seat) = &mut self.seats[index] else {
             return Ok(());
         };
-        let (links, envelopes) = (seat.take_effects(), seat.take_envelopes());
+        let links = seat.take_effects();
+        let envelopes = seat.take_envelopes();
         let group = seat.group().map_or(0, |(group, _)| group.step);
         self.groups = self.groups.max(group + 1);
         for link in links {

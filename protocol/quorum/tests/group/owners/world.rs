@@ -241,7 +241,8 @@ impl World {
             .iter()
             .filter_map(|machine| match &machine.program {
                 Program::Elector(elector, ..) => {
-                    let (seat, status) = (elector.seat(), elector.status());
+                    let seat = elector.seat();
+                    let status = elector.status();
                     Some((
                         seat.seats(),
                         seat.members().len(),
@@ -269,7 +270,8 @@ impl World {
     }
 
     pub(crate) fn cut_link(&mut self, one: usize, other: usize) {
-        (self.cut[one][other], self.cut[other][one]) = (true, true);
+        self.cut[one][other] = true;
+        self.cut[other][one] = true;
     }
 
     pub(crate) fn kill(&mut self, machine: usize) {
@@ -354,7 +356,9 @@ impl World {
     /// Sends what a program says, and checks what it believes.
     fn carry(&mut self, machine: usize) -> Result<(), String> {
         let mut sent = Vec::new();
-        let (mut replies, mut changes, mut write) = (Vec::new(), Vec::new(), None);
+        let mut replies = Vec::new();
+        let mut changes = Vec::new();
+        let mut write = None;
         let Machine {
             program,
             clock,
@@ -534,7 +538,8 @@ impl World {
     /// Has a process append one to three messages.
     fn append(&mut self, machine: usize) {
         let count = self.rng.random_range(1..=3);
-        let (mut texts, sent) = (Vec::new(), self.now);
+        let mut texts = Vec::new();
+        let sent = self.now;
         self.at_process(machine, |process, now, ledger| {
             let mut batch = BatchBuilder::default();
             texts.extend((0..count).map(|_| ledger.next_text(sent)));
@@ -550,7 +555,8 @@ impl World {
 
     fn repartition(&mut self) {
         self.stop_spares();
-        let (one, sides): (usize, u32) = (self.rng.random_range(0..8), self.rng.random());
+        let one: usize = self.rng.random_range(0..8);
+        let sides: u32 = self.rng.random();
         let alone = self.rng.random_range(0..3) == 0;
         for (from, row) in self.cut.iter_mut().enumerate() {
             for (to, cut) in row.iter_mut().enumerate() {
@@ -613,7 +619,8 @@ impl World {
         if machine.wakes_at.is_none_or(|earlier| at < earlier) {
             machine.wakes_at = Some(at);
             machine.wakes += 1;
-            let (process, wake) = (machine.process, Event::Wake(machine.wakes));
+            let process = machine.process;
+            let wake = Event::Wake(machine.wakes);
             self.put(at, index, process, wake);
         }
     }

@@ -28,7 +28,8 @@ pub(super) fn keep(
         .iter()
         .filter(|arrow| arrow.kind == "data")
         .filter_map(|arrow| {
-            let (from, to) = (arrow.from as usize, arrow.to as usize);
+            let from = arrow.from as usize;
+            let to = arrow.to as usize;
             Some((arrow.arrived_us?, arrow.left_us, from, to))
         })
         .collect();

@@ -332,7 +332,8 @@ mod tests {
             let statistics = measure(&scenario(60, Some(traffic), FaultPlan::default()));
             statistics.latency.max_us / HOP_US
         };
-        let (alone, stream) = (slowest(1), slowest(200));
+        let alone = slowest(1);
+        let stream = slowest(200);
         assert!(
             stream <= alone + 20,
             "{alone} hops alone, {stream} in a stream"
@@ -341,7 +342,8 @@ mod tests {
 
     #[test]
     fn gossip_sends_the_destination_set_once() {
-        let (holders, messages) = (60, 10);
+        let holders = 60;
+        let messages = 10;
         let traffic = Traffic {
             mode: GOSSIP,
             messages,

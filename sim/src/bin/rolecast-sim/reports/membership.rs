@@ -131,7 +131,8 @@ fn slow_nodes(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
         (128, &[1, 4, 8, 16, 32], &[8, 16, 33], extent.seeds.min(5))
     };
     for (slowness, title) in [(Slowness::Deaf, "deaf"), (Slowness::Stopped, "stopped")] {
-        let (mut own, mut plain) = (Alarms::default(), Alarms::default());
+        let mut own = Alarms::default();
+        let mut plain = Alarms::default();
         let mut runs = 0;
         for (&slow, &anomaly) in slow
             .iter()
@@ -211,7 +212,8 @@ fn alarms(
     };
     let goal = (plain.healthy as f64 * 0.005).floor();
     count("false alarms", own.healthy, plain.healthy, goal).print(printer)?;
-    let (own_there, plain_there) = (own.among_healthy, plain.among_healthy);
+    let own_there = own.among_healthy;
+    let plain_there = plain.among_healthy;
     count("false alarms at healthy nodes", own_there, plain_there, 0.0).print(printer)?;
     if plain.healthy > 0 {
         let what = format!("{title}: false alarms in hundred of plain foca's");
@@ -279,7 +281,8 @@ fn spread<D: Detector>(size: usize, loss: u32, at_once: usize, trials: u64) -> S
     let mut spread = Spread::default();
     for done in (0..trials).step_by(ROLES_AT_ONCE) {
         spread += changes.measure((trials - done).min(ROLES_AT_ONCE as u64));
-        let (known, missed) = (spread.times.len(), spread.missed);
+        let known = spread.times.len();
+        let missed = spread.missed;
         let median = quantile(&spread.times, 50);
         anstream::eprintln!("{known} changes known after {median:.2} s, {missed} missed");
     }

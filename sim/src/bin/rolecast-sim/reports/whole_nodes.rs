@@ -38,7 +38,8 @@ pub(crate) fn bench_quic(nodes: usize, lasting: Duration) -> QuicBench {
         let started = sim.start(nodes).await;
         let channels = hold(&started).await;
         let before = sim.sent();
-        let (began, real) = (sim.now(), std::time::Instant::now());
+        let began = sim.now();
+        let real = std::time::Instant::now();
         let mut messages = 0;
         while sim.now() - began < lasting {
             for channel in &channels {
@@ -48,7 +49,8 @@ pub(crate) fn bench_quic(nodes: usize, lasting: Duration) -> QuicBench {
             }
             sim.sleep(PAUSE).await;
         }
-        let (after, wall) = (sim.sent(), real.elapsed());
+        let after = sim.sent();
+        let wall = real.elapsed();
         let datagrams = after.0 - before.0;
         QuicBench {
             nodes,

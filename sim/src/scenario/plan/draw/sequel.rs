@@ -125,7 +125,8 @@ mod tests {
     #[test]
     fn a_sequel_meets_what_it_follows() {
         let busy: Vec<Busy> = (0..400).map(|n| (4_000_000 + n * 50_000, 0)).collect();
-        let (mut deaths, mut cuts) = (0, 0);
+        let mut deaths = 0;
+        let mut cuts = 0;
         for seed in 0..100 {
             let plan = FaultPlan::default().with_sequels(seed, 5, &busy);
             let times = |fault: &crate::scenario::plan::Fault| {

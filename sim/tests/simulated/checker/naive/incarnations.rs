@@ -48,7 +48,8 @@ pub(super) struct Seat {
 
 impl Incarnation {
     pub(super) fn origin(&self) -> Origin {
-        let (node, epoch) = (self.node, self.epoch);
+        let node = self.node;
+        let epoch = self.epoch;
         Origin { node, epoch }
     }
 }

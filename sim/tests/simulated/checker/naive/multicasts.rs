@@ -132,7 +132,8 @@ impl<'a> History<'a> {
     ) -> bool {
         let ordered = self.is_ordered(origin, flow);
         self.put_into(seat, origin, flow).iter().any(|put| {
-            let (from, to) = (*put.positions.start(), *put.positions.end());
+            let from = *put.positions.start();
+            let to = *put.positions.end();
             to >= first && (ordered || from <= last)
         })
     }
@@ -155,7 +156,8 @@ impl<'a> History<'a> {
         let mut span = span.filter(|(index, _)| (seat.from..seat.until).contains(index));
         span.find_map(|(_, recorded)| match &recorded.observation {
             Observation::Begun { inbox, started } if started.replayed > 0 => {
-                let (first, of) = (started.first.0, (started.origin, started.flow));
+                let first = started.first.0;
+                let of = (started.origin, started.flow);
                 let wanted = (*inbox, of) == (seat.inbox, (origin, flow));
                 wanted.then(|| first..=first + started.replayed - 1)
             }
@@ -342,7 +344,8 @@ impl<'a> History<'a> {
 
     /// Whether something on which a batch depends in causal order is due to a seat and was not put into it.
     fn is_untimely(self, seat: &Seat, batch: &Sent<'_>, put: &[Put]) -> bool {
-        let (origin, own) = (batch.origin, batch.sending.flow);
+        let origin = batch.origin;
+        let own = batch.sending.flow;
         let causal = |flow: &[Sent<'_>]| {
             let first = flow.first();
             first.is_some_and(|first| first.sending.mode.order == Order::Causal)
@@ -531,7 +534,8 @@ impl<'a> History<'a> {
             incarnation.is_some_and(|incarnation| !self.is_blemished(incarnation))
         };
         let wrong = self.sent().any(|sent| {
-            let (origin, flow) = (sent.origin, sent.sending.flow);
+            let origin = sent.origin;
+            let flow = sent.sending.flow;
             let role = self.role_of(origin, flow);
             let addressed = |seat: &&Seat| sent.sending.holders.iter().any(|h| seat.is(h, &role));
             let there = |seat: &&Seat| seat.is_open() && well(seat.node, seat.epoch);

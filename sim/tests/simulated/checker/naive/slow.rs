@@ -276,8 +276,10 @@ impl<'a> History<'a> {
         let Some(seat) = self.open_seat(process, inbox) else {
             return BTreeSet::from(["inboxes"]);
         };
-        let (origin, flow) = (lagged.origin, lagged.flow);
-        let (first, last) = (lagged.first.0, lagged.last.0);
+        let origin = lagged.origin;
+        let flow = lagged.flow;
+        let first = lagged.first.0;
+        let last = lagged.last.0;
         let sent = self.flow(origin, flow);
         let Some(sent_upto) = sent.last().map(|sent| sent.sending.last.0) else {
             return BTreeSet::from([SLOW]);

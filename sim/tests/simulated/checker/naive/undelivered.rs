@@ -44,7 +44,8 @@ impl History<'_> {
 
     /// What became of a message that did not come to one to whom it is due.
     fn missed(self, sent: &Sent<'_>, seat: &Seat, seq: u64, members: &[&Seat]) -> Missed {
-        let (origin, flow) = (sent.origin, sent.sending.flow);
+        let origin = sent.origin;
+        let flow = sent.sending.flow;
         let stays = |node: NodeId, epoch: Epoch| self.is_correct(node, epoch, sent.at);
         let put = self.put_into(seat, origin, flow);
         let given_up: Vec<&Put> = put.iter().filter(|put| !put.came()).collect();
@@ -185,7 +186,8 @@ impl History<'_> {
 
     /// Whether the sender is gone, and a process that still runs got the message, in any incarnation.
     fn has_witness(self, sent: &Sent<'_>, seat: &Seat, seq: u64, members: &[&Seat]) -> bool {
-        let (origin, flow) = (sent.origin, sent.sending.flow);
+        let origin = sent.origin;
+        let flow = sent.sending.flow;
         let mode = self.flow(origin, flow)[0].sending.mode;
         let plain = self.k_safe(sent) <= 1
             && mode.dissemination != Dissemination::BestEffort
@@ -209,7 +211,8 @@ impl History<'_> {
             put.iter()
                 .any(|put| !put.came() && put.positions.contains(&seq))
         };
-        let (of, flow) = (sent.origin, sent.sending.flow);
+        let of = sent.origin;
+        let flow = sent.sending.flow;
         let slow =
             |seat: &Seat| self.was_evicted(seat, of, flow, seq) || self.lagged(seat, of, flow, seq);
         let origin = self.incarnation(sent.origin.node, sent.origin.epoch);

@@ -219,7 +219,8 @@ fn lose(run: &mut Vec<Recorded>, stream: &mut Stream) -> &'static str {
         return "nothing to lose";
     }
     let index = *stream.pick(&came);
-    let (at, process) = (run[index].at, run[index].process);
+    let at = run[index].at;
+    let process = run[index].process;
     let Observation::Delivered(lost) = run[index].observation.clone() else {
         unreachable!("only deliveries were picked");
     };
@@ -247,7 +248,8 @@ fn lose(run: &mut Vec<Recorded>, stream: &mut Stream) -> &'static str {
         put(run, place, sender.unwrap_or(process), end(stream));
     }
     if stream.percent(50) {
-        let (first, count) = (lost.first, u64::from(lost.batch.count()));
+        let first = lost.first;
+        let count = u64::from(lost.batch.count());
         let last = rolecast_protocol::Seq(first.0 + count - 1);
         let gap = Gap::Range {
             origin: lost.origin,

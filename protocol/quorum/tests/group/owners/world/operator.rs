@@ -94,7 +94,8 @@ impl World {
     /// Cuts off one elector with half the clients, and starts the other seats again on its side.
     fn replace_all_but(&mut self, survivor: usize) {
         self.stop_spares();
-        let (electors, spares) = (self.electors, self.spares);
+        let electors = self.electors;
+        let spares = self.spares;
         let side = |index: usize| {
             let is_spare = index >= spares && index != spares + survivor;
             index == survivor

@@ -271,7 +271,8 @@ impl<D: Detector> Swarm<D> {
             if !broken && !half || link.up == [false; 2] {
                 continue;
             }
-            let (number, up) = (link.number, link.up);
+            let number = link.number;
+            let up = link.up;
             link.up = [false; 2];
             for (end, other) in [(place, peer), (peer, place)] {
                 if !up[usize::from(end > other)] {

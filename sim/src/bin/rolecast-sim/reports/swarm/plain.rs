@@ -112,7 +112,8 @@ impl BroadcastHandler<Incarnation> for Roles {
             let bytes = data.get(from..).and_then(|rest| rest.first_chunk());
             bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
         };
-        let (place, version) = (number(0), number(8));
+        let place = number(0);
+        let version = number(8);
         let known = self.known.entry(place).or_default();
         if *known >= version {
             return Ok(None);

@@ -112,7 +112,8 @@ pub(super) fn closed_up(scenario: &Scenario) -> Scenario {
     for fault in &mut closed.plan.faults {
         for edges in edges_of(fault) {
             for (from, to) in edges {
-                (*from, *to) = (renamed(*from), renamed(*to));
+                *from = renamed(*from);
+                *to = renamed(*to);
             }
         }
         match &mut fault.what {
