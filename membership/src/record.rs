@@ -284,12 +284,6 @@ impl Record {
         attached.map_or(&UNRESTRICTED, |attached| &attached.may)
     }
 
-    /// Whether this record replaces `other`: it is of a later incarnation, or a later version within the same one.
-    #[must_use]
-    pub fn is_newer_than(&self, other: &Record) -> bool {
-        (self.identity.epoch, self.version) > (other.identity.epoch, other.version)
-    }
-
     /// The registration under which the node receives the multicasts to a role, scoped or not; `None` if it neither holds the role nor subscribes to it.
     #[must_use]
     pub fn registration(&self, role: &RoleName) -> Option<Registration> {
