@@ -41,8 +41,8 @@ rolecast_membership::canaries! {
     IndirectLinkKept,
     /// A link that was lost is not dialled again.
     RedialForgotten,
-    /// A member's move to another place does not update the scoped roles.
-    MoveUnnoticed,
+    /// A member that is declared down keeps its roles.
+    DownHoldsRoles,
     /// The outcome of a call is reported twice.
     AnsweredTwice,
     /// A call whose deadline has passed does not end.

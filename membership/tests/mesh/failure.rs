@@ -68,7 +68,8 @@ fn the_crash_of_most_nodes_is_found_out_soon_after_their_links_are_lost() {
 
 #[test]
 fn a_leave_is_known_at_once_and_told_from_a_crash() {
-    for (places, loss) in [(2, 0), (5, 0), (100, 0), (100, 25)] {
+    let many = effort(30, 100);
+    for (places, loss) in [(2, 0), (5, 0), (many, 0), (many, 25)] {
         let mut net = Net::joined(Setup::new(2, Profile::Lan), places);
         net.set_loss(loss);
         let since = net.now();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rolecast_membership::{Event, Profile, RoleName};
+use rolecast_test_support::effort;
 
 use crate::net::{Net, Setup, addr};
 
@@ -91,7 +92,8 @@ fn the_smaller_side_comes_back_in_other_incarnations() {
 /// A split of most of a day heals without any seed, and a longer one with a seed; all nodes learn the changes made meanwhile, and dead nodes stay dead.
 #[test]
 fn a_split_may_last_for_days() {
-    for (hours, seeds) in [(20, &[][..]), (30, &[0, 1][..])] {
+    let splits = [(20, &[][..]), (30, &[0, 1][..])];
+    for (hours, seeds) in splits.into_iter().take(effort(1, 2)) {
         let mut net = Net::joined(Setup::new(hours, Profile::Lan), 6);
         for index in 0..6 {
             let seeds = seeds.iter().map(|seed| addr(*seed)).collect();

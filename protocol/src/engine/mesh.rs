@@ -248,9 +248,6 @@ impl Engine {
     ///
     /// A node that moved away and back has the same description, but other registrations.
     fn on_description_changed(&mut self, before: &Record, after: &Record) {
-        if planted!(MoveUnnoticed) {
-            return;
-        }
         let same = before.placed == after.placed;
         if same && Description::of(before) == Description::of(after) {
             return;
@@ -265,6 +262,9 @@ impl Engine {
     }
 
     fn remove_holder_of_all(&mut self, node: NodeId) {
+        if planted!(DownHoldsRoles) {
+            return;
+        }
         self.replace_registrations(node, self.cx.group.registered_by(node), None);
     }
 

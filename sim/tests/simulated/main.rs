@@ -1,18 +1,12 @@
 //! The product under simulated faults, and the simulator's own checks.
 
 mod attached;
-mod canaries;
 mod checker;
 mod credentials;
-mod electors;
 mod goldens;
 mod incarnations;
-mod kept;
 mod partitions;
 mod patterns;
-mod planted;
-mod queues;
-mod quic;
 mod seeds;
 mod stop;
 mod usage;

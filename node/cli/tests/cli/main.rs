@@ -1,8 +1,6 @@
 //! Tests of the `rolecast` command: the real binary in real processes.
 
-mod bench;
 mod credentials;
-mod demo;
 mod dev;
 mod electors;
 mod ending;

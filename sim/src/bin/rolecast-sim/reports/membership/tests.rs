@@ -121,7 +121,8 @@ fn nodes_that_are_often_deaf_are_given_the_time_to_answer() {
         ..deaf_for_long()
     };
     let alarms = false_alarms::<Own>(half);
-    println!("HALF {alarms:?}");
+    // Without local health there are more than 4,700, twice as many as with it.
+    assert!(alarms.slow < 3_500, "{alarms:?}");
 }
 
 /// With fewer deaf nodes, an indirect probe always finds a healthy peer.

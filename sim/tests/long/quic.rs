@@ -92,7 +92,7 @@ fn planted_bugs_are_found() {
         ("WatermarkBehind", 20),
         ("RelayForgotten", 200),
         ("EvictedUntold", 200),
-        ("MoveUnnoticed", 50),
+        ("DownHoldsRoles", 50),
     ];
     let bugs = bugs.map(|(bug, seeds_max)| (bug, bug.to_owned(), seeds_max));
     assert_found("quic", bugs, |bug, seed| {

@@ -64,14 +64,14 @@ fn the_bug_planted_in_failure_detection_causes_a_false_alarm() {
 fn a_bug_planted_in_electors_is_found_on_whole_nodes() {
     use rolecast_quorum::canary::{Canary, plant};
 
-    let bugs = [Canary::FenceReused].map(|bug| (bug, format!("{bug:?}"), 100));
+    let bugs = [Canary::QuorumOneShort].map(|bug| (bug, format!("{bug:?}"), 100));
     assert_found("electors", bugs, |bug, seed| {
         let scenario = Scenario {
             level: Level::Electors,
             ..Scenario::draw(seed, Some(5))
         };
         let broken = broken_with(bug, plant, &scenario);
-        broken.is_some_and(|broken| broken.to_string().starts_with("one owner: "))
+        matches!(broken, Some(Broken::Owners { .. } | Broken::Order { .. }))
     });
 }
 

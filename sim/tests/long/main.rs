@@ -1,0 +1,17 @@
+//! The simulations that take long: electors, queues and keepers on whole nodes, and the planted bugs.
+
+mod canaries;
+mod electors;
+mod kept;
+mod planted;
+mod queues;
+mod quic;
+
+use rolecast_sim::{Check, Sim, Verdict};
+use rolecast_test_support::effort;
+
+/// Runs a test on whole nodes with the 32 seeds of [`rolecast_sim::check()`], or with three in a quick run.
+#[track_caller]
+fn check<Ending: Future<Output: Verdict>>(test: impl Fn(Sim) -> Ending) {
+    Check::new().seeds(0..effort(3, 32)).run(test);
+}
