@@ -83,7 +83,7 @@ fn a_bug_planted_in_keepers_is_found_on_whole_nodes() {
     assert_found("kept", bugs, |bug, seed| {
         let scenario = Scenario {
             level: Level::Kept,
-            ..Scenario::draw(seed, None)
+            ..Scenario::draw(seed, Some(2))
         };
         let broken = broken_with(bug, plant, &scenario);
         matches!(broken, Some(Broken::Kept { .. }))
