@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::{OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -60,13 +60,6 @@ impl Place {
     /// Runs the binary to its end.
     pub(crate) fn run(&self, args: &[&str]) -> Ended {
         self.run_command(self.command(args), "")
-    }
-
-    /// Runs a command that keeps all cores busy. Such commands take turns, or their nodes would declare each other failed.
-    pub(crate) fn run_busy(&self, args: &[&str]) -> Ended {
-        static TURN: Mutex<()> = Mutex::new(());
-        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        self.run(args)
     }
 
     /// Runs the binary to its end with an input.

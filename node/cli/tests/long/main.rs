@@ -5,3 +5,16 @@ mod demo;
 #[path = "../cli/process.rs"]
 #[expect(dead_code, reason = "the other tests of the command use the rest")]
 mod process;
+
+use std::sync::{Mutex, PoisonError};
+
+use crate::process::{Ended, Place};
+
+impl Place {
+    /// Runs a command that keeps all cores busy. Such commands take turns, or their nodes would declare each other failed.
+    fn run_busy(&self, args: &[&str]) -> Ended {
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        self.run(args)
+    }
+}
