@@ -76,6 +76,8 @@ impl Process {
             process: self.clone(),
             number,
             known: false,
+            polls: 0,
+            counted_at: None,
             future: Some(Box::pin(task)),
         });
     }
@@ -163,7 +165,27 @@ struct Task {
     number: u64,
     /// Whether the process has its waker, which is the same for as long as it lives.
     known: bool,
+    polls: u64,
+    /// The time at which `polls` last reached a multiple of [`POLLS_AT_ONCE_MAX`].
+    counted_at: Option<tokio::time::Instant>,
     future: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+/// A task that is polled this often at one moment is in an endless loop.
+const POLLS_AT_ONCE_MAX: u64 = 1_000_000;
+
+impl Task {
+    /// Virtual time passes only while all tasks wait, so a loop without a pause would hang the run instead of failing it.
+    fn count_poll(&mut self) {
+        self.polls += 1;
+        if self.polls.is_multiple_of(POLLS_AT_ONCE_MAX) {
+            let now = tokio::time::Instant::now();
+            assert!(
+                self.counted_at.replace(now) != Some(now),
+                "a task has run {POLLS_AT_ONCE_MAX} times while no time has passed: a loop needs a pause"
+            );
+        }
+    }
 }
 
 impl Future for Task {
@@ -176,6 +198,7 @@ impl Future for Task {
             let waker = cx.waker().clone();
             this.process.tasks().wakers.insert(this.number, waker);
         }
+        this.count_poll();
         match (this.process.state(), &mut this.future) {
             (RUNNING, Some(future)) => future.as_mut().poll(cx),
             (PAUSED, Some(_)) => Poll::Pending,

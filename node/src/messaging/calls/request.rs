@@ -355,20 +355,32 @@ impl<'a> OneCall<'a> {
         if self.node.is_none() && !shared.startable.retiring_from(&role.name).is_empty() {
             replace_retiring(self.channel, role, call.deadline).await;
         }
+        let mut is_retry = false;
         loop {
             let ended = if self.idempotent {
                 call.repeat(role).await
             } else {
                 call.make().await
             };
-            if !ended.as_ref().is_err_and(is_no_holder_error)
-                || !await_holder(shared, role, self.node, call.deadline).await
-            {
+            if !ended.as_ref().is_err_and(is_no_holder_error) {
+                return ended;
+            }
+            // An owner that is stopping takes no calls, and still counts as the role's holder.
+            if std::mem::replace(&mut is_retry, true) {
+                if deadline_in(RETRY_PAUSE) >= call.deadline {
+                    return ended;
+                }
+                Box::pin(shared.pause(RETRY_PAUSE)).await;
+            }
+            if !await_holder(shared, role, self.node, call.deadline).await {
                 return ended;
             }
         }
     }
 }
+
+/// The pause before each further retry of a call that the expected holder has not taken.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Waits after no holder took a call, if a daemon can start one or the role is unique. Returns whether to try again.
 ///
