@@ -6,7 +6,7 @@
 
 use proptest::prelude::{ProptestConfig, any, proptest};
 
-/// Chooses a number of seeds or rounds: `thorough` if `ROLECAST_THOROUGH` is 1, as it is in CI, and else `quick`.
+/// Chooses a number of seeds or rounds: `thorough` if `ROLECAST_THOROUGH` is 1, as it is in `.ci/night`, and else `quick`.
 pub fn effort<T>(quick: T, thorough: T) -> T {
     match std::env::var("ROLECAST_THOROUGH").as_deref() {
         Ok("1") => thorough,
