@@ -305,6 +305,20 @@ impl NodeBuilder {
         self
     }
 
+    /// Looks up each `HOST:PORT` with this function instead of the system's resolver: for tests.
+    #[cfg(feature = "simulation")]
+    #[doc(hidden)]
+    pub fn resolver(
+        mut self,
+        look_up: impl Fn(&str) -> Option<std::net::SocketAddr> + Send + Sync + 'static,
+    ) -> Self {
+        self.surroundings.resolver = super::resolve::Resolver::new(move |name| {
+            let found = look_up(&name).ok_or_else(|| std::io::ErrorKind::NotFound.into());
+            Box::pin(std::future::ready(found.map(|addr| vec![addr])))
+        });
+        self
+    }
+
     /// Puts an elector's state directory and its store on this disk: for simulators.
     #[cfg(feature = "simulation")]
     pub fn disk(mut self, disk: crate::node::simulation::Disk) -> Self {

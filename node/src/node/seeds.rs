@@ -297,7 +297,6 @@ mod tests {
     use super::*;
     use crate::node::shared::Work;
     use crate::runtime::clock::Clock;
-    use crate::{MeshSecret, Node, NodeBuilder, Profile};
 
     /// A name service that the test controls, and that records the times of its queries.
     #[derive(Clone, Default)]
@@ -487,35 +486,5 @@ mod tests {
             seeds.dial_from(local.parse().expect("an address"));
             assert_eq!(seeds.addrs(), dialled, "from {local}");
         }
-    }
-
-    fn builder(secret: &MeshSecret) -> NodeBuilder {
-        Node::builder()
-            .secret(secret)
-            .listen("127.0.0.1:0")
-            .profile(Profile::Local)
-    }
-
-    #[tokio::test]
-    async fn a_node_joins_when_its_seed_becomes_known_and_again_when_it_moved() {
-        let joins = async {
-            let secret = MeshSecret::generate();
-            let names = Names::default();
-            let mut early = builder(&secret).seeds(["mesh.example:7400"]);
-            early.surroundings.resolver = names.resolver();
-            let early = early.start().await.expect("an unknown name is no error");
-            let first = builder(&secret).start().await.expect("it starts");
-            names.set("mesh.example:7400", first.addr());
-            early.wait_for("*", 2).await.expect("it is not closed");
-
-            let second = builder(&secret).start().await.expect("it starts");
-            names.set("mesh.example:7400", second.addr());
-            first.shutdown().await;
-            second.wait_for("*", 2).await.expect("it is not closed");
-            early.shutdown().await;
-        };
-        let patience = Duration::from_secs(20);
-        let joined = tokio::time::timeout(patience, joins).await;
-        joined.expect("it joins within the time");
     }
 }

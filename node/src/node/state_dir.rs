@@ -223,11 +223,8 @@ const EPOCH_FILE: &str = "epoch";
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
-
-    const PATIENCE: Duration = Duration::from_secs(10);
 
     #[test]
     fn epochs_rise_with_each_incarnation_and_are_read_back() {
@@ -239,31 +236,6 @@ mod tests {
         state.store_epoch(first).expect("leaves the later one");
         let second = state.next_epoch().expect("writes it");
         assert!(first < far && far < second, "{first} {second}");
-    }
-
-    /// A pipe blocks its reader until there is a writer, like a file server that answers late.
-    #[cfg(unix)]
-    #[tokio::test]
-    async fn other_tasks_of_the_thread_run_while_a_start_waits_for_its_files() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let pipe = dir.path().join(KEY_FILE);
-        let made = std::process::Command::new("mkfifo").arg(&pipe).status();
-        assert!(made.is_ok_and(|status| status.success()));
-        let (told, tells) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
-            let key = NodeKey::generate().to_pkcs8_pem();
-            let in_time = tells.recv_timeout(PATIENCE).is_ok();
-            let text = if in_time { &key } else { "too late" };
-            fs::write(pipe, text).expect("the pipe has a reader");
-        });
-
-        let builder = crate::Node::builder()
-            .secret(crate::MeshSecret::generate())
-            .listen("127.0.0.1:0")
-            .state_dir(dir.path());
-        let other_task = async { told.send(()).expect("it is awaited") };
-        let (node, ()) = tokio::join!(builder.start(), other_task);
-        node.expect("it has its key").shutdown().await;
     }
 
     #[test]

@@ -511,3 +511,25 @@ fn a_watcher_hears_that_the_runtime_of_its_node_has_ended() {
     let last = runtime().block_on(within(events.next()));
     assert!(matches!(last, Some(MeshEvent::Closed(_))), "{last:?}");
 }
+
+/// A pipe blocks its reader until there is a writer, like a file server that answers late.
+#[cfg(unix)]
+#[tokio::test]
+async fn other_tasks_of_the_thread_run_while_a_start_waits_for_its_files() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let pipe = dir.path().join("node.key");
+    let made = std::process::Command::new("mkfifo").arg(&pipe).status();
+    assert!(made.is_ok_and(|status| status.success()));
+    let (told, tells) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let key = rolecast::simulation::NodeKey::generate().to_pkcs8_pem();
+        let in_time = tells.recv_timeout(Duration::from_secs(10)).is_ok();
+        let text = if in_time { &key } else { "too late" };
+        std::fs::write(pipe, text).expect("the pipe has a reader");
+    });
+
+    let builder = builder(&rolecast::MeshSecret::generate()).state_dir(dir.path());
+    let other_task = async { told.send(()).expect("it is awaited") };
+    let (node, ()) = tokio::join!(builder.start(), other_task);
+    node.expect("it has its key").shutdown().await;
+}

@@ -1,6 +1,7 @@
 //! Seeds as people write them.
 
 use std::net::UdpSocket;
+use std::sync::{Arc, Mutex};
 
 use rolecast::{MeshSecret, Node};
 
@@ -99,6 +100,29 @@ async fn a_name_with_several_addresses_leads_to_the_one_that_answers() {
         let name = format!("localhost:{}", first.addr().port());
         let second = builder(&secret).seeds([name]).start().await;
         meet(&[&first, &second.expect("it starts")]).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_joins_when_its_seed_becomes_known_and_again_when_it_moved() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let addr = Arc::new(Mutex::new(None));
+        let known = Arc::clone(&addr);
+        let early = builder(&secret)
+            .seeds(["mesh.example:7400"])
+            .resolver(move |_| *known.lock().unwrap());
+        let early = early.start().await.expect("an unknown name is no error");
+        let first = builder(&secret).start().await.expect("it starts");
+        *addr.lock().unwrap() = Some(first.addr());
+        early.wait_for("*", 2).await.expect("it is not closed");
+
+        let second = builder(&secret).start().await.expect("it starts");
+        *addr.lock().unwrap() = Some(second.addr());
+        first.shutdown().await;
+        second.wait_for("*", 2).await.expect("it is not closed");
+        early.shutdown().await;
     })
     .await;
 }
