@@ -365,7 +365,7 @@ impl<'a> OneCall<'a> {
             if !ended.as_ref().is_err_and(is_no_holder_error) {
                 return ended;
             }
-            // An owner that is stopping takes no calls, and still counts as the role's holder.
+            // An owner may count as the holder while it takes no calls, and then the wait below ends at once.
             if std::mem::replace(&mut is_retry, true) {
                 if deadline_in(RETRY_PAUSE) >= call.deadline {
                     return ended;
