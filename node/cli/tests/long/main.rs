@@ -1,7 +1,16 @@
-//! The commands that keep two cores busy: the benchmarks and the demo.
+//! The long tests of the command: daemons, electors and keepers in real processes, the benchmarks and the demo.
 
 mod bench;
+mod credentials;
 mod demo;
+mod electors;
+mod host;
+mod host_mesh;
+mod kept;
+mod lock;
+mod long_lines;
+#[path = "../cli/machine.rs"]
+mod machine;
 #[path = "../cli/process.rs"]
 #[expect(dead_code, reason = "the other tests of the command use the rest")]
 mod process;

@@ -19,6 +19,9 @@ pub(crate) struct SweepArgs {
     /// The seeds, as FIRST..END; END is not among them.
     #[arg(long, value_parser = args::parse_seeds)]
     seeds: Range<u64>,
+    /// Skip the stored seeds, at which a promise was once broken.
+    #[arg(long)]
+    no_stored: bool,
     /// How many threads run seeds; one for each core if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: Option<u16>,
@@ -71,7 +74,7 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
     let sweep = Sweep {
         seeds: args.seeds.clone(),
         // A regression failed with the family and the size that its seed drew.
-        first: if drawn {
+        first: if drawn && !args.no_stored {
             stored_for(args.of.level)
         } else {
             Vec::new()
