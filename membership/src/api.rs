@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use crate::{Identity, NodeId, Record};
+use crate::{Identity, NodeId, Record, Update};
 
 /// How patient failure detection is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,6 +65,13 @@ pub enum Input {
         /// The frame as it was sent.
         bytes: Bytes,
     },
+    /// One of the frames of [`Membership::changes_since`](crate::Membership::changes_since) arrived in the session with this peer.
+    Changes {
+        /// The peer.
+        from: NodeId,
+        /// The frame as it was sent.
+        bytes: Bytes,
+    },
     /// A deadline passed.
     Timeout,
 }
@@ -111,16 +118,12 @@ pub enum Output {
 ///
 /// For each other node, the events alternate: it joins, is updated or replaced any number of times, and then leaves or is down.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "events travel in boxes")]
 pub enum Event {
     /// A node is alive and its record is known.
     Joined(Record),
     /// The record of a live node changed within its incarnation: roles, labels.
-    Updated {
-        /// The previous record.
-        before: Record,
-        /// The current record.
-        after: Record,
-    },
+    Updated(Update),
     /// A live node came back in a later incarnation, without having been seen down in between.
     Replaced {
         /// The last record of the former incarnation.

@@ -2,5 +2,7 @@
 
 pub(crate) mod antientropy;
 pub(crate) mod gossip;
+pub(crate) mod pieces;
 pub(crate) mod registry;
+pub(crate) mod stored;
 pub(crate) mod wants;

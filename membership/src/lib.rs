@@ -2,7 +2,7 @@
 //!
 //! [`Membership`] joins two mechanisms.
 //! SWIM decides who is alive (Das, Gupta, Motivala: "SWIM: Scalable Weakly-consistent Infection-style Process Group Membership Protocol", DSN 2002); the `foca` crate implements it.
-//! Beside it every node publishes one versioned [`Record`] that says where it is and which roles it holds; records spread as broadcasts on SWIM's packets, and anti-entropy repairs what a broadcast missed.
+//! Beside it every node publishes one versioned [`Record`] that says where it is and which roles it holds; small records spread as broadcasts on SWIM's packets, large ones are fetched by difference, and anti-entropy repairs what a broadcast missed.
 //!
 //! The crate is pure: it reads no clock, draws no entropy, does no I/O and depends on no hash order.
 //! Time and packets come in through [`Membership::handle`], and actions for the driver come out of [`Membership::poll_output`].
@@ -31,11 +31,12 @@ pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use links::seeds::SEEDS_MAX;
 pub use membership::Membership;
-pub use membership::own::Description;
+pub use membership::own::{Description, RoleRefusal};
 pub use membership::revocations::REVOCATIONS_MAX;
 pub use record::credential::{
     CredentialId, CredentialInfo, ParseCredentialIdError, Revocation, Right, Rights, SecretId,
 };
+pub use record::difference::Update;
 pub use record::may::{
     BACKLOG_PREFIX, CONSUMER_PREFIX, DISPATCHER_PREFIX, KEEPER_PREFIX, May, START_PREFIX,
     STOP_PREFIX, WORKER_PREFIX,
@@ -43,8 +44,9 @@ pub use record::may::{
 pub use record::patterns::INTERNAL_PREFIX;
 pub use record::place::{Place, Placed};
 pub use record::{
-    Attached, LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX,
-    Record, RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
+    Attached, LABEL_BYTES_MAX, LABELS_MAX, OLD_ROLES_MAX, RECORD_BYTES_MAX, REVISION,
+    ROLE_NAME_BYTES_MAX, ROLES_MAX, Record, RecordError, Registration, RoleName, RoleNameError,
+    Service, UNREACHABLE_MAX,
 };
 pub use simulation::schedule::{Due, Schedule};
 pub use time::Time;

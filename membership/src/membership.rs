@@ -1,6 +1,7 @@
 //! The membership of one node: its entry points and its clock.
 
 mod daemon;
+mod differences;
 mod guests;
 mod inbound;
 mod incarnations;
@@ -16,6 +17,7 @@ mod tombs;
 mod twins;
 mod watching;
 
+use crate::membership::differences::SentRecord;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -33,6 +35,7 @@ use self::revocations::Revocations;
 use self::tombs::Tombs;
 use self::watching::Heartbeats;
 use crate::dissemination::gossip::Gossip;
+use crate::dissemination::pieces::Assemblies;
 use crate::dissemination::registry::Registry;
 use crate::dissemination::wants::Wants;
 use crate::id::SwimId;
@@ -89,6 +92,7 @@ pub struct Membership {
     pub(crate) seeds: Seeds,
     pub(crate) tombs: Tombs,
     pub(crate) wants: Wants,
+    pub(crate) assemblies: Assemblies,
     pub(crate) incarnations: KnownIncarnations,
     pub(crate) rng: ChaCha8Rng,
     pub(crate) outputs: VecDeque<Output>,
@@ -98,6 +102,8 @@ pub struct Membership {
     pub(crate) greeted: u32,
     /// How many more bytes of records each peer may get until the next exchange.
     pub(crate) answered: BTreeMap<NodeId, usize>,
+    /// The large records that peers were sent since the last exchange, by the peer and the record's node.
+    pub(crate) sent_large: BTreeMap<(NodeId, NodeId), SentRecord>,
     /// When the nodes that are declared down are next contacted, if there are any.
     pub(crate) next_reach: Time,
     /// When the members' suspicion states are next checked, if any may have changed.
@@ -131,7 +137,6 @@ impl Membership {
         record.check().expect("the caller checked the record");
         let tempo = Tempo::of(profile);
         let mut rng = fork(seed, 1);
-        let encoded = record.encode();
         let mut peers = Peers::default();
         peers.daemon = record.daemon();
         let mut membership = Membership {
@@ -148,7 +153,7 @@ impl Membership {
             downstream: Downstream::default(),
             handshakes: Handshakes::default(),
             seeds: Seeds::new(now, seeds, record.identity.addr),
-            registry: Registry::new(record, encoded),
+            registry: Registry::new(record),
             gossip: Gossip::new(tempo.gossip_period),
             passed_down: None,
             peers,
@@ -156,10 +161,12 @@ impl Membership {
             heard: None,
             tombs: Tombs::default(),
             wants: Wants::default(),
+            assemblies: Assemblies::default(),
             incarnations: KnownIncarnations::default(),
             next_exchange: now + jitter(&mut rng, tempo.exchange_period),
             greeted: 0,
             answered: BTreeMap::new(),
+            sent_large: BTreeMap::new(),
             next_reach: now,
             next_watch: now,
             rng,
@@ -201,6 +208,7 @@ impl Membership {
                 self.on_heard(from);
                 self.on_frame(from, &bytes);
             }
+            Input::Changes { from, bytes } => self.on_changes(from, &bytes),
             Input::Timeout => {
                 self.run_guest();
                 self.run_heartbeats();

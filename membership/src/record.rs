@@ -1,6 +1,7 @@
 //! The record that a node publishes about itself, and the names of roles.
 
 pub(crate) mod credential;
+pub(crate) mod difference;
 pub(crate) mod may;
 pub(crate) mod patterns;
 pub(crate) mod place;
@@ -23,12 +24,16 @@ use crate::{Identity, NodeId};
 /// The longest role name, in bytes.
 pub const ROLE_NAME_BYTES_MAX: usize = 128;
 /// The most roles one node may hold at once.
-pub const ROLES_MAX: usize = 4_096;
+pub const ROLES_MAX: usize = 65_536;
+/// The most roles in a record that a node of [revision](Record::revision) 0 reads.
+pub const OLD_ROLES_MAX: usize = 4_096;
+/// The [revision](Record::revision) of this version.
+pub const REVISION: u8 = 1;
 /// The most labels one node may carry.
 pub const LABELS_MAX: usize = 64;
 /// The most members that one node lists as unreachable: beyond that, the node itself is cut off.
 pub const UNREACHABLE_MAX: usize = 256;
-/// The largest encoded record, in bytes: it has to fit into one frame.
+/// The largest record that is encoded in one piece, in bytes: it has to fit into one frame.
 pub const RECORD_BYTES_MAX: usize = 240 * 1024;
 /// The longest site, service, host name, label key or label value, in bytes.
 pub const LABEL_BYTES_MAX: usize = 256;
@@ -229,6 +234,12 @@ pub struct Record {
     /// The roles whose programs are not ready, so that calls should go to other holders.
     #[serde(skip)]
     pub unready: BTreeSet<RoleName>,
+    /// What the node understands. From revision 1 on, it applies differences of records, also within sessions, and forgets closed flows.
+    #[serde(skip)]
+    pub revision: u8,
+    /// The encoded fields of later versions, which are passed on.
+    #[serde(skip)]
+    pub later_fields: Vec<u8>,
 }
 
 /// What the record of an attached process adds.
@@ -262,7 +273,15 @@ impl Record {
             is_watching: false,
             secrets: Vec::new(),
             unready: BTreeSet::new(),
+            revision: REVISION,
+            later_fields: Vec::new(),
         }
+    }
+
+    /// Whether the node is of a release before [revision](Record::revision) 1.
+    #[must_use]
+    pub fn is_old(&self) -> bool {
+        self.revision == 0
     }
 
     /// Whether a process with a credential can attach to the node.
@@ -350,9 +369,42 @@ impl Record {
 
     /// The record in its wire format.
     pub(crate) fn encode(&self) -> Bytes {
+        self.encode_as(Extent::Whole)
+    }
+
+    /// The record as far as an old node can read it: with the oldest registrations that fit.
+    ///
+    /// An old node passes these bytes on as the record, so they are marked, and later nodes ignore them.
+    pub(crate) fn encode_excerpt(&self) -> Bytes {
+        let mut excerpt = self.head();
+        let mut room = RECORD_BYTES_MAX.saturating_sub(excerpt.encode().len() + LENGTHS_BYTES);
+        let mut names = Vec::from_iter(self.names());
+        names.sort_by_cached_key(|name| {
+            let state = self.state(name);
+            state.inherited.or(state.registration())
+        });
+        for name in names.into_iter().take(OLD_ROLES_MAX) {
+            let state = self.state(name);
+            let Some(left) = room.checked_sub(state.encoded_bytes(name)) else {
+                break;
+            };
+            room = left;
+            excerpt.set_state(name, state);
+        }
+        excerpt.encode_as(Extent::Excerpt)
+    }
+
+    fn encode_as(&self, extent: Extent) -> Bytes {
         let attached = self.attached.as_deref();
         let access = (&self.secrets, self.may().credential());
         let encoded = match Subscriptions::split(self) {
+            split if !self.is_old() => {
+                let (plain, rest) =
+                    split.unwrap_or_else(|| (self.clone(), Subscriptions::default()));
+                let fields = (plain, attached, rest, self.is_watching, access);
+                postcard::to_stdvec(&(fields, &self.unready, self.revision, extent))
+                    .map(|known| [&known[..], &self.later_fields].concat())
+            }
             split if !access.0.is_empty() || access.1.is_some() || !self.unready.is_empty() => {
                 let (plain, rest) =
                     split.unwrap_or_else(|| (self.clone(), Subscriptions::default()));
@@ -381,7 +433,7 @@ impl Record {
         postcard::take_from_bytes(bytes).ok().map(|(head, _)| head)
     }
 
-    /// Reads an encoded record; `None` if it is malformed or passes a limit.
+    /// Reads an encoded record; `None` if it is malformed, passes a limit or is an excerpt.
     /// Later versions may append fields, which are skipped here and passed on with the rest.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > RECORD_BYTES_MAX {
@@ -400,12 +452,25 @@ impl Record {
         };
         if let Ok((subscriptions, rest)) = postcard::take_from_bytes(rest) {
             record.is_watching = rest.first() == Some(&1);
-            if let Some(rest) = rest.get(1..).and_then(|rest| record.decode_access(rest)) {
-                record.unready = postcard::from_bytes(rest).unwrap_or_default();
+            let rest = rest.get(1..).and_then(|rest| record.decode_access(rest));
+            if rest.and_then(|rest| record.decode_last_fields(rest)) == Some(Extent::Excerpt) {
+                return None;
             }
             Subscriptions::add_to(subscriptions, &mut record);
         }
         record.check_parts().is_ok().then_some(record)
+    }
+
+    /// Reads the fields behind the credential, as far as the record has them.
+    fn decode_last_fields(&mut self, bytes: &[u8]) -> Option<Extent> {
+        let (unready, rest) = postcard::take_from_bytes(bytes).ok()?;
+        self.unready = unready;
+        let ((revision, extent), rest) = postcard::take_from_bytes(rest).ok()?;
+        self.revision = revision;
+        if !self.is_old() {
+            self.later_fields = rest.to_vec();
+        }
+        Some(extent)
     }
 
     /// Reads the secrets and the credential, and returns what follows. A guest whose credential cannot be read may do nothing.
@@ -419,6 +484,16 @@ impl Record {
         Some(rest)
     }
 }
+
+/// How much of a record its encoding has.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Extent {
+    Whole,
+    Excerpt,
+}
+
+/// By so many bytes the lengths of a record's lists, and its version, may grow.
+pub(crate) const LENGTHS_BYTES: usize = 32;
 
 /// Which limit a record passes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -520,6 +595,8 @@ mod tests {
             )| Record {
                 secrets: Vec::new(),
                 unready: BTreeSet::new(),
+                revision: 0,
+                later_fields: Vec::new(),
                 is_watching: false,
                 identity,
                 version,
@@ -603,6 +680,17 @@ mod tests {
             let unready = Record { unready: record.roles.keys().cloned().collect(), ..record.clone() };
             prop_assert!(unready.encode().starts_with(&record.encode()));
             prop_assert_eq!(Record::decode(&unready.encode()), Some(unready));
+        }
+
+        #[test]
+        fn the_revision_follows_all_that_earlier_versions_read(
+            record in record(),
+            later_fields in proptest::collection::vec(any::<u8>(), 0..4),
+        ) {
+            let unready = Record { unready: record.roles.keys().cloned().collect(), ..record };
+            let current = Record { revision: REVISION, later_fields, ..unready.clone() };
+            prop_assert!(current.encode().starts_with(&unready.encode()));
+            prop_assert_eq!(Record::decode(&current.encode()), Some(current));
         }
 
         #[test]

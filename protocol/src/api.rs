@@ -175,6 +175,9 @@ pub enum Reach {
 pub struct InboxId(pub u64);
 
 /// A sender's numbered sequence of multicasts to one role.
+///
+/// A sender that uses thousands of roles ends the flows that it has not used for longest; the next multicast to such a role begins another flow.
+/// It uses an id again after 2³¹ other flows.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
@@ -481,6 +484,10 @@ pub enum Event {
     },
     /// A flow that refused a batch for lack of room accepts batches again.
     Writable(FlowId),
+    /// These flows have ended, in ascending order. A later multicast to one of their roles needs another flow.
+    FlowsClosed(Vec<FlowId>),
+    /// The members that are alive and reachable have this version of this node's record; see [`Engine::announce`](crate::Engine::announce).
+    Announced(u64),
     /// Every member of the destination set has taken all messages up to `upto`, or was named in [`Event::Lost`], [`Event::Evicted`] or [`Event::Superseded`].
     Settled {
         /// The flow.

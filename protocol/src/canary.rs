@@ -17,6 +17,12 @@ rolecast_membership::canaries! {
     EvictedTooSoon,
     /// A lagging member gets only the last run of the messages kept for it.
     KeptUnsent,
+    /// A flow is closed although some member has not taken all of it.
+    ClosedEarly,
+    /// Receivers are not told which flows are closed.
+    ClosedUntold,
+    /// A message overtakes the changes of its sender's roles.
+    ChangesUnsent,
     /// Only one of a node's matching inboxes gets a multicast.
     SecondInboxSkipped,
     /// A message that arrives out of order is delivered at once.

@@ -140,6 +140,14 @@ impl Context {
         self.notices.push_back(notice);
     }
 
+    /// This node in its current incarnation.
+    pub(crate) fn origin(&self) -> Origin {
+        Origin {
+            node: self.me.id,
+            epoch: self.me.epoch,
+        }
+    }
+
     pub(crate) fn own_key(&self, flow: FlowId) -> FlowKey {
         FlowKey {
             origin: self.me.id,

@@ -14,8 +14,9 @@
 //! A part's signatures name the parts that it borrows.
 //! No part calls upwards or sideways: it returns a value, or leaves a `Notice`, which `route_notices` passes on.
 //!
-//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `may` the checks of restricted peers, `stop` the shutdown, and `view` the queries.
+//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `announcing` the wait until members know a registration, `may` the checks of restricted peers, `stop` the shutdown, and `view` the queries.
 
+mod announcing;
 mod commands;
 mod frames;
 mod inboxes;
@@ -37,6 +38,7 @@ use crate::api::config::Config;
 use crate::api::{Event, Input, Output, ReplyTo, Ticket, TicketKind};
 use crate::calls::{Calls, RequestLocation};
 use crate::context::{Context, Notice, TICK};
+use crate::engine::announcing::Announcing;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
 use crate::repair::{self, Repair};
@@ -56,6 +58,7 @@ pub struct Engine {
     calls: Calls,
     ordering: Ordering,
     repair: Repair,
+    announcing: Announcing,
 }
 
 impl fmt::Debug for Engine {
@@ -87,11 +90,12 @@ impl Engine {
                 rng,
                 membership,
             ),
-            sender: Sender::default(),
+            sender: Sender::new(config.flows_before),
             receiver: Receiver::default(),
             calls: Calls::default(),
             ordering: Ordering::default(),
             repair: Repair::default(),
+            announcing: Announcing::default(),
         };
         engine.finish_step(now);
         engine
@@ -257,6 +261,7 @@ impl Engine {
         ordering.tick(cx, sender, receiver, now);
         repair::missing::tick(cx, sender, receiver, ordering, now);
         sender.end_leaving(cx, now);
+        sender.closing.on_tick();
         repair::missing::notify_lagging(cx, receiver);
         receiver.tick(cx, now);
         self.route_notices(now);
@@ -302,6 +307,7 @@ impl Engine {
                 MembershipOutput::Event(event) => {
                     self.cx.event(Event::Membership(event.clone()));
                     self.on_membership_event(now, *event);
+                    self.send_announcement();
                     self.route_notices(now);
                 }
             }

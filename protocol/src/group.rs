@@ -10,6 +10,7 @@ use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName, Tim
 use crate::api::error::TakeUpError;
 use crate::api::headers::Filter;
 use crate::api::{InboxId, Origin};
+use crate::vec_map::VecMap;
 use crate::wire::FlowKey;
 use crate::wire::dest_set::DestMember;
 
@@ -28,7 +29,7 @@ pub(crate) struct Group {
     pub(crate) fans_out: bool,
 }
 
-type Registrations = BTreeMap<RoleName, BTreeMap<NodeId, (Epoch, Registration)>>;
+type Registrations = BTreeMap<RoleName, VecMap<NodeId, (Epoch, Registration)>>;
 
 /// A holder of a role, as a destination set names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,7 +137,7 @@ impl Group {
 
     /// How many members hold a role that is neither a pattern nor narrowed.
     pub(crate) fn holder_count(&self, role: &RoleName) -> usize {
-        self.holders.get(role).map_or(0, BTreeMap::len)
+        self.holders.get(role).map_or(0, VecMap::len)
     }
 
     fn table_of(&mut self, role: &RoleName) -> &mut Registrations {
@@ -150,8 +151,22 @@ impl Group {
     /// The roles and patterns that a node has registered.
     pub(crate) fn registered_by(&self, node: NodeId) -> Vec<RoleName> {
         let all = self.holders.iter().chain(&self.subscribers);
-        let own = all.filter(|(_, holders)| holders.contains_key(&node));
+        let own = all.filter(|(_, holders)| holders.get(&node).is_some());
         own.map(|(role, _)| role.clone()).collect()
+    }
+
+    pub(crate) fn all_registrations(&self) -> impl Iterator<Item = (&RoleName, Holder)> {
+        let all = self.holders.iter().chain(&self.subscribers);
+        all.flat_map(|(role, holders)| {
+            holders.iter().map(move |(&node, &(epoch, registration))| {
+                let holder = Holder {
+                    node,
+                    epoch,
+                    registration,
+                };
+                (role, holder)
+            })
+        })
     }
 
     /// Moves a node's registrations to its next incarnation.
@@ -178,6 +193,12 @@ impl Group {
         } else {
             (self.membership.member(node)).is_some_and(|member| member.record.is_ready(role))
         }
+    }
+
+    /// Whether another node is a member, and [old](rolecast_membership::Record::is_old).
+    pub(crate) fn is_old(&self, node: NodeId) -> bool {
+        let member = self.membership.member(node);
+        member.is_some_and(|member| member.record.is_old())
     }
 
     /// The epoch in which another node is a member.
@@ -210,7 +231,7 @@ impl Group {
         if role.is_narrowed() {
             return self.holders_in_scope(role);
         }
-        let holders = self.holders.get(role).into_iter().flatten();
+        let holders = self.holders.get(role).into_iter().flat_map(VecMap::iter);
         holders
             .map(|(&node, &(epoch, registration))| Holder {
                 node,

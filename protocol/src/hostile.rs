@@ -34,6 +34,7 @@ pub(crate) fn engine(limits: Limits) -> Engine {
         seeds: Vec::new(),
         profile: Profile::Local,
         limits,
+        flows_before: 0,
         #[cfg(feature = "canaries")]
         canary: None,
     };

@@ -22,6 +22,7 @@ mod repair;
 mod sender;
 #[cfg(test)]
 mod traces;
+mod vec_map;
 mod wire;
 
 pub use crate::api::Accepted;
@@ -44,6 +45,7 @@ pub use crate::engine::Engine;
 pub use crate::engine::view::Incarnation;
 pub use crate::engine::view::Usage;
 pub use crate::group::Holder;
+pub use crate::sender::closing::{FLOWS_KEPT, FLOWS_PER_RECEIVER_MAX};
 pub use crate::sender::large::LARGE_OPEN_MAX;
 pub use crate::wire::batch::{
     BATCH_BYTES_FULL, Batch, BatchBuilder, BatchMessage, Messages, SINGLE_BYTES_MIN,

@@ -22,7 +22,7 @@ use rand::rngs::ChaCha8Rng;
 use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
 
 use crate::api::config::Limits;
-use crate::api::{Event, LinkId, Output, StreamKind};
+use crate::api::{Event, FlowId, LinkId, Origin, Output, StreamKind};
 use crate::canary::planted;
 use crate::context::{Lifecycle, Notice};
 use crate::link::attached::{Indirect, Pairing};
@@ -563,6 +563,14 @@ impl Links {
     pub(crate) fn forget_sets_at(&mut self, node: NodeId, epoch: Epoch, key: FlowKey) {
         if let Some(session) = self.session(node, epoch) {
             session.forget_flow(key);
+        }
+    }
+
+    /// Forgets the closed flows of an origin in every session.
+    pub(crate) fn forget_flows(&mut self, origin: Origin, is_closed: impl Fn(FlowId) -> bool) {
+        let peers = self.by_node.values_mut();
+        for session in peers.filter_map(|peer| peer.session.as_mut()) {
+            session.forget_flows(origin, &is_closed);
         }
     }
 

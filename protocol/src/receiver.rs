@@ -6,6 +6,7 @@
 pub(crate) mod acknowledge;
 pub(crate) mod arrived;
 pub(crate) mod budget;
+mod closed;
 pub(crate) mod deliver;
 pub(crate) mod dest_sets;
 pub(crate) mod evicted;

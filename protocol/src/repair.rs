@@ -11,10 +11,23 @@ pub(crate) mod forward;
 pub(crate) mod missing;
 pub(crate) mod origin;
 
+use crate::context::Context;
+use crate::receiver::Receiver;
 use crate::repair::digest::DueDigests;
+use crate::sender::Sender;
+use crate::wire::FlowKey;
 
 /// The repair state that is shared by all flows.
 #[derive(Debug, Default)]
 pub(crate) struct Repair {
     pub(crate) digests: DueDigests,
+}
+
+/// Whether a flow is known to be closed, be it this node's or another's.
+pub(crate) fn is_closed(cx: &Context, sender: &Sender, receiver: &Receiver, key: FlowKey) -> bool {
+    if key.origin() == cx.origin() {
+        sender.has_closed(key.flow)
+    } else {
+        receiver.is_closed(key)
+    }
 }

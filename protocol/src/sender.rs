@@ -1,9 +1,11 @@
 //! The sending side of a flow: its destination set, the messages in flight, and each member's progress.
 
 mod acknowledged;
+pub(crate) mod closing;
 pub(crate) mod destination;
 pub(crate) mod evict;
 pub(crate) mod history;
+mod ids;
 pub(crate) mod kept;
 pub(crate) mod large;
 pub(crate) mod own_safety;
@@ -16,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, Registration, RoleName};
+use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 
 use crate::api::FlowId;
 use crate::api::mode::{Mode, SlowMembers};
@@ -26,7 +28,9 @@ use crate::flow::progress::RoundRobin;
 use crate::flow::retained::Retained;
 use crate::flow::safety::Safety;
 use crate::group::Holder;
+use crate::sender::closing::Closing;
 use crate::sender::history::History;
+use crate::sender::ids::FlowIds;
 use crate::sender::large::{EvictionNotices, Outgoing};
 use crate::sender::progress::{LostMember, Members, Progress, State};
 use crate::sender::slow::Eviction;
@@ -38,8 +42,14 @@ use crate::wire::dest_set::DestSet;
 /// The state of all flows that this node sends.
 #[derive(Debug, Default)]
 pub(crate) struct Sender {
-    pub(crate) flows: BTreeMap<FlowId, FlowOut>,
+    pub(crate) flows: BTreeMap<FlowId, Box<FlowOut>>,
     by_role: BTreeMap<(RoleName, Mode, SlowMembers), FlowId>,
+    ids: FlowIds,
+    pub(crate) closing: Closing,
+    /// How often any flow was used.
+    uses: u64,
+    /// The flows that refused a batch for lack of room since they were last writable.
+    refused: BTreeSet<FlowId>,
     /// Deadlines at which a flow may have to send its final stability watermark to its members.
     pub(crate) watermark_timers: Due<FlowId>,
     /// Deadlines at which a flow may have to evict slow members.
@@ -93,8 +103,10 @@ pub(crate) struct FlowOut {
     pub(crate) retained: Retained,
     /// Selects the members that get the next digest.
     pub(crate) digest_targets: RoundRobin,
-    /// Whether a batch was refused for lack of room since the flow was last writable.
-    pub(crate) refused: bool,
+    /// The value of `Sender::uses` when the flow was last used.
+    used: u64,
+    /// Since when the flow is open only because it owes a report.
+    owing_since: Option<Time>,
     /// The policy for slow members, and its timers.
     eviction: Eviction,
     /// Recent messages, kept for replay to members that join later.
@@ -154,7 +166,8 @@ impl FlowOut {
             advertised: Advertised::default(),
             retained: Retained::default(),
             digest_targets: RoundRobin::default(),
-            refused: false,
+            used: 0,
+            owing_since: None,
             eviction: Eviction::default(),
             history: History::default(),
             delivered_own: 0,
@@ -489,14 +502,19 @@ impl FlowOut {
 }
 
 impl Sender {
+    /// A sender whose first flow has the id after `flows_before`.
+    pub(crate) fn new(flows_before: u64) -> Self {
+        Sender {
+            ids: FlowIds::after(flows_before),
+            ..Sender::default()
+        }
+    }
+
     /// The number of the flow of the large payload that was sent last.
     pub(crate) fn last_large_flow(&self) -> u32 {
         FlowId::large(self.last_large).map_or(u32::MAX, |flow| flow.0)
     }
 }
-
-/// The maximum number of flows that a node sends.
-pub(crate) const FLOWS_OUT_MAX: usize = 4_096;
 
 #[cfg(test)]
 mod tests {

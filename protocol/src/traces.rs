@@ -223,7 +223,7 @@ fn a_leaving_node_acknowledges_what_it_has_taken() {
     ] {
         net.command(line);
     }
-    assert!(net.lines.contains("2 -> 1 acks 2 #1"), "{}", net.lines);
+    assert!(net.lines.contains("2 -> 1 acks 3 #1"), "{}", net.lines);
 }
 
 #[test]

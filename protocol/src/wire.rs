@@ -6,6 +6,7 @@
 //! The transport bounds the length of a frame before it allocates it, and no field of a head can claim more than the frame holds.
 
 pub(crate) mod batch;
+pub(crate) mod closed;
 pub(crate) mod dest_set;
 pub(crate) mod digest;
 pub(crate) mod explain;
@@ -23,6 +24,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::{FlowId, Origin, Refusal};
+use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestSet, SOURCES_MAX};
 use crate::wire::digest::{FlowDigest, Gone, Pull};
 use crate::wire::relay::RelayHead;
@@ -207,6 +209,10 @@ pub(crate) enum DataHead {
     /// A frame or datagram that travels over a route; the body is its content.
     /// It belongs to no session, because the relaying nodes are not a party to it.
     Relay(RelayHead),
+    /// The sender has closed these of its flows, and the receiver forgets them. It replaces the previous frame of its kind.
+    Closed(ClosedFlows),
+    /// Changes of the sender's record, ahead of a message; the body is a frame of the membership layer.
+    Changes,
     /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
     #[serde(skip)]
     Later,
@@ -356,7 +362,7 @@ pub(crate) fn decode_data(frame: &Bytes) -> Option<(DataHead, Bytes)> {
 pub(crate) fn decode_with_headers(frame: &Bytes) -> Option<(DataHead, &[u8], Bytes)> {
     let (head, body) = split_head(frame)?;
     let (head, rest) = match control_tag(head)? {
-        ..RELAY_TAG => postcard::take_from_bytes(head).ok()?,
+        ..RELAY_TAG | CLOSED_TAG | CHANGES_TAG => postcard::take_from_bytes(head).ok()?,
         RELAY_TAG => (DataHead::Relay(RelayHead::decode(head)?), &[][..]),
         _ => return Some((DataHead::Later, &[], Bytes::new())),
     };
@@ -393,8 +399,12 @@ pub(crate) const PULL_TAG: u32 = 4;
 pub(crate) const GONE_TAG: u32 = 5;
 /// The tag of a [`DataHead::Batch`].
 pub(crate) const BATCH_TAG: u32 = 2;
-/// The tag of a [`DataHead::Relay`], which is the highest known tag.
+/// The tag of a [`DataHead::Relay`].
 pub(crate) const RELAY_TAG: u32 = 11;
+/// The tag of a [`DataHead::Closed`].
+const CLOSED_TAG: u32 = 12;
+/// The tag of a [`DataHead::Changes`], which is the highest known tag.
+pub(crate) const CHANGES_TAG: u32 = 13;
 /// The maximum size of a varint, such as the length that precedes a head.
 const VARINT_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
@@ -408,7 +418,7 @@ mod tests {
     use proptest::test_runner::TestRunner;
 
     use super::*;
-    use crate::wire::strategies::{control, data_head, frame};
+    use crate::wire::strategies::{control, data_head, frame, released_data_head};
 
     /// A change of format needs another major version, so that other versions refuse the link instead of misreading its frames.
     #[test]
@@ -416,7 +426,7 @@ mod tests {
         let mut runner = TestRunner::deterministic();
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for _ in 0..400 {
-            let head = data_head().new_tree(&mut runner).expect("a head");
+            let head = released_data_head().new_tree(&mut runner).expect("a head");
             let control_frame = control().new_tree(&mut runner).expect("a frame");
             let frames = [
                 encode_head(&head.current()),
@@ -512,7 +522,7 @@ mod tests {
             decode_data(&longer.into()),
             Some((head, Bytes::from_static(b"body")))
         );
-        let unknown = Bytes::from_static(&[2, 12, 0, 1, 2, 3]);
+        let unknown = Bytes::from_static(&[2, 14, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
         assert_eq!(decode_control(&[8, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);

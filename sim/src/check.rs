@@ -491,11 +491,10 @@ impl ReferenceModel {
             MembershipEvent::Down(identity) => incarnations.declare_down(now, process, identity),
             MembershipEvent::Left(identity) => incarnations.seen_leaving(identity),
             MembershipEvent::Superseded(_) => incarnations.superseded(process),
-            MembershipEvent::Joined(record)
-            | MembershipEvent::Updated { after: record, .. }
-            | MembershipEvent::Replaced { after: record, .. } => {
+            MembershipEvent::Joined(record) | MembershipEvent::Replaced { after: record, .. } => {
                 incarnations.notice(process, record.identity)
             }
+            MembershipEvent::Updated(update) => incarnations.notice(process, update.identity),
             _ => Ok(()),
         }
     }

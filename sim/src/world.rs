@@ -5,7 +5,7 @@
 //!
 //! Begin with [`World::run`], which takes one [`Happening`] after another from its schedule.
 //! The state is in `process` (an engine and its driver's state), `application` (the program on it) and `network` (links and paths).
-//! The other modules are methods of [`World`]: `places` starts processes, `operations`, `larges`, `sites` and `patterns` play the workload, and `faults` plays the plan.
+//! The other modules are methods of [`World`]: `places` starts processes, `operations`, `larges`, `sites`, `patterns` and `turnover` play the workload, and `faults` plays the plan.
 //! `outputs` and `links` carry out what engines say, `probes` notes rare situations, and `rest` decides when the run is over.
 
 pub(crate) mod application;
@@ -21,6 +21,7 @@ mod probes;
 pub(crate) mod process;
 mod rest;
 mod sites;
+mod turnover;
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -126,6 +127,8 @@ pub(crate) struct World<'a> {
     model: ReferenceModel,
     /// What was sent before an inbox opens; kept only in a run with patterns.
     sent_so_far: SentSoFar,
+    /// Empty, except in a run with turnover.
+    succession: turnover::Succession,
     trace: Trace,
     /// The observations of the run, if they are recorded.
     record: Option<Vec<Recorded>>,
@@ -198,6 +201,7 @@ impl<'a> World<'a> {
                 .in_one_piece(scenario.stays_whole())
                 .in_calm(scenario.plan.faults.is_empty()),
             sent_so_far: SentSoFar::new(),
+            succession: turnover::Succession::default(),
             trace: Trace::new(sink),
             record: record.then(Vec::new),
             film,
@@ -427,7 +431,8 @@ impl<'a> World<'a> {
         self.note_input(now, process, &input);
         self.note_arrival(process, &input);
         self.tell(now, process, |engine, now| engine.handle(now, input));
-        self.carry_out(now, process)
+        self.carry_out(now, process)?;
+        self.close_idle_flows(now, process)
     }
 
     /// Says something to an engine, at the time that its own clock shows.
@@ -493,6 +498,10 @@ impl<'a> World<'a> {
                 _ => None,
             };
             self.sent_so_far.extend(sent);
+        }
+        if self.scenario.workload.turnover.is_some() {
+            self.check_succession(process, &observation)
+                .map_err(|broken| self.violation(now, process, broken))?;
         }
         let delivered = self.model.observe(now, process, observation)?;
         if delivered.messages > 0 {

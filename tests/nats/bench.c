@@ -13,6 +13,9 @@
 
 #define SUBJECT "bench"
 
+// With more than one, from the variable NAMES, the messages go to so many subjects in turn, which one wildcard receives.
+static uint64_t names = 1;
+
 static void check(natsStatus status, const char *what) {
     if (status != NATS_OK) {
         fprintf(stderr, "%s: %s\n", what, natsStatus_GetText(status));
@@ -51,7 +54,7 @@ static natsConnection *connection(const char *url, const char *certs, int at_onc
 // Takes `count` messages of a stream, each of which begins with its number, and tells the parent when it is ready and when it is through.
 static void subscribe(natsConnection *nats, uint64_t count, int report) {
     natsSubscription *inbox = NULL;
-    check(natsConnection_SubscribeSync(&inbox, nats, SUBJECT), "subscribe");
+    check(natsConnection_SubscribeSync(&inbox, nats, names > 1 ? SUBJECT ".*" : SUBJECT), "subscribe");
     check(natsSubscription_SetPendingLimits(inbox, -1, -1), "limits");
     check(natsConnection_Flush(nats), "flush");
     int64_t said = 0;
@@ -102,8 +105,9 @@ int main(int argc, char **argv) {
     size_t size = strtoul(argv[4], NULL, 10);
     uint64_t count = strtoull(argv[5], NULL, 10);
     const char *certs = argc > 6 ? argv[6] : NULL;
+    if (getenv("NAMES") != NULL) names = strtoull(getenv("NAMES"), NULL, 10);
     int report[2];
-    if (size < sizeof count || pipe(report) != 0) return 2;
+    if (names == 0 || size < sizeof count || pipe(report) != 0) return 2;
     for (int i = 0; i < subs; i++) {
         if (fork() == 0) {
             natsConnection *nats = connection(argv[2], certs, !fanout);
@@ -118,10 +122,12 @@ int main(int argc, char **argv) {
     natsConnection *nats = connection(argv[2], certs, !fanout);
     char *payload = calloc(1, size);
     if (fanout) {
+        char (*subjects)[32] = calloc(names, sizeof *subjects);
+        for (uint64_t i = 0; i < names; i++) snprintf(subjects[i], sizeof *subjects, names > 1 ? SUBJECT ".%lu" : SUBJECT, i);
         int64_t began = now_ns();
         for (uint64_t i = 0; i < count; i++) {
             memcpy(payload, &i, sizeof i);
-            check(natsConnection_Publish(nats, SUBJECT, payload, (int)size), "publish");
+            check(natsConnection_Publish(nats, subjects[i % names], payload, (int)size), "publish");
         }
         check(natsConnection_Flush(nats), "flush");
         for (int i = 0; i < subs; i++) {

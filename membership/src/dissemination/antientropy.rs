@@ -148,9 +148,9 @@ mod tests {
     fn registry(records: &[(u16, u64)]) -> Registry {
         let mut records = records.iter().map(|(id, version)| record(*id, *version));
         let own = records.next().expect("the own record comes first");
-        let mut registry = Registry::new(own, Bytes::new());
+        let mut registry = Registry::new(own);
         for record in records {
-            registry.put(record, Bytes::new());
+            registry.put(record, None);
         }
         registry
     }

@@ -66,25 +66,30 @@ impl Gossip {
         }
     }
 
-    /// Gossips a record, or a hint at it if the record is large.
-    pub(crate) fn push(&mut self, now: Time, entry: Entry, encoded: &[u8]) {
-        // Every hint makes all other nodes fetch a large record, so most versions of a quickly changing record are skipped.
-        let gap = if encoded.len() <= NEWS_BYTES_MAX {
-            ROUND_GAP
+    /// Gossips a record, or a hint at it if it is too large to be given or to fit.
+    pub(crate) fn push(&mut self, now: Time, entry: Entry, encoded: Option<&[u8]>) {
+        // Every hint makes all other nodes fetch, so most versions of a quickly changing record are skipped.
+        if encoded.is_some_and(fits) {
+            let news = news(entry, encoded);
+            self.insert(now, About::Record(entry.id), news, ROUND_GAP);
         } else {
-            self.period
-        };
-        self.insert(now, About::Record(entry.id), news(entry, encoded), gap);
+            self.push_slowly(now, entry, encoded);
+        }
+    }
+
+    /// Gossips a record no sooner than a period after the last round.
+    pub(crate) fn push_slowly(&mut self, now: Time, entry: Entry, encoded: Option<&[u8]>) {
+        let news = news(entry, encoded);
+        self.insert(now, About::Record(entry.id), news, self.period);
     }
 
     /// Gossips a change of this node's record; frequent changes are limited to one per round, so peers see only a few of them.
-    pub(crate) fn push_own(&mut self, now: Time, entry: Entry, encoded: &[u8]) {
+    pub(crate) fn push_own(&mut self, now: Time, entry: Entry, encoded: Option<&[u8]>) {
         let credit = self.period * (OWN_AT_ONCE - 1);
         if self.own_changes.spend(now, self.period, credit) {
             self.push(now, entry, encoded);
         } else {
-            let news = news(entry, encoded);
-            self.insert(now, About::Record(entry.id), news, self.period);
+            self.push_slowly(now, entry, encoded);
         }
     }
 
@@ -163,12 +168,15 @@ impl Gossip {
 }
 
 /// The record itself if it is small enough, otherwise a hint.
-fn news(entry: Entry, encoded: &[u8]) -> Bytes {
-    if encoded.len() <= NEWS_BYTES_MAX {
-        News::Record(encoded).encode()
-    } else {
-        News::Hint(entry).encode()
+fn news(entry: Entry, encoded: Option<&[u8]>) -> Bytes {
+    match encoded.filter(|encoded| fits(encoded)) {
+        Some(encoded) => News::Record(encoded).encode(),
+        None => News::Hint(entry).encode(),
     }
+}
+
+fn fits(encoded: &[u8]) -> bool {
+    encoded.len() <= NEWS_BYTES_MAX
 }
 
 #[cfg(test)]
@@ -199,9 +207,9 @@ mod tests {
     fn every_rumour_is_told_as_often_as_it_may_and_no_more() {
         let mut gossip = Gossip::new(Duration::from_millis(200));
         for number in 0..20 {
-            gossip.push(Time::ZERO, entry(number, 1), &[number; 300]);
+            gossip.push(Time::ZERO, entry(number, 1), Some(&[number; 300]));
         }
-        gossip.push(Time::ZERO, entry(0, 2), &[77; 300]);
+        gossip.push(Time::ZERO, entry(0, 2), Some(&[77; 300]));
         let mut told = BTreeMap::new();
         for _ in 0..100 {
             let bytes = fill(&mut gossip, 3);
@@ -220,15 +228,19 @@ mod tests {
     fn news_go_out_at_once_and_large_ones_at_the_pace_of_the_rounds() {
         let period = Duration::from_millis(200);
         let mut gossip = Gossip::new(period);
-        gossip.push(Time::ZERO, entry(1, 1), &[0; 300]);
+        gossip.push(Time::ZERO, entry(1, 1), Some(&[0; 300]));
         assert!(gossip.begin_round(Time::ZERO));
         gossip.end_round(Time::ZERO);
         assert_eq!(gossip.deadline(), Some(Time::ZERO + period));
-        gossip.push(Time::from_millis(1), entry(2, 1), &[0; 300]);
+        gossip.push(Time::from_millis(1), entry(2, 1), Some(&[0; 300]));
         assert_eq!(gossip.deadline(), Some(Time::ZERO + ROUND_GAP));
         assert!(gossip.begin_round(Time::from_millis(10)));
         gossip.end_round(Time::from_millis(10));
-        gossip.push(Time::from_millis(20), entry(3, 1), &[0; NEWS_BYTES_MAX + 1]);
+        gossip.push(
+            Time::from_millis(20),
+            entry(3, 1),
+            Some(&[0; NEWS_BYTES_MAX + 1]),
+        );
         assert_eq!(gossip.deadline(), Some(Time::from_millis(210)));
         gossip.remove(entry(2, 1).id);
         for _ in 0..3 {
@@ -247,7 +259,7 @@ mod tests {
         let mut rounds = |gossip: &mut Gossip, changes: u64| {
             let mut rounds = 0;
             for change in 0..changes {
-                gossip.push_own(now, entry(1, change), &[0; 300]);
+                gossip.push_own(now, entry(1, change), Some(&[0; 300]));
                 now = now + Duration::from_millis(1);
                 if gossip.begin_round(now) {
                     rounds += 1;

@@ -6,34 +6,12 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use rand::{Rng, RngExt as _};
 
+use crate::dissemination::stored::Stored;
 use crate::random::sample;
+use crate::record::difference::{Changed, ChangedRoles};
 use crate::wire::entry::{Digest, Entry, Stamp};
 use crate::wire::packet::Side;
-use crate::{Liveness, Member, NodeId, Record};
-
-/// A record with its encoding, which is passed on as it came.
-struct Held {
-    member: Member,
-    encoded: Bytes,
-    /// The entry's part of every digest that covers it.
-    hash: u64,
-}
-
-impl Held {
-    fn new(record: Record, encoded: Bytes, liveness: Liveness) -> Self {
-        let hash = Entry::of(&record).hash();
-        let member = Member { record, liveness };
-        Held {
-            member,
-            encoded,
-            hash,
-        }
-    }
-
-    fn entry(&self) -> Entry {
-        Entry::of(&self.member.record)
-    }
-}
+use crate::{Liveness, Member, NodeId, Record, Update};
 
 /// With fewer members than this, a draw scans all of them.
 const LARGE: usize = 64;
@@ -44,9 +22,9 @@ const DRAWS: usize = 4;
 ///
 /// The caller bounds its size: it adds only records of members that SWIM considers alive.
 pub(crate) struct Registry {
-    own: Held,
+    own: Stored,
     /// Boxed, so that a lookup touches little memory.
-    members: BTreeMap<NodeId, Box<Held>>,
+    members: BTreeMap<NodeId, Box<Stored>>,
     /// The same ids in no order, so that members can be drawn without a scan.
     drawn_from: Vec<NodeId>,
     /// The suspect members, so that a check need not look up the record.
@@ -56,8 +34,8 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    pub(crate) fn new(record: Record, encoded: Bytes) -> Self {
-        let own = Held::new(record, encoded, Liveness::Alive);
+    pub(crate) fn new(record: Record) -> Self {
+        let own = Stored::new(record, None, Liveness::Alive);
         let sum = own.hash;
         Registry {
             own,
@@ -72,19 +50,35 @@ impl Registry {
         &self.own.member.record
     }
 
-    pub(crate) fn own_encoded(&self) -> &Bytes {
-        &self.own.encoded
+    pub(crate) fn own_stored(&self) -> &Stored {
+        &self.own
+    }
+
+    /// Changes a record, which may be this node's own; see [`Stored::apply`].
+    pub(crate) fn apply(
+        &mut self,
+        id: NodeId,
+        version: u64,
+        head: Option<Changed<Record>>,
+        roles: ChangedRoles,
+    ) -> Option<Update> {
+        let stored = self.stored_mut(id)?;
+        let before = stored.hash;
+        let update = stored.apply(version, head, roles);
+        let after = stored.hash;
+        self.sum = self.sum.wrapping_sub(before).wrapping_add(after);
+        Some(update)
     }
 
     /// Replaces the own record.
-    pub(crate) fn set_own(&mut self, record: Record, encoded: Bytes) {
+    pub(crate) fn set_own(&mut self, record: Record) {
         self.sum = self.sum.wrapping_sub(self.own.hash);
-        self.own = Held::new(record, encoded, Liveness::Alive);
+        self.own = Stored::new(record, None, Liveness::Alive);
         self.sum = self.sum.wrapping_add(self.own.hash);
     }
 
     pub(crate) fn member(&self, id: NodeId) -> Option<&Member> {
-        self.members.get(&id).map(|held| &held.member)
+        self.members.get(&id).map(|stored| &stored.member)
     }
 
     pub(crate) fn is_suspect(&self, id: NodeId) -> bool {
@@ -92,7 +86,7 @@ impl Registry {
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &Member> {
-        self.members.values().map(|held| &held.member)
+        self.members.values().map(|stored| &stored.member)
     }
 
     /// At most `count` different members that are wanted, each subset of that size as likely as any other.
@@ -131,20 +125,21 @@ impl Registry {
     }
 
     /// Stores a member's record, and returns the one it replaces.
-    pub(crate) fn put(&mut self, record: Record, encoded: Bytes) -> Option<Record> {
+    pub(crate) fn put(&mut self, record: Record, encoded: Option<Bytes>) -> Option<Record> {
         let id = record.identity.id;
-        let same_incarnation =
-            |held: &&mut Box<Held>| held.member.record.identity.epoch == record.identity.epoch;
+        let same_incarnation = |stored: &&mut Box<Stored>| {
+            stored.member.record.identity.epoch == record.identity.epoch
+        };
         let liveness = match self.members.get_mut(&id).filter(same_incarnation) {
-            Some(held) => held.member.liveness,
+            Some(stored) => stored.member.liveness,
             None => {
                 self.suspects.remove(&id);
                 Liveness::Alive
             }
         };
-        let held = Held::new(record, encoded, liveness);
-        self.sum = self.sum.wrapping_add(held.hash);
-        let Some(before) = self.members.insert(id, Box::new(held)) else {
+        let stored = Stored::new(record, encoded, liveness);
+        self.sum = self.sum.wrapping_add(stored.hash);
+        let Some(before) = self.members.insert(id, Box::new(stored)) else {
             self.drawn_from.push(id);
             return None;
         };
@@ -153,13 +148,13 @@ impl Registry {
     }
 
     pub(crate) fn remove(&mut self, id: NodeId) -> Option<Record> {
-        let held = self.members.remove(&id)?;
+        let stored = self.members.remove(&id)?;
         if let Some(place) = self.drawn_from.iter().position(|other| *other == id) {
             self.drawn_from.swap_remove(place);
         }
         self.suspects.remove(&id);
-        self.sum = self.sum.wrapping_sub(held.hash);
-        Some(held.member.record)
+        self.sum = self.sum.wrapping_sub(stored.hash);
+        Some(stored.member.record)
     }
 
     /// Sets a member's liveness; returns whether it changed.
@@ -168,10 +163,10 @@ impl Registry {
         if self.suspects.contains(&id) == suspect {
             return false;
         }
-        let Some(held) = self.members.get_mut(&id) else {
+        let Some(stored) = self.members.get_mut(&id) else {
             return false;
         };
-        held.member.liveness = liveness;
+        stored.member.liveness = liveness;
         if suspect {
             self.suspects.insert(id)
         } else {
@@ -181,26 +176,21 @@ impl Registry {
 
     /// The stamp of a node's record, which may be this node's own.
     pub(crate) fn stamp(&self, id: NodeId) -> Option<Stamp> {
-        self.held(id).map(|held| held.entry().stamp)
-    }
-
-    /// The encoded record of a node, which may be this node's own.
-    pub(crate) fn encoded(&self, id: NodeId) -> Option<&Bytes> {
-        self.held(id).map(|held| &held.encoded)
+        self.stored(id).map(|stored| stored.entry().stamp)
     }
 
     /// The entries in a range of ids, in order, this node's own included.
     pub(crate) fn entries(&self, ids: RangeInclusive<NodeId>) -> impl Iterator<Item = Entry> {
-        self.range(ids).map(Held::entry)
+        self.range(ids).map(Stored::entry)
     }
 
     /// The digest of a range of ids, this node's own included.
     pub(crate) fn digest_of(&self, ids: RangeInclusive<NodeId>) -> Digest {
-        let hashes = self.range(ids).map(|held| held.hash);
+        let hashes = self.range(ids).map(|stored| stored.hash);
         hashes.fold(Digest::default(), Digest::add)
     }
 
-    fn range(&self, ids: RangeInclusive<NodeId>) -> impl Iterator<Item = &Held> {
+    fn range(&self, ids: RangeInclusive<NodeId>) -> impl Iterator<Item = &Stored> {
         let (first, last) = ids.into_inner();
         let own = self.own.entry().id;
         let is_own_in = (first..=last).contains(&own);
@@ -211,8 +201,8 @@ impl Registry {
             (Some((first, last)).filter(|_| first <= last), None)
         };
         let members = |ids: Option<(NodeId, NodeId)>| {
-            let held = ids.map(|(first, last)| self.members.range(first..=last));
-            held.into_iter().flatten().map(|(_, held)| &**held)
+            let stored = ids.map(|(first, last)| self.members.range(first..=last));
+            stored.into_iter().flatten().map(|(_, stored)| &**stored)
         };
         members(before)
             .chain(is_own_in.then_some(&self.own))
@@ -237,11 +227,20 @@ impl Registry {
         Side::new(self.members.len() + 1, lowest)
     }
 
-    fn held(&self, id: NodeId) -> Option<&Held> {
+    /// The stored record of a node, which may be this node's own, for encoding it.
+    pub(crate) fn stored_mut(&mut self, id: NodeId) -> Option<&mut Stored> {
+        if id == self.own().identity.id {
+            Some(&mut self.own)
+        } else {
+            self.members.get_mut(&id).map(|stored| &mut **stored)
+        }
+    }
+
+    fn stored(&self, id: NodeId) -> Option<&Stored> {
         if id == self.own().identity.id {
             Some(&self.own)
         } else {
-            self.members.get(&id).map(|held| &**held)
+            self.members.get(&id).map(|stored| &**stored)
         }
     }
 }
@@ -267,22 +266,22 @@ mod tests {
 
     #[test]
     fn equal_knowledge_has_equal_digests_whatever_the_order() {
-        let mut a = Registry::new(record(5, 1, 1), Bytes::new());
-        let mut b = Registry::new(record(3, 1, 2), Bytes::new());
+        let mut a = Registry::new(record(5, 1, 1));
+        let mut b = Registry::new(record(3, 1, 2));
         assert_ne!(a.digest(), b.digest());
-        a.put(record(3, 1, 1), Bytes::new());
-        a.put(record(9, 1, 1), Bytes::new());
-        a.put(record(3, 1, 2), Bytes::new());
-        b.put(record(5, 1, 1), Bytes::new());
-        b.put(record(7, 4, 4), Bytes::new());
-        b.put(record(9, 1, 1), Bytes::new());
+        a.put(record(3, 1, 1), None);
+        a.put(record(9, 1, 1), None);
+        a.put(record(3, 1, 2), None);
+        b.put(record(5, 1, 1), None);
+        b.put(record(7, 4, 4), None);
+        b.put(record(9, 1, 1), None);
         assert_ne!(a.digest(), b.digest());
         assert_eq!(
             b.remove(NodeId::from_bytes([7; 32])).map(|r| r.version),
             Some(4)
         );
         assert_eq!(a.digest(), b.digest());
-        a.set_own(record(5, 2, 1), Bytes::new());
+        a.set_own(record(5, 2, 1));
         assert_ne!(a.digest(), b.digest());
         let ids: Vec<u8> = b
             .entries(ALL_IDS)
@@ -299,7 +298,7 @@ mod tests {
         ) {
             let mut own = (1, 1);
             let mut known = BTreeMap::new();
-            let mut registry = Registry::new(record(9, 1, 1), Bytes::new());
+            let mut registry = Registry::new(record(9, 1, 1));
             for (what, number, epoch, version) in steps {
                 let id = NodeId::from_bytes([number; 32]);
                 match what {
@@ -309,18 +308,18 @@ mod tests {
                     }
                     1 => {
                         own = (epoch, version);
-                        registry.set_own(record(9, epoch, version), Bytes::new());
+                        registry.set_own(record(9, epoch, version));
                     }
                     _ => {
-                        let before = registry.put(record(number, epoch, version), Bytes::new());
+                        let before = registry.put(record(number, epoch, version), None);
                         let before = before.map(|r| (r.identity.epoch.0, r.version));
                         prop_assert_eq!(before, known.insert(number, (epoch, version)));
                     }
                 }
             }
-            let mut told = Registry::new(record(9, own.0, own.1), Bytes::new());
+            let mut told = Registry::new(record(9, own.0, own.1));
             for (&number, &(epoch, version)) in known.iter().rev() {
-                told.put(record(number, epoch, version), Bytes::new());
+                told.put(record(number, epoch, version), None);
             }
             prop_assert_eq!(registry.digest(), told.digest());
             prop_assert_eq!(registry.len(), known.len());
@@ -339,17 +338,17 @@ mod tests {
 
     #[test]
     fn suspicion_outlasts_an_update_but_not_an_incarnation() {
-        let mut registry = Registry::new(record(5, 1, 1), Bytes::new());
+        let mut registry = Registry::new(record(5, 1, 1));
         let id = NodeId::from_bytes([3; 32]);
-        registry.put(record(3, 1, 1), Bytes::new());
+        registry.put(record(3, 1, 1), None);
         assert!(registry.set_liveness(id, Liveness::Suspect));
         assert!(!registry.set_liveness(id, Liveness::Suspect));
-        registry.put(record(3, 1, 2), Bytes::new());
+        registry.put(record(3, 1, 2), None);
         assert_eq!(
             registry.member(id).map(|m| m.liveness),
             Some(Liveness::Suspect)
         );
-        registry.put(record(3, 2, 1), Bytes::new());
+        registry.put(record(3, 2, 1), None);
         assert_eq!(
             registry.member(id).map(|m| m.liveness),
             Some(Liveness::Alive)

@@ -12,7 +12,7 @@ use foca::Member as SwimMember;
 use crate::budget::Budget;
 use crate::id::SwimId;
 use crate::membership::Membership;
-use crate::wire::frame::{ANSWER_BYTES_MAX, Frame};
+use crate::wire::frame::ANSWER_BYTES_MAX;
 use crate::{Identity, NodeId, Time};
 
 /// A batch costs this for each member, so all daemons together wake 500 processes a second.
@@ -75,9 +75,8 @@ impl Membership {
         }
         let states = Vec::from_iter(std::mem::take(&mut self.downstream.states).into_values());
         let ids = std::mem::take(&mut self.downstream.records);
-        let records = ids.iter().filter_map(|id| self.registry.encoded(*id));
         // Anti-entropy finds what has no room.
-        let frames = Frame::records(records, &mut { ANSWER_BYTES_MAX });
+        let frames = self.offer(ids.iter().copied(), &mut { ANSWER_BYTES_MAX });
         for to in self.processes() {
             if ids.iter().any(|id| *id != to.id) {
                 self.send_frames(to.id, frames.clone());

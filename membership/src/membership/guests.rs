@@ -66,8 +66,10 @@ impl Membership {
         let swim = swim.filter(|swim| swim.len() <= crate::wire::packet::SWIM_BYTES_MAX);
         let mut confined = PacketBuilder::new(packet.side, &swim.unwrap_or_default());
         // Another node would have no certificate to compare the record with.
-        let is_own =
-            |encoded| Record::decode(encoded).is_some_and(|record| self.believes(guest, &record));
+        let is_own = |encoded| {
+            Record::decode(encoded)
+                .is_some_and(|record| self.believes(guest, &record, record.roles.keys()))
+        };
         for news in packet.news {
             let is_kept = match &news {
                 News::Record(encoded) => is_own(encoded),
@@ -92,12 +94,15 @@ impl Membership {
                 Some(Frame::Records(records))
             }
             Frame::Hint(entry) if entry.id != guest => None,
+            Frame::Difference(ref piece) if piece.difference.identity.id != guest => None,
             Frame::Gone(_) | Frame::Known(_) | Frame::Revoked { .. } => None,
             Frame::Digest(_)
             | Frame::Ranges { .. }
             | Frame::Have { .. }
             | Frame::Hint(_)
+            | Frame::Difference(_)
             | Frame::Pull(_)
+            | Frame::PullSince(_)
             | Frame::Farewell(_)
             | Frame::Ask(_) => Some(frame),
         }

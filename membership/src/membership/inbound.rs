@@ -5,6 +5,7 @@ use std::time::Duration;
 use foca::{Member as SwimMember, Message, State};
 
 use crate::dissemination::antientropy;
+use crate::dissemination::pieces::Source;
 use crate::id::SwimId;
 use crate::links::peers::HAIL_PAUSE_MIN;
 use crate::membership::MEMBERS_MAX;
@@ -61,6 +62,7 @@ impl Membership {
     /// A link is gone: records the peer's incarnation, which may be stored nowhere else.
     pub(crate) fn on_disconnected(&mut self, id: NodeId) {
         let epoch = self.peers.disconnect(id);
+        self.assemblies.remove((id, Source::Link));
         self.on_lost_as_guest(id, self.tempo.probe_rtt);
         if self.registry.member(id).is_some() {
             self.probes.on_unlinked(self.now + self.tempo.probe_period);
@@ -149,6 +151,8 @@ impl Membership {
             }
             Some(Frame::Hint(entry)) => self.on_hint(from, entry, entry.id == from),
             Some(Frame::Pull(ids)) => self.answer(from, &ids),
+            Some(Frame::PullSince(known)) => self.answer_since(from, &known),
+            Some(Frame::Difference(piece)) => self.on_piece(from, *piece, Source::Link),
             Some(Frame::Records(records)) => {
                 for encoded in records {
                     self.on_record(from, encoded, false);

@@ -4,14 +4,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use crate::dissemination::gossip::NEWS_BYTES_MAX;
+use crate::dissemination::pieces;
 use crate::id::SwimId;
-use crate::wire::entry::{Entry, Stamp};
+use crate::record::difference::{Changed, ChangedRoles, HeldRole, RoleState};
+use crate::wire::entry::Stamp;
 use crate::wire::frame::Frame;
 use crate::{
-    Event, May, Membership, NodeId, Output, ROLES_MAX, Record, RecordError, Registration, RoleName,
-    SecretId, Service, Time, UNREACHABLE_MAX,
+    Event, May, Membership, NodeId, OLD_ROLES_MAX, Output, ROLES_MAX, Record, RecordError,
+    Registration, RoleName, SecretId, Service, Time, UNREACHABLE_MAX,
 };
+
+/// Why a role was not taken up; nothing has changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RoleRefusal {
+    /// The record would pass a limit.
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    /// This member is [old](Record::is_old), and could not read the record.
+    #[error("node {0} reads at most {OLD_ROLES_MAX} roles of a member")]
+    OldMember(NodeId),
+}
 
 /// A node's location, service and labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,9 +70,8 @@ impl Membership {
             service,
             labels,
         } = description;
-        let mut record = own.clone();
-        record.version += 1;
-        let since = record.version;
+        let mut record = own.head();
+        let since = record.version + 1;
         let since = |moved: bool, before: u64| if moved { since } else { before };
         record.placed.site = since(record.site != site, record.placed.site);
         record.placed.host = since(record.host != host, record.placed.host);
@@ -69,8 +83,7 @@ impl Membership {
         record.host = host;
         record.service = service;
         record.labels = labels;
-        record.check()?;
-        self.publish(now, record);
+        self.publish_head(now, record)?;
         Ok(true)
     }
 }
@@ -79,70 +92,76 @@ impl Membership {
     /// Takes up a role; if it is held already, returns the existing registration.
     ///
     /// # Errors
-    /// [`RecordError`] if the record would pass a limit; nothing has changed then.
-    pub fn take_up(&mut self, now: Time, role: RoleName) -> Result<Registration, RecordError> {
+    /// [`RoleRefusal`] if the record would pass a limit.
+    pub fn take_up(&mut self, now: Time, role: RoleName) -> Result<Registration, RoleRefusal> {
         self.take_up_with(now, role, 0)
     }
 
     /// Takes up a role and asks each of its senders to replay `replay` earlier messages; if it is held already, returns the existing registration.
     ///
     /// # Errors
-    /// [`RecordError`] if the record would pass a limit; nothing has changed then.
+    /// [`RoleRefusal`] if the record would pass a limit.
     pub fn take_up_with(
         &mut self,
         now: Time,
         role: RoleName,
         replay: u32,
-    ) -> Result<Registration, RecordError> {
+    ) -> Result<Registration, RoleRefusal> {
         let own = self.registry.own();
         if let Some(registration) = own.roles.get(&role) {
             return Ok(*registration);
         }
-        if own.roles.len() >= ROLES_MAX {
-            return Err(RecordError::TooManyRoles {
-                roles: own.roles.len() + 1,
-            });
+        if role.is_narrowed() {
+            return Err(RecordError::Narrowed.into());
         }
-        let mut record = own.clone();
-        record.version += 1;
-        let registration = Registration(record.version);
-        if replay > 0 {
-            record.replays.insert(role.clone(), replay);
+        let roles = own.roles.len() + 1;
+        if roles > ROLES_MAX {
+            return Err(RecordError::TooManyRoles { roles }.into());
         }
-        record.roles.insert(role, registration);
-        record.check()?;
-        self.publish(now, record);
+        let registration = Registration(own.version + 1);
+        let held = Some(HeldRole {
+            registration,
+            replay,
+            is_ready: true,
+        });
+        let state = RoleState {
+            held,
+            ..own.state(&role)
+        };
+        let stored = self.registry.own_stored();
+        if !stored.stays_readable_by_old_nodes(1, state.encoded_bytes(&role))
+            && let Some(old) = self.members().find(|member| member.record.is_old())
+        {
+            return Err(RoleRefusal::OldMember(old.record.identity.id));
+        }
+        self.publish_roles(now, [(role, state)]);
         Ok(registration)
+    }
+
+    /// Whether [old](Record::is_old) members see all roles of this node. If not, they see the oldest ones.
+    #[must_use]
+    pub fn is_readable_by_old_nodes(&self) -> bool {
+        self.registry.own_stored().is_readable_by_old_nodes()
     }
 
     /// Drops a role; returns whether it was held.
     pub fn drop_role(&mut self, now: Time, role: &RoleName) -> bool {
-        if !self.registry.own().roles.contains_key(role) {
+        let own = self.registry.own();
+        if !own.roles.contains_key(role) {
             return false;
         }
-        let mut record = self.registry.own().clone();
-        record.version += 1;
-        record.remove_role(role);
-        self.publish(now, record);
+        self.publish_roles(now, own.states_without(role));
         true
     }
 
     /// Publishes whether this node is ready for calls to a role that it holds, if that has changed.
     pub fn set_ready(&mut self, now: Time, role: &RoleName, is_ready: bool) {
+        let mut state = self.registry.own().state(role);
         // The subscriber of a pattern gets no calls.
-        if role.is_pattern() || self.registry.own().is_ready(role) == is_ready {
-            return;
-        }
-        let mut record = self.registry.own().clone();
-        record.version += 1;
-        if is_ready {
-            record.unready.remove(role)
-        } else {
-            record.unready.insert(role.clone())
-        };
-        // If the record would be too large, the previous one stays.
-        if record.check().is_ok() {
-            self.publish(now, record);
+        if let Some(held) = state.held.as_mut().filter(|_| !role.is_pattern())
+            && std::mem::replace(&mut held.is_ready, is_ready) != is_ready
+        {
+            self.publish_roles(now, [(role.clone(), state)]);
         }
     }
 
@@ -151,41 +170,38 @@ impl Membership {
         while unreachable.len() > UNREACHABLE_MAX {
             unreachable.pop_last();
         }
-        if self.registry.own().unreachable == unreachable {
-            return;
-        }
-        let mut record = self.registry.own().clone();
-        record.version += 1;
-        record.unreachable = unreachable;
-        // If the record would be too large, the previous one stays.
-        if record.check().is_ok() {
-            self.publish(now, record);
-        }
+        self.change_head(now, |head| head.unreachable = unreachable);
     }
 
     /// Publishes that this attached node has another daemon.
     pub fn set_daemon(&mut self, now: Time, daemon: NodeId) {
-        let mut record = self.registry.own().clone();
-        let attached = record.attached.as_mut();
-        if let Some(attached) = attached.filter(|attached| attached.daemon != daemon) {
-            attached.daemon = daemon;
+        if self.registry.own().attached.is_some() {
             self.peers.daemon = Some(daemon);
-            record.version += 1;
-            self.publish(now, record);
         }
+        self.change_head(now, |head| {
+            if let Some(attached) = &mut head.attached {
+                attached.daemon = daemon;
+            }
+        });
     }
 
     /// Publishes the secrets that this node trusts, and the restriction of a guest that has another credential.
     pub fn set_trust(&mut self, now: Time, secrets: Vec<SecretId>, may: &May) {
-        let mut record = self.registry.own().clone();
-        record.secrets = secrets;
-        if let Some(attached) = record.attached.as_mut().filter(|_| may.is_guest()) {
-            attached.may = may.clone();
-        }
-        if record != *self.registry.own() && record.check().is_ok() {
-            record.version += 1;
-            self.publish(now, record);
-        }
+        self.change_head(now, |head| {
+            head.secrets = secrets;
+            if let Some(attached) = head.attached.as_mut().filter(|_| may.is_guest()) {
+                attached.may = may.clone();
+            }
+        });
+    }
+
+    /// The frames that bring a peer from this version of the own record to the current one; from version 0, they have the whole record.
+    ///
+    /// The peer must not be [old](Record::is_old). It takes them as [`Input::Changes`](crate::Input::Changes), in order.
+    #[must_use]
+    pub fn changes_since(&self, version: u64) -> Vec<Bytes> {
+        let epoch = self.registry.own().identity.epoch;
+        pieces::cut(self.registry.own_stored().since(Stamp { epoch, version }))
     }
 
     /// Says whether packets may not get through this attached node's daemon. Gossip then goes over the node's other links.
@@ -196,10 +212,39 @@ impl Membership {
         }
     }
 
-    /// Replaces the own record and spreads it.
-    pub(crate) fn publish(&mut self, now: Time, record: Record) {
-        let encoded = record.encode();
-        self.registry.set_own(record, encoded);
+    /// Changes the head of the own record, and publishes it if it is different.
+    pub(crate) fn change_head(&mut self, now: Time, change: impl FnOnce(&mut Record)) {
+        let before = self.registry.own().head();
+        let mut head = before.clone();
+        change(&mut head);
+        if head != before {
+            // If the head would pass a limit, the previous one stays.
+            let _ = self.publish_head(now, head);
+        }
+    }
+
+    fn publish_head(&mut self, now: Time, head: Record) -> Result<(), RecordError> {
+        head.check()?;
+        let at = head.version + 1;
+        self.publish(now, Some(Changed { at, to: head }), ChangedRoles::new());
+        Ok(())
+    }
+
+    fn publish_roles(
+        &mut self,
+        now: Time,
+        states: impl IntoIterator<Item = (RoleName, RoleState)>,
+    ) {
+        let at = self.registry.own().version + 1;
+        let changed = |(name, to)| (name, Changed { at, to });
+        self.publish(now, None, states.into_iter().map(changed).collect());
+    }
+
+    /// Makes the next version of the own record, and spreads it.
+    fn publish(&mut self, now: Time, head: Option<Changed<Record>>, roles: ChangedRoles) {
+        let own = self.registry.own();
+        self.registry
+            .apply(own.identity.id, own.version + 1, head, roles);
         if self.begin(now) {
             self.push_own();
             self.spread();
@@ -209,26 +254,17 @@ impl Membership {
 
     /// Queues this node's record for gossip.
     fn push_own(&mut self) {
-        let entry = self.own_entry();
-        self.gossip
-            .push_own(self.now, entry, self.registry.own_encoded());
-    }
-
-    fn own_entry(&self) -> Entry {
-        let own = self.registry.own();
-        Entry {
-            id: own.identity.id,
-            stamp: Stamp::of(own),
-        }
+        let entry = self.registry.own_stored().entry();
+        let encoded = self.encoded_within(entry.id, NEWS_BYTES_MAX);
+        self.gossip.push_own(self.now, entry, encoded.as_deref());
     }
 
     /// The own record for one peer: all of it, or a hint if it is large.
-    fn own_frame(&self) -> bytes::Bytes {
-        let encoded = self.registry.own_encoded();
-        if encoded.len() <= NEWS_BYTES_MAX {
-            Frame::Records(vec![encoded]).encode()
-        } else {
-            Frame::Hint(self.own_entry()).encode()
+    fn own_frame(&mut self) -> Bytes {
+        let entry = self.registry.own_stored().entry();
+        match self.encoded_within(entry.id, NEWS_BYTES_MAX) {
+            Some(encoded) => Frame::Records(vec![&encoded]).encode(),
+            None => Frame::Hint(entry).encode(),
         }
     }
 
@@ -240,8 +276,7 @@ impl Membership {
         // Its inboxes are already open, and need no replay.
         record.replays.clear();
         let identity = record.identity;
-        let encoded = record.encode();
-        self.registry.set_own(record, encoded);
+        self.registry.set_own(record);
         self.tell(Event::Renewed(identity));
         self.swim.reconnect(self.now);
         self.probes.cancel();

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use rand::RngExt as _;
 
 use crate::dissemination::antientropy::{self, ALL_IDS};
+use crate::dissemination::gossip::NEWS_BYTES_MAX;
+use crate::dissemination::pieces::Source;
 use crate::dissemination::wants::Ask;
 use crate::id::SwimId;
 use crate::membership::MEMBERS_MAX;
@@ -16,7 +18,7 @@ use crate::wire::codec::ping_number;
 use crate::wire::entry::{Digest, Entry, Stamp};
 use crate::wire::frame::{ANSWER_BYTES_MAX, Frame, PULL_MAX};
 use crate::wire::packet::{News, PacketBuilder};
-use crate::{Event, NodeId, Output, Record};
+use crate::{Event, Identity, Member, NodeId, Output, Record, RoleName, Update};
 
 /// How often a watched process sends a rumour to its daemon.
 const TRANSMISSIONS_TO_DAEMON: u8 = 4;
@@ -26,49 +28,82 @@ impl Membership {
     ///
     /// `news` means that the record came by gossip and is gossiped on; so is a record that comes from its own node.
     pub(crate) fn on_record(&mut self, from: NodeId, encoded: &[u8], news: bool) {
-        if self.phase == Phase::Over {
-            return;
-        }
         let Some((identity, version)) = Record::peek(encoded) else {
             return;
         };
-        let entry = Entry {
-            id: identity.id,
-            stamp: Stamp {
-                epoch: identity.epoch,
-                version,
-            },
-        };
-        if entry.id == self.swim.identity().id() {
+        if self.considers(from, identity, version)
+            && let Some(record) = Record::decode(encoded)
+        {
+            let source = if news { Source::Gossip } else { Source::Link };
+            self.on_whole(from, record, Some(Bytes::copy_from_slice(encoded)), source);
+        }
+    }
+
+    /// Handles a peer's offer of a version of a record; returns whether that version is wanted.
+    pub(crate) fn considers(&mut self, from: NodeId, identity: Identity, version: u64) -> bool {
+        if self.phase == Phase::Over {
+            return false;
+        }
+        let Identity { id, epoch, .. } = identity;
+        if id == self.swim.identity().id() {
             self.on_own_record(identity, version);
-            return;
+            return false;
         }
-        if !self.is_wanted(entry) {
+        let stamp = Stamp { epoch, version };
+        let is_wanted = self.is_wanted(Entry { id, stamp });
+        if !is_wanted {
             // Anti-entropy sends only records of live nodes, so the sender is a witness that this one is alive.
-            self.tombs.doubt(self.now, from, entry.id, identity.epoch);
-            return;
+            self.tombs.doubt(self.now, from, id, epoch);
         }
-        let Some(record) = Record::decode(encoded) else {
-            return;
-        };
-        if !self.believes(from, &record) {
-            if entry.id != from {
-                // The record is fetched from another peer.
-                self.on_hint(entry.id, entry, news);
-            } else {
-                self.note_refusal(&record);
-            }
-            return;
+        is_wanted
+    }
+
+    /// Stores a wanted record, if the peer is believed and the incarnation is alive.
+    pub(crate) fn on_whole(
+        &mut self,
+        from: NodeId,
+        record: Record,
+        encoded: Option<Bytes>,
+        source: Source,
+    ) {
+        if !self.believes(from, &record, record.roles.keys()) {
+            return self.on_disbelieved(from, Entry::of(&record), record.roles.keys(), source);
         }
-        if self.live_epoch(entry.id) != Some(identity.epoch) {
+        let identity = record.identity;
+        if self.live_epoch(identity.id) != Some(identity.epoch) {
             // The record itself announces the member, so SWIM need not gossip it too.
             self.swim.admit(self.now, SwimId(identity));
             self.settle();
         }
-        if self.live_epoch(entry.id) == Some(identity.epoch) {
-            let is_news =
-                news && !self.is_watched || from == entry.id && self.peers.daemon != Some(from);
-            self.accept(record, Bytes::copy_from_slice(encoded), is_news);
+        if self.live_epoch(identity.id) != Some(identity.epoch) {
+            return;
+        }
+        let event = match self.registry.put(record.clone(), encoded) {
+            None => Event::Joined(record),
+            Some(before) if before.identity.epoch == identity.epoch => {
+                Event::Updated(Update::between(&before, &record))
+            }
+            Some(before) => Event::Replaced {
+                before,
+                after: record,
+            },
+        };
+        self.on_stored(from, identity.id, source, event);
+    }
+
+    /// Handles a record that its sender may not publish.
+    pub(crate) fn on_disbelieved<'a>(
+        &mut self,
+        from: NodeId,
+        entry: Entry,
+        roles: impl Iterator<Item = &'a RoleName>,
+        source: Source,
+    ) {
+        if entry.id == from {
+            self.note_refusal(from, roles);
+        } else {
+            // The record is fetched from another peer.
+            self.on_hint(entry.id, entry, source == Source::Gossip);
         }
     }
 
@@ -86,35 +121,36 @@ impl Membership {
             && (live.is_some() || self.swim.active() < MEMBERS_MAX)
     }
 
-    /// Stores the record of a live incarnation.
-    fn accept(&mut self, record: Record, encoded: Bytes, news: bool) {
-        let entry = Entry {
-            id: record.identity.id,
-            stamp: Stamp::of(&record),
+    /// Spreads a version of a member's record that was just stored, and reports it.
+    pub(crate) fn on_stored(&mut self, from: NodeId, id: NodeId, source: Source, event: Event) {
+        let Some(Member { record, .. }) = self.registry.member(id) else {
+            return;
         };
-        let relay = self.wants.on_record(entry);
-        if news || relay && !self.is_watched {
-            self.gossip.push(self.now, entry, &encoded);
-        }
+        let entry = Entry::of(record);
         let is_process = record.daemon() == Some(self.registry.own().identity.id);
-        self.peers.set_process(entry.id, is_process);
         self.has_watchers |= record.is_watching;
-        let event = match self.registry.put(record.clone(), encoded) {
-            None => Event::Joined(record),
-            Some(before) if before.identity.epoch == record.identity.epoch => Event::Updated {
-                before,
-                after: record,
-            },
-            Some(before) => Event::Replaced {
-                before,
-                after: record,
-            },
-        };
+        let is_relayed = self.wants.on_record(entry) || source != Source::Link;
+        let is_first_hand = source != Source::Session && from == id;
+        if is_relayed && !self.is_watched || is_first_hand && self.peers.daemon != Some(from) {
+            let encoded = self.encoded_within(id, NEWS_BYTES_MAX);
+            if source == Source::Session {
+                // Sessions bring every version, at any rate.
+                self.gossip.push_slowly(self.now, entry, encoded.as_deref());
+            } else {
+                self.gossip.push(self.now, entry, encoded.as_deref());
+            }
+        }
+        self.peers.set_process(id, is_process);
         self.tell(event);
-        self.pass_record_down(entry.id);
+        self.pass_record_down(id);
         if is_process {
             self.begin_watching();
         }
+    }
+
+    /// A node's record in one piece, if it has about `bytes_max` at most.
+    pub(crate) fn encoded_within(&mut self, id: NodeId, bytes_max: usize) -> Option<Bytes> {
+        self.registry.stored_mut(id)?.encoded_within(bytes_max)
     }
 
     pub(crate) fn on_hint(&mut self, from: NodeId, entry: Entry, relay: bool) {
@@ -123,17 +159,31 @@ impl Membership {
         }
     }
 
+    /// Sends a peer these records, each in one piece.
     pub(crate) fn answer(&mut self, to: NodeId, ids: &[NodeId]) {
-        let ids = ids.iter().take(PULL_MAX);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         let room = self.answered.entry(to).or_insert(ANSWER_BYTES_MAX);
-        let frames = Frame::records(ids.filter_map(|id| self.registry.encoded(*id)), room);
+        for &id in ids.iter().take(PULL_MAX) {
+            if let Some(stored) = self.registry.stored_mut(id).filter(|_| bytes < *room) {
+                let encoded = stored.encoded();
+                bytes += encoded.len();
+                records.push(encoded);
+            }
+        }
+        let frames = Frame::records(records.iter(), room);
         self.send_frames(to, frames);
     }
 
-    /// Asks a peer for the records of these nodes.
+    /// Asks a peer for what is new in the records of these nodes.
     pub(crate) fn pull(&mut self, from: NodeId, ids: &[NodeId]) {
-        let frames = ids.chunks(PULL_MAX).map(|ids| Frame::Pull(ids.to_vec()));
-        self.send_frames(from, frames.map(|frame| frame.encode()).collect());
+        let known = |&id: &NodeId| Entry {
+            id,
+            stamp: self.registry.stamp(id).unwrap_or_default(),
+        };
+        let frames = ids.chunks(PULL_MAX);
+        let frames = frames.map(|ids| Frame::PullSince(ids.iter().map(known).collect()).encode());
+        self.send_frames(from, frames.collect());
     }
 
     pub(crate) fn on_digest(&mut self, from: NodeId, digest: Digest) {
@@ -149,12 +199,9 @@ impl Membership {
 
     pub(crate) fn on_have(&mut self, from: NodeId, first: NodeId, last: NodeId, entries: &[Entry]) {
         let difference = antientropy::compare(&self.registry, first, last, entries);
-        let ours = difference
-            .ours
-            .iter()
-            .filter_map(|id| self.registry.encoded(*id));
-        let room = self.answered.entry(from).or_insert(ANSWER_BYTES_MAX);
-        let frames = Frame::records(ours, room);
+        let mut room = *self.answered.entry(from).or_insert(ANSWER_BYTES_MAX);
+        let frames = self.offer(difference.ours, &mut room);
+        self.answered.insert(from, room);
         self.send_frames(from, frames);
         if self.may(from).is_guest() {
             return self.correct_guest(from, &difference.theirs);
@@ -238,6 +285,9 @@ impl Membership {
     /// Asks for records that are missing.
     pub(crate) fn fetch(&mut self) {
         for (id, ask) in self.wants.take_due(self.now) {
+            if self.assemblies.is_arriving(self.now, id) {
+                continue;
+            }
             let asked = match ask {
                 Ask::Source(source) => Some(source),
                 Ask::Itself => Some(id),
@@ -247,8 +297,7 @@ impl Membership {
                 .filter(|peer| self.peers.is_connected(*peer))
                 .or_else(|| self.peers.any(&mut self.rng, Some(id)));
             if let Some(to) = to {
-                let bytes = Frame::Pull(vec![id]).encode();
-                self.outputs.push_back(Output::Frame { to, bytes });
+                self.pull(to, &[id]);
             }
         }
     }
@@ -274,6 +323,7 @@ impl Membership {
         self.next_exchange = self.now + period / 4 + jitter(&mut self.rng, period);
         self.greeted = 0;
         self.answered.clear();
+        self.sent_large.clear();
     }
 
     /// Piggybacks a digest that is due soon on a probe, which goes to a random member anyway.

@@ -6,7 +6,7 @@
 
 use crate::id::SwimId;
 use crate::record::may::UNRESTRICTED;
-use crate::{May, Membership, NodeId, Output, Record};
+use crate::{May, Membership, NodeId, Output, Record, RoleName};
 
 impl Membership {
     /// Records what the certificate of a direct peer allows, before its link is used. [`May::ALL`] removes the entry.
@@ -34,14 +34,21 @@ impl Membership {
     }
 
     /// Whether a record from this peer is accepted. Of a restricted peer only its own is, and only within its restriction.
-    pub(crate) fn believes(&self, from: NodeId, record: &Record) -> bool {
+    ///
+    /// `roles` are those that it holds, as far as they have not been checked before.
+    pub(crate) fn believes<'a>(
+        &self,
+        from: NodeId,
+        record: &Record,
+        mut roles: impl Iterator<Item = &'a RoleName>,
+    ) -> bool {
         let bound = self.may(from);
         let may = record.may();
-        let is_truthful = || {
+        let mut is_truthful = || {
             record.identity.id == from
                 && may.is_within(bound)
                 && may.credential() == bound.credential()
-                && record.roles.keys().all(|role| may.hold(role))
+                && roles.all(|role| may.hold(role))
                 && !(may.is_guest() && record.is_watching)
         };
         !self.is_revoked(may) && (bound.is_all() || is_truthful())
@@ -53,10 +60,13 @@ impl Membership {
     }
 
     /// Reports the role for which a peer's own record was not believed, if that was the reason.
-    pub(crate) fn note_refusal(&mut self, record: &Record) {
-        let node = record.identity.id;
-        let bound = self.may(record.identity.id);
-        let role = record.roles.keys().find(|role| !bound.hold(role));
+    pub(crate) fn note_refusal<'a>(
+        &mut self,
+        node: NodeId,
+        mut roles: impl Iterator<Item = &'a RoleName>,
+    ) {
+        let bound = self.may(node);
+        let role = roles.find(|role| !bound.hold(role));
         let refusal = role.map(|role| Output::Refused(node, role.clone()));
         self.outputs.extend(refusal);
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use foca::Member as SwimMember;
 
+use crate::dissemination::pieces::Source;
 use crate::id::NodeEpoch;
 use crate::id::SwimId;
 use crate::membership::{Membership, Phase};
@@ -111,6 +112,7 @@ impl Membership {
         self.on_lost_as_guest(id, std::time::Duration::ZERO);
         self.wants.remove(id);
         self.gossip.remove(id);
+        self.assemblies.remove((id, Source::Session));
         self.peers.set_process(id, false);
         if left {
             self.peers.end_hail(id);

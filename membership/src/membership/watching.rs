@@ -196,11 +196,8 @@ impl Membership {
         let first = self.now + self.heartbeat_period();
         self.heartbeats.next.get_or_insert(first);
         if !self.registry.own().is_watching {
-            let mut record = self.registry.own().clone();
-            record.version += 1;
-            record.is_watching = true;
             self.has_watchers = true;
-            self.publish(self.now, record);
+            self.change_head(self.now, |head| head.is_watching = true);
         }
     }
 

@@ -7,11 +7,13 @@
 //!
 //! In memory, a pattern is an entry of [`Record::roles`]. Release `49012fe` refuses such a name, so patterns are encoded behind the fields that it knows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Record, Registration, RoleName};
+use crate::record::difference::RoleState;
+use crate::{ROLES_MAX, Record, Registration, RoleName};
 
 /// The prefix of the library's own roles, which no subscription matches.
 pub const INTERNAL_PREFIX: &str = "rolecast:";
@@ -54,37 +56,60 @@ impl Record {
         Some(oldest_in(&self.inherited, name).map_or(live, |inherited| inherited.min(live)))
     }
 
-    /// Removes a role or a pattern. Every role that the node still receives keeps its registration.
-    pub(crate) fn remove_role(&mut self, dropped: &RoleName) {
-        let overlaps = dropped.is_pattern() || dropped.patterns_in(&self.roles).next().is_some();
-        let mut before = BTreeMap::new();
-        if overlaps {
-            let is_within = |name: &&RoleName| match dropped.prefix() {
-                Some(prefix) => name.as_str().starts_with(prefix),
-                None => *name == dropped,
-            };
-            let names = self.roles.keys().chain(self.inherited.keys());
-            let oldest = |name: &RoleName| Some((name.clone(), self.oldest_registration(name)?));
-            before.extend(names.filter(is_within).filter_map(oldest));
+    /// The states that change when a role or a pattern is dropped. Every role that the node still receives keeps its registration.
+    pub(crate) fn states_without(&self, dropped: &RoleName) -> BTreeMap<RoleName, RoleState> {
+        let covered = covered_by(dropped, &self.roles).chain(covered_by(dropped, &self.inherited));
+        let mut room = ROLES_MAX.saturating_sub(self.inherited.len());
+        let mut states = BTreeMap::new();
+        for name in BTreeSet::from_iter(covered) {
+            let before = self.state(name);
+            let remaining = matching(&self.roles, name).filter(|(held, _)| *held != dropped);
+            let live = remaining.map(|(_, registration)| *registration).min();
+            let since = self.oldest_registration(name);
+            let mut inherited = since.filter(|since| live.is_some_and(|live| *since < live));
+            if inherited.is_some() && before.inherited.is_none() {
+                // Without room, senders see the remaining registration as a new one, and report what was in flight as lost.
+                inherited = inherited.filter(|_| room > 0);
+                room = room.saturating_sub(1);
+            }
+            let held = before.held.filter(|_| name != dropped);
+            let after = RoleState { held, inherited };
+            if after != before {
+                states.insert(name.clone(), after);
+            }
         }
-        self.roles.remove(dropped);
-        self.replays.remove(dropped);
-        self.unready.remove(dropped);
-        self.inherited.append(&mut before);
-        let roles = &self.roles;
-        self.inherited
-            .retain(|name, since| oldest_in(roles, name).is_some_and(|live| *since < live));
-        if !self.inherited.is_empty() && self.check().is_err() {
-            // Senders then see the remaining registrations as new ones, and report what was in flight as lost.
-            self.inherited.clear();
-        }
+        states
     }
 }
 
+type Registrations = BTreeMap<RoleName, Registration>;
+
+/// The entries of `map` for this name, and for the patterns that cover it.
+fn matching<'a>(
+    map: &'a Registrations,
+    name: &RoleName,
+) -> impl Iterator<Item = (&'a RoleName, &'a Registration)> {
+    let own = map.get_key_value(name);
+    own.into_iter().chain(name.patterns_in(map))
+}
+
 /// The oldest registration in `map` of this name, or of a pattern that covers it.
-fn oldest_in(map: &BTreeMap<RoleName, Registration>, name: &RoleName) -> Option<Registration> {
-    let patterns = name.patterns_in(map).map(|(_, registration)| registration);
-    map.get(name).into_iter().chain(patterns).min().copied()
+fn oldest_in(map: &Registrations, name: &RoleName) -> Option<Registration> {
+    matching(map, name).map(|(_, since)| *since).min()
+}
+
+/// The keys of `map` that are this role, or that this pattern covers.
+fn covered_by<'a>(
+    name: &'a RoleName,
+    map: &'a Registrations,
+) -> impl Iterator<Item = &'a RoleName> {
+    let first = Bound::Included(name.prefix().unwrap_or(name.as_str()));
+    let keys = map.range::<str, _>((first, Bound::Unbounded));
+    keys.map(|(key, _)| key)
+        .take_while(move |key| match name.prefix() {
+            Some(prefix) => key.as_str().starts_with(prefix),
+            None => *key == name,
+        })
 }
 
 /// The part of an encoded record that release `49012fe` skips.
@@ -171,7 +196,9 @@ mod tests {
                 let toggled = name(NAMES[toggled]);
                 let is_held = record.roles.contains_key(&toggled);
                 if is_held {
-                    record.remove_role(&toggled);
+                    for (name, state) in record.states_without(&toggled) {
+                        record.set_state(&name, state);
+                    }
                 } else {
                     record.roles.insert(toggled, Registration(version));
                 }
@@ -204,7 +231,7 @@ mod tests {
         subscriber.replays.insert(name("orders:*"), 3);
         let encoded = subscriber.encode();
         let (known, rest) = postcard::take_from_bytes::<Record>(&encoded).unwrap();
-        assert_eq!((known, rest[0]), (record(&["news"]), 0));
+        assert_eq!((known.roles, rest[0]), (record(&["news"]).roles, 0));
         assert_eq!(Record::decode(&encoded), Some(subscriber));
     }
 

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::id::NodeEpoch;
 use crate::record::RECORD_BYTES_MAX;
 use crate::record::credential::Revocation;
-use crate::wire::entry::{Digest, Entry};
+use crate::record::difference::Difference;
+use crate::wire::entry::{Digest, Entry, Stamp};
 use crate::{Epoch, Identity, NodeId};
 
 /// The largest frame, in bytes.
@@ -35,7 +36,7 @@ pub(crate) enum Frame<'a> {
     },
     /// A single entry, which implies nothing about the sender's other records.
     Hint(Entry),
-    /// Asks for the records of these nodes.
+    /// Asks for the whole records of these nodes, as old nodes do.
     Pull(Vec<NodeId>),
     /// Encoded records.
     #[serde(borrow, serialize_with = "serialize_blobs")]
@@ -61,6 +62,19 @@ pub(crate) enum Frame<'a> {
         /// Whether the receiver is to send the first entry back.
         confirm: bool,
     },
+    /// Changes of a record, or a whole record of any size.
+    Difference(Box<Piece>),
+    /// Asks for what is newer than these entries. It is encoded as a `Pull` with the stamps behind it, which old nodes skip.
+    #[serde(skip)]
+    PullSince(Vec<Entry>),
+}
+
+/// A part of a difference. Only the first piece has the head.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Piece {
+    pub(crate) number: u32,
+    pub(crate) is_last: bool,
+    pub(crate) difference: Difference,
 }
 
 /// The digest of the sender's records in a range of ids.
@@ -83,6 +97,12 @@ pub(crate) struct Gone {
 impl<'a> Frame<'a> {
     pub(crate) fn encode(&self) -> Bytes {
         let room = match self {
+            Frame::PullSince(entries) => {
+                let pull = Frame::Pull(entries.iter().map(|entry| entry.id).collect());
+                let stamps = Vec::from_iter(entries.iter().map(|entry| entry.stamp));
+                let encoded = postcard::to_stdvec(&(pull, stamps));
+                return encoded.expect("a frame can be encoded").into();
+            }
             Frame::Have { entries, .. } => 80 + entries.len() * size_of::<Entry>(),
             Frame::Ranges { ranges, .. } => 40 + ranges.len() * size_of::<Range>(),
             Frame::Ask(incarnations) | Frame::Known(incarnations) => {
@@ -105,7 +125,16 @@ impl<'a> Frame<'a> {
         if bytes.len() > FRAME_BYTES_MAX {
             return None;
         }
-        let (frame, _later_fields) = postcard::take_from_bytes(bytes).ok()?;
+        let (frame, later_fields) = postcard::take_from_bytes(bytes).ok()?;
+        if let Frame::Pull(ids) = &frame
+            && let Ok(stamps) = postcard::from_bytes::<Vec<Stamp>>(later_fields)
+            && !ids.is_empty()
+            && stamps.len() == ids.len()
+        {
+            let entries = ids.iter().zip(stamps);
+            let entries = entries.map(|(&id, stamp)| Entry { id, stamp });
+            return Some(Frame::PullSince(entries.collect()));
+        }
         Some(frame)
     }
 
@@ -171,7 +200,6 @@ mod tests {
     use serde::Serialize;
 
     use super::*;
-    use crate::wire::entry::Stamp;
 
     fn node() -> impl Strategy<Value = NodeId> {
         any::<[u8; 32]>().prop_map(NodeId::from_bytes)
@@ -238,6 +266,15 @@ mod tests {
             let later = [&encoded[..], &[tail]].concat();
             let understood = Frame::decode(&later);
             prop_assert_eq!(understood.as_ref(), Some(&frame), "a later version says more");
+            prop_assert_eq!(Frame::decode(&encoded), Some(frame));
+        }
+
+        #[test]
+        fn an_old_node_reads_a_pull_of_changes_as_one_of_whole_records(entries in vec(entry(), 1..5)) {
+            let whole = Frame::Pull(entries.iter().map(|entry| entry.id).collect());
+            let frame = Frame::PullSince(entries);
+            let encoded = frame.encode();
+            prop_assert!(encoded.starts_with(&whole.encode()));
             prop_assert_eq!(Frame::decode(&encoded), Some(frame));
         }
 

@@ -6,6 +6,7 @@ mod failure;
 mod heal;
 mod incarnations;
 mod join;
+mod large;
 mod links;
 mod net;
 mod spread;

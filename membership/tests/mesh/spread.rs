@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rolecast_membership::{Description, Event, Profile, Registration, RoleName, Service};
+use rolecast_membership::{Description, Event, Profile, Record, Registration, RoleName, Service};
 use rolecast_test_support::effort;
 
 use crate::net::{Net, Setup, id};
@@ -24,7 +24,10 @@ fn role_change_times(loss_percent: u32) -> (Duration, Duration) {
             net.call(place, |node, now| node.take_up(now, role("db:master")))
                 .expect("few roles");
             times.push(all_learn(&mut net, place));
-            let updated = net.seen(since, |event| matches!(event, Event::Updated { after, .. } if after.identity.id == id(place)));
+            let updated = net.seen(
+                since,
+                |event| matches!(event, Event::Updated(update) if update.identity.id == id(place)),
+            );
             assert_eq!(updated.len(), 99, "each node reports it once");
             net.run(SECOND);
             let dropped = net.call(place, |node, now| node.drop_role(now, &role("db:master")));
@@ -157,8 +160,7 @@ fn a_storm_of_role_changes_costs_one_record_at_a_time() {
         assert_eq!(versions, changes + 1);
         let learnt = net.events.iter();
         let learnt = learnt.filter(|(_, place, event)| {
-            *place == 9
-                && matches!(event, Event::Updated { after, .. } if after.identity.id == id(7))
+            *place == 9 && matches!(event, Event::Updated(update) if update.identity.id == id(7))
         });
         (
             net.datagrams - sent.0,
@@ -220,9 +222,15 @@ fn a_record_of_four_thousand_roles_spreads() {
 }
 
 #[test]
-fn too_many_or_too_long_roles_are_refused_and_change_nothing() {
-    let mut net = Net::new(Setup::new(3, Profile::Lan), 1);
+fn roles_that_an_old_member_cannot_read_are_refused_and_change_nothing() {
+    let mut net = Net::new(Setup::new(3, Profile::Lan), 2);
     net.start(0, 1, &[]);
+    let old = Record {
+        revision: 0,
+        ..Record::new(net.identity(1, 1))
+    };
+    net.start_with(1, old, &[0]);
+    net.run(SECOND * 5);
     let long = |number: u32| role(&format!("{number:0>128}"));
     let refused = (0..4_096)
         .map(|number| {

@@ -25,7 +25,7 @@ use crate::keys::secret::SecretArgs;
 use crate::mesh::members::MembersArgs;
 use crate::messaging::listen::ListenArgs;
 use crate::messaging::request::RequestArgs;
-use crate::messaging::send::{BroadcastArgs, SendArgs};
+use crate::messaging::send::{BroadcastArgs, PublishArgs, SendArgs};
 
 /// Publish/subscribe, request/reply, leader election and job queues without a broker
 #[derive(Debug, Parser)]
@@ -58,7 +58,9 @@ pub(crate) enum Command {
     Completions(CompletionsArgs),
     /// Subscribe to a role or a pattern, and optionally answer requests
     Listen(ListenArgs),
-    /// Publish messages to a role
+    /// Publish messages to a role, whether or not anybody listens
+    Publish(PublishArgs),
+    /// Send messages to a role, and fail if nobody receives them
     Send(SendArgs),
     /// Send messages to every node of the mesh
     Broadcast(BroadcastArgs),
@@ -148,6 +150,6 @@ const GROUPS: [(&str, &str); 6] = [
 const EXAMPLES: &str = "Try it in three terminals:
   rolecast dev
   rolecast listen chat
-  rolecast send chat hello
+  rolecast publish chat hello
 
 `rolecast COMMAND --help` explains a command, with examples.";

@@ -152,6 +152,9 @@ struct FanoutArgs {
     /// Number of messages
     #[arg(long, value_name = "M", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
+    /// Send to this many roles in turn, which the subscribers receive through one pattern. Needs messages of at least 8 bytes
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "against", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    roles: u32,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -392,6 +395,7 @@ impl Pattern {
                 group,
                 size,
                 count,
+                roles,
                 run,
             }) => {
                 let (subs, promise) = group.settle();
@@ -399,6 +403,7 @@ impl Pattern {
                     subs,
                     count,
                     promise,
+                    roles: roles as usize,
                 };
                 (scenario, size, run)
             }
@@ -444,6 +449,11 @@ impl Pattern {
 
 /// Measures, and prints what came of it.
 fn finish(plan: Plan, run: Option<RunArgs>, output: &Output) -> Result<(), Failure> {
+    if plan.roles() > 1 && (plan.system == System::Ceiling || plan.size < size_of::<u64>()) {
+        return Err(Failure::usage(
+            "--roles needs messages of at least 8 bytes, and bare QUIC has no roles",
+        ));
+    }
     let pairs = run.and_then(|run| run.against.map(|_| run.pairs));
     let measured = runtime(0)?.block_on(carry_out(plan, pairs))?;
     show(&measured, output)

@@ -74,6 +74,7 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
         Command::Completions(args) => completions::run(&args, output),
         Command::Node(args) => node::run(args, output),
         Command::Listen(args) => listen::run(args, output),
+        Command::Publish(args) => send::run_publish(args, output),
         Command::Send(args) => send::run(args, output),
         Command::Broadcast(args) => send::run_broadcast(args, output),
         Command::Request(args) => request::run(args, output),

@@ -4,6 +4,7 @@ pub(crate) mod clients;
 mod kept;
 mod page;
 mod queues;
+mod roles;
 mod sending;
 mod submitting;
 
@@ -18,8 +19,7 @@ use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, 
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use rolecast::{
-    CredentialId, ElectorState, Filter, Headers, LinkState, MemberInfo, MeshEvent, Node, NodeId,
-    Revocation, RoleName,
+    CredentialId, ElectorState, Headers, LinkState, MeshEvent, Node, NodeId, Revocation, RoleName,
 };
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use self::clients::Clients;
 use self::kept::{KeepOptions, KeeperCache};
 use self::page::page;
+use self::roles::Registrations;
 use crate::daemon::programs::Programs;
 use crate::daemon::tenant::Tenant;
 use crate::describe::{self, unix_ms};
@@ -39,11 +40,11 @@ use crate::http::public_url::PublicUrl;
 use crate::http::query::{Query, WHERE, decode};
 use crate::jobs::tickets::Tickets;
 use crate::jobs::{Handoff, Jobs};
-use crate::metrics::{self, Counters, Gauges};
+use crate::metrics::{self, Counters, Evictions, Gauges};
 use crate::streams::arrivals::Arrivals;
-use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, event};
+use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, event, fair_share};
 use crate::streams::claims::{ClaimOptions, Claims};
-use crate::streams::hub::{Events, Hub};
+use crate::streams::hub::{Events, Hub, Reading};
 use crate::streams::readers::Readers;
 
 /// The longest that a request waits for a job or a ticket.
@@ -96,7 +97,14 @@ impl Api {
         Api {
             expects_others,
             programs,
-            ..Api::with_limits(node, MemoryBudget::new(), callers, public_url, None)
+            ..Api::with_limits(
+                node,
+                MemoryBudget::new(),
+                Arc::default(),
+                callers,
+                public_url,
+                None,
+            )
         }
     }
 
@@ -106,7 +114,15 @@ impl Api {
     pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant) -> Self {
         let callers = Arc::clone(&self.callers);
         let is_restricted = tenant.is_restricted;
-        let mut api = Api::with_limits(node, self.budget.clone(), callers, None, Some(tenant));
+        let evictions = Arc::clone(&self.arrivals.evictions);
+        let mut api = Api::with_limits(
+            node,
+            self.budget.clone(),
+            evictions,
+            callers,
+            None,
+            Some(tenant),
+        );
         if !is_restricted {
             api.tickets = Arc::clone(&self.tickets);
             api.ticket_node = self.node.clone();
@@ -117,12 +133,18 @@ impl Api {
     fn with_limits(
         node: Node,
         budget: MemoryBudget,
+        evictions: Arc<Evictions>,
         callers: Arc<Semaphore>,
         public_url: Option<PublicUrl>,
         tenant: Option<Tenant>,
     ) -> Self {
         let base_path = public_url.as_ref().map_or("", PublicUrl::path).to_owned();
-        let arrivals = Arc::new(Arrivals::new(budget.clone(), tenant.clone(), base_path));
+        let arrivals = Arc::new(Arrivals::new(
+            budget.clone(),
+            evictions,
+            tenant.clone(),
+            base_path,
+        ));
         Api {
             readers: Arc::new(Readers::new(node.clone(), Arc::clone(&arrivals))),
             claims: Arc::new(Claims::new(node.clone(), Arc::clone(&arrivals))),
@@ -198,9 +220,11 @@ impl Api {
     /// Keeps the backlogs and the outcomes of tickets within their limits.
     pub(crate) fn prune(&self) {
         let hubs = self.hubs();
+        let sizes = hubs.iter().map(|hub| hub.backlog().bytes()).collect();
+        let share = fair_share(sizes, BACKLOG_BYTES_MAX);
         for hub in &hubs {
             hub.backlog().expire_disconnected(Instant::now());
-            hub.backlog().trim(BACKLOG_BYTES_MAX / hubs.len());
+            hub.backlog().trim(share);
             self.arrivals.refuse_lost(hub);
         }
         self.tickets.prune();
@@ -247,21 +271,22 @@ impl Api {
                 self.post_message(parts, role, body).await?
             }
             ["v1", "roles", role, "messages"] if method == Method::DELETE => {
-                let query = query(&["after"])?;
+                let query = query(&["after", "release"])?;
                 let missing =
                     || Problem::malformed("name the last event that was handled: after=ID");
-                self.readers.hand_back(
-                    &sending::role_name_or_pattern(role)?,
-                    query.text("after").ok_or_else(missing)?,
-                )?;
+                self.readers
+                    .hand_back(
+                        &sending::role_name_or_pattern(role)?,
+                        query.text("after").ok_or_else(missing)?,
+                        query.flag("release")?,
+                    )
+                    .await?;
                 no_content()
             }
             ["v1", "roles", role, "messages"] => {
-                let query = query(&["unique", "lease", "renew", WHERE])?;
-                let options = ClaimOptions::parse(&query)?;
-                let filter = headers::filter(&query)?;
+                let query = query(&["unique", "lease", "renew", "release", WHERE])?;
                 let role = sending::role_name_or_pattern(role)?;
-                events(self.read(parts, role, options, &filter).await?)
+                events(self.read(parts, role, &query).await?)
             }
             ["v1", "claims", claim, "renew"] => {
                 query(&[])?;
@@ -358,13 +383,15 @@ impl Api {
     }
 
     /// Holds or claims a role for a reader, or subscribes to a pattern. `HEAD` does none of that.
-    async fn read(
-        &self,
-        parts: &Parts,
-        role: RoleName,
-        options: Option<ClaimOptions>,
-        filter: &Filter,
-    ) -> Result<Events, Problem> {
+    async fn read(&self, parts: &Parts, role: RoleName, query: &Query) -> Result<Events, Problem> {
+        let options = ClaimOptions::parse(query)?;
+        let filter = &headers::filter(query)?;
+        let releases = query.flag("release")?;
+        if releases && options.is_some() {
+            let detail =
+                "release=true is for ordinary roles: end a claim with DELETE /v1/claims/{claim}";
+            return Err(Problem::malformed(detail));
+        }
         if role.is_pattern() && options.is_some() {
             let detail = format!(
                 "the pattern {role} cannot have an owner: leave out unique=true, or name one role"
@@ -380,9 +407,14 @@ impl Api {
         }
         let last_id = parts.headers.get(LAST_EVENT_ID);
         let last_id = last_id.and_then(|id| id.to_str().ok());
+        let reading = Reading {
+            filter,
+            last_id,
+            releases,
+        };
         match options {
-            Some(options) => self.claims.read(role, options, filter, last_id).await,
-            None => self.readers.read(role, filter, last_id).await,
+            Some(options) => self.claims.read(role, options, reading).await,
+            None => self.readers.read(role, reading).await,
         }
     }
 
@@ -398,6 +430,7 @@ impl Api {
                     readers: self.hubs().iter().map(|hub| hub.readers()).sum(),
                     requests: self.arrivals.requests.count(),
                     tickets: self.tickets.unfinished(),
+                    evictions: &self.arrivals.evictions,
                 };
                 let programs = self.programs.all().await.unwrap_or_default();
                 text(metrics::text(&self.node, &self.counters, gauges, &programs).await)
@@ -415,15 +448,12 @@ impl Api {
             }
             ["v1", "roles"] => {
                 let members = self.node.members().await;
-                let mut roles: Vec<&RoleName> = members.iter().flat_map(|m| &m.roles).collect();
-                roles.sort_unstable();
-                roles.dedup();
-                let roles = roles.into_iter().map(|role| holders(role, &members));
-                object(&json!({ "roles": roles.collect::<Vec<_>>() }))
+                object(&json!({ "roles": Registrations::of(&members).describe_all() }))
             }
             ["v1", "roles", role] => {
                 let members = self.node.members().await;
-                object(&holders(&sending::role_name_or_pattern(role)?, &members))
+                let role = sending::role_name_or_pattern(role)?;
+                object(&Registrations::of(&members).describe(&role))
             }
             ["v1", "queues"] => {
                 let queues = self.node.queues().await;
@@ -587,24 +617,6 @@ fn number(text: &str) -> Result<u64, Problem> {
     let unknown =
         |_| Problem::not_found(format!("{text:?} is not an id that this node has issued"));
     text.parse().map_err(unknown)
-}
-
-/// The nodes that have registered this very name, and those with a pattern that covers it.
-fn holders(role: &RoleName, members: &[MemberInfo]) -> Value {
-    let nodes_with = |is_match: &dyn Fn(&RoleName) -> bool| -> Vec<String> {
-        let nodes = members
-            .iter()
-            .filter(|member| member.roles.iter().any(is_match));
-        nodes.map(|member| member.id.to_hex()).collect()
-    };
-    let covers = |held: &RoleName| match (held.prefix(), role.prefix()) {
-        (Some(wide), Some(narrow)) => narrow.starts_with(wide),
-        _ => held.subscribes_to(role),
-    };
-    json!({
-        "role": role.as_str(), "holders": nodes_with(&|held| held == role),
-        "subscribers": nodes_with(&covers),
-    })
 }
 
 /// The membership events, as an event stream.

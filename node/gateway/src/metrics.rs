@@ -65,22 +65,30 @@ impl Counters {
     }
 }
 
+/// How often something without a reader was released early, to make room.
+#[derive(Debug, Default)]
+pub(crate) struct Evictions {
+    pub(crate) roles: AtomicU64,
+    pub(crate) filters: AtomicU64,
+}
+
 /// The gateway's current load.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Gauges {
+pub(crate) struct Gauges<'a> {
     pub(crate) connections: usize,
     pub(crate) readers: usize,
     /// Requests that wait for a reader's reply.
     pub(crate) requests: usize,
     /// Tickets of unfinished jobs.
     pub(crate) tickets: usize,
+    pub(crate) evictions: &'a Evictions,
 }
 
 /// Renders all metrics in Prometheus's text format.
 pub(crate) async fn text(
     node: &Node,
     counters: &Counters,
-    gauges: Gauges,
+    gauges: Gauges<'_>,
     programs: &[Value],
 ) -> String {
     let mut text = render(&recorder::GLOBAL);
@@ -102,6 +110,12 @@ pub(crate) async fn text(
         )
     });
     writer.add("rolecast_http_requests_total", Kind::Counter, requests);
+    let Evictions { roles, filters } = gauges.evictions;
+    let evictions = [("role", roles), ("filter", filters)].map(|(kind, count)| {
+        let count = count.load(Ordering::Relaxed) as f64;
+        (vec![("kind", kind.to_owned())], count)
+    });
+    writer.add("rolecast_http_evictions_total", Kind::Counter, evictions);
     for (name, value) in [
         ("rolecast_http_connections", gauges.connections),
         ("rolecast_http_readers", gauges.readers),
@@ -272,6 +286,7 @@ fn help(name: &str) -> &'static str {
             "Messages that expired while they waited for the consumer."
         }
         "http_requests_total" => "HTTP requests answered, by class of status.",
+        "http_evictions_total" => "Roles and filters without a reader that were released early.",
         "http_connections" => "Open HTTP connections.",
         "http_readers" => "Event streams of roles.",
         "http_requests_waiting" => "Requests that wait for the reply of an HTTP reader.",

@@ -32,11 +32,14 @@ use crate::auth::guard::Guard;
 use crate::daemon::programs::{AskDaemon, LogRefusal, Programs};
 use crate::daemon::tenant::Host;
 use crate::http::public_url::PublicUrl;
+use crate::streams::readers::ROLES_MAX;
 
 /// How many requests may wait for a job's result, a reply or a receipt; more are refused.
 const CALLERS_MAX: usize = 4_096;
 /// Additional connections, so that workers, readers and health checks can always connect.
 const SPARE_CONNECTIONS: usize = 512;
+/// Enough for all callers, and a reader of every role.
+const CONNECTIONS_MAX: usize = CALLERS_MAX + ROLES_MAX;
 /// File descriptors that are left to the rest of the process.
 const RESERVED_FILES: usize = 128;
 /// The time allowed for writing the response to the last job's client.
@@ -307,11 +310,8 @@ impl Listener {
 /// Returns the limits on connections and on waiting callers, for a process that may open `files` files.
 fn limits(files: usize) -> (usize, usize) {
     let connections = files - RESERVED_FILES.min(files / 2);
-    let connections = connections.min(CALLERS_MAX + SPARE_CONNECTIONS);
-    (
-        connections,
-        connections - SPARE_CONNECTIONS.min(connections / 4),
-    )
+    let callers = connections - SPARE_CONNECTIONS.min(connections / 4);
+    (connections.min(CONNECTIONS_MAX), callers.min(CALLERS_MAX))
 }
 
 /// Lets the HTTP workers of a gateway end their jobs before its node leaves.

@@ -12,6 +12,8 @@
 //!
 //! A `group` line has the number of its generation, its step, and seat, number and nonce of each member.
 //! `proposed` lines of the same form follow for later groups that may exist.
+//!
+//! A single elector also has the file `elector-unordered`. It has the number of a generation that has ordered no message, or is empty.
 
 use std::fmt::Write as _;
 use std::io;
@@ -24,6 +26,7 @@ use crate::error::StartError;
 use crate::node::layer::{StateDir, beside_the_runtime, read};
 
 const FILE: &str = "elector";
+const UNORDERED_FILE: &str = "elector-unordered";
 const HEADER: &str = "rolecast elector 1";
 
 /// Where an elector stores what it remembers.
@@ -44,9 +47,10 @@ impl Store {
     /// Reads the file. `random` names a directory that has none yet.
     pub(crate) async fn open(state: StateDir, random: u64) -> Result<Self, StartError> {
         let path = state.file(FILE);
-        let file = path.clone();
-        let text = beside_the_runtime(move || read(&file)).await?;
-        Store::new(Medium::Real(state), path, text, random)
+        let files = [path.clone(), state.file(UNORDERED_FILE)];
+        let [text, unordered] = beside_the_runtime(move || files.map(|file| read(&file))).await;
+        let store = Store::new(Medium::Real(state), path, text?, random)?;
+        Ok(store.with_unordered(unordered?.as_deref()))
     }
 
     #[cfg(feature = "simulation")]
@@ -56,7 +60,14 @@ impl Store {
         random: u64,
     ) -> Result<Self, StartError> {
         let text = disk.read(&path);
-        Store::new(Medium::Simulated(disk, path.clone()), path, text, random)
+        let unordered = disk.read(&path.join(UNORDERED_FILE));
+        let store = Store::new(Medium::Simulated(disk, path.clone()), path, text, random)?;
+        Ok(store.with_unordered(unordered.as_deref()))
+    }
+
+    fn with_unordered(mut self, text: Option<&str>) -> Self {
+        self.directory.stored.unordered = text.and_then(|text| text.parse().ok());
+        self
     }
 
     fn new(
@@ -83,27 +94,43 @@ impl Store {
         self.directory.clone()
     }
 
-    /// Writes and syncs the file; returns the updated store.
+    /// Writes and syncs the files that have changed; returns the updated store.
     pub(super) async fn write(mut self, durable: DurableState) -> io::Result<Store> {
+        let before = self.directory.clone();
         self.directory.stored = durable;
         let text = render(&self.directory);
+        if text != render(&before) {
+            self.write_file(FILE, text).await?;
+        }
+        // It follows the roster, so that it never names a generation that may be founded again.
+        let unordered = self.directory.stored.unordered;
+        if unordered != before.stored.unordered {
+            let text = unordered.map(|generation| generation.to_string());
+            self.write_file(UNORDERED_FILE, text.unwrap_or_default())
+                .await?;
+        }
+        Ok(self)
+    }
+
+    async fn write_file(&self, name: &'static str, text: String) -> io::Result<()> {
         match self.medium.clone() {
             Medium::Real(state) => {
                 let written = move || {
-                    state.write(FILE, &text).map_err(|error| {
-                        let path = state.file(FILE);
+                    state.write(name, &text).map_err(|error| {
+                        let path = state.file(name);
                         io::Error::new(error.kind(), format!("{}: {error}", path.display()))
                     })
                 };
-                beside_the_runtime(written).await?;
+                beside_the_runtime(written).await
             }
             #[cfg(feature = "simulation")]
             Medium::Simulated(disk, path) => {
                 tokio::time::sleep(Duration::from_millis(5)).await;
+                let path = if name == FILE { path } else { path.join(name) };
                 disk.write(&path, Some(text));
+                Ok(())
             }
         }
-        Ok(self)
     }
 }
 

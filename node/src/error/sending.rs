@@ -3,7 +3,7 @@
 use std::io;
 
 use rolecast_membership::{NodeId, RoleNameError};
-use rolecast_protocol::{CallError, HeaderError, MulticastError, Refusal};
+use rolecast_protocol::{CallError, HeaderError, MulticastError, OpenFlowError, Refusal};
 
 use super::{ClosedReason, Forbidden, refusal_text};
 use super::{JoinError, NO_ELECTORS};
@@ -185,7 +185,7 @@ pub enum NotSent {
         /// The bound.
         max: usize,
     },
-    /// Too many different channels are in use for multicasts.
+    /// No operation fails with this: a node can use any number of channels.
     #[error("a node multicasts over at most {max} channels")]
     TooManyChannels {
         /// The bound.
@@ -200,6 +200,24 @@ pub enum NotSent {
     /// A header is invalid, or there are too many.
     #[error(transparent)]
     Header(#[from] HeaderError),
+    /// A holder has unread messages of this node in 4,096 other roles, and the channel's [`SlowReceivers`](crate::SlowReceivers) does not wait for it.
+    #[error(
+        "node {node} does not read its messages, and has unread ones in too many other roles: try again later, or restart that node"
+    )]
+    StuckHolder {
+        /// The holder.
+        node: NodeId,
+    },
+    /// A holder runs a release that cannot forget the roles to which this node has sent, and has reached its limit.
+    #[error(
+        "node {node} runs an earlier release, which receives at most {max} different roles from one sender: upgrade that node"
+    )]
+    OldHolder {
+        /// The holder.
+        node: NodeId,
+        /// The bound.
+        max: usize,
+    },
 }
 
 impl From<Forbidden> for NotSent {
@@ -223,6 +241,19 @@ impl NotSent {
             MulticastError::TooManyCalls { max } => NotSent::TooManyCalls { max },
             MulticastError::Full => NotSent::Full,
             MulticastError::NotKeepLast => NotSent::NotKeepLast,
+            _ => NotSent::Closed(ClosedReason::Shutdown),
+        }
+    }
+
+    pub(crate) fn from_opening(error: &OpenFlowError) -> Self {
+        match *error {
+            OpenFlowError::Full { node, .. } => NotSent::StuckHolder { node },
+            OpenFlowError::OldReceiver { node, max } => NotSent::OldHolder { node, max },
+            OpenFlowError::NotKept => NotSent::NotKept,
+            OpenFlowError::NoFanout => NotSent::NoFanout,
+            OpenFlowError::NotCausal => NotSent::NotCausal,
+            OpenFlowError::Pattern => NotSent::Pattern,
+            OpenFlowError::NotKeepLast => NotSent::NotKeepLast,
             _ => NotSent::Closed(ClosedReason::Shutdown),
         }
     }

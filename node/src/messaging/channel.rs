@@ -28,6 +28,10 @@ use crate::node::shared::Shared;
 /// Cheap to clone; any number of tasks may send over clones of one channel.
 /// All channels of a node with the same role, [`Dissemination`], [`Order`], [`k_safe`](Channel::k_safe) and [`slow_receivers`](Channel::slow_receivers) share one sequence of multicasts, which every holder gets in order unless it is [`Order::Unordered`].
 ///
+/// A node can send to any number of roles.
+/// If it uses more than 1,536, it ends the sequences that it has not used for longest, once the holders have taken all their messages.
+/// The next multicast to such a role has the number 1 again, and still arrives after the earlier ones.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -206,6 +210,28 @@ impl Channel {
     /// - [`SendError::Unknown`](crate::SendError::Unknown), for patterns only: the node was closed in the middle, and the holders of some roles may have it.
     pub fn multicast(&self, payload: impl Into<Bytes>) -> Multicast<'_> {
         Multicast::new(self, Ok(payload.into()))
+    }
+
+    /// As [`Channel::multicast`], but succeeds at once if no node holds the role or subscribes to it.
+    ///
+    /// The message is then dropped: its [`Receipt`](crate::Receipt) has the number 0, and reports no acknowledgements.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let receipt = node.channel("user:17").publish("you have mail").await?;
+    /// assert_eq!(receipt.acked().await?.acknowledged, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Channel::multicast`], without [`NoHolder`](crate::NotSent::NoHolder).
+    /// A node that could not join its mesh cannot know of any receiver, and fails with [`NotJoined`](crate::NotSent::NotJoined).
+    pub fn publish(&self, payload: impl Into<Bytes>) -> Multicast<'_> {
+        self.multicast(payload).published()
     }
 
     /// Sends the whole content of a reader to every holder, as one message.

@@ -176,6 +176,38 @@ impl Inbox {
         self.matched.as_ref().unwrap_or(&self.role)
     }
 
+    /// Waits until the members that are alive and reachable know that this node holds the role, so that their next multicasts reach this inbox.
+    ///
+    /// It is not needed before this node's own requests and multicasts: a node that gets one of them knows the role.
+    /// A member that stops answering delays it until it is suspected, for a few seconds. Members of earlier releases are not waited for.
+    /// Cancel safe: it only waits.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let secret = MeshSecret::generate();
+    /// # let node = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
+    /// # let other = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([node.addr()]).start().await?;
+    /// # node.wait_for("*", 2).await?;
+    /// let inbox = node.register("user:17").await?;
+    /// inbox.announced().await?;
+    /// assert_eq!(other.channel("user:17").holders().await?, [node.id()]);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ClosedReason`] if the node is closed before that.
+    pub fn announced(&self) -> impl Future<Output = Result<(), ClosedReason>> + Send + use<> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let (done, announced) = oneshot::channel();
+            shared.submit(Command::Announce { done })?;
+            announced.await.map_err(|_| shared.closed_reason())
+        }
+    }
+
     /// The next item; `None` after the end.
     ///
     /// Cancel safe: nothing is lost when the future is dropped before it resolved.
@@ -212,7 +244,31 @@ impl Inbox {
     /// A program that pauses can watch this, and give the role up before it holds a sender back.
     pub fn unread_bytes(&mut self) -> usize {
         self.take_arrivals(&mut Context::from_waker(Waker::noop()));
-        let batches = self.arrived.iter().map(|arrival| match arrival.content() {
+        self.unread_bytes_from(0)
+    }
+
+    /// Waits until [`Inbox::unread_bytes`] is above this limit.
+    ///
+    /// Cancel safe: it takes no item.
+    pub async fn wait_for_unread(&mut self, bytes_max: usize) {
+        let mut counted = 0;
+        let mut bytes = 0;
+        std::future::poll_fn(|cx| {
+            self.take_arrivals(cx);
+            bytes += self.unread_bytes_from(counted);
+            counted = self.arrived.len();
+            if bytes > bytes_max {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
+    }
+
+    fn unread_bytes_from(&self, first: usize) -> usize {
+        let arrived = self.arrived.range(first..);
+        let batches = arrived.map(|arrival| match arrival.content() {
             Arrival::Delivery(Delivery::Messages { batch, .. }) => batch.cost_bytes(),
             _ => 0,
         });

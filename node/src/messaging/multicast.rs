@@ -1,57 +1,51 @@
 //! Multicasts: sending to every holder of a role.
 //!
 //! This file is the sender's hot path. Begin with `Multicasting::poll_send`, which appends the message to the `Outbox` of its flow.
-//! Appending takes one lock, held for a copy of the payload, and no allocation.
-//! The driver is woken when the outbox goes from empty to non-empty. Everything appended until it runs travels as one batch, so the load decides how large batches are.
-//! A semaphore of bytes bounds the outbox. Its permits return when the engine has taken the batch, so a full window holds the senders back, in arrival order.
 //! The path continues in `driver/flows.rs`.
 //!
 //! | file | contents |
 //! | --- | --- |
+//! | `outbox.rs` | the messages that wait for the driver |
+//! | `opening.rs` | sending when there is no open flow |
 //! | `permit.rs` | reserving room in advance, and sending without waiting |
 //! | `slow.rs` | the policies for slow holders |
 //! | `pattern.rs` | sending to all roles that match a pattern |
 //! | `receipt.rs` | the API for acknowledgements and per-holder outcomes |
+//! | `sequence.rs` | what the receipts of one flow share |
 //! | `settlement.rs` | the record of acknowledgements and losses that receipts read |
 
+pub(crate) mod opening;
+mod outbox;
 pub(crate) mod pattern;
 pub(crate) mod permit;
 pub(crate) mod receipt;
+pub(crate) mod sequence;
 pub(crate) mod settlement;
 pub(crate) mod slow;
 
-use std::collections::VecDeque;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::NodeId;
-use rolecast_protocol::{
-    BATCH_BYTES_FULL, Batch, BatchBuilder, FlowId, Headers, LARGE_OPEN_MAX, Mode, Payload,
-    SINGLE_BYTES_MIN, Seq, SlowMembers,
-};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use rolecast_protocol::{Headers, Payload, SlowMembers};
+use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
-use crate::error::{ClosedReason, NotSent, SendError};
-use crate::messaging::calls::CallSlot;
+use crate::error::{NotSent, SendError};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, header_setters};
 use crate::messaging::large::stream::MulticastStream;
-use crate::messaging::large::upload::{Announcement, Upload};
 use crate::messaging::multicast::receipt::Receipt;
-use crate::messaging::multicast::settlement::Settlement;
 use crate::messaging::on_demand::start_holder;
-use crate::messaging::role::Role;
-use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
 
-/// A multicast, to be awaited; see [`Channel::multicast`].
+pub(crate) use outbox::{Content, Outbox, OutboxEntry, QueuedRequestAll};
+
+/// A multicast, to be awaited; see [`Channel::multicast`] and [`Channel::publish`].
 /// Cancel safe: if it is dropped before it resolved, nothing was sent, but a large payload is cut short.
 ///
 /// ```
@@ -81,6 +75,7 @@ pub struct Multicast<'a> {
     key: Bytes,
     headers: Draft,
     timeout: Option<Duration>,
+    needs_receiver: bool,
 }
 
 impl<'a> Multicast<'a> {
@@ -91,6 +86,27 @@ impl<'a> Multicast<'a> {
             key: Bytes::new(),
             headers: Draft::EMPTY,
             timeout: None,
+            needs_receiver: true,
+        }
+    }
+
+    /// The same multicast, which also succeeds if there is no receiver.
+    pub(crate) fn published(self) -> Self {
+        Multicast {
+            needs_receiver: false,
+            ..self
+        }
+    }
+
+    /// Explains a failure, or turns it into a success if no receiver is needed.
+    #[cold]
+    fn on_failure(&self, error: SendError) -> Result<Receipt, SendError> {
+        let Channel { shared, outbox, .. } = self.channel;
+        match (shared.explain(error), outbox) {
+            (SendError::NotSent(NotSent::NoHolder { .. }), Ok(outbox)) if !self.needs_receiver => {
+                Ok(Receipt::for_nobody(shared, outbox.sequence()))
+            }
+            (error, _) => Err(error),
         }
     }
 
@@ -189,8 +205,7 @@ impl Future for Multicasting<'_> {
     #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let sent = ready!(self.poll_send(cx));
-        let shared = &self.multicast.channel.shared;
-        Poll::Ready(sent.map_err(|error| shared.explain(error)))
+        Poll::Ready(sent.or_else(|error| self.multicast.on_failure(error)))
     }
 }
 
@@ -225,14 +240,14 @@ impl<'a> Multicasting<'a> {
         };
         let payload = self.multicast.payload()?;
         let key = &self.multicast.key;
-        let seq = outbox.push(
+        let receipt = outbox.push(
             shared,
             payload,
             key,
             self.multicast.checked_headers()?,
             room,
         )?;
-        Poll::Ready(Ok(Receipt::new(shared, outbox, seq)))
+        Poll::Ready(Ok(receipt))
     }
 
     /// Continues to send a payload that is too large to travel in one piece.
@@ -312,7 +327,7 @@ pub(crate) async fn reserve<'a>(
 ) -> Result<SemaphorePermit<'a>, NotSent> {
     let reserve = async {
         if !outbox.is_open() {
-            open(shared, outbox).await?;
+            opening::open(shared, outbox).await?;
         }
         if awaits_start(shared, outbox) {
             Box::pin(start_holder(shared, &outbox.role, deadline)).await;
@@ -327,33 +342,6 @@ pub(crate) async fn reserve<'a>(
             .await
             .unwrap_or(Err(NotSent::TimedOut)),
     }
-}
-
-/// Asks the driver to open the flow.
-async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
-    outbox.check()?;
-    let (done, opened) = tokio::sync::oneshot::channel();
-    shared.submit(Command::Open {
-        outbox: Arc::clone(outbox),
-        done,
-    })?;
-    match opened.await {
-        Ok(()) => outbox.check(),
-        Err(_) => Err(NotSent::Closed(shared.closed_reason())),
-    }
-}
-
-/// Asks the driver to open the flow without waiting for it.
-pub(crate) fn open_soon(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
-    outbox.check()?;
-    if outbox.begin_opening() {
-        let (done, _unawaited) = tokio::sync::oneshot::channel();
-        shared.submit(Command::Open {
-            outbox: Arc::clone(outbox),
-            done,
-        })?;
-    }
-    Ok(())
 }
 
 /// Whether a daemon has yet to start the role's program. Pattern subscribers do not stand in for it.
@@ -394,385 +382,5 @@ pub(crate) fn check_key(key: &Bytes) -> Result<(), NotSent> {
     }
 }
 
-pub(crate) struct Outbox {
-    pub(crate) role: Arc<Role>,
-    pub(crate) mode: Mode,
-    pub(crate) policy: SlowMembers,
-    pub(crate) settlement: Settlement,
-    /// The node's shared state, through which commands reach the driver.
-    node: Weak<Shared>,
-    room: Semaphore,
-    /// One permit for each large payload that may be in flight.
-    large_permits: Arc<Semaphore>,
-    /// How many senders wait for such a permit.
-    large_waiters: AtomicUsize,
-    open: AtomicBool,
-    /// Whether `open_soon` has asked the driver to open the flow.
-    opening: AtomicBool,
-    /// The slowest holder, while the window is full.
-    slowest: Mutex<Option<NodeId>>,
-    flow: OnceLock<FlowId>,
-    buffered: Mutex<Buffered>,
-}
-
-/// What the driver takes out of an outbox, in order.
-pub(crate) struct OutboxEntry {
-    pub(crate) content: Content,
-    /// The room it takes up, in bytes, to be released when the engine has taken it.
-    pub(crate) cost: usize,
-}
-
-pub(crate) enum Content {
-    /// Messages.
-    Batch(Batch),
-    /// A request to all holders.
-    RequestAll(QueuedRequestAll),
-    /// The announcement of a large payload.
-    Large(Announcement),
-}
-
-/// A request to all holders.
-pub(crate) struct QueuedRequestAll {
-    pub(crate) payload: Payload,
-    pub(crate) deadline: Instant,
-    pub(crate) slot: CallSlot,
-}
-
-struct Buffered {
-    /// Why the outbox accepts no more messages, once it is closed.
-    refused: Option<NotSent>,
-    entries: VecDeque<OutboxEntry>,
-    builder: BatchBuilder,
-    /// The room that the messages in the builder take up.
-    builder_cost: usize,
-    /// The position of the message appended last.
-    last: u64,
-    /// Whether the driver knows that there is something to take.
-    scheduled: bool,
-}
-
-impl Outbox {
-    pub(crate) fn new(
-        role: Arc<Role>,
-        mode: Mode,
-        policy: SlowMembers,
-        node: Weak<Shared>,
-    ) -> Self {
-        Outbox {
-            role,
-            mode,
-            policy,
-            settlement: Settlement::default(),
-            node,
-            room: Semaphore::new(CAPACITY_BYTES),
-            large_permits: Arc::new(Semaphore::new(LARGE_OPEN_MAX)),
-            large_waiters: AtomicUsize::new(0),
-            open: AtomicBool::new(false),
-            opening: AtomicBool::new(false),
-            slowest: Mutex::new(None),
-            flow: OnceLock::new(),
-            buffered: Mutex::new(Buffered {
-                refused: None,
-                entries: VecDeque::new(),
-                builder: BatchBuilder::new(),
-                builder_cost: 0,
-                last: 0,
-                scheduled: false,
-            }),
-        }
-    }
-
-    /// Asks the driver to track each holder's acknowledgements, as long as there are followers.
-    pub(crate) fn follow_acknowledgements(self: &Arc<Self>) {
-        if let Some(node) = self.node.upgrade() {
-            let outbox = Arc::clone(self);
-            // On a closed node, the settlement reports that no more acknowledgements come.
-            let _ = node.submit(Command::FollowAcknowledgements { outbox });
-        }
-    }
-
-    /// Whether the driver has opened the flow.
-    pub(crate) fn is_open(&self) -> bool {
-        self.open.load(Ordering::Acquire)
-    }
-
-    /// Notes that the driver is asked to open the flow; returns whether this is the first time.
-    pub(crate) fn begin_opening(&self) -> bool {
-        !self.opening.swap(true, Ordering::AcqRel)
-    }
-
-    /// The slowest holder of a full window, as the driver last reported it.
-    pub(crate) fn slowest(&self) -> Option<NodeId> {
-        *self.slowest.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The driver reports the slowest holder of a full window.
-    pub(crate) fn set_slowest(&self, slowest: Option<NodeId>) {
-        *self.slowest.lock().unwrap_or_else(PoisonError::into_inner) = slowest;
-    }
-
-    /// Reserves room for a payload, without waiting.
-    pub(crate) fn try_reserve(&self, payload_bytes: usize) -> Option<SemaphorePermit<'_>> {
-        self.room.try_acquire_many(cost(payload_bytes)).ok()
-    }
-
-    /// Reserves room for a payload; waiters are served in order.
-    pub(crate) async fn reserve(
-        &self,
-        payload_bytes: usize,
-    ) -> Result<SemaphorePermit<'_>, NotSent> {
-        match self.room.acquire_many(cost(payload_bytes)).await {
-            Ok(permit) => Ok(permit),
-            Err(_) => Err(self.failure()),
-        }
-    }
-
-    /// Appends a message for which there is room; returns its position in the flow.
-    #[inline]
-    pub(crate) fn push(
-        self: &Arc<Self>,
-        shared: &Shared,
-        payload: &Bytes,
-        key: &Bytes,
-        headers: &Headers,
-        room: SemaphorePermit<'_>,
-    ) -> Result<Seq, NotSent> {
-        let keeps_last = self.policy == SlowMembers::KeepLast;
-        let key = if keeps_last {
-            key.clone()
-        } else {
-            Bytes::new()
-        };
-        let mut buffered = self.lock();
-        if let Some(why) = &buffered.refused {
-            return Err(why.clone());
-        }
-        if payload.len() >= SINGLE_BYTES_MIN {
-            buffered.seal();
-            let batch = Batch::single(payload.clone(), None).keyed(key);
-            let content = Content::Batch(batch.with_headers(headers.clone()));
-            buffered.entries.push_back(OutboxEntry {
-                content,
-                cost: room.num_permits(),
-            });
-        } else {
-            buffered.builder.push_keyed(payload, key);
-            buffered.builder.set_headers(headers);
-            buffered.builder_cost += room.num_permits();
-            if buffered.builder.len_bytes() >= BATCH_BYTES_FULL {
-                buffered.seal();
-            }
-        }
-        Ok(self.appended(shared, buffered, room))
-    }
-
-    /// Appends a request to all holders, for which there is room.
-    pub(crate) fn push_request_all(
-        self: &Arc<Self>,
-        shared: &Shared,
-        payload: Payload,
-        deadline: Instant,
-        slot: CallSlot,
-        room: SemaphorePermit<'_>,
-    ) -> Result<Seq, NotSent> {
-        let request = QueuedRequestAll {
-            payload,
-            deadline,
-            slot,
-        };
-        self.push_alone(shared, || Content::RequestAll(request), room)
-    }
-
-    /// Waits for a permit to have one more large payload in flight.
-    pub(crate) async fn reserve_large(
-        self: &Arc<Self>,
-        shared: &Shared,
-    ) -> Result<OwnedSemaphorePermit, NotSent> {
-        if let Ok(permit) = Arc::clone(&self.large_permits).try_acquire_owned() {
-            return Ok(permit);
-        }
-        self.large_waiters.fetch_add(1, Ordering::AcqRel);
-        let waiter = LargeWaiter {
-            outbox: self,
-            shared,
-        };
-        // The driver may have to evict the holders that stall the earlier payloads.
-        waiter.notify_driver()?;
-        let permit = Arc::clone(&self.large_permits).acquire_owned().await;
-        permit.map_err(|_| self.failure())
-    }
-
-    /// Whether a sender waits for such a permit.
-    pub(crate) fn has_large_waiters(&self) -> bool {
-        self.large_waiters.load(Ordering::Acquire) > 0
-    }
-
-    /// Appends the announcement of a large payload, for which there is room.
-    pub(crate) fn push_large(
-        self: &Arc<Self>,
-        shared: &Shared,
-        upload: &Arc<Upload>,
-        room: SemaphorePermit<'_>,
-    ) -> Result<Seq, NotSent> {
-        let content = || Content::Large(Announcement(Arc::clone(upload)));
-        self.push_alone(shared, content, room)
-    }
-
-    /// Appends an entry that is not part of a batch. `content` is called only if the outbox accepts it, since dropping an [`Announcement`] fails its upload.
-    fn push_alone(
-        self: &Arc<Self>,
-        shared: &Shared,
-        content: impl FnOnce() -> Content,
-        room: SemaphorePermit<'_>,
-    ) -> Result<Seq, NotSent> {
-        let mut buffered = self.lock();
-        if let Some(why) = &buffered.refused {
-            return Err(why.clone());
-        }
-        buffered.seal();
-        buffered.entries.push_back(OutboxEntry {
-            content: content(),
-            cost: room.num_permits(),
-        });
-        Ok(self.appended(shared, buffered, room))
-    }
-
-    fn appended(
-        self: &Arc<Self>,
-        shared: &Shared,
-        mut buffered: MutexGuard<'_, Buffered>,
-        room: SemaphorePermit<'_>,
-    ) -> Seq {
-        // The driver releases the room when the engine has taken the message.
-        room.forget();
-        buffered.last += 1;
-        let seq = Seq(buffered.last);
-        let wake = !std::mem::replace(&mut buffered.scheduled, true);
-        drop(buffered);
-        if wake {
-            shared.schedule(Arc::clone(self));
-        }
-        seq
-    }
-
-    /// Takes everything out, in order.
-    pub(crate) fn take(&self, into: &mut VecDeque<OutboxEntry>) {
-        let mut buffered = self.lock();
-        buffered.scheduled = false;
-        buffered.seal();
-        into.append(&mut buffered.entries);
-    }
-
-    /// Releases the room of messages that the engine has taken.
-    pub(crate) fn release(&self, cost: usize) {
-        self.room.add_permits(cost);
-    }
-
-    /// Records that the driver has opened the flow.
-    pub(crate) fn opened(&self, flow: FlowId) {
-        // The flow is set first, so that a sender that sees the outbox open finds it.
-        let _ = self.flow.set(flow);
-        if self.check().is_ok() {
-            self.open.store(true, Ordering::Release);
-        }
-    }
-
-    /// The flow of the engine, once it is open.
-    pub(crate) fn flow(&self) -> Option<FlowId> {
-        self.flow.get().copied()
-    }
-
-    /// Accepts no more messages, and fails the waiting senders. Messages that were accepted stay.
-    pub(crate) fn refuse(&self, why: NotSent) {
-        let mut buffered = self.lock();
-        buffered.refused.get_or_insert(why);
-        drop(buffered);
-        self.open.store(false, Ordering::Release);
-        self.room.close();
-        self.large_permits.close();
-    }
-
-    /// Drops the unsent messages, and fails the receipts that wait for acknowledgements.
-    pub(crate) fn close(&self) {
-        let mut buffered = self.lock();
-        buffered.seal();
-        let dropped = std::mem::take(&mut buffered.entries);
-        drop(buffered);
-        drop(dropped);
-        self.settlement.close();
-    }
-
-    /// Fails if the outbox refuses messages.
-    pub(crate) fn check(&self) -> Result<(), NotSent> {
-        match &self.lock().refused {
-            Some(why) => Err(why.clone()),
-            None => Ok(()),
-        }
-    }
-
-    /// Why the node is closed, once it is.
-    pub(crate) fn closed_reason(&self) -> ClosedReason {
-        match self.check() {
-            Err(NotSent::Closed(reason)) => reason,
-            _ => ClosedReason::Shutdown,
-        }
-    }
-
-    fn failure(&self) -> NotSent {
-        self.check().err().unwrap_or(NotSent::Full)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Buffered> {
-        // A panic while the lock is held can only have come from an allocation, which leaves the lists well-formed.
-        self.buffered.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Counts a sender as waiting for a large payload's permit, until it is dropped.
-struct LargeWaiter<'a> {
-    outbox: &'a Arc<Outbox>,
-    shared: &'a Shared,
-}
-
-impl LargeWaiter<'_> {
-    /// Tells the driver that the set of waiting senders has changed.
-    fn notify_driver(&self) -> Result<(), ClosedReason> {
-        let outbox = Arc::clone(self.outbox);
-        self.shared.submit(Command::AwaitLarge { outbox })
-    }
-}
-
-impl Drop for LargeWaiter<'_> {
-    fn drop(&mut self) {
-        if self.outbox.large_waiters.fetch_sub(1, Ordering::AcqRel) == 1 {
-            // A closed node need not be told.
-            let _ = self.notify_driver();
-        }
-    }
-}
-
-impl Buffered {
-    /// Closes the batch that is being built.
-    fn seal(&mut self) {
-        if let Some(batch) = self.builder.take() {
-            let cost = std::mem::take(&mut self.builder_cost);
-            self.entries.push_back(OutboxEntry {
-                content: Content::Batch(batch),
-                cost,
-            });
-        }
-    }
-}
-
-/// The room that one message takes up; a large one takes all of it, but no more.
-fn cost(payload_bytes: usize) -> u32 {
-    (payload_bytes + MESSAGE_OVERHEAD_BYTES).min(CAPACITY_BYTES) as u32
-}
-
 /// The longest key.
 const KEY_BYTES_MAX: usize = 256;
-/// The capacity of an outbox: four full batches.
-/// One can be built while others are sent, and QUIC gets enough at once to fill its sends to the kernel; with two batches these are only half full.
-const CAPACITY_BYTES: usize = 4 * BATCH_BYTES_FULL;
-/// What a message costs beyond its payload, so that empty messages are bounded too.
-const MESSAGE_OVERHEAD_BYTES: usize = 8;

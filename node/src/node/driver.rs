@@ -11,6 +11,7 @@
 //! | --- | --- |
 //! | `command.rs` | the commands of the handles, and their dispatch |
 //! | `flows.rs` | multicasts, from the outboxes into the engine |
+//! | `opening.rs` | opening and closing the flows of outboxes |
 //! | `inboxes.rs` | deliveries, from the engine into the inboxes |
 //! | `calls.rs` | pending calls and replies |
 //! | `large.rs` | chunks of large payloads, in both directions |
@@ -30,6 +31,7 @@ mod large;
 mod links;
 mod mesh;
 mod observers;
+mod opening;
 mod shutdown;
 pub(crate) mod work;
 
@@ -57,6 +59,7 @@ use crate::node::driver::large::{Downloads, Uploads};
 use crate::node::driver::links::Dials;
 use crate::node::driver::mesh::IncarnationWatches;
 use crate::node::driver::observers::Counters;
+use crate::node::driver::opening::Blocked;
 use crate::node::driver::shutdown::Phase;
 use crate::node::driver::work::WorkCount;
 use crate::node::members::WatchQueue;
@@ -85,6 +88,7 @@ pub(crate) struct Driver {
     inboxes: Inboxes,
     downloads: Downloads,
     flows: Flows,
+    blocked: Blocked,
     uploads: Uploads,
     calls: Calls,
     incarnations: IncarnationWatches,
@@ -155,6 +159,7 @@ impl Driver {
             inboxes: Inboxes::new(everyone),
             downloads: Downloads::default(),
             flows: Flows::default(),
+            blocked: Blocked::default(),
             uploads: Uploads::default(),
             calls: Calls::default(),
             incarnations: IncarnationWatches::default(),
@@ -231,6 +236,7 @@ impl Driver {
         let wanted = wanted
             .chain(self.incarnations.due())
             .chain(self.access.review_at)
+            .chain(self.blocked.review_at)
             .min();
         self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
     }
@@ -314,7 +320,7 @@ impl Driver {
                 self.on_output(output);
             }
             // Flows that became writable send again, which may produce more outputs.
-            if !self.send_writable() {
+            if !self.send_writable() && !self.rotate_flows() {
                 break;
             }
         }
@@ -373,6 +379,8 @@ impl Driver {
                 self.on_answered(call, node, answer, headers, last);
             }
             Event::Writable(flow) => self.flows.writable(flow),
+            Event::FlowsClosed(_) => self.blocked.has_room = true,
+            Event::Announced(version) => self.inboxes.on_announced(version),
             Event::LargeRefused { flow, node } => self.uploads.refused(flow, node),
             Event::LargeOver { flow } => self.uploads.over(flow),
             Event::Lost { flow, node, .. } if flow.is_large() => {

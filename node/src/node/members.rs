@@ -146,6 +146,7 @@ pub enum MeshEvent {
     /// A node joined.
     Joined(MemberInfo),
     /// A member's roles or its description changed; the events after this one say which roles.
+    /// For a member with more than 4,096 roles, a change of roles is reported by those events alone.
     Updated(MemberInfo),
     /// A member took up a role.
     /// The roles that it holds when it joins or restarts are in [`MeshEvent::Joined`] and [`MeshEvent::Restarted`].

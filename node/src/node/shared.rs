@@ -24,6 +24,7 @@ use super::layer::Layers;
 use crate::error::{ClosedReason, NotSent};
 use crate::messaging::large::upload::Upload;
 use crate::messaging::multicast::Outbox;
+use crate::messaging::multicast::opening::Openings;
 use crate::messaging::on_demand::Startable;
 use crate::messaging::role::Role;
 use crate::node::joining::JoinState;
@@ -46,6 +47,7 @@ pub(crate) struct Shared {
     pub(crate) restrictions: Restrictions,
     pub(crate) trust: OwnTrust,
     pub(crate) startable: Startable,
+    pub(crate) openings: Openings,
     pub(crate) other_work: OtherWork,
     /// Whether the log has a warning that the program dropped a large payload unread.
     pub(crate) warned_of_unread_payload: AtomicBool,
@@ -152,6 +154,7 @@ impl Shared {
             restrictions: Restrictions::new(record.may().clone()),
             trust,
             startable: Startable::default(),
+            openings: Openings::default(),
             other_work: OtherWork::default(),
             warned_of_unread_payload: AtomicBool::new(false),
             layers,
@@ -280,7 +283,7 @@ impl Shared {
         Poll::Pending
     }
 
-    /// Closes all outboxes to further messages. Returns those with open flows, in a fixed order.
+    /// Closes all outboxes to further messages. Returns them, in a fixed order.
     pub(crate) fn refuse_multicasts(&self, reason: ClosedReason) -> Vec<Arc<Outbox>> {
         let mut registry = self.registry();
         registry.closing.get_or_insert(reason);
@@ -491,8 +494,9 @@ impl Registry {
         if self.len() <= self.prune_above.max(PRUNE_ABOVE_MIN) {
             return;
         }
+        // The driver has a reference to every outbox with a flow or with messages.
         self.outboxes
-            .retain(|_, outbox| Arc::strong_count(outbox) > 1 || outbox.is_open());
+            .retain(|_, outbox| Arc::strong_count(outbox) > 1);
         self.roles.retain(|_, role| role.strong_count() > 0);
         let roles = &self.roles;
         self.patterns.retain(|pattern| roles.contains_key(pattern));

@@ -51,6 +51,15 @@ impl<T: Serialize> TypedChannel<T> {
         Multicast::new(&self.channel, encode(value))
     }
 
+    /// Sends a value to every holder, if there is any; see [`Channel::publish`].
+    /// Cancel safe, as [`TypedChannel::multicast`].
+    ///
+    /// # Errors
+    /// As [`Channel::publish`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
+    pub fn publish(&self, value: &T) -> Multicast<'_> {
+        self.multicast(value).published()
+    }
+
     /// Sends a value to any one holder; see [`Channel::anycast`].
     /// Dropped before it resolved, the message may or may not have arrived; if it had not left this node, it is not sent.
     ///

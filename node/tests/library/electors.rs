@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
-use rolecast::{ElectorState, MeshSecret, Node, NodeBuilder, Ownership, Profile};
+use rolecast::{ElectorState, InboxItem, MeshSecret, Node, NodeBuilder, Ownership, Profile};
 
 use crate::mesh::{builder, within};
 
@@ -70,6 +70,47 @@ async fn electors_with_state_directories_go_on_after_restarts() {
         let (later_fence, later_position) = use_electors(&nodes[2]).await;
         assert!(later_fence > fence);
         assert_eq!(later_position, position + 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_restart_of_the_only_elector_reports_a_loss_only_if_anything_was_ordered() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let state = tempfile::tempdir().expect("a temporary directory");
+        let holder = builder(&secret).start().await.unwrap();
+        let start = async || {
+            let builder = builder(&secret).state_dir(state.path()).elector(1, 1);
+            let elector = builder.seeds([holder.addr()]).start().await.unwrap();
+            while !holder
+                .electors()
+                .await
+                .iter()
+                .any(|seat| seat.state == ElectorState::Leads)
+            {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            elector
+        };
+        let mut elector = start().await;
+        let mut inboxes = Vec::new();
+        for name in ["orders:new", "orders:*"] {
+            inboxes.push(holder.register(name).await.unwrap());
+        }
+        for has_ordered in [false, true] {
+            elector.shutdown().await;
+            elector = start().await;
+            let orders = holder.channel("orders:new").total_order();
+            orders.multicast("17 shoes").await.unwrap();
+            for inbox in &mut inboxes {
+                let mut missed = 0;
+                while let InboxItem::Missed(_) = inbox.next().await.unwrap() {
+                    missed += 1;
+                }
+                assert_eq!(missed > 0, has_ordered, "{}", inbox.role());
+            }
+        }
     })
     .await;
 }

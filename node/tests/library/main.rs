@@ -20,6 +20,7 @@ mod may;
 mod mesh;
 mod misuse;
 mod multicast;
+mod names;
 mod observe;
 mod outcomes;
 mod own_thread;

@@ -182,9 +182,23 @@ pub struct DurableState {
     pub lease: LeaseLength,
     /// `lease` accounts for the clients up to this ordinal.
     pub long_client: u64,
+    /// A generation of which this elector was the only member, and which has ordered no message. Other electors are not told.
+    #[serde(skip)]
+    pub unordered: Option<u64>,
 }
 
 impl DurableState {
+    /// The last generation, if it is known to have ordered no message.
+    ///
+    /// The roster shows if the group had other members, or if an earlier release has founded another one since.
+    pub(crate) fn unordered_past(&self) -> Option<u64> {
+        let last = self.roster.group.as_ref()?;
+        let was_alone =
+            last.step == 0 && last.members.len() == 1 && self.roster.proposed.is_empty();
+        self.unordered
+            .filter(|generation| was_alone && *generation == last.generation)
+    }
+
     /// Whether its lists and numbers are within the limits. A peer or a file may hold anything.
     pub fn is_valid(&self) -> bool {
         self.roster.proposed.len() <= PROPOSED_MAX

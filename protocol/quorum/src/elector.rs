@@ -157,6 +157,8 @@ pub struct Elector {
     now: Time,
     /// Its group when it was last called.
     group: Option<GroupId>,
+    /// The generation before this process, if that is known to have ordered no message.
+    unordered_past: Option<u64>,
     /// Since when this process has been in no group.
     free_since: Time,
     leases: Leases,
@@ -183,6 +185,7 @@ impl Elector {
         if let Some(directory) = config.directory {
             seat.use_directory(directory);
         }
+        let unordered_past = seat.durable().unordered_past();
         if config.only_joins {
             seat.only_join();
         }
@@ -193,6 +196,7 @@ impl Elector {
             last_tick_at: None,
             now,
             group: None,
+            unordered_past,
             free_since: Time::ZERO,
             leases: Leases::default(),
             pending_reads: VecDeque::new(),
@@ -458,6 +462,7 @@ impl Elector {
         let origin = self.origin_for(listen);
         let mut updates = self.feed.ordered_messages(now, state, origin, listen)?;
         updates.fence = state.last_fence();
+        updates.unordered_past = self.unordered_past;
         if let Some(client) = listen.client
             && updates.fence > listen.fence
         {
@@ -624,13 +629,16 @@ impl Elector {
         is_acceptable && waiting < QUERIES_MAX
     }
 
-    /// Whether listeners lag too far behind for an append, or the next client id is not reserved yet.
+    /// Whether listeners lag too far behind for an append, or the directory is not ready for it or for the next client id.
     fn must_throttle(&mut self, now: Time, query: &Query) -> bool {
         match query {
             Query::Execute {
                 action: Action::Append { channel, .. },
                 ..
-            } => self.feed.is_behind(now, channel),
+            } => {
+                self.seat.set_unordered(None);
+                self.seat.may_have_stored_unordered() || self.feed.is_behind(now, channel)
+            }
             Query::Register { .. } => {
                 let registered = self
                     .seat

@@ -44,6 +44,7 @@ mod leases;
 mod listeners;
 mod machine;
 mod picker;
+mod polls;
 mod query;
 mod receiver;
 mod renewals;

@@ -209,6 +209,9 @@ pub struct Updates {
     /// What there is for the patterns. Those for which the reply has no room are left out.
     #[serde(deserialize_with = "or_default")]
     pub matches: Vec<Matches>,
+    /// The previous generation, if it has ordered no message: a listener with a position of that generation has missed nothing.
+    #[serde(deserialize_with = "or_default")]
+    pub unordered_past: Option<u64>,
 }
 
 impl Updates {

@@ -13,21 +13,27 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Since, Updates};
-use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
+use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
+use crate::polls::{Polls, RECENT};
 use crate::query::{Query, QueryReply};
-use crate::state::Ordered;
+use crate::state::{Ordered, first_position};
 use crate::subscriber::Subscriber;
 use crate::timing::Timing;
 
 /// How long past its deadline an elector's answer is awaited.
 pub(crate) const GRACE: Duration = Duration::from_millis(500);
-/// A channel without a message for this long counts as quiet; all quiet channels share one query.
+/// A channel without a message for this long counts as quiet.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 /// The initial estimate of the round trip of a channel's first query.
 pub(crate) const TRANSIT_MIN: Duration = Duration::from_millis(10);
 
 /// No channel reaches this position.
 pub(crate) const POSITION_MAX: u64 = 1 << 62;
+
+/// The index of the poll for busy channels. It is repeated often, and so does not list the quiet ones.
+const BUSY: usize = 1;
+/// The listener's slot of the first large poll, above those of the claimants.
+pub(crate) const FIRST_LARGE_SLOT: u8 = 64;
 
 /// Marks the ids of the subscriber's queries.
 const SUBSCRIBER: u64 = 1 << 63;
@@ -57,17 +63,6 @@ struct Progress {
     is_full: bool,
 }
 
-/// One of two queries that are open at the same time.
-///
-/// The query for busy channels is repeated often, and so does not list the quiet ones.
-#[derive(Clone, Copy, Debug, Default)]
-struct Listening {
-    pending: Option<PendingQuery>,
-    ask_at: Time,
-    /// The open query asks for enough earlier messages if its answer comes by this time.
-    covers_until: Time,
-}
-
 /// The ordered channels and patterns of one process.
 #[derive(Debug)]
 pub struct Receiver {
@@ -76,8 +71,7 @@ pub struct Receiver {
     bytes_max: u32,
     picker: ElectorPicker,
     channels: BTreeMap<RoleName, Progress>,
-    /// For quiet channels, and for busy ones.
-    listening: [Listening; 2],
+    polls: Polls,
     /// The estimated round trip of a channel's first query.
     transit: Duration,
     subscriber: Subscriber,
@@ -93,7 +87,7 @@ impl Receiver {
             picker: ElectorPicker::new(timing),
             transit: TRANSIT_MIN,
             channels: BTreeMap::new(),
-            listening: [Listening::default(); 2],
+            polls: Polls::new(&[0, 1], FIRST_LARGE_SLOT),
             subscriber: Subscriber::new(node, bytes_max, timing),
             deliveries: VecDeque::new(),
         }
@@ -120,13 +114,14 @@ impl Receiver {
             last_message_at: None,
             is_full: false,
         };
-        self.channels.insert(channel, progress);
-        self.restart_query(now, false);
+        self.channels.insert(channel.clone(), progress);
+        self.polls.place(now, channel, RECENT);
     }
 
     /// Stops receiving a channel.
     pub fn end(&mut self, channel: &RoleName) {
         self.channels.remove(channel);
+        self.polls.remove(channel);
         self.subscriber.end(channel);
     }
 
@@ -137,9 +132,8 @@ impl Receiver {
             && progress.is_full != is_full
         {
             progress.is_full = is_full;
-            let is_busy = progress.last_message_at.is_some();
             if !is_full {
-                self.restart_query(now, is_busy);
+                self.polls.restart(now, channel);
                 self.handle_timeout(now);
             }
         }
@@ -164,76 +158,54 @@ impl Receiver {
         if self.channels.is_empty() || self.picker.electors() == 0 {
             return self.subscriber.poll_timeout();
         }
-        let due = |listening: &Listening| {
-            listening
-                .pending
-                .map_or(listening.ask_at, |pending| pending.due)
-        };
-        let own = self.listening.iter().map(due);
+        let own = self.polls.next_due().into_iter();
         own.chain(self.subscriber.poll_timeout()).min()
     }
 
     /// Handles the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.subscriber.handle_timeout(now);
-        let mut falls_quiet = false;
-        for progress in self.channels.values_mut() {
-            if progress
-                .last_message_at
-                .is_some_and(|last_message_at| now.since(last_message_at) >= QUIET_AFTER)
-            {
-                progress.last_message_at = None;
-                falls_quiet = true;
+        let mut quiet = Vec::new();
+        for channel in self.polls.names(BUSY) {
+            let progress = self.channels.get_mut(channel).expect("it has a poll");
+            let is_long_ago = |at: &mut Time| now.since(*at) >= QUIET_AFTER;
+            if progress.last_message_at.take_if(is_long_ago).is_some() {
+                quiet.push(channel.clone());
             }
         }
-        if falls_quiet {
-            self.restart_query(now, false);
+        for channel in quiet {
+            self.polls.place(now, channel, RECENT);
         }
         if self.picker.electors() > 0 {
-            self.listen(now, false);
-            self.listen(now, true);
+            self.listen(now);
         }
     }
 
-    /// Sends the long poll for the busy channels, or for the quiet ones.
-    fn listen(&mut self, now: Time, busy: bool) {
-        let listening = &mut self.listening[usize::from(busy)];
-        if let Some(pending) = listening.pending.filter(|pending| now >= pending.due) {
-            self.picker.on_timeout(now, pending.seat);
-            listening.pending = None;
-        }
-        if listening.pending.is_some() || now < listening.ask_at {
-            return;
-        }
-        let wanted = self.channels.iter().filter(|(_, progress)| {
-            let is_busy = progress.last_message_at.is_some();
-            is_busy == busy && !progress.is_full
-        });
-        listening.covers_until = now + self.transit;
-        let overdue = (0..)
-            .zip(wanted.clone())
-            .filter_map(|(index, (_, progress))| {
-                let overdue = listening.covers_until.since(progress.held_from);
-                let has_begun = matches!(progress.since, Since::Position { .. });
-                (!has_begun && !overdue.is_zero()).then(|| (index, overdue.as_millis() as u64 + 1))
-            });
-        let overdue_ms = overdue.collect();
-        let channels: Vec<_> = wanted
-            .map(|(channel, progress)| (channel.clone(), progress.since))
-            .collect();
-        listening.ask_at = now + LISTEN_FOR;
-        if !channels.is_empty() {
+    /// Sends the long polls that are due.
+    fn listen(&mut self, now: Time) {
+        for poll in self.polls.iter_mut() {
+            if !poll.begin_if_due(now, &mut self.picker, self.transit) {
+                continue;
+            }
             let listener = ListenerId {
                 node: self.node,
-                slot: u8::from(busy),
+                slot: poll.slot,
             };
-            let query = Query::Listen(Listen {
-                channels,
-                overdue_ms,
-                ..Listen::new(listener, self.bytes_max)
-            });
-            let within = LISTEN_FOR + GRACE + self.picker.slack();
-            listening.pending = Some(self.picker.queue_query(now, query, within));
+            let mut listen = Listen::new(listener, self.bytes_max);
+            let channels = poll.names.iter().map(|name| (name, &self.channels[name]));
+            let wanted = channels.filter(|(_, progress)| !progress.is_full);
+            for (index, (channel, progress)) in (0..).zip(wanted) {
+                let overdue = poll.covers_until.since(progress.held_from);
+                if matches!(progress.since, Since::Back(_)) && !overdue.is_zero() {
+                    let overdue_ms = overdue.as_millis() as u64 + 1;
+                    listen.overdue_ms.insert(index, overdue_ms);
+                }
+                listen.channels.push((channel.clone(), progress.since));
+            }
+            if !listen.channels.is_empty() {
+                let within = LISTEN_FOR + GRACE + self.picker.slack();
+                poll.pending = Some(self.picker.queue_query(now, Query::Listen(listen), within));
+            }
         }
     }
 
@@ -245,23 +217,18 @@ impl Receiver {
                 .handle_reply(now, id ^ SUBSCRIBER, reply, deliveries);
             return self.handle_timeout(now);
         }
-        for listening in &mut self.listening {
-            let Some(pending) = listening.pending.filter(|pending| pending.id == id) else {
-                continue;
-            };
-            listening.pending = None;
-            listening.ask_at = now + pause_after(reply.as_ref());
-            match &reply {
-                Some(QueryReply::Updates(_)) => listening.ask_at = now,
-                Some(reply) => self.picker.follow_redirect(pending.seat, reply),
+        if let Some((poll, pending)) = self.polls.take_pending(id) {
+            poll.ask_at = now + pause_after(reply.as_ref());
+            match reply {
+                Some(QueryReply::Updates(updates)) => {
+                    poll.ask_at = now;
+                    let covers_until = poll.covers_until;
+                    self.on_begins(now, pending.sent, covers_until, &updates);
+                    self.on_messages(now, updates);
+                }
+                Some(reply) => self.picker.follow_redirect(pending.seat, &reply),
                 None => self.picker.on_timeout(now, pending.seat),
             }
-            if let Some(QueryReply::Updates(updates)) = reply {
-                let covers_until = listening.covers_until;
-                self.on_begins(now, pending.sent, covers_until, &updates);
-                self.on_messages(now, updates);
-            }
-            break;
         }
         self.handle_timeout(now);
     }
@@ -273,7 +240,7 @@ impl Receiver {
             };
             let generation = updates.generation;
             let position = *position;
-            // The answer to the other query may have taken the channel further.
+            // The answer to another query may have taken the channel further.
             if matches!(progress.since, Since::Position { position: next, .. } if next > position) {
                 continue;
             }
@@ -291,6 +258,10 @@ impl Receiver {
                     position,
                 },
             ) {
+                Since::Position {
+                    generation: own,
+                    position: next,
+                } if updates.unordered_past == Some(own) => next.max(first_position(generation)),
                 Since::Position { position: next, .. } => next,
                 Since::Back(_) => {
                     let first = updates
@@ -334,22 +305,12 @@ impl Receiver {
                 generation,
                 position: ordered.next(),
             };
-            let was_quiet = progress.last_message_at.replace(now).is_none();
+            if progress.last_message_at.replace(now).is_none() {
+                self.polls.place(now, ordered.channel.clone(), BUSY);
+            }
             let known = next.saturating_sub(ordered.first) as u32;
             self.deliveries
                 .push_back(Delivery::Messages(ordered, known));
-            if was_quiet {
-                self.restart_query(now, true);
-            }
         }
-    }
-
-    /// Replaces the query for the busy or the quiet channels, because that set has changed.
-    fn restart_query(&mut self, now: Time, busy: bool) {
-        self.listening[usize::from(busy)] = Listening {
-            pending: None,
-            ask_at: now,
-            covers_until: now,
-        };
     }
 }

@@ -10,13 +10,14 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches};
-use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
+use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
+use crate::polls::{LARGE_POLLS_MAX, Polls, RECENT};
 use crate::query::{Query, QueryReply};
-use crate::receiver::{Delivery, GRACE, POSITION_MAX, TRANSIT_MIN};
+use crate::receiver::{Delivery, FIRST_LARGE_SLOT, GRACE, POSITION_MAX, TRANSIT_MIN};
 use crate::state::{CHANNELS_MAX, first_position};
 use crate::timing::Timing;
 
-/// The listener's slot, above those of the receiver and the claimants.
+/// The listener's slot of the recent patterns, above those of the receiver and the claimants.
 const LISTENER: u8 = u8::MAX;
 
 /// The patterns of one process.
@@ -27,14 +28,9 @@ pub(crate) struct Subscriber {
     /// Followers do not serve patterns, so this picker stays with the leader.
     picker: ElectorPicker,
     patterns: BTreeMap<RoleName, Subscription>,
-    pending: Option<PendingQuery>,
-    ask_at: Time,
-    /// The open query asks for enough earlier messages if its answer comes by this time.
-    covers_until: Time,
+    polls: Polls,
     /// The estimated round trip of a pattern's first query.
     transit: Duration,
-    /// The number of queries so far. Each begins with another pattern, since a reply may be full before the last one.
-    queries: usize,
 }
 
 #[derive(Debug)]
@@ -54,11 +50,8 @@ impl Subscriber {
             bytes_max,
             picker: ElectorPicker::new(timing),
             patterns: BTreeMap::new(),
-            pending: None,
-            ask_at: Time::ZERO,
-            covers_until: Time::ZERO,
+            polls: Polls::new(&[LISTENER], FIRST_LARGE_SLOT + LARGE_POLLS_MAX),
             transit: TRANSIT_MIN,
-            queries: 0,
         }
     }
 
@@ -76,13 +69,13 @@ impl Subscriber {
             is_full: false,
             positions: BTreeMap::new(),
         };
-        self.patterns.insert(pattern, subscription);
-        self.pending = None;
-        self.ask_at = now;
+        self.patterns.insert(pattern.clone(), subscription);
+        self.polls.place(now, pattern, RECENT);
     }
 
     pub(crate) fn end(&mut self, pattern: &RoleName) {
         self.patterns.remove(pattern);
+        self.polls.remove(pattern);
     }
 
     pub(crate) fn set_full(&mut self, now: Time, pattern: &RoleName, is_full: bool) {
@@ -90,8 +83,7 @@ impl Subscriber {
             && std::mem::replace(&mut subscription.is_full, is_full)
             && !is_full
         {
-            self.pending = None;
-            self.ask_at = now;
+            self.polls.restart(now, pattern);
             self.handle_timeout(now);
         }
     }
@@ -102,40 +94,44 @@ impl Subscriber {
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         let is_active = !self.patterns.is_empty() && self.picker.electors() > 0;
-        is_active.then(|| self.pending.map_or(self.ask_at, |pending| pending.due))
+        self.polls.next_due().filter(|_| is_active)
     }
 
-    /// Sends the next long poll, if it is due.
+    /// Sends the long polls that are due.
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;
         }
-        if let Some(pending) = self.pending.take() {
-            self.picker.on_timeout(now, pending.seat);
-        }
-        self.covers_until = now + self.transit;
-        self.ask_at = now + LISTEN_FOR;
-        let wanted = self.patterns.iter().filter(|(_, wanted)| !wanted.is_full);
-        let wanted = wanted.map(|(pattern, subscription)| {
-            let mut cursor = subscription.cursor;
-            let overdue = self.covers_until.since(subscription.held_from);
-            if let Cursor::Start { overdue_ms, .. } = &mut cursor {
-                *overdue_ms = (!overdue.is_zero()).then(|| overdue.as_millis() as u64 + 1);
+        for poll in self.polls.iter_mut() {
+            if !poll.begin_if_due(now, &mut self.picker, self.transit) {
+                continue;
             }
-            (pattern.clone().into(), cursor)
-        });
-        let mut patterns = Vec::from_iter(wanted);
-        if let Some(first) = self.queries.checked_rem(patterns.len()) {
+            let all = poll.names.iter().map(|name| (name, &self.patterns[name]));
+            let wanted = all.filter(|(_, subscription)| !subscription.is_full);
+            let wanted = wanted.map(|(pattern, subscription)| {
+                let mut cursor = subscription.cursor;
+                let overdue = poll.covers_until.since(subscription.held_from);
+                if let Cursor::Start { overdue_ms, .. } = &mut cursor {
+                    *overdue_ms = (!overdue.is_zero()).then(|| overdue.as_millis() as u64 + 1);
+                }
+                (pattern.clone().into(), cursor)
+            });
+            let mut patterns = Vec::from_iter(wanted);
+            let Some(first) = poll.queries.checked_rem(patterns.len()) else {
+                continue;
+            };
             patterns.rotate_left(first);
-            self.queries += 1;
-            let node = self.node;
-            let slot = LISTENER;
+            poll.queries += 1;
+            let listener = ListenerId {
+                node: self.node,
+                slot: poll.slot,
+            };
             let listen = Listen {
                 patterns,
-                ..Listen::new(ListenerId { node, slot }, self.bytes_max)
+                ..Listen::new(listener, self.bytes_max)
             };
             let within = LISTEN_FOR + GRACE + self.picker.slack();
-            self.pending = Some(self.picker.queue_query(now, Query::Listen(listen), within));
+            poll.pending = Some(self.picker.queue_query(now, Query::Listen(listen), within));
         }
     }
 
@@ -147,16 +143,16 @@ impl Subscriber {
         reply: Option<QueryReply>,
         deliveries: &mut VecDeque<Delivery>,
     ) {
-        let Some(pending) = self.pending.take_if(|pending| pending.id == id) else {
+        let Some((poll, pending)) = self.polls.take_pending(id) else {
             return;
         };
-        self.ask_at = now + pause_after(reply.as_ref());
+        poll.ask_at = now + pause_after(reply.as_ref());
         let updates = match reply {
             Some(QueryReply::Updates(updates)) => updates,
             Some(reply) => return self.picker.follow_redirect(pending.seat, &reply),
             None => return self.picker.on_timeout(now, pending.seat),
         };
-        self.ask_at = now;
+        poll.ask_at = now;
         for matches in updates.matches {
             let pattern = matches.pattern.0.clone();
             let Some(subscription) = self.patterns.get_mut(&pattern) else {
@@ -165,7 +161,7 @@ impl Subscriber {
             if let Cursor::Start { .. } = subscription.cursor {
                 self.transit = TRANSIT_MIN.max(2 * now.since(pending.sent));
                 // What was ordered while the query was in flight may be missing, so the next one reaches further back.
-                if now > self.covers_until.max(subscription.held_from) {
+                if now > poll.covers_until.max(subscription.held_from) {
                     continue;
                 }
                 deliveries.push_back(Delivery::Begins(pattern.clone(), 0));
@@ -173,7 +169,12 @@ impl Subscriber {
             let mut deliver = |delivery| {
                 deliveries.push_back(Delivery::Match(pattern.clone(), Box::new(delivery)));
             };
-            subscription.resume(updates.generation, &matches, &mut deliver);
+            subscription.resume(
+                updates.generation,
+                updates.unordered_past,
+                &matches,
+                &mut deliver,
+            );
             subscription.take(updates.generation, matches, &mut deliver);
         }
     }
@@ -181,12 +182,19 @@ impl Subscriber {
 
 impl Subscription {
     /// Moves each channel to where the leader says that it resumes, and reports the positions in between.
-    fn resume(&mut self, generation: u64, matches: &Matches, deliver: &mut impl FnMut(Delivery)) {
+    fn resume(
+        &mut self,
+        generation: u64,
+        unordered_past: Option<u64>,
+        matches: &Matches,
+        deliver: &mut impl FnMut(Delivery),
+    ) {
         let pattern = &matches.pattern.0;
         let first = first_position(generation);
         // From where a channel that has no entry in `positions` is lost.
         let lost_from = match self.cursor {
             Cursor::Start { .. } => matches.lost_from,
+            Cursor::At { generation, .. } if unordered_past == Some(generation) => Some(first),
             Cursor::At { generation, .. } => Some(first_position(generation)),
         };
         let is_same =

@@ -20,6 +20,8 @@ pub struct Config {
     pub profile: Profile,
     /// The resource limits.
     pub limits: Limits,
+    /// How many flows the node opens before its first one, as far as their ids go; for tests of ids that wrap.
+    pub flows_before: u64,
     /// A bug to plant, to test that the simulator's checks find it.
     #[cfg(feature = "canaries")]
     pub canary: Option<Canary>,
@@ -34,6 +36,7 @@ impl Config {
             seeds,
             profile,
             limits,
+            flows_before: 0,
             #[cfg(feature = "canaries")]
             canary: None,
         }

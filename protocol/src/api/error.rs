@@ -1,6 +1,6 @@
 //! Why a command was not carried out; in every case nothing was sent and nothing has changed.
 
-use rolecast_membership::RecordError;
+use rolecast_membership::{NodeId, RoleRefusal, Time};
 
 /// Why a role was not taken up.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -11,7 +11,7 @@ pub enum TakeUpError {
     Held,
     /// The node's record would exceed a limit.
     #[error(transparent)]
-    Record(#[from] RecordError),
+    Record(#[from] RoleRefusal),
     /// The node is leaving.
     #[error("the node is leaving the mesh")]
     Leaving,
@@ -21,9 +21,19 @@ pub enum TakeUpError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenFlowError {
-    /// Too many flows are open.
-    #[error("a node sends at most {max} flows at once: one for each role and mode")]
-    TooMany {
+    /// A receiver has not taken the messages of too many flows: [`crate::api::Event::FlowsClosed`] says when to try again.
+    #[error("node {node} has not yet taken what was sent to too many other roles")]
+    Full {
+        /// The receiver.
+        node: NodeId,
+        /// Since when flows to it are refused.
+        since: Time,
+    },
+    /// A receiver is [old](rolecast_membership::Record::is_old), cannot forget flows, and has as many as it may.
+    #[error("node {node} is of an earlier release, and receives at most {max} flows of one sender")]
+    OldReceiver {
+        /// The receiver.
+        node: NodeId,
         /// The limit.
         max: usize,
     },

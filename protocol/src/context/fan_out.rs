@@ -104,6 +104,15 @@ impl FanOut {
         }
     }
 
+    /// Forgets where inboxes began in a flow that was closed.
+    pub(crate) fn forget_flow(&mut self, key: FlowKey, born: Epoch) {
+        let lineage = Lineage::of(key, born);
+        let own = (lineage, InboxId(0))..=(lineage, InboxId(u64::MAX));
+        while let Some((&start, _)) = self.starts.range(own.clone()).next() {
+            self.starts.remove(&start);
+        }
+    }
+
     /// Forgets the deliveries to an incarnation of this node that has ended.
     pub(crate) fn forget_untaken(&mut self) {
         self.untaken.clear();

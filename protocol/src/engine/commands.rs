@@ -13,7 +13,7 @@ use crate::api::{Accepted, CallId, CallKind, FlowId, Payload, Refusal, ReplyTo, 
 use crate::engine::Engine;
 use crate::link::session::Recipient;
 use crate::ordering::causal;
-use crate::sender::FlowOut;
+use crate::sender::closing;
 use crate::wire::batch::{Batch, Note};
 
 impl Engine {
@@ -41,9 +41,34 @@ impl Engine {
         mode: impl Into<Mode>,
         slow: SlowMembers,
     ) -> Result<FlowId, OpenFlowError> {
-        let opened = self.sender.open(&mut self.cx, role, mode.into(), slow);
+        let opened = self.sender.open(&mut self.cx, now, role, mode.into(), slow);
         self.finish_step(now);
         opened
+    }
+
+    /// Checks the settings of a flow without opening it.
+    ///
+    /// # Errors
+    /// As [`Engine::open_flow_for`], for reasons that last.
+    pub fn check_flow(role: &RoleName, mode: Mode, slow: SlowMembers) -> Result<(), OpenFlowError> {
+        closing::check_settings(role, mode, slow).map(drop)
+    }
+
+    /// Closes flows that are complete and not among the `kept` last used, if it is time for that; call it often, with [`FLOWS_KEPT`](crate::FLOWS_KEPT).
+    ///
+    /// `may_close` is asked about each such flow, which is closed if it agrees. [`Event::FlowsClosed`](crate::Event::FlowsClosed) follows.
+    #[inline]
+    pub fn close_idle_flows(
+        &mut self,
+        now: Time,
+        kept: usize,
+        may_close: impl FnMut(FlowId) -> bool,
+    ) {
+        if self.sender.is_closing_due(kept) {
+            self.cx.links.now = now;
+            self.sender.close_idle(&mut self.cx, now, kept, may_close);
+            self.finish_step(now);
+        }
     }
 
     /// Sends a batch to all holders of the flow's role in this node's current view, possibly none.
@@ -71,7 +96,7 @@ impl Engine {
     #[must_use]
     pub fn left_out(&self, flow: FlowId) -> Vec<NodeId> {
         let flow = self.sender.flows.get(&flow).into_iter();
-        flow.flat_map(FlowOut::left_out).collect()
+        flow.flat_map(|flow| flow.left_out()).collect()
     }
 
     /// Announces a large payload, at its position in the flow, to all holders of the flow's role in this node's current view, possibly none.

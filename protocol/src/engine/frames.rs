@@ -21,6 +21,7 @@ use crate::repair::digest::DEDUP_THRESHOLD;
 use crate::repair::forward::ReceivedBatch;
 use crate::repair::missing::GivenUpRange;
 use crate::wire::batch::Body;
+use crate::wire::closed::ClosedFlows;
 use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_control, decode_with_headers,
@@ -303,12 +304,32 @@ impl Engine {
                 self.receiver.quarantines_skipped(from, &flows);
                 self.receiver.on_skipped(&mut self.cx, now, &flows);
             }
+            DataHead::Closed(closed) => self.on_closed(now, from, closed),
+            DataHead::Changes => {
+                let from = from.node;
+                let bytes = body.bytes;
+                let membership = &mut self.cx.group.membership;
+                membership.handle(now, MembershipInput::Changes { from, bytes });
+            }
             DataHead::Call { .. } | DataHead::Answer { .. } | DataHead::Cancel { .. } => {
                 self.on_call_frame(now, from, head, body)?;
             }
             head => self.on_flow_control(now, from, head)?,
         }
         Ok(())
+    }
+
+    /// Forgets the flows that their origin has closed, and stops waiting for them in causal order.
+    fn on_closed(&mut self, now: Time, origin: Origin, closed: ClosedFlows) {
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            ..
+        } = self;
+        receiver.on_closed(cx, origin, closed);
+        ordering.on_closed(cx, sender, receiver, now);
     }
 
     /// Handles a call, its answer or its cancellation.
@@ -517,6 +538,7 @@ impl Engine {
             ..
         } = self;
         let mut own: Vec<(FlowId, u64)> = Vec::new();
+        let mut version = None;
         for cargo in arrived {
             match cargo {
                 Cargo::Forwarded {
@@ -529,10 +551,14 @@ impl Engine {
                     Some(last) if last.0 == flow => last.1 = upto,
                     _ => own.push((flow, upto)),
                 },
+                Cargo::Changes(arrived) => version = Some(arrived),
                 _ => {}
             }
         }
         ordering.on_own_arrived(cx, sender, receiver, now, to, &own);
+        if let Some(version) = version {
+            self.on_changes_arrived(to, version);
+        }
     }
 
     /// Handles a peer's digests.
@@ -588,6 +614,11 @@ impl Engine {
             repair,
             ..
         } = self;
+        if repair::is_closed(cx, sender, receiver, digest.key) {
+            // All members have all of it, and this one has not been told yet.
+            let all = FlowDigest::of_stability(digest.key, 0, SEQ_MAX);
+            return Ok(digest.wants_answer().then_some(all));
+        }
         if digest.key.origin != cx.me.id {
             let answer = repair.compare_digest(cx, receiver, ordering, now, from, digest);
             ordering.follow_safety(cx, sender, receiver, now, digest.key);
@@ -649,6 +680,8 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::Finished { .. }
         | DataHead::Rejoin { .. }
         | DataHead::LeftOut { .. }
+        | DataHead::Closed(_)
+        | DataHead::Changes
         | DataHead::GivenUp { .. } => Some(StreamName::Data),
     }
 }

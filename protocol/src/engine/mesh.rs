@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rolecast_membership::{
     Description, Epoch, Event as MembershipEvent, Identity, NodeId, Record, RecordError,
-    Registration, RoleName, Time,
+    Registration, RoleName, Time, Update,
 };
 
 use crate::api::{Answer, CallId, Delivery, Event, Gap};
@@ -25,14 +25,7 @@ impl Engine {
                 self.add_holder_of_all(&record);
                 self.on_early_frames(now, record.identity.id);
             }
-            MembershipEvent::Updated { before, after } => {
-                self.change_registrations(&before, &after);
-                self.on_description_changed(&before, &after);
-                // A change of roles is no reason to dial the peer sooner.
-                if before.identity != after.identity || before.attached != after.attached {
-                    self.on_alive(now, after.identity);
-                }
-            }
+            MembershipEvent::Updated(update) => self.on_updated(now, update),
             MembershipEvent::Replaced { before, after } => {
                 // Frames may have been sent to an incarnation in between, which this node knew only through other members.
                 let former = Epoch(after.identity.epoch.0.saturating_sub(1));
@@ -48,12 +41,40 @@ impl Engine {
                 self.remove_holder_of_all(identity.id);
                 self.cx.link_layer().end_idle(now, identity.id);
                 self.cx.links.stop_dialling(identity.id);
+                self.sender.forget_gone_receivers(&self.cx);
             }
             MembershipEvent::Renewed(identity) => self.on_renewed(now, identity),
             MembershipEvent::AliveAgain(node) => {
                 self.cx.links.set_may_be_stalled(node, true);
             }
             MembershipEvent::Suspected(_) | MembershipEvent::Superseded(_) => {}
+        }
+    }
+
+    fn on_updated(&mut self, now: Time, update: Update) {
+        let Identity { id, epoch, .. } = update.identity;
+        let group = &mut self.cx.group;
+        let mut changed = update.dropped;
+        changed.retain(|role| group.delete_holder(role, id));
+        for (role, registration) in update.taken_up {
+            group.insert_holder(&role, id, epoch, registration);
+            changed.push(role);
+        }
+        changed.sort_unstable();
+        changed.dedup();
+        for role in &changed {
+            self.on_holders_changed(role);
+        }
+        let Some(before) = update.head_before else {
+            return;
+        };
+        self.on_description_changed(&before);
+        // Other changes are no reason to dial the peer sooner.
+        let after = self.other(id).map(|member| &member.record);
+        if after.is_some_and(|after| after.attached != before.attached)
+            || before.identity != update.identity
+        {
+            self.on_alive(now, update.identity);
         }
     }
 
@@ -84,6 +105,8 @@ impl Engine {
             .links
             .pump(self.cx.me.epoch, identity.id, &mut self.cx.out);
         repair::missing::notify_unaware(&mut self.cx, &mut self.receiver, now);
+        self.sender
+            .tell_newcomer_of_closed(&mut self.cx, identity.id);
     }
 
     /// Ends this incarnation of a peer and all earlier ones.
@@ -231,14 +254,13 @@ impl Engine {
     /// # Errors
     /// [`RecordError`]: nothing has changed.
     pub fn describe(&mut self, now: Time, description: Description) -> Result<(), RecordError> {
-        let before = self.record().clone();
+        let before = self.record().head();
         let read = self.sender.locally_read_payloads(&self.cx);
         if self.cx.group.membership.describe(now, description)? {
             self.receiver.close_flows_out_of_scope(&mut self.cx, now);
             self.sender
                 .cut_own_payloads_out_of_scope(&mut self.cx, read);
-            let after = self.record().clone();
-            self.on_description_changed(&before, &after);
+            self.on_description_changed(&before);
         }
         self.finish_step(now);
         Ok(())
@@ -247,13 +269,13 @@ impl Engine {
     /// Updates the holders of scoped roles after a node's description has changed.
     ///
     /// A node that moved away and back has the same description, but other registrations.
-    fn on_description_changed(&mut self, before: &Record, after: &Record) {
-        let same = before.placed == after.placed;
-        if same && Description::of(before) == Description::of(after) {
+    fn on_description_changed(&mut self, before: &Record) {
+        let after = self.cx.group.record_of(before.identity.id);
+        let Some(after) = after.filter(|after| after.placed != before.placed) else {
             return;
-        }
-        for role in after.roles.keys() {
-            self.on_holders_changed(role);
+        };
+        for role in Vec::from_iter(after.roles.keys().cloned()) {
+            self.on_holders_changed(&role);
         }
     }
 

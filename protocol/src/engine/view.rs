@@ -4,11 +4,11 @@ use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName};
 
 #[cfg(doc)]
 use crate::api::config::Limits;
-use crate::api::{FlowId, LinkId, Reach, Seq};
+use crate::api::{FlowId, LinkId, Origin, Reach, Seq};
 use crate::engine::Engine;
 use crate::group::Holder;
 use crate::link::connection::Path;
-use crate::sender::FlowOut;
+use crate::link::session::Session;
 
 /// What is known of one incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,13 +59,16 @@ impl Engine {
     /// The version of a flow's destination set; it rises whenever [`Engine::destinations`] names other nodes.
     #[must_use]
     pub fn destination_version(&self, flow: FlowId) -> u32 {
-        self.sender.flows.get(&flow).map_or(0, FlowOut::version)
+        self.sender
+            .flows
+            .get(&flow)
+            .map_or(0, |flow| flow.version())
     }
 
     /// The current destination set of a flow, lagging members included, sorted by node id.
     #[must_use]
     pub fn destinations(&self, flow: FlowId) -> Vec<NodeId> {
-        let members = self.sender.flows.get(&flow).map(FlowOut::addressees);
+        let members = self.sender.flows.get(&flow).map(|flow| flow.addressees());
         let members = members.into_iter().flatten();
         members.map(|(node, _)| node).collect()
     }
@@ -73,7 +76,7 @@ impl Engine {
     /// The last message of a flow that each destination acknowledged. Nodes that gave the role up a moment ago are included.
     #[must_use]
     pub fn acknowledged(&self, flow: FlowId) -> Vec<(NodeId, Seq)> {
-        let acknowledged = self.sender.flows.get(&flow).map(FlowOut::acknowledged);
+        let acknowledged = self.sender.flows.get(&flow).map(|flow| flow.acknowledged());
         let acknowledged = acknowledged.into_iter().flatten();
         acknowledged.map(|(node, upto)| (node, Seq(upto))).collect()
     }
@@ -217,6 +220,31 @@ impl Engine {
     #[must_use]
     pub fn is_holder(&self, role: &RoleName) -> bool {
         self.cx.group.outlet(role).is_some()
+    }
+
+    /// Whether [old](Record::is_old) members see all roles of this node. If not, they see the oldest ones.
+    #[must_use]
+    pub fn is_readable_by_old_nodes(&self) -> bool {
+        self.cx.group.membership.is_readable_by_old_nodes()
+    }
+
+    /// The flows that this node sends, without those of large payloads.
+    pub fn flows_sent(&self) -> impl Iterator<Item = FlowId> {
+        let flows = self.sender.flows.range(..FlowId::LARGE_FIRST);
+        flows.map(|(&id, _)| id)
+    }
+
+    /// The flows of which this node keeps anything, in any of its tables, without those of large payloads.
+    pub fn flows_known(&self) -> impl Iterator<Item = (Origin, FlowId)> {
+        let sessions = self.cx.links.sessions().flat_map(Session::announced_flows);
+        let keys = self.receiver.flows.keys().copied().chain(sessions);
+        let keys = keys.filter(|key| !key.flow.is_large());
+        keys.map(|key| (key.origin(), key.flow))
+    }
+
+    /// Every role and pattern in this node's tables, with each node that has registered it.
+    pub fn all_registrations(&self) -> impl Iterator<Item = (&RoleName, Holder)> {
+        self.cx.group.all_registrations()
     }
 
     /// The current memory usage.

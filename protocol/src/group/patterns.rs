@@ -36,7 +36,7 @@ impl Group {
         }
         let mut subscribers: BTreeMap<NodeId, Epoch> = BTreeMap::new();
         for (_, nodes) in role.patterns_in(&self.subscribers) {
-            for (&node, &(epoch, _)) in nodes {
+            for (&node, &(epoch, _)) in nodes.iter() {
                 // While a record replaces that of an earlier incarnation, the tables have entries of both.
                 let newest = subscribers.entry(node).or_insert(epoch);
                 *newest = epoch.max(*newest);

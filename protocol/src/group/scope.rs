@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use rolecast_membership::{NodeId, Record, RoleName};
 
 use crate::group::{Group, Holder, OwnRole};
+use crate::vec_map::VecMap;
 
 impl Group {
     /// This node's registration of a role.
@@ -40,7 +41,8 @@ impl Group {
     /// The holders of a scoped role.
     pub(super) fn holders_in_scope(&self, role: &RoleName) -> Vec<Holder> {
         let place = role.place();
-        let holders = self.holders.get(&role.base()).into_iter().flatten();
+        let holders = self.holders.get(&role.base()).into_iter();
+        let holders = holders.flat_map(VecMap::iter);
         let there = holders.filter_map(|(&node, &(epoch, held))| {
             let registration = place.registration(self.record_of(node)?, held)?;
             Some(Holder {

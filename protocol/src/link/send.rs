@@ -8,12 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 
+use crate::canary::planted;
 use crate::context::{Context, Notice};
 use crate::flow::retained::RetainedBatch;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::digest::{FlowDigest, in_frames};
-use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, encode_control};
+use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, WireAnswer, encode_control};
 
 impl Context {
     /// Appends a frame to a session's data stream and sends as much as possible. Returns the frame's number.
@@ -40,6 +41,9 @@ impl Context {
         if is_call {
             self.links.on_small_traffic(self.links.now);
         }
+        if is_message(head) {
+            self.send_changes(to);
+        }
         let frame = OutFrame {
             head: if headers.is_empty() {
                 self.links.heads.encode(head)
@@ -58,6 +62,45 @@ impl Context {
             self.await_link(to.node);
         }
         number
+    }
+
+    /// Queues the changes of this node's record that the session with a peer has not carried.
+    ///
+    /// This precedes every message of the program, so that the peer knows a subscription before it acts on what followed it.
+    #[inline]
+    pub(crate) fn send_changes(&mut self, to: Recipient) {
+        let session = self.links.get(to.node).and_then(|p| p.session.as_ref());
+        let session = session.filter(|session| session.peer_epoch == to.epoch);
+        let sent = session.map_or(0, |session| session.version_sent);
+        if sent < self.group.membership.record().version {
+            self.send_changes_since(to, sent);
+        }
+    }
+
+    #[cold]
+    fn send_changes_since(&mut self, to: Recipient, sent: u64) {
+        let membership = &self.group.membership;
+        let version = membership.record().version;
+        let member = membership.member(to.node);
+        if member.is_none_or(|member| member.record.is_old()) {
+            return;
+        }
+        let Some(session) = self.links.session(to.node, to.epoch) else {
+            return;
+        };
+        session.version_sent = version;
+        if planted!(ChangesUnsent) {
+            return;
+        }
+        let bodies = membership.changes_since(sent);
+        let last = bodies.len() - 1;
+        for (index, body) in bodies.into_iter().enumerate() {
+            let head = self.links.heads.encode(&DataHead::Changes);
+            let cargo = Cargo::Changes(if index == last { version } else { sent });
+            let frame = OutFrame { head, body, cargo };
+            self.links
+                .push(self.me.epoch, to, StreamName::Data, frame, &mut self.out);
+        }
     }
 
     /// Sends a destination set to a peer that does not know it, ahead of the frames that refer to it.
@@ -99,6 +142,7 @@ impl Context {
     pub(crate) fn send_retained(&mut self, to: Recipient, key: FlowKey, batch: RetainedBatch) {
         let version = batch.known.set.version;
         let cargo = Cargo::Set { key, version };
+        self.send_changes(to);
         self.announce_as(cargo, to, key, version, version, &batch.known.encoded);
         self.push_retained(to, key, batch);
     }
@@ -210,6 +254,14 @@ impl Context {
         let bytes_max = self.limits.session_bytes_max / 2;
         let stream = StreamName::of_flow(key.flow);
         session.is_none_or(|session| session.stream(stream).bytes() < bytes_max)
+    }
+}
+
+/// Whether a frame is a call, or a program's reply to one.
+fn is_message(head: &DataHead) -> bool {
+    match head {
+        DataHead::Answer { answer, .. } => *answer == WireAnswer::Reply,
+        head => matches!(head, DataHead::Call { .. }),
     }
 }
 

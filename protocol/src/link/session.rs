@@ -32,6 +32,10 @@ pub(crate) struct Session {
     announced: BTreeSet<(FlowKey, u32)>,
     /// How many frames the peer had acknowledged at the last progress check, if any were unacknowledged then.
     looked_at: Option<u64>,
+    /// The version of this node's record that was last queued for the peer; 0 if none was.
+    pub(super) version_sent: u64,
+    /// The version that the peer has acknowledged.
+    pub(crate) version_arrived: u64,
 }
 
 /// A stream that has carried nothing.
@@ -44,6 +48,8 @@ impl Session {
             streams: [None, None],
             announced: BTreeSet::new(),
             looked_at: None,
+            version_sent: 0,
+            version_arrived: 0,
         }
     }
 
@@ -117,10 +123,19 @@ impl Session {
         self.announced.insert((key, version));
     }
 
+    pub(crate) fn announced_flows(&self) -> impl Iterator<Item = FlowKey> {
+        self.announced.iter().map(|&(key, _)| key)
+    }
+
     /// Forgets a flow.
     pub(crate) fn forget_flow(&mut self, key: FlowKey) {
         self.forget_sets(key, u32::MAX);
         self.announced.remove(&(key, u32::MAX));
+    }
+
+    pub(super) fn forget_flows(&mut self, origin: Origin, is_closed: impl Fn(FlowId) -> bool) {
+        self.announced
+            .retain(|(key, _)| key.origin() != origin || !is_closed(key.flow));
     }
 
     fn forget_sets(&mut self, key: FlowKey, before: u32) {

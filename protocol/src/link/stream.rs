@@ -123,6 +123,8 @@ pub(crate) enum Cargo {
     Set { key: FlowKey, version: u32 },
     /// A call of this node.
     Call(CallId),
+    /// Changes of this node's record; with this frame, the peer has this version of it.
+    Changes(u64),
     /// A `Skipped` frame, which replaces batches that were dropped for lack of room.
     Skipped,
 }
@@ -132,7 +134,7 @@ impl Cargo {
     fn is_forwarded(&self) -> bool {
         match self {
             Cargo::Forwarded { .. } | Cargo::Set { .. } | Cargo::Skipped => true,
-            Cargo::Plain | Cargo::Own { .. } | Cargo::Call(_) => false,
+            Cargo::Plain | Cargo::Own { .. } | Cargo::Call(_) | Cargo::Changes(_) => false,
         }
     }
 }
@@ -344,7 +346,7 @@ impl Stream {
                         announces: true, ..
                     } => false,
                     Cargo::Own { flow, upto, .. } => upto <= acknowledged(flow),
-                    Cargo::Plain | Cargo::Call(_) => false,
+                    Cargo::Plain | Cargo::Call(_) | Cargo::Changes(_) => false,
                 };
                 if let Cargo::Set { key, .. } = queued.frame.cargo {
                     if drops {

@@ -163,6 +163,7 @@ impl Ordering {
         let strange = strange.filter(|strange| strange.first <= given + 1);
         given.max(strange.map_or(0, |strange| strange.last)) >= upto
             || receiver.forgotten.contains(key)
+            || receiver.is_closed(key)
     }
 
     /// Pulls a dependency from a member of the waiting flow, starting with that flow's origin.
@@ -293,6 +294,20 @@ impl Ordering {
                 ..ALL_MESSAGES
             },
         );
+    }
+
+    /// Rechecks the flows that wait for a flow that has closed.
+    pub(crate) fn on_closed(
+        &mut self,
+        cx: &mut Context,
+        sender: &Sender,
+        receiver: &mut Receiver,
+        now: Time,
+    ) {
+        let awaited = self.causality.waiting.keys().copied();
+        for key in Vec::from_iter(awaited.filter(|&key| receiver.is_closed(key))) {
+            self.wake_waiting(cx, sender, receiver, now, key);
+        }
     }
 
     /// Rechecks the flows that wait for `key`, which has advanced or is known to have nothing for this node.

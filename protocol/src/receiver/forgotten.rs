@@ -1,6 +1,7 @@
 //! What a receiver remembers of origins whose incarnations have ended for good.
 //!
 //! `Forgotten` identifies those incarnations, so that their frames are rejected, and keeps the last watermark of each flow.
+//! It also keeps which flows each origin has closed, whether that origin is alive or not.
 //!
 //! `Unaware` tracks members that may not know of messages addressed to them, because they were declared down and the origin is dead.
 //! A member that received those messages notifies them as soon as it learns that they are alive.
@@ -10,11 +11,13 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
-use crate::api::FlowId;
+use crate::api::{self, FlowId};
 use crate::flow::dissemination::ROUND_MAX;
 use crate::group::patterns::Outlet;
 use crate::receiver::dest_sets::Addressee;
+use crate::vec_map::VecMap;
 use crate::wire::FlowKey;
+use crate::wire::closed::ClosedFlows;
 
 /// The incarnations of origins whose flows were forgotten.
 #[derive(Debug, Default)]
@@ -43,6 +46,8 @@ struct Origin {
     ended_before: Epoch,
     /// For each flow: its latest epoch, its watermark in that epoch, and the registration to which the watermark belongs.
     watermarks: BTreeMap<FlowId, (Epoch, u64, Registration)>,
+    /// The flows that its latest incarnations have closed.
+    closed: VecMap<Epoch, ClosedFlows>,
 }
 
 impl Forgotten {
@@ -67,6 +72,19 @@ impl Forgotten {
         if let Some(origin) = self.by_node.get_mut(&node) {
             origin.ended_before = origin.ended_before.min(epoch);
         }
+    }
+
+    pub(super) fn on_closed(&mut self, by: api::Origin, closed: ClosedFlows) {
+        let known = &mut self.origin_mut(by.node).closed;
+        known.insert(by.epoch, closed);
+        let too_old = known.iter().nth_back(CLOSING_INCARNATIONS_MAX);
+        if let Some((&epoch, _)) = too_old {
+            known.remove(&epoch);
+        }
+    }
+
+    pub(super) fn closed_by(&self, origin: api::Origin) -> Option<&ClosedFlows> {
+        self.by_node.get(&origin.node)?.closed.get(&origin.epoch)
     }
 
     fn origin_mut(&mut self, node: NodeId) -> &mut Origin {
@@ -299,6 +317,8 @@ impl UnawareOfFlow {
 
 /// The maximum number of origins that are remembered.
 const ORIGINS_MAX: usize = 16_384;
+/// The maximum number of incarnations of one origin whose closed flows are remembered.
+const CLOSING_INCARNATIONS_MAX: usize = 4;
 /// The maximum number of entries in `Forgotten::addressed`.
 const ADDRESSED_MAX: usize = 1_024;
 /// The maximum number of flows that are remembered for one origin.

@@ -263,6 +263,15 @@ pub(crate) struct Admission {
     announced: BTreeMap<NodeId, usize>,
 }
 
+impl Admission {
+    /// Stops counting a flow against the peer that announced it.
+    pub(super) fn on_forgotten(&mut self, announcer: NodeId) {
+        if let Some(count) = self.announced.get_mut(&announcer) {
+            *count = count.saturating_sub(1);
+        }
+    }
+}
+
 impl Receiver {
     /// Records that a peer has skipped messages of flows whose announcements are quarantined.
     pub(crate) fn quarantines_skipped(&mut self, from: Origin, flows: &[(FlowKey, u64)]) {

@@ -307,6 +307,9 @@ impl Receiver {
     /// Whether a destination set belongs to a flow that this node has forgotten, or to a large payload that has ended.
     fn is_obsolete_set(&mut self, cx: &Context, from: NodeId, set: &DestSet) -> bool {
         let key = set.key;
+        if self.is_closed(key) {
+            return true;
+        }
         if self.is_forgotten(key) && !self.revives_forgotten_flow(cx, set) {
             self.note_forgotten(cx, from, set);
             return true;

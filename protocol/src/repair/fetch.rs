@@ -18,8 +18,8 @@ use crate::link::session::Recipient;
 use crate::link::stream::StreamName;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
-use crate::repair::Repair;
 use crate::repair::digest::LARGE_PULL_DELAY;
+use crate::repair::{Repair, is_closed};
 use crate::sender::Sender;
 use crate::wire::digest::{FlowDigest, Gone, GoneReason, Pull, Span};
 use crate::wire::{Control, FlowKey, SEQ_MAX};
@@ -151,7 +151,7 @@ impl Repair {
     ) {
         let own = key.origin == cx.me.id;
         let over = receiver.is_forgotten(key) || receiver.finished.contains(key);
-        if own || over || key.flow.is_large() {
+        if own || over || receiver.is_closed(key) || key.flow.is_large() {
             return;
         }
         self.digests.expire(now);
@@ -177,6 +177,11 @@ impl Repair {
         let Some(epoch) = cx.links.incarnation_of_link(node) else {
             return Ok(());
         };
+        if is_closed(cx, sender, receiver, pull.key) {
+            // The peer would have taken whatever was addressed to it.
+            send_gone(cx, node, *pull, GoneReason::NotAddressed);
+            return Ok(());
+        }
         if pull.lacks_set {
             // The set may have been announced before, but the peer had no room for it.
             cx.links.forget_sets_at(node, epoch, pull.key);

@@ -81,7 +81,7 @@ impl Sender {
         // Stop waiting for the final acknowledgements of former members too.
         self.end_leaving_of(cx, id, None);
         self.settle_flow(cx, id);
-        if self.flows.get(&id).is_some_and(|flow| flow.refused) {
+        if self.refused.contains(&id) {
             self.on_window_full(now, id);
         }
     }
@@ -255,8 +255,7 @@ impl Sender {
             self.evict(cx, id, node);
         }
         // The caller learns the result at once, so no `Writable` event is due.
-        let flow = self.flows.get_mut(&id).expect("it was just found");
-        flow.refused = false;
+        self.refused.remove(&id);
         self.settle_flow(cx, id);
         self.has_room(cx, id)
     }
@@ -384,6 +383,7 @@ impl Sender {
             },
         };
         let stream = StreamName::of_flow(id);
+        cx.send_changes(to);
         cx.links.push(cx.me.epoch, to, stream, frame, &mut cx.out);
     }
 }

@@ -124,7 +124,7 @@ impl Sender {
             return Err(MulticastError::NotKeepLast);
         }
         if full {
-            flow.refused = true;
+            self.refused.insert(parent);
             self.on_larges_full(now, parent);
             return Err(MulticastError::Full);
         }
@@ -162,7 +162,7 @@ impl Sender {
             ended_locally: false,
             oldest,
         });
-        self.flows.insert(id, flow);
+        self.flows.insert(id, Box::new(flow));
         if length.is_some_and(|length| cx.is_too_large(length)) {
             self.refuse_own(cx, id);
         }
@@ -365,6 +365,7 @@ impl Sender {
         let Some(flow) = self.flows.remove(&id) else {
             return;
         };
+        self.refused.remove(&id);
         let key = cx.own_key(id);
         let notices = flow.left_out().filter_map(|node| {
             let session = cx.links.get(node)?.session.as_ref()?;

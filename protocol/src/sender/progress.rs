@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::group::Holder;
+use crate::vec_map::VecMap;
 use crate::wire::dest_set::{UNDELIVERED_MAX, Undelivered};
 
 /// How the sender treats a member.
@@ -69,7 +70,7 @@ pub(crate) struct LostMember {
 #[derive(Debug, Default)]
 pub(super) struct Members {
     /// A node has at most one entry that is not `Leaving`.
-    progress: BTreeMap<Holder, Progress>,
+    progress: VecMap<Holder, Progress>,
     /// Former members that left with unacknowledged messages: one that returns in the same incarnation must be told what it missed.
     /// They are no `State` of `progress`, because every batch walks over that map and there can be a thousand of them.
     former: BTreeMap<NodeId, (Holder, Progress)>,
@@ -180,13 +181,13 @@ impl Members {
 
     /// The current registration of a node: active, evicted or lagging.
     pub(super) fn of(&self, node: NodeId) -> Option<(&Holder, &Progress)> {
-        let from = self.progress.range(first_of(node)..);
+        let from = self.progress.iter_from(&first_of(node));
         let mut own = from.take_while(|(holder, _)| holder.node == node);
         own.find(|(_, member)| !member.is_leaving())
     }
 
     pub(super) fn of_mut(&mut self, node: NodeId) -> Option<(&Holder, &mut Progress)> {
-        let from = self.progress.range_mut(first_of(node)..);
+        let from = self.progress.iter_mut_from(&first_of(node));
         let mut own = from.take_while(|(holder, _)| holder.node == node);
         own.find(|(_, member)| !member.is_leaving())
     }
@@ -214,18 +215,16 @@ impl Members {
         &mut self,
         matches: impl Fn(&Holder, &Progress) -> bool,
     ) -> Vec<(Holder, Progress)> {
-        let mut removed = Vec::new();
-        self.progress.retain(|holder, member| {
-            let goes = matches(holder, member);
-            removed.extend(goes.then(|| (*holder, member.clone())));
-            !goes
-        });
-        removed
+        self.progress.remove_if(matches)
     }
 
     /// The last registration of a node that left with unacknowledged messages.
     pub(super) fn former(&self, node: NodeId) -> Option<&(Holder, Progress)> {
         self.former.get(&node)
+    }
+
+    pub(super) fn all_former(&self) -> impl Iterator<Item = &Holder> {
+        self.former.values().map(|(holder, _)| holder)
     }
 
     pub(super) fn add_former(&mut self, holder: Holder, member: Progress) {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
-use crate::api::error::{MulticastError, OpenFlowError};
+use crate::api::error::MulticastError;
 use crate::api::mode::{Mode, SlowMembers};
 use crate::api::{Accepted, Delivery, Event, FlowId, LargeEnd, Origin, Seq, Ticket, TicketKind};
 use crate::canary::planted;
@@ -12,7 +12,7 @@ use crate::flow::dissemination::{self, Audience};
 use crate::group::Holder;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
-use crate::sender::{FLOWS_OUT_MAX, FlowOut, LostMember, Sender};
+use crate::sender::{LostMember, Sender};
 use crate::wire::batch::{Batch, EncodedBatch, Note};
 use crate::wire::{DataHead, Dep, encode_head_with};
 
@@ -61,6 +61,9 @@ impl Sender {
             cx.links.on_small_traffic(now);
         }
         let flow = self.flows.get_mut(&id).expect("it was just found");
+        self.uses += 1;
+        flow.used = self.uses;
+        flow.owing_since = None;
         let count = batch.count();
         let first = flow.push(count, batch.cost_bytes());
         let last = first + u64::from(count) - 1;
@@ -92,6 +95,7 @@ impl Sender {
         let targets = self.originate(cx, now, id, encoded, announces);
         for (node, epoch) in targets.members {
             let to = Recipient { node, epoch };
+            cx.send_changes(to);
             if targets.with_set || is_new_set {
                 cx.announce(to, key, version, &announcement);
             }
@@ -264,7 +268,7 @@ impl Sender {
         {
             return true;
         }
-        self.flows.get_mut(&id).expect("it was just found").refused = true;
+        self.refused.insert(id);
         false
     }
 
@@ -407,7 +411,14 @@ impl Sender {
                 addressed || flow.is_evicted(holder)
             });
         }
-        let mut lost = flow.set_holders(&holders);
+        self.set_holders(cx, id, &holders);
+    }
+
+    /// Makes these holders a flow's destination set.
+    pub(super) fn set_holders(&mut self, cx: &mut Context, id: FlowId, holders: &[Holder]) {
+        self.closing.on_addressed(id, holders);
+        let flow = self.flows.get_mut(&id).expect("it is open");
+        let mut lost = flow.set_holders(holders);
         lost.retain(|lost| {
             let alive = cx.group.membership.member(lost.node);
             let alive = alive.map(|member| member.record.identity.epoch);
@@ -421,6 +432,7 @@ impl Sender {
 
     /// Restarts every flow in this node's current incarnation.
     pub(crate) fn renew_flows(&mut self, cx: &mut Context) {
+        self.forget_closed();
         for id in self.flows.keys().copied().collect::<Vec<_>>() {
             let me = cx.me.id;
             let epoch = cx.me.epoch;
@@ -501,6 +513,7 @@ impl Sender {
             return;
         };
         if let Some(upto) = flow.settle() {
+            self.closing.on_progress();
             cx.event(Event::Settled {
                 flow: id,
                 upto: Seq(upto),
@@ -513,7 +526,7 @@ impl Sender {
     /// Emits `Event::Stable` if the position up to which enough members hold the flow has advanced.
     pub(crate) fn report_stable(&mut self, cx: &mut Context, id: FlowId) {
         let flow = self.flows.get_mut(&id).filter(|_| !id.is_large());
-        if let Some(upto) = flow.and_then(FlowOut::take_stable) {
+        if let Some(upto) = flow.and_then(|flow| flow.take_stable()) {
             let upto = Seq(upto);
             cx.event(Event::Stable { flow: id, upto });
         }
@@ -521,73 +534,22 @@ impl Sender {
 
     /// Emits `Event::Writable` for the flows that refused a batch and have room again.
     pub(crate) fn wake_refused_flows(&mut self, cx: &mut Context) {
-        let refused: Vec<FlowId> = self
-            .flows
-            .values()
-            .filter(|flow| flow.refused)
-            .map(|flow| flow.id)
-            .collect();
-        for id in refused {
+        for id in self.refused.clone() {
             self.wake_refused_flow(cx, id);
         }
     }
 
     pub(super) fn wake_refused_flow(&mut self, cx: &mut Context, id: FlowId) {
-        if !self.flows.get(&id).is_some_and(|flow| flow.refused) {
+        if !self.refused.contains(&id) {
             return;
         }
         // A large payload that has begun may continue while the node drains.
         if (id.is_large() || !cx.lifecycle.draining) && self.has_room(cx, id) {
             let flow = self.flows.get_mut(&id).expect("it was just found");
-            flow.refused = false;
+            self.refused.remove(&id);
             flow.stop_eviction_timer();
             cx.event(Event::Writable(id));
         }
-    }
-
-    /// Returns the flow to a role with these settings, and creates it if there is none.
-    pub(crate) fn open(
-        &mut self,
-        cx: &mut Context,
-        role: RoleName,
-        mode: Mode,
-        slow: SlowMembers,
-    ) -> Result<FlowId, OpenFlowError> {
-        if role.is_pattern() {
-            return Err(OpenFlowError::Pattern);
-        }
-        let mode = Mode {
-            k_safe: mode.k_safe.max(1),
-            ..mode
-        };
-        let key = (role, mode, slow);
-        if let Some(&flow) = self.by_role.get(&key) {
-            return Ok(flow);
-        }
-        if self.by_role.len() >= FLOWS_OUT_MAX {
-            return Err(OpenFlowError::TooMany { max: FLOWS_OUT_MAX });
-        }
-        if !dissemination::of(mode).is_valid() {
-            return Err(OpenFlowError::NoFanout);
-        }
-        if !mode.is_possible() {
-            return Err(if dissemination::of(mode).guarantees_agreement() {
-                OpenFlowError::NotCausal
-            } else {
-                OpenFlowError::NotKept
-            });
-        }
-        if !slow.is_compatible_with(mode) {
-            return Err(OpenFlowError::NotKeepLast);
-        }
-        let number = u32::try_from(self.by_role.len()).expect("flows are few") + 1;
-        let id = FlowId(number);
-        let mut flow = FlowOut::new(id, key.0.clone(), mode, cx.me.id, cx.me.epoch);
-        flow.set_slow_policy(slow);
-        self.flows.insert(id, flow);
-        self.refresh_flow(cx, id);
-        self.by_role.insert(key, id);
-        Ok(id)
     }
 
     /// Updates the destination sets of all flows to a role, or to the roles that a pattern matches, whatever their scope.
@@ -618,11 +580,10 @@ impl Sender {
         };
         let flows = &self.flows;
         let acknowledged = |flow| {
-            // No member needs any part of a large payload that has ended.
-            let unknown = if FlowId::is_large(flow) { u64::MAX } else { 0 };
+            // No member needs any part of a flow that has ended.
             flows
                 .get(&flow)
-                .map_or(unknown, |flow| flow.acknowledged_by(node))
+                .map_or(u64::MAX, |flow| flow.acknowledged_by(node))
         };
         for frame in session.bound(bytes_max, acknowledged) {
             cx.notify(Notice::Dropped(frame));

@@ -93,6 +93,7 @@ impl Net {
             seeds: vec![addr(1)],
             profile: Profile::Local,
             limits,
+            flows_before: 0,
             #[cfg(feature = "canaries")]
             canary: None,
         };

@@ -93,6 +93,11 @@ impl Net {
 
     pub(crate) fn show_event(&mut self, node: u8, event: &Event) {
         let line = match event {
+            Event::FlowsClosed(flows) => {
+                let ids = Vec::from_iter(flows.iter().map(|flow| flow.0));
+                format!("{node} closes the flows {ids:?}")
+            }
+            Event::Announced(_) => format!("{node} is known as it is"),
             Event::Membership(event) => match **event {
                 MembershipEvent::Superseded(by) => {
                     format!("{node} is superseded by {}@{}", name(by.id), by.epoch)
@@ -209,6 +214,8 @@ impl Net {
     fn data_text(head: &DataHead) -> String {
         match head {
             DataHead::Relay(_) => unreachable!("what is relayed is told with its body"),
+            DataHead::Closed(_) => "closed flows".to_owned(),
+            DataHead::Changes => "changes".to_owned(),
             DataHead::Later => "something that a later version says".to_owned(),
             DataHead::Resume {
                 from, to, first, ..

@@ -6,8 +6,8 @@ use rolecast_membership::NodeId;
 use crate::api::{FlowId, Origin, Seq, StreamKind};
 use crate::wire::relay::{Relayed, RouteStream};
 use crate::wire::{
-    BATCH_TAG, Control, DataHead, GONE_TAG, PULL_TAG, RELAY_TAG, control_tag, data_tag,
-    decode_control, decode_data,
+    BATCH_TAG, CHANGES_TAG, Control, DataHead, GONE_TAG, PULL_TAG, RELAY_TAG, control_tag,
+    data_tag, decode_control, decode_data,
 };
 
 /// Describes a frame in its `Debug` form, for traces and diagrams; the text is not for parsing.
@@ -55,7 +55,7 @@ pub fn carries_messages(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> 
 /// The number of payload bytes for programs in a frame whose bytes are `head` followed by `body`, whether it is direct or relayed.
 #[must_use]
 pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usize {
-    if stream_kind == StreamKind::Control {
+    if stream_kind == StreamKind::Control || data_tag(head) == Some(CHANGES_TAG) {
         return 0;
     }
     if data_tag(head) != Some(RELAY_TAG) {
@@ -71,7 +71,8 @@ pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usi
             match frame.stream_kind.stream_kind() {
                 StreamKind::Control => 0,
                 StreamKind::Data | StreamKind::Bulk => {
-                    decode_data(&whole).map_or(0, |(_, payload)| payload.len())
+                    let frame = decode_data(&whole).filter(|(head, _)| *head != DataHead::Changes);
+                    frame.map_or(0, |(_, payload)| payload.len())
                 }
             }
         }

@@ -9,6 +9,7 @@ use rolecast_membership::{Epoch, NodeId, Registration};
 use crate::api::mode::{Dissemination, Mode, Order};
 use crate::api::{FlowId, Refusal, StreamKind};
 use crate::wire::batch::{Batch, Note};
+use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
@@ -191,6 +192,16 @@ fn relay() -> impl Strategy<Value = RelayHead> {
 
 /// The head of a data frame.
 pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
+    let closed = |(first, open)| ClosedFlows::all_but(std::iter::once(first..first + open));
+    prop_oneof![
+        20 => released_data_head(),
+        1 => (0..4u32, 0..4u32).prop_map(closed).prop_map(DataHead::Closed),
+        1 => Just(DataHead::Changes),
+    ]
+}
+
+/// The same, of a kind that every release knows.
+pub(super) fn released_data_head() -> impl Strategy<Value = DataHead> {
     let answer = prop_oneof![
         Just(WireAnswer::Taken),
         Just(WireAnswer::Reply),

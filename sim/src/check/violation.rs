@@ -606,6 +606,38 @@ pub enum Broken {
         /// What is.
         truth: String,
     },
+    /// A message that arrives after one of a later flow to the same role.
+    #[error(
+        "order across flows: a message of {sender}'s flow {closed} came after one of its successor {later}"
+    )]
+    Overtaken {
+        /// Whose.
+        sender: Name,
+        /// The flow that was closed.
+        closed: u32,
+        /// The flow that replaced it.
+        later: u32,
+    },
+    /// A message that overtakes a registration of its sender.
+    #[error(
+        "subscribe, then act: {sender} sent something at version {sent} of its record, which came while version {known} was known"
+    )]
+    Unaware {
+        /// Whose.
+        sender: Name,
+        /// The version of the sender's record when it sent.
+        sent: u64,
+        /// The version that the receiver had.
+        known: u64,
+    },
+    /// Tables that differ from those of a node that has just joined.
+    #[error("leftovers: {late_s} s after everything healed the node {what}")]
+    Leftover {
+        /// How long everything has worked, in seconds.
+        late_s: u64,
+        /// The first difference.
+        what: String,
+    },
     /// A live node declared down although the mesh is connected.
     #[error("dead links: {who} was declared down, although it is alive and others reach it")]
     FalseAlarm {

@@ -8,7 +8,7 @@ use rolecast_protocol::Limits;
 use super::{Family, Level, NetworkShape, Scenario};
 use crate::random::{Purpose, Stream};
 use crate::scenario::plan::{FaultPlan, Slot};
-use crate::scenario::workload::{Draft, Workload};
+use crate::scenario::workload::{Draft, Turnover, Workload};
 
 impl Scenario {
     /// The scenario of a seed, of the family that the seed draws; `nodes` overrides the number of nodes that it draws.
@@ -20,6 +20,12 @@ impl Scenario {
     /// The scenario of a seed in this family.
     #[must_use]
     pub fn draw_from(family: &Family, seed: u64, nodes: Option<Slot>) -> Self {
+        if family.turnover {
+            let mut scenario = Scenario::draw_from(Family::under_turnover(seed), seed, nodes);
+            scenario.family = family.name.to_string();
+            scenario.workload.turnover = Some(Turnover::draw(seed));
+            return scenario;
+        }
         let mut stream = Stream::new(seed, Purpose::Scenario, 0);
         let drawn = *stream.pick(family.nodes);
         let nodes = nodes.unwrap_or(drawn);

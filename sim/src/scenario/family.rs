@@ -37,6 +37,8 @@ pub struct Family {
     pub(super) attached: bool,
     /// Whether nodes subscribe to patterns and filter, and messages have headers.
     pub(super) patterns: bool,
+    /// Whether each seed takes the scenario of another family, in which names and flows then last only briefly.
+    pub(super) turnover: bool,
     /// The percentage of seeds that end with a core that works while the rest stays broken for good.
     pub(super) core_percent: u32,
     /// The family's relative weight among the seeds that name no family.
@@ -48,6 +50,22 @@ impl Family {
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Family> {
         FAMILIES.iter().find(|family| family.name == name)
+    }
+
+    /// The family that a seed draws for a run with turnover: mostly the usual one.
+    pub(super) fn under_turnover(seed: u64) -> &'static Family {
+        let others = [
+            "patterns",
+            "patterns",
+            "attached",
+            "eager",
+            "lasting",
+            "dead-links",
+        ];
+        let other = others.get((seed % 16) as usize);
+        other
+            .and_then(|name| Family::named(name))
+            .unwrap_or(Family::of(seed))
     }
 
     /// The family that a seed draws when none is named.
@@ -108,12 +126,13 @@ const BASE: Family = Family {
     dead_links: false,
     attached: false,
     patterns: false,
+    turnover: false,
     core_percent: 0,
     weight: 2,
 };
 
 /// All families, those that a seed draws most often first.
-pub const FAMILIES: [Family; 23] = [
+pub const FAMILIES: [Family; 24] = [
     Family {
         name: "swarm",
         about: "Any traffic, any faults: each seed draws which kinds are on.",
@@ -410,6 +429,13 @@ pub const FAMILIES: [Family; 23] = [
         about: "As swarm, with headers, while nodes register and drop patterns, roles and filters that overlap.",
         patterns: true,
         core_percent: 10,
+        weight: 0,
+        ..BASE
+    },
+    Family {
+        name: "names",
+        about: "Any of the families above, while nodes close their flows as soon as they can, and hold names only briefly.",
+        turnover: true,
         weight: 0,
         ..BASE
     },

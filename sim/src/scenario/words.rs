@@ -64,6 +64,12 @@ pub fn describe(scenario: &Scenario) -> Vec<String> {
         let registers = |one| format!("when it starts, {}", registered(node, one));
         lines.extend(subscriptions.iter().map(registers));
     }
+    if let Some(turnover) = scenario.workload.turnover {
+        lines.push(format!(
+            "each node keeps {} idle flows, has used {} flow ids, and holds {} short-lived names",
+            turnover.flows_kept, turnover.flows_before, turnover.names_held
+        ));
+    }
     if let Some(canary) = &scenario.canary {
         lines.push(format!("the bug {canary} is planted in every engine"));
     }

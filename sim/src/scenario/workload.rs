@@ -12,9 +12,11 @@ use crate::scenario::plan::Slot;
 mod draw;
 mod mode;
 mod patterns;
+mod turnover;
 
 pub use draw::{Draft, Style};
 pub use patterns::Subscription;
+pub use turnover::Turnover;
 
 /// Everything that the applications of a run ask for, in the order of time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +42,9 @@ pub struct Workload {
     /// For each node, what it registers when it starts, after `held`. If there are such lists, messages have headers. Whole nodes ignore them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subscriptions: Vec<Vec<Subscription>>,
+    /// How soon flows end, and how many further names nodes hold. Whole nodes ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub turnover: Option<Turnover>,
 }
 
 /// One of the run's roles: those with names, then the one of everyone, and then each of them scoped to each site.

@@ -96,7 +96,7 @@ pub fn search(canary: Canary, seeds_max: u64, jobs: usize, mut on_seed: impl FnM
 /// What this bug breaks at a seed, if it is the bug that does.
 ///
 /// Each seed stands for three scenarios: the one that it draws, one of a family that no seed draws, and, of the first ones, one that once failed.
-/// The first [`LINK_SEEDS`] stand for four more: one with attached processes, one with patterns, and two in which links are cut so that every node stays reachable over routes.
+/// The first [`LINK_SEEDS`] stand for five more: one with attached processes, one with patterns, one with short-lived names, and two in which links are cut so that every node stays reachable over routes.
 #[must_use]
 pub fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
     let eager = Family::named("eager").expect("there is one");
@@ -116,7 +116,7 @@ pub fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
     if found.is_some() || seed >= LINK_SEEDS {
         return found;
     }
-    let found = ["dead-links", "attached", "patterns"]
+    let found = ["dead-links", "attached", "patterns", "names"]
         .iter()
         .find_map(|name| {
             let scenario = Scenario::draw_from(Family::named(name)?, seed, None);

@@ -168,6 +168,7 @@ impl Exhaust {
             replays: Vec::new(),
             sites: Vec::new(),
             subscriptions: Vec::new(),
+            turnover: None,
         }
     }
 }

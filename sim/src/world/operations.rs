@@ -35,6 +35,7 @@ impl World<'_> {
             self.name(process),
             format_args!("asks: {:?}", operation.ask),
         );
+        self.turn_names_over(now, process)?;
         let mark = u64::from(operation.id) + 1;
         match operation.ask {
             Ask::Multicast {

@@ -21,6 +21,17 @@ impl World<'_> {
         output: Output,
     ) -> Result<(), Violation> {
         self.note_output(now, process, &output);
+        // Nobody sends to short-lived names, so their inboxes hear only that their node was declared down.
+        if let Output::Deliver {
+            inbox,
+            delivery: Delivery::Gap(Gap::DeclaredDown { .. }),
+        } = &output
+            && self.processes[process.0 as usize]
+                .short_lived
+                .contains(inbox)
+        {
+            return Ok(());
+        }
         let output = if self.scenario.workload.has_patterns() {
             self.shared_output(now, process, output)?
         } else {

@@ -24,7 +24,7 @@ pub(crate) struct Shared {
     pub(crate) inboxes: Inboxes,
     pub(crate) seats: BTreeMap<RoleName, Seat>,
     /// Whether it ever had a pattern or a filter. Until then, what an inbox gets is what the node receives.
-    fans_out: bool,
+    pub(super) fans_out: bool,
 }
 
 /// The reference model's inbox for one role.

@@ -150,7 +150,11 @@ impl World<'_> {
                 may: May::ALL,
             }))
         });
-        let config = Config::new(record, self.seeds(), self.scenario.profile, limits);
+        let turnover = self.scenario.workload.turnover;
+        let config = Config {
+            flows_before: turnover.map_or(0, |turnover| turnover.flows_before.into()),
+            ..Config::new(record, self.seeds(), self.scenario.profile, limits)
+        };
         #[cfg(feature = "canaries")]
         let config = Config {
             canary: self.canary,

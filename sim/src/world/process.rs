@@ -28,6 +28,8 @@ pub(crate) struct Process {
     pub(crate) app: Application,
     /// Empty, except in a run with patterns.
     pub(crate) shared: Shared,
+    /// The inboxes of its short-lived names, oldest first.
+    pub(crate) short_lived: VecDeque<InboxId>,
     pub(crate) state: State,
     /// What came while it was paused.
     pub(crate) backlog: VecDeque<Happening>,
@@ -111,6 +113,7 @@ impl Process {
             clock,
             app,
             shared: Shared::default(),
+            short_lived: VecDeque::new(),
             state: State::Running,
             backlog: VecDeque::new(),
             wake_at: None,

@@ -72,6 +72,7 @@ impl World<'_> {
         self.busy(now)
             .or_else(|| self.misplaced(now))
             .or_else(|| self.model.undelivered(now))
+            .or_else(|| self.leftovers(now))
             .or_else(|| self.restless(now))
     }
 
@@ -234,7 +235,7 @@ impl World<'_> {
     }
 
     /// The processes to which something is promised in the end.
-    fn running(&self) -> impl Iterator<Item = ProcessId> + '_ {
+    pub(super) fn running(&self) -> impl Iterator<Item = ProcessId> + '_ {
         self.processes
             .iter()
             .filter(|p| p.state != State::Ended && self.scenario.is_core(p.name.slot))

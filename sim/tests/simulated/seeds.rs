@@ -149,6 +149,16 @@ fn seeds_with_patterns_filters_and_headers_hold() {
     }
 }
 
+#[test]
+fn seeds_with_short_lived_names_and_flows_hold() {
+    let names = Family::named("names").expect("there is one");
+    for seed in 0..effort(16, 64) {
+        let scenario = Scenario::draw_from(names, seed, None);
+        assert_eq!(scenario.check(), Ok(()));
+        assert_holds(&scenario, &run(&scenario));
+    }
+}
+
 /// A sweep draws none of these families.
 #[test]
 fn seeds_with_relays_dead_links_and_attached_processes_hold() {

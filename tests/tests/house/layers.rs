@@ -9,7 +9,7 @@ type Layers = &'static [&'static [&'static [&'static str]]];
 
 /// The layers of `protocol/src`, lowest first, as in ARCHITECTURE.md.
 const ENGINE: Layers = &[
-    &[&["canary"], &["due"]],
+    &[&["canary"], &["due"], &["vec_map"]],
     &[&["api", "wire"]],
     &[&["flow"], &["group"]],
     &[&["link", "context"]],

@@ -3,6 +3,7 @@
 //! These tests have a program of their own, because a node that is short of processor time queues more.
 
 mod filled_jobs;
+mod many_names;
 mod waiting_jobs;
 
 use std::process::Command;

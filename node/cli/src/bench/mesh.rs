@@ -23,7 +23,7 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
     match job.part {
         Part::Publisher => publisher(&node, &job.plan, desk).await,
         Part::Peer => {
-            let mut end = hold_role(&node).await?;
+            let mut end = hold_role(&node, &job.plan).await?;
             desk.say(&Word::Listening(node.addr()))?;
             let channel = find_all(&node, job.plan.subs()).await?;
             let promise = job.plan.promise().unwrap_or_default();
@@ -44,7 +44,7 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
         Part::Keeper => kept::keep(&node, desk).await,
         Part::Daemon => relay(&node, job, desk).await,
         Part::Joiner => {
-            let end = hold_role(&node).await?;
+            let end = hold_role(&node, &job.plan).await?;
             desk.say(&Word::Listening(node.addr()))?;
             find_all(&node, job.plan.subs()).await?;
             join::report(desk)?;
@@ -62,7 +62,7 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
                 desk.say(&Word::Listening(node.addr()))?;
                 return roundtrip::answer(worker, desk).await;
             }
-            let mut ends = hold_role(&node).await?;
+            let mut ends = hold_role(&node, &job.plan).await?;
             desk.say(&Word::Listening(node.addr()))?;
             match job.plan.scenario {
                 Scenario::Reqrep { .. } => roundtrip::answer(ends, desk).await?,
@@ -181,6 +181,18 @@ async fn publisher(node: &Node, plan: &Plan, desk: &mut Desk) -> Result<(), Fail
     if let Scenario::Stream { .. } = plan.scenario {
         return stream::publish(&channel, plan, desk).await;
     }
+    if plan.roles() > 1 {
+        let sink = |number| {
+            let channel = node.channel(format!("{ROLE}:{number}"));
+            MeshSink::new(
+                channel
+                    .dissemination(promise.dissemination)
+                    .k_safe(promise.k_safe),
+            )
+        };
+        let sinks = (0..plan.roles()).map(sink).collect();
+        return publish::run(&mut InTurn { sinks, next: 0 }, plan, desk).await;
+    }
     let transfers = transfer(channel.clone(), plan.beside());
     let mut sink = MeshSink::new(channel);
     tokio::select! {
@@ -207,8 +219,9 @@ async fn transfer(channel: Channel, bytes: u64) -> Result<(), Failure> {
     }
 }
 
-async fn hold_role(node: &Node) -> Result<MeshEnd, Failure> {
-    let registered = node.register(ROLE).await;
+async fn hold_role(node: &Node, plan: &Plan) -> Result<MeshEnd, Failure> {
+    let star = if plan.roles() > 1 { "*" } else { "" };
+    let registered = node.register(format!("{ROLE}{star}")).await;
     let inbox = registered.map_err(|error| Failure::failed(error.to_string()))?;
     let items = Vec::with_capacity(ITEMS_AT_ONCE);
     Ok(MeshEnd { inbox, items })
@@ -245,6 +258,31 @@ impl Sink for MeshSink {
 
     async fn settle(&mut self) -> Result<(), Failure> {
         settle(self.last.as_ref()).await
+    }
+}
+
+/// Sends to several roles in turn.
+struct InTurn {
+    sinks: Vec<MeshSink>,
+    next: usize,
+}
+
+impl Sink for InTurn {
+    async fn send(&mut self, payload: Bytes) -> Result<(), Failure> {
+        let index = self.next;
+        self.next = (index + 1) % self.sinks.len();
+        self.sinks[index].send(payload).await
+    }
+
+    async fn flush(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn settle(&mut self) -> Result<(), Failure> {
+        for sink in &mut self.sinks {
+            sink.settle().await?;
+        }
+        Ok(())
     }
 }
 

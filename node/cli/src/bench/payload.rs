@@ -46,6 +46,8 @@ impl Payloads {
 pub(crate) struct Sequence {
     stamped: bool,
     next: u64,
+    /// The next number in each role, if there are several: only the payloads of one role are in order.
+    next_in_role: Vec<u64>,
     /// Payloads that did not arrive.
     pub(crate) lost: u64,
     /// Payloads that arrived.
@@ -68,14 +70,38 @@ impl Sequence {
         Sequence {
             stamped,
             next: 0,
+            next_in_role: Vec::new(),
             lost: 0,
             delivered: 0,
         }
     }
 
+    /// The same for payloads that go to so many roles in turn.
+    pub(crate) fn over_roles(mut self, roles: usize) -> Self {
+        if roles > 1 {
+            self.next_in_role = Vec::from_iter(0..roles as u64);
+        }
+        self
+    }
+
+    fn take_in_role(&mut self, payload: &[u8]) -> Result<(), Stray> {
+        let number = payload.first_chunk().ok_or(Stray::Size(payload.len()))?;
+        let number = u64::from_le_bytes(*number);
+        let roles = self.next_in_role.len() as u64;
+        let next = &mut self.next_in_role[(number % roles) as usize];
+        let skipped = number.checked_sub(*next).ok_or(Stray::Order(number))?;
+        self.lost += skipped / roles;
+        self.delivered += 1;
+        *next = number + roles;
+        Ok(())
+    }
+
     /// Takes in the next payload.
     #[inline]
     pub(crate) fn take(&mut self, payload: &[u8]) -> Result<(), Stray> {
+        if !self.next_in_role.is_empty() {
+            return self.take_in_role(payload);
+        }
         let numbered = if self.stamped {
             payload
                 .get(STAMP_BYTES..)

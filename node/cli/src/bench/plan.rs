@@ -74,6 +74,8 @@ pub(crate) enum Scenario {
         subs: usize,
         count: u64,
         promise: Promise,
+        /// The messages go to so many roles in turn.
+        roles: usize,
     },
     /// One publisher sends `rate` messages a second to all subscribers, for `secs` seconds.
     Latency {
@@ -152,6 +154,14 @@ impl Default for Promise {
 }
 
 impl Plan {
+    /// Over how many roles the messages are spread.
+    pub(crate) fn roles(&self) -> usize {
+        match self.scenario {
+            Scenario::Fanout { roles, .. } => roles,
+            _ => 1,
+        }
+    }
+
     /// The name of the scenario.
     pub(crate) fn scenario_name(&self) -> &'static str {
         match self.scenario {

@@ -18,6 +18,9 @@ pub(crate) struct Measured {
     pub(crate) subs: usize,
     pub(crate) size: usize,
     pub(crate) count: u64,
+    /// The number of roles, if there are several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) roles: Option<usize>,
     #[serde(flatten)]
     pub(crate) pace: Option<Pace>,
     pub(crate) wall_s: f64,
@@ -119,6 +122,7 @@ impl Measured {
             subs: plan.subs(),
             size: plan.size,
             count: plan.count(),
+            roles: Some(plan.roles()).filter(|roles| *roles > 1),
             pace: pace(plan.scenario),
             wall_s: rounded(wall_s, 6),
             delivered,
@@ -262,6 +266,7 @@ mod tests {
             scenario: Scenario::Fanout {
                 subs: 1,
                 count: per_s,
+                roles: 1,
                 promise: Default::default(),
             },
             size: 64,

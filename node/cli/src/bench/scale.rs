@@ -52,6 +52,7 @@ pub(crate) async fn run(grid: Grid<'_>, output: &Output) -> Result<(), Failure> 
                     subs,
                     count: count(subs, size),
                     promise: grid.promise,
+                    roles: 1,
                 },
                 size,
                 threads: grid.threads,
@@ -212,6 +213,7 @@ mod tests {
             scenario: Scenario::Fanout {
                 subs,
                 count: 1,
+                roles: 1,
                 promise: Promise::default(),
             },
             size,

@@ -21,7 +21,7 @@ pub(crate) async fn run(
     desk: &mut Desk,
 ) -> Result<(), Failure> {
     let mut arrivals = Arrivals {
-        sequence: Sequence::new(plan.is_stamped()),
+        sequence: Sequence::new(plan.is_stamped()).over_roles(plan.roles()),
         times: plan.is_stamped().then(Histogram::default),
         last_ns: now_ns(),
     };

@@ -124,6 +124,8 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
     let output = &output.clone().lossy(runs_programs);
     if runs_programs {
         orphans::leave_to_daemon();
+    }
+    if runs_programs || http.is_some() {
         raise_file_limit();
     }
     with_node(settings, OnInterrupt::Done, output, async |node, end| {

@@ -13,6 +13,9 @@ use crate::terminal::human;
 use crate::terminal::output::Output;
 use crate::terminal::style::{BAD, DIM, GOOD, NAME, WARNING};
 
+/// A change of roles lists all roles of a member that has at most so many.
+const LISTED_MAX: usize = 4_096;
+
 /// Shows events of the mesh; remembers who was there, to say what changed.
 pub(crate) struct MeshLog<'a> {
     output: &'a Output,
@@ -52,6 +55,8 @@ impl<'a> MeshLog<'a> {
             }
             MeshEvent::Restarted(member) => self.arrived("restarted", member),
             MeshEvent::Updated(member) => self.updated(member),
+            MeshEvent::RoleTakenUp { node, role } => self.taken_up(node, role),
+            MeshEvent::RoleDropped { node, role } => self.dropped(node, &role),
             MeshEvent::Suspected(node) => self.show(
                 "suspect",
                 WARNING,
@@ -113,28 +118,67 @@ impl<'a> MeshLog<'a> {
         let before = self.known.get(&member.id);
         let before: &[RoleName] = before.map_or(&[], |before| &before.roles);
         let missing_in = |roles: &[RoleName], others: &[RoleName]| -> Vec<RoleName> {
-            let missing = roles.iter().filter(|role| !others.contains(role));
+            let missing = roles
+                .iter()
+                .filter(|role| others.binary_search(role).is_err());
             missing.cloned().collect()
         };
         let taken = missing_in(&member.roles, before);
         let dropped = missing_in(before, &member.roles);
+        let node = member.id;
+        self.known.insert(node, member);
+        self.show_roles(node, &taken, &dropped)
+    }
+
+    /// Shows a role that no [`MeshEvent::Updated`] has shown, because the member has too many.
+    fn taken_up(&mut self, node: NodeId, role: RoleName) -> Result<(), Failure> {
+        let Some(MemberInfo { roles, .. }) = self.known.get_mut(&node) else {
+            return Ok(());
+        };
+        let Err(index) = roles.binary_search(&role) else {
+            return Ok(());
+        };
+        roles.insert(index, role.clone());
+        self.show_roles(node, &[role], &[])
+    }
+
+    /// As [`MeshLog::taken_up`].
+    fn dropped(&mut self, node: NodeId, role: &RoleName) -> Result<(), Failure> {
+        let roles = self.known.get_mut(&node).map(|member| &mut member.roles);
+        let Some(roles) = roles.filter(|roles| roles.len() > LISTED_MAX) else {
+            return Ok(());
+        };
+        let Ok(index) = roles.binary_search(role) else {
+            return Ok(());
+        };
+        let role = roles.remove(index);
+        self.show_roles(node, &[], &[role])
+    }
+
+    fn show_roles(
+        &self,
+        node: NodeId,
+        taken: &[RoleName],
+        dropped: &[RoleName],
+    ) -> Result<(), Failure> {
         let mut parts = Vec::new();
         if !taken.is_empty() {
             parts.push(registrations(
-                &taken,
+                taken,
                 "registered",
                 "subscribed to",
                 Style::new(),
             ));
         }
         if !dropped.is_empty() {
-            parts.push(format!("dropped {}", names(&dropped)));
+            parts.push(format!("dropped {}", names(dropped)));
         }
-        let mut details = identity(&member);
-        details["taken"] = json!(role_names(&taken));
-        details["dropped"] = json!(role_names(&dropped));
-        let node = member.id;
-        self.known.insert(node, member);
+        let member = self.known.get(&node);
+        let listed =
+            member.filter(|member| self.output.is_json() && member.roles.len() <= LISTED_MAX);
+        let mut details = listed.map_or_else(|| json!({}), identity);
+        details["taken"] = json!(role_names(taken));
+        details["dropped"] = json!(role_names(dropped));
         self.show("roles", NAME, node, &parts.join(", "), details)
     }
 

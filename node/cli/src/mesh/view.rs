@@ -91,6 +91,7 @@ impl<'a> View<'a> {
                 Some(
                     MeshEvent::Joined(_)
                     | MeshEvent::Updated(_)
+                    | MeshEvent::RoleTakenUp { .. }
                     | MeshEvent::Restarted(_)
                     | MeshEvent::LinkUp(_)
                     | MeshEvent::Lagged(_),

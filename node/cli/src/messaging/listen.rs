@@ -1,12 +1,14 @@
 //! `rolecast listen`: hold a role or subscribe to a pattern, show what arrives, answer requests.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt as _;
 use rolecast::{Filter, Inbox, MeshEvent, Node, RegisterError, RoleName};
 use rolecast_gateway::describe::role_names;
 use serde_json::json;
+use tokio::time::timeout;
 
 use crate::kept::{self, ConsumerOptions, one_role};
 use crate::mesh::mesh_log::names;
@@ -113,6 +115,8 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
             }
         }
         if !args.raw {
+            // The roles are held in any case.
+            let _ = timeout(ANNOUNCE_TIMEOUT, until_known(node, &inboxes, alone)).await;
             let held = match (args.unique, has_pattern) {
                 (true, _) => "wanted",
                 (false, true) => "received",
@@ -161,6 +165,18 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
             }
         }
     })
+}
+
+/// Waits until this node has joined its mesh, and the members know the roles of these inboxes.
+async fn until_known(node: &Node, inboxes: &[Inbox], alone: bool) {
+    let Some(announced) = inboxes.last().map(Inbox::announced) else {
+        return;
+    };
+    // A node that is closed or cannot join says so later.
+    if !alone {
+        let _ = node.wait_for(RoleName::everyone().as_str(), 2).await;
+    }
+    let _ = announced.await;
 }
 
 /// Prints the kept messages of one role until Ctrl-C.
@@ -253,6 +269,8 @@ const NOT_KEPT: [&str; 6] = [
     "replay",
     "dir",
 ];
+/// How long the first line waits for the mesh to learn of the roles.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest line that `rolecast send` sends.
 const RAW_BYTES_MAX: u64 = 16 << 20;
 /// A payload that passes the filter is gathered in memory, so there has to be some limit.

@@ -17,6 +17,7 @@ use crate::mesh::address::{Address, PlaceOptions};
 use crate::mesh::obstacles::refusal;
 use crate::mesh::session::{OnInterrupt, interrupted, with_node};
 use crate::mesh::view::{View, find_holders};
+use crate::receiving::subscriptions::warn_of_foreign_wildcard;
 use crate::sending::messages::send_problem;
 use crate::settings::node_options::{NodeOptions, Part};
 use crate::terminal::duration::{parse_duration, show_duration};
@@ -56,6 +57,7 @@ pub(crate) struct RequestArgs {
 /// Asks, and shows the answers.
 pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
     let address = Address::parse(&args.role, args.place)?;
+    warn_of_foreign_wildcard(&args.role, output);
     if address.has_preference() && args.all {
         return Err(Failure::usage(
             "--prefer-site chooses one holder of several, and --all asks every one",

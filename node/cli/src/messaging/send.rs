@@ -1,4 +1,4 @@
-//! `rolecast send` and `rolecast broadcast`: messages without a reply.
+//! `rolecast send`, `rolecast publish` and `rolecast broadcast`: messages without a reply.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -17,6 +17,7 @@ use crate::mesh::address::{Address, PlaceOptions};
 use crate::mesh::obstacles::refusal;
 use crate::mesh::session::{OnInterrupt, interrupted, with_node};
 use crate::mesh::view::{View, find_holders, find_member, find_mesh};
+use crate::receiving::subscriptions::warn_of_foreign_wildcard;
 use crate::sending::acknowledgements::Acknowledgements;
 use crate::sending::in_one_order::send_in_order;
 use crate::sending::messages::{Messages, send_problem};
@@ -75,6 +76,26 @@ pub(crate) struct SendArgs {
     node: NodeOptions,
 }
 
+/// What `rolecast publish` is told.
+#[derive(Debug, Args)]
+#[command(after_help = PUBLISH_EXAMPLES)]
+pub(crate) struct PublishArgs {
+    /// The role to publish to. A trailing * matches every role with that prefix
+    role: String,
+    /// The message [default: one message for each line of stdin]
+    message: Option<String>,
+    #[command(flatten)]
+    headers: HeaderOptions,
+    /// How long to wait for the mesh
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
+    wait: Duration,
+    /// How long to wait for buffer space, and for the final acknowledgements
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
 /// What `rolecast broadcast` is told.
 #[derive(Debug, Args)]
 #[command(after_help = BROADCAST_EXAMPLES)]
@@ -117,6 +138,8 @@ struct Sending {
 enum Mode {
     /// To every holder.
     Multicast,
+    /// To every holder, if there is any.
+    Publish,
     /// To every holder, in one order with what others send.
     InOneOrder,
     /// To any one holder.
@@ -134,6 +157,7 @@ pub(crate) fn run(args: SendArgs, output: &Output) -> Result<(), Failure> {
         (false, None) => Mode::Multicast,
     };
     let address = Address::parse(&args.role, args.place)?;
+    warn_of_foreign_wildcard(&args.role, output);
     if let Some(time_to_live) = args.kept.common.keep {
         let role = one_role(&args.role).map_err(Failure::usage)?;
         if !address.is_one_role() || address.has_preference() {
@@ -192,6 +216,27 @@ pub(crate) fn run(args: SendArgs, output: &Output) -> Result<(), Failure> {
     sending.run(&args.node, "send", output)
 }
 
+/// Sends to a role that may have no receiver.
+pub(crate) fn run_publish(args: PublishArgs, output: &Output) -> Result<(), Failure> {
+    let address = Address::parse(&args.role, PlaceOptions::default())?;
+    warn_of_foreign_wildcard(&args.role, output);
+    let sending = Sending {
+        address: address.with_subscribers(),
+        message: args.message,
+        file: None,
+        headers: args.headers.parse()?,
+        mode: Mode::Publish,
+        order: Order::default(),
+        k_safe: 1,
+        keep_last: false,
+        patience: SendPatience {
+            wait: args.wait,
+            timeout: args.timeout,
+        },
+    };
+    sending.run(&args.node, "publish", output)
+}
+
 /// Sends to every node.
 pub(crate) fn run_broadcast(args: BroadcastArgs, output: &Output) -> Result<(), Failure> {
     let sending = Sending {
@@ -226,7 +271,9 @@ impl Sending {
                 let patience = self.patience.wait;
                 let find = async {
                     match self.mode {
-                        Mode::InOneOrder => find_mesh(&mut view, &seeds, patience).await,
+                        Mode::InOneOrder | Mode::Publish => {
+                            find_mesh(&mut view, &seeds, patience).await
+                        }
                         _ => find_holders(&mut view, &self.address, &seeds, patience).await,
                     }
                 };
@@ -274,16 +321,9 @@ impl Sending {
                         )
                         .await
                     }
-                    Mode::Multicast | Mode::InOneOrder => {
-                        multicast(
-                            &channel,
-                            messages,
-                            acknowledgements,
-                            patience,
-                            timeout,
-                            output,
-                        )
-                        .await
+                    Mode::Multicast | Mode::InOneOrder | Mode::Publish => {
+                        let wait = (!matches!(self.mode, Mode::Publish)).then_some(patience);
+                        multicast(&channel, messages, acknowledgements, wait, timeout, output).await
                     }
                     Mode::Anycast => {
                         let send =
@@ -382,14 +422,19 @@ async fn send_file(
 }
 
 /// Sends every message to every holder, and reports who acknowledged them.
+///
+/// A message without a holder waits for one, or is dropped if there is no `wait`.
 async fn multicast(
     channel: &Channel,
     mut messages: Messages,
     acknowledgements: Acknowledgements,
-    wait: Duration,
+    wait: Option<Duration>,
     patience: Duration,
     output: &Output,
 ) -> Result<(), Failure> {
+    if wait.is_none() {
+        acknowledgements.allow_no_receiver();
+    }
     let start = Instant::now();
     let sent = multicast_all(channel, &mut messages, wait, patience, &acknowledgements).await;
     let interrupt = messages.interrupt();
@@ -412,21 +457,22 @@ fn end_of(messages: &Messages) -> Result<(), Failure> {
 async fn multicast_all(
     channel: &Channel,
     messages: &mut Messages,
-    wait: Duration,
+    wait: Option<Duration>,
     patience: Duration,
     acknowledgements: &Acknowledgements,
 ) -> Result<(), Failure> {
     let mut interrupt = messages.interrupt();
     while let Some(payload) = messages.next().await? {
         let send = || {
-            channel
-                .multicast(payload.clone())
-                .headers(messages.headers())
-                .timeout(patience)
+            let multicast = match wait {
+                Some(_) => channel.multicast(payload.clone()),
+                None => channel.publish(payload.clone()),
+            };
+            multicast.headers(messages.headers()).timeout(patience)
         };
         let receipt = tokio::select! {
             biased;
-            receipt = once_held(channel, wait, send) => receipt,
+            receipt = once_held(channel, wait.unwrap_or_default(), send) => receipt,
             () = interrupt.grace() => return Err(interrupted()),
         };
         match receipt {
@@ -576,7 +622,7 @@ const NODE_ID_DIGITS: usize = 64;
 const SEND_EXAMPLES: &str = "Examples:
   # Send to every holder, and report the acknowledgements
   rolecast send chat 'hello'
-  # Publish with a header, which listeners can filter on with --where
+  # Add a header, which listeners can filter on with --where
   rolecast send orders:new '17 shoes' --header region=eu-west
   # Store on disk, once per id, for `listen --kept` or `work --kept`
   rolecast send orders '17 shoes' --keep 7d --id order-17
@@ -610,6 +656,19 @@ With --keep-last, a later line with the same first word counts instead.
 With --total-order, 0 means that a majority of the electors has every message, so every holder will get it.
 With --keep, 0 means that a majority of the keepers has synced every message. An error reports either \"not stored\" or that the message may be stored.
 With --id and lines from stdin, the first line gets the id ID, and line 17 gets ID#17. The keepers remember 100,000 ids, so send a long input in parts.";
+
+const PUBLISH_EXAMPLES: &str = "Examples:
+  # Publish an event, for `rolecast listen 'orders:*'`
+  rolecast publish orders:new '17 shoes'
+  # Add a header, which listeners can filter on with --where
+  rolecast publish orders:new '17 shoes' --header region=eu-west
+  # Publish each line, at the pace of the slowest listener
+  tail -f app.log | rolecast publish logs
+
+The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
+
+A message is dropped if nobody holds the role or subscribes to it, and the exit code is still 0.
+`rolecast send` waits for a receiver instead, and has further options, such as --keep to store the message.";
 
 const BROADCAST_EXAMPLES: &str = "Examples:
   # Print broadcasts

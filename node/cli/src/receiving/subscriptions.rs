@@ -33,20 +33,24 @@ fn refusal(name: &str, error: &RoleNameError) -> Failure {
 /// Warns of roles that look like subscriptions of NATS, MQTT or RabbitMQ.
 pub(crate) fn warn_of_foreign_wildcards(roles: &[RoleName], output: &Output) {
     for role in roles {
-        let Some(prefix) = before_foreign_wildcard(role.as_str()) else {
-            continue;
-        };
-        let instead = match prefix {
-            "" => PREFIX_NEEDED.to_owned(),
-            _ => format!(
-                "{} subscribes to every role with that prefix",
-                human::shell_word(&format!("{prefix}*"))
-            ),
-        };
-        output.warn(format_args!(
-            "'>', '#' and '+' are ordinary characters in {role}, and the only wildcard is a '*' at the end: {instead}"
-        ));
+        warn_of_foreign_wildcard(role.as_str(), output);
     }
+}
+
+pub(crate) fn warn_of_foreign_wildcard(role: &str, output: &Output) {
+    let Some(prefix) = before_foreign_wildcard(role) else {
+        return;
+    };
+    let instead = match prefix {
+        "" => PREFIX_NEEDED.to_owned(),
+        _ => format!(
+            "{} matches every role with that prefix",
+            human::shell_word(&format!("{prefix}*"))
+        ),
+    };
+    output.warn(format_args!(
+        "'>', '#' and '+' are ordinary characters in {role}, and the only wildcard is a '*' at the end: {instead}"
+    ));
 }
 
 /// What precedes the first segment that is `>`, `#` or `+`.

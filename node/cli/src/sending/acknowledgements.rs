@@ -73,6 +73,11 @@ impl Acknowledgements {
         lock(&self.tally).add_subscribers();
     }
 
+    /// Notes that a message without a receiver is no failure.
+    pub(crate) fn allow_no_receiver(&self) {
+        lock(&self.tally).allow_no_receiver();
+    }
+
     /// The role that it is sent to.
     pub(crate) fn role(&self) -> &RoleName {
         &self.role

@@ -38,6 +38,8 @@ pub(crate) struct Tally {
     too_large: BTreeMap<NodeId, u64>,
     /// How many messages had no receiver after all: the holders were gone when their turn came.
     unsent: u64,
+    /// How many messages had no receiver and are not counted as sent, if that is allowed.
+    dropped: Option<u64>,
     /// The receivers that have not acknowledged the oldest message that is not settled.
     awaited: BTreeSet<NodeId>,
 }
@@ -59,6 +61,7 @@ impl Tally {
             forgotten: 0,
             too_large: BTreeMap::new(),
             unsent: 0,
+            dropped: None,
             awaited: BTreeSet::new(),
         }
     }
@@ -66,6 +69,11 @@ impl Tally {
     /// Notes that not all who get the messages are holders.
     pub(crate) fn add_subscribers(&mut self) {
         self.noun = "receiver";
+    }
+
+    /// Notes that a message without a receiver is no failure.
+    pub(crate) fn allow_no_receiver(&mut self) {
+        self.dropped = Some(0);
     }
 
     /// Whether it is known of every message who has taken it.
@@ -96,6 +104,11 @@ impl Tally {
         let missing = outcome.lost.len() + outcome.too_large.len();
         let reached = outcome.acknowledged + missing + outcome.superseded.len();
         let no_receiver = outcome.refused || self.others(reached) == 0;
+        if let Some(dropped) = self.dropped.as_mut().filter(|_| no_receiver) {
+            *dropped += 1;
+            self.sent -= 1;
+            return;
+        }
         self.unsent += u64::from(no_receiver);
 
         let itself = self.itself;
@@ -150,7 +163,7 @@ impl Tally {
             let lost = by_node(&self.lost);
             let too_large = by_node(&self.too_large);
             let superseded = by_node(&self.superseded);
-            return output.object(&json!({
+            let mut receipt = json!({
                 "event": "receipt", "mode": "multicast", "role": role.as_str(),
                 "messages": self.sent, "settled": self.settled,
                 "holders": self.holders_max, "acknowledged": self.acknowledged_min,
@@ -158,7 +171,21 @@ impl Tally {
                 "superseded": superseded, "forgotten": self.forgotten,
                 "awaited": Vec::from_iter(self.awaited.iter().map(|node| node.to_hex())),
                 "ms": took.as_secs_f64() * 1_000.0,
-            }));
+            });
+            if let Some(dropped) = self.dropped {
+                receipt["dropped"] = dropped.into();
+            }
+            return output.object(&receipt);
+        }
+        if let Some(dropped @ 1..) = self.dropped {
+            let dropped = usize::try_from(dropped).unwrap_or(usize::MAX);
+            output.line(format_args!(
+                "{} dropped: nobody listens to {NAME}{role}{NAME:#}",
+                human::number_of(dropped, "message")
+            ))?;
+            if self.sent == 0 {
+                return Ok(());
+            }
         }
         if self.sent == 0 {
             return output.line("nothing was sent");

@@ -2,6 +2,7 @@
 
 mod holders;
 mod kept;
+mod names;
 mod pub_sub;
 mod sending;
 mod tickets;

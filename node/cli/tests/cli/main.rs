@@ -4,10 +4,10 @@ mod dev;
 mod ending;
 mod http;
 mod keep_last;
+#[expect(dead_code, reason = "the long tests use the rest")]
 mod machine;
 mod mesh;
 mod names;
-#[expect(dead_code, reason = "the long tests use the rest")]
 mod process;
 mod pub_sub;
 mod queues;

@@ -350,7 +350,7 @@ fn the_habits_of_other_brokers_get_a_warning() {
         "--listen",
         "127.0.0.1:0",
     ]);
-    for hint in ["'a/*' subscribes", "only NAME=VALUE and NAME=PREFIX*"] {
+    for hint in ["'a/*' matches", "only NAME=VALUE and NAME=PREFIX*"] {
         let warning = listener.complaint("warning").to_string();
         assert!(warning.contains(hint), "{warning}");
     }

@@ -23,8 +23,9 @@ from . import operations
 from .caller import Caller, answer_of
 from .calls import Answer, Call, Endpoint, Query, segment
 from .connection import Interrupt, shut_down
-from .errors import MayHaveArrived, NotSent, RolecastError, reason_of
+from .errors import MayHaveArrived, RolecastError, reason_of
 from .retry import Retry
+from .wildcards import warn_of_foreign_wildcard
 
 Arrival: TypeAlias = tuple[str, dict[str, Any]]
 """The name and the data of an event."""
@@ -129,6 +130,7 @@ class Cursor:
         lease: float | None = None,
         waits: bool = False,
         where: list[str] | None = None,
+        release: bool = False,
     ) -> Cursor:
         """Read a role; with `waits`, also wait for ever for a node that was never reached."""
         query: Query = {
@@ -136,13 +138,15 @@ class Cursor:
             "renew": unique or None,
             "lease": lease,
             "where": where,
+            "release": release or None,
         }
         cursor = cls(
             endpoint,
             Call("GET", f"/v1/roles/{segment(role)}/messages", query),
             None if waits else endpoint.stream_patience,
         )
-        cursor._untaken = None if unique else deque()
+        warn_of_foreign_wildcard(role)
+        cursor._untaken = None if unique or release else deque()
         return cursor
 
     @classmethod
@@ -160,7 +164,7 @@ class Cursor:
     def handle_answer(self, answer: Answer) -> None:
         """Begin to read a connection; raise unless its answer is a stream."""
         if answer.status != 200:
-            raise _explained(answer.error())
+            raise operations.explained(answer.error())
         if not answer.headers.get("content-type", "").startswith("text/event-stream"):
             raise self._endpoint.foreign("it sends no events", answer.status)
         self._parser = EventParser(self._last_id)
@@ -325,14 +329,6 @@ class EventSource(Iterator[Arrival]):
 def stream_broke(error: BaseException) -> RolecastError:
     """Make the error for a connection that broke in the middle of a stream."""
     return MayHaveArrived(f"the connection broke ({reason_of(error)})", type="cut-off")
-
-
-def _explained(error: RolecastError) -> RolecastError:
-    """Add what to do to the refusal of a node that knows no filters."""
-    if 'no parameter "where"' not in error.detail:
-        return error
-    detail = f"the node is of a release without filters: upgrade it to use where= ({error.detail})"
-    return NotSent(detail, type=error.type, status=error.status)
 
 
 def _read_piece(response: HTTPResponse) -> bytes:

@@ -37,7 +37,7 @@ class Events(Iterator[Event]):
         self._source.finish()
 
     def close(self) -> None:
-        """Read no more. A unique role is released; any other waits 30 s for its next reader."""
+        """Read no more. Without `unique` or `release`, the role waits 30 s for its next reader."""
         self._source.close()
 
 
@@ -65,7 +65,7 @@ class Messages(Iterator[Message]):
         self._events.__exit__()
 
     def close(self) -> None:
-        """Read no more. A unique role is released; any other waits 30 s for its next reader."""
+        """Read no more. Without `unique` or `release`, the role waits 30 s for its next reader."""
         self._events.close()
 
 
@@ -132,13 +132,13 @@ class _ClaimSource(Iterator[Arrival]):
 
 
 def events_of_role(
-    caller: Caller, role: str, unique: bool, lease: float | None, where: list[str]
+    caller: Caller, role: str, unique: bool, lease: float | None, where: list[str], release: bool
 ) -> Events:
     """Hold a role, and read all that comes."""
     parse = RoleParser(Message, caller.reply)
     if unique:
         return Events(_ClaimSource(Claimant(caller, role, lease, where=where)), parse)
-    cursor = Cursor.of_role(caller.endpoint, role, lease=lease, where=where)
+    cursor = Cursor.of_role(caller.endpoint, role, lease=lease, where=where, release=release)
     return Events(EventSource(caller, cursor), parse)
 
 

@@ -111,6 +111,24 @@ class Mesh(BaseMesh):
         body = with_headers(body_of(payload, json), headers)
         return self._blocking.run(operations.send(self._endpoint, call, body, order, ack, kept))
 
+    def publish(
+        self,
+        role: str,
+        payload: Payload | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
+        ack: bool = False,
+    ) -> Sent:
+        """Send a message to every holder and subscriber of a role, if there is any.
+
+        Unlike `send`, it returns at once if there is none: the message is dropped, and `holders` is 0.
+        """
+        call = self._role_call(role, "messages", None, timeout)
+        body = with_headers(body_of(payload, json), headers)
+        return self._blocking.run(operations.publish(self._endpoint, call, body, ack))
+
     def request(
         self,
         role: str,
@@ -151,6 +169,7 @@ class Mesh(BaseMesh):
         lease: float | None = None,
         *,
         where: Mapping[str, str] | None = None,
+        release: bool = False,
     ) -> Messages:
         """Hold a role, and give the messages to it; requests among them wait for `reply`.
 
@@ -158,15 +177,20 @@ class Mesh(BaseMesh):
         `where={"region": "eu*"}` leaves out the multicasts without these headers; a value that ends
         with `*` is a prefix.
 
-        The node holds the role when this returns; with `unique`, it does so when this program's turn
-        comes, and messages come only while the program has a valid lease.
+        When this returns, the node holds the role and the other nodes know that, unless it took them
+        more than a second. After `close` the node keeps the role for 30 s, for a program that restarts.
+        With `release=True` it gives the role up as soon as the connection ends: use that for names that
+        do not come back.
+
+        With `unique`, the node holds the role when this program's turn comes, and messages come only
+        while the program has a valid lease.
         `lease` is for how many seconds the program owns it without a renewal: 1 to 60, and 2 by
         default. More than 2 needs a state directory on every elector.
         What is missing between messages is logged as a warning; `events` gives it as objects.
         It waits for a node that is away; there is an error only if the node refuses it, or cannot be
         reached at the start within `patience`.
         """
-        return Messages(self.events(role, unique, lease, where=where), role)
+        return Messages(self.events(role, unique, lease, where=where, release=release), role)
 
     def events(
         self,
@@ -175,9 +199,12 @@ class Mesh(BaseMesh):
         lease: float | None = None,
         *,
         where: Mapping[str, str] | None = None,
+        release: bool = False,
     ) -> Events:
         """Hold a role, and give all that comes: messages, gaps, changes of the owner and so on."""
-        return listening.events_of_role(self._blocking, role, unique, lease, conditions_of(where))
+        return listening.events_of_role(
+            self._blocking, role, unique, lease, conditions_of(where), release
+        )
 
     def own(
         self, role: str, *, lease: float | None = None, timeout: float | None = None

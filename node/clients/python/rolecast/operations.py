@@ -11,9 +11,10 @@ from typing import Any, Literal, TypeAlias, TypedDict, cast
 from urllib.parse import quote
 
 from .calls import NO_OUTCOME, Answer, Call, Endpoint, Query, Seconds, Steps, range_of, segment
-from .errors import MayHaveArrived, RolecastError
+from .errors import MayHaveArrived, NotSent, RolecastError
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
+from .wildcards import warn_of_foreign_wildcard
 
 logger = logging.getLogger("rolecast")
 
@@ -30,6 +31,12 @@ _PAYLOAD_SILENT_S = 35.0
 _GONE = {404, 409}
 # The node's default.
 _ATTEMPTS = 3
+# What earlier nodes lack: each parameter with its feature, and its form in this client.
+_LATER_PARAMETERS = {
+    "where": ("filters", "where="),
+    "if_nobody": ("publishing to nobody", "publish()"),
+    "release": ("early release", "release="),
+}
 
 
 @dataclass(frozen=True)
@@ -287,6 +294,26 @@ def send(
     )
 
 
+def publish(endpoint: Endpoint, call: Call, body: Body, ack: bool) -> Steps[Sent]:
+    """Send a message that needs no receiver, with a call from `role_call`."""
+    call = replace(call, query={**call.query, "if_nobody": "drop"})
+    try:
+        return (yield from send(endpoint, call, body, None, ack, {}))
+    except RolecastError as error:
+        if (better := explained(error)) is not error:
+            raise better from None
+        raise
+
+
+def explained(error: RolecastError) -> RolecastError:
+    """Add what to do to the refusal of a node that does not know a parameter."""
+    for parameter, (feature, argument) in _LATER_PARAMETERS.items():
+        if f'no parameter "{parameter}"' in error.detail:
+            detail = f"the node is of a release without {feature}: upgrade it to use {argument}"
+            return NotSent(f"{detail} ({error.detail})", type=error.type, status=error.status)
+    return error
+
+
 def check_keywords(function: str, given: Mapping[str, object], known: type) -> None:
     """Refuse a keyword argument that a `TypedDict` lacks, as Python does for a signature."""
     if unknown := given.keys() - known.__annotations__.keys():
@@ -314,6 +341,7 @@ def reply_of(answer: Answer) -> Reply:
 def role_call(role: str, resource: str, to: str | None, timeout: float) -> Call:
     """Describe a call to the `messages` or `requests` of a role. It is shared: do not change it."""
     path = f"/v1/roles/{segment(role)}/{resource}"
+    warn_of_foreign_wildcard(role)
     query: Query = {"to": to, "timeout": float(timeout)}
     return Call("POST", path, query, timeout=timeout, patience=timeout)
 

@@ -1,6 +1,7 @@
 """Headers, patterns and filters of both clients against a real node."""
 
 import pickle
+import time
 
 from rolecast import Message, NotSent
 
@@ -33,6 +34,23 @@ class Headers(RealCase):
                     reply = asked()[0] if isinstance(asked(), list) else asked()
                     self.assertEqual((reply.text, reply.headers), ("!", headers))
                     self.assertEqual(hash(pickle.loads(pickle.dumps(reply))), hash(reply))
+
+    def test_publish_needs_no_receiver_and_a_reader_can_release_its_role(self):
+        self.assertEqual(self.mesh.publish(self.name, "lost", ack=True).acknowledged, 0)
+        with self.mesh.listen(self.name, release=True) as messages:
+            self.assertEqual(self.mesh.publish(self.name, json=17).holders, 1)
+            self.assertEqual(next_of(Message, messages).json(), 17)
+        deadline = time.monotonic() + 5
+        while self.mesh.publish(self.name, "lost").holders:
+            self.assertLess(time.monotonic(), deadline)
+
+    def test_a_wildcard_of_another_system_is_warned_of_once(self):
+        with self.assertLogs("rolecast", "WARNING") as logs:
+            self.mesh.publish(f"{self.name}.>", "x")
+            with self.mesh.listen(f"{self.name}.>", release=True):
+                self.mesh.publish(f"{self.name}:c++", "x")
+        self.assertEqual(len(logs.output), 1)
+        self.assertIn(f"'{self.name}.*'", logs.output[0])
 
     def test_a_job_has_its_headers(self):
         def work(job):

@@ -1,8 +1,10 @@
 //! The resources with which a client sends messages and requests to a role.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -29,11 +31,12 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const ID_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters of a message.
-pub(crate) const PARAMETERS: [&str; 11] = [
+pub(crate) const PARAMETERS: [&str; 12] = [
     "to",
     "timeout",
     "order",
     "ack",
+    "if_nobody",
     "keep",
     "id",
     "key",
@@ -56,10 +59,14 @@ impl Api {
         let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
         let to = query.text("to").filter(|to| *to != "all");
         let wants_ack = query.flag("ack")?;
+        let publishes = query.parsed("if_nobody", drops_if_nobody)? == Some(true);
         let refusal = match (query.text("order"), to) {
             (None, None) => {
                 let began = Instant::now();
-                let receipt = multicast(&channel, limit, headers, body).await?;
+                let receipt = multicast(&channel, limit, headers, body, publishes).await?;
+                let Some(receipt) = receipt else {
+                    return Ok(object(&sent_to_nobody(role.is_pattern(), wants_ack)));
+                };
                 let mut sent = sent(&receipt, role.is_pattern()).await;
                 if wants_ack {
                     add_acks(&mut sent, &receipt, limit.saturating_sub(began.elapsed())).await?;
@@ -69,6 +76,7 @@ impl Api {
             _ if wants_ack => {
                 "ack=true is for multicasts without an order: leave out `to` and `order`"
             }
+            (None, Some(_)) if publishes => "if_nobody=drop is for multicasts: leave out `to`",
             (None, Some(to)) => return self.send_to_one(&channel, to, limit, headers, body).await,
             (Some("total"), None) => {
                 let (payload, _permit) =
@@ -194,13 +202,18 @@ impl Api {
     }
 }
 
-/// Sends a short body as one message, and streams a longer one.
+/// Sends a short body as one message, and streams a longer one. There is no receipt if it `publishes` to nobody.
 async fn multicast(
     channel: &Channel,
     limit: Duration,
     headers: &Headers,
     mut body: Incoming,
-) -> Result<Receipt, Problem> {
+    publishes: bool,
+) -> Result<Option<Receipt>, Problem> {
+    let receipt_of = |sent| match sent {
+        Err(SendError::NotSent(NotSent::NoHolder { .. })) if publishes => Ok(None),
+        sent => sent.map(Some),
+    };
     let length = body.size_hint().exact();
     let mut start = Vec::new();
     while start.len() <= BUFFERED_BYTES_MAX {
@@ -209,26 +222,48 @@ async fn multicast(
                 start.extend_from_slice(&piece.map_err(|error| body::read_failed(&error))?);
             }
             None => {
-                return Ok(channel
-                    .multicast(start)
-                    .headers(headers)
-                    .timeout(limit)
-                    .await?);
+                let sending = channel.multicast(start).headers(headers).timeout(limit);
+                return Ok(receipt_of(sending.await)?);
             }
         }
     }
     if channel.role().is_some_and(RoleName::is_pattern) {
         return Err(Problem::too_large(BUFFERED_BYTES_MAX));
     }
-    let pieces = body::stream_after(start.into(), body);
+    let mut pieces = pin!(body::stream_after(start.into(), body));
     let mut sending = channel
-        .multicast_stream(pieces)
+        .multicast_stream(pieces.as_mut())
         .headers(headers)
         .timeout(limit);
     if let Some(length) = length {
         sending = sending.length(length);
     }
-    Ok(sending.await?)
+    let receipt = receipt_of(sending.await)?;
+    if receipt.is_none() {
+        // A client that is still writing would not read the response.
+        pieces.count().await;
+    }
+    Ok(receipt)
+}
+
+fn drops_if_nobody(text: &str) -> Result<bool, String> {
+    match text {
+        "drop" => Ok(true),
+        "fail" => Ok(false),
+        _ => Err("it is drop or fail".to_owned()),
+    }
+}
+
+fn sent_to_nobody(is_pattern: bool, wants_ack: bool) -> Value {
+    let mut sent = json!({ "id": null, "holders": 0 });
+    if is_pattern {
+        sent["roles"] = json!([]);
+    }
+    if wants_ack {
+        sent["acknowledged"] = 0.into();
+        sent["lost"] = json!([]);
+    }
+    sent
 }
 
 async fn sent(receipt: &Receipt, is_pattern: bool) -> Value {

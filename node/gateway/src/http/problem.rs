@@ -194,19 +194,16 @@ impl From<NotSent> for Problem {
             NotSent::NoHolder { .. } | NotSent::NotJoined(_) | NotSent::TooFewHolders { .. } => {
                 (StatusCode::SERVICE_UNAVAILABLE, "no-holder")
             }
-            NotSent::TooManyChannels { max } => {
-                let detail = format!(
-                    "this node has multicast to {max} different roles since it started, which is its limit: send through another node, or restart this one; for names that come and go, use `?to=one` or requests, or one role with the name in a header"
-                );
-                return Problem::new(StatusCode::SERVICE_UNAVAILABLE, "too-many-roles", detail);
-            }
+            NotSent::OldHolder { .. } => (StatusCode::SERVICE_UNAVAILABLE, "too-many-roles"),
             NotSent::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
             NotSent::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
             NotSent::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),
             NotSent::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "too-large"),
-            NotSent::TimedOut | NotSent::Full | NotSent::NoLink | NotSent::TooManyCalls { .. } => {
-                (StatusCode::SERVICE_UNAVAILABLE, "busy")
-            }
+            NotSent::TimedOut
+            | NotSent::Full
+            | NotSent::StuckHolder { .. }
+            | NotSent::NoLink
+            | NotSent::TooManyCalls { .. } => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
             _ => (StatusCode::BAD_REQUEST, "malformed"),
         };
         Problem::new(status, name, error.to_string())
@@ -309,6 +306,9 @@ impl From<RegisterError> for Problem {
                 return Problem::new(StatusCode::CONFLICT, "held", detail);
             }
             RegisterError::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
+            RegisterError::Record(_) | RegisterError::OldMember { .. } => {
+                (StatusCode::SERVICE_UNAVAILABLE, "too-many-roles")
+            }
             RegisterError::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
             RegisterError::LeaseRefused => (StatusCode::CONFLICT, "lease-refused"),
             RegisterError::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),
@@ -367,12 +367,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_on_roles_is_not_the_fault_of_the_request_and_has_a_remedy() {
-        let problem = Problem::from(NotSent::TooManyChannels { max: 4_096 });
+    fn the_limit_on_roles_is_not_the_fault_of_the_request_and_names_the_old_node() {
+        let node = rolecast::NodeId::from_bytes([1; 32]);
+        let problem = Problem::from(NotSent::OldHolder { node, max: 4_096 });
         assert_eq!(
             (problem.status.as_u16(), problem.name),
             (503, "too-many-roles")
         );
-        assert!(problem.detail.contains("?to=one"));
+        assert!(problem.detail.contains(&node.to_string()));
     }
 }

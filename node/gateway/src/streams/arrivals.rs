@@ -9,6 +9,7 @@ use crate::daemon::tenant::Tenant;
 use crate::describe::{self, MessageLine, is_to_all, unix_ms};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
+use crate::metrics::Evictions;
 use crate::streams::backlog::{Recipient, event};
 use crate::streams::hub::Hub;
 use crate::streams::payloads::{Audience, Payloads};
@@ -21,6 +22,7 @@ const LARGE_BYTES_MAX: u64 = 8 << 20;
 pub(crate) struct Arrivals {
     pub(crate) requests: Arc<Requests>,
     pub(crate) payloads: Arc<Payloads>,
+    pub(crate) evictions: Arc<Evictions>,
     budget: MemoryBudget,
     tenant: Option<Tenant>,
     /// The path under which a proxy serves the gateway; empty without a proxy.
@@ -28,10 +30,16 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
-    pub(crate) fn new(budget: MemoryBudget, tenant: Option<Tenant>, base_path: String) -> Self {
+    pub(crate) fn new(
+        budget: MemoryBudget,
+        evictions: Arc<Evictions>,
+        tenant: Option<Tenant>,
+        base_path: String,
+    ) -> Self {
         Arrivals {
             requests: Arc::new(Requests::new()),
             payloads: Arc::new(Payloads::new()),
+            evictions,
             budget,
             tenant,
             base_path,

@@ -20,8 +20,8 @@ pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n");
 /// How long a disconnected reader may resume.
 pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(30);
-/// How many different filters the readers of a role may have, including those that may still resume.
-pub(crate) const FILTERS_MAX: usize = 256;
+/// How many filters without a connected reader a role keeps when a further one joins. Each costs time for every message.
+const UNREAD_FILTERS_MAX: usize = 256;
 /// The approximate size of one chunk of a response.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -71,6 +71,8 @@ pub(crate) struct Backlog {
     last_reader: u64,
     /// The reader that round-robin chose last.
     last_chosen: u64,
+    /// Whether the last reader that there was has released its position.
+    is_released: bool,
     is_closed: bool,
 }
 
@@ -93,9 +95,28 @@ impl Backlog {
         }
     }
 
-    /// Whether a reader with this filter can join.
-    pub(crate) fn has_room_for(&self, filter: &Filter) -> bool {
-        self.logs.len() < FILTERS_MAX || self.log_of(filter).is_some()
+    /// Before another filter joins, forgets those that have been without a reader for longest; returns how many.
+    pub(crate) fn make_room_for(&mut self, filter: &Filter) -> u64 {
+        if self.logs.len() <= UNREAD_FILTERS_MAX || self.log_of(filter).is_some() {
+            return 0;
+        }
+        let mut unread_since = BTreeMap::new();
+        for reader in self.readers.values() {
+            let since = unread_since
+                .entry(reader.log)
+                .or_insert(reader.disconnected_at);
+            *since = since.zip(reader.disconnected_at).map(|(a, b)| a.max(b));
+        }
+        let unread = unread_since.into_iter();
+        let mut oldest = Vec::from_iter(unread.filter_map(|(log, since)| Some((since?, log))));
+        oldest.sort_unstable();
+        oldest.truncate(oldest.len().saturating_sub(UNREAD_FILTERS_MAX));
+        for (_, log) in &oldest {
+            self.logs.remove(log);
+        }
+        self.readers
+            .retain(|_, reader| self.logs.contains_key(&reader.log));
+        oldest.len() as u64
     }
 
     /// Whether any reader, connected or not, would get a multicast with these headers.
@@ -126,6 +147,7 @@ impl Backlog {
         let known = last_id.and_then(|id| self.find(id));
         let known =
             known.filter(|(reader, _)| Some(self.readers[reader].log) == self.log_of(filter));
+        self.is_released = false;
         let mut first = BytesMut::new();
         let cursor = match known {
             Some((reader, next)) => self.reconnect(reader, next),
@@ -246,14 +268,39 @@ impl Backlog {
         }
     }
 
-    /// Ends a reader that has handled nothing after the event with `last_id`, so that the next reader gets the rest. Returns false if the id is unknown.
-    pub(crate) fn hand_back(&mut self, now: Instant, last_id: &str) -> bool {
+    /// Forgets a reader that has left, and its filter unless another reader has that.
+    pub(crate) fn release(&mut self, cursor: Cursor) {
+        let is_current = |reader: &&Reader| reader.connection == cursor.connection;
+        let Some(&Reader { log, next, .. }) = self.readers.get(&cursor.reader).filter(is_current)
+        else {
+            return;
+        };
+        self.readers.remove(&cursor.reader);
+        if self.readers.values().any(|reader| reader.log == log) {
+            let log = self.logs.get_mut(&log).expect("it has a reader");
+            log.first_unsent = log.first_unsent.max(next);
+        } else {
+            self.logs.remove(&log);
+        }
+        self.is_released = self.readers.is_empty();
+    }
+
+    /// Whether no reader is connected or may resume, because they have said so.
+    pub(crate) fn is_released(&self) -> bool {
+        self.is_released
+    }
+
+    /// Ends a reader that has handled nothing after the event with `last_id`, so that the next reader gets the rest unless it `releases` them. Returns false if the id is unknown.
+    pub(crate) fn hand_back(&mut self, now: Instant, last_id: &str, releases: bool) -> bool {
         let Some((reader, next)) = self.find(last_id) else {
             return false;
         };
         // No connection has this cursor, so the reader's own ends.
         let cursor = self.reconnect(reader, next);
         self.leave(now, cursor);
+        if releases {
+            self.release(cursor);
+        }
         true
     }
 
@@ -335,7 +382,13 @@ impl Backlog {
 
     /// Drops the oldest events until all logs together are within this limit, but keeps the last one of each.
     pub(crate) fn trim(&mut self, bytes_max: usize) {
-        self.trim_each(bytes_max.saturating_sub(self.unassigned_bytes) / self.logs.len().max(1));
+        let sizes = self.logs.values().map(EventLog::bytes).collect();
+        let room = bytes_max.saturating_sub(self.unassigned_bytes);
+        self.trim_each(fair_share(sizes, room));
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.unassigned_bytes + self.logs.values().map(EventLog::bytes).sum::<usize>()
     }
 
     fn trim_each(&mut self, bytes_max: usize) {
@@ -439,6 +492,19 @@ impl Backlog {
     }
 }
 
+/// The size to which the largest of these have to shrink, so that all fit into `room` together.
+pub(crate) fn fair_share(mut sizes: Vec<usize>, mut room: usize) -> usize {
+    sizes.sort_unstable();
+    for (index, &size) in sizes.iter().enumerate() {
+        let share = room / (sizes.len() - index);
+        if size > share {
+            return share;
+        }
+        room -= size;
+    }
+    usize::MAX
+}
+
 /// The number of the backlog to which an event's id belongs.
 pub(crate) fn backlog_id_of(id: &str) -> Option<u64> {
     id.trim().split('-').next()?.parse().ok()
@@ -506,10 +572,6 @@ mod tests {
         for number in numbers {
             backlog.push(event("n", &number), recipient.clone());
         }
-    }
-
-    fn bytes(backlog: &Backlog) -> usize {
-        backlog.unassigned_bytes + backlog.logs.values().map(EventLog::bytes).sum::<usize>()
     }
 
     fn only(region: &str) -> Filter {
@@ -584,8 +646,8 @@ mod tests {
         push(&mut backlog, 0..3, Recipient::All);
         push(&mut backlog, 3..4, Recipient::One(None));
         assert_eq!(read(&mut backlog, old).0, [0, 1, 2, 3]);
-        assert!(!backlog.hand_back(Instant::now(), "7-2-1"));
-        assert!(backlog.hand_back(Instant::now(), "7-1-1"));
+        assert!(!backlog.hand_back(Instant::now(), "7-2-1", false));
+        assert!(backlog.hand_back(Instant::now(), "7-1-1", false));
         assert!(backlog.read(old).is_err());
         let (new, _) = join(&mut backlog, None);
         assert_eq!(read(&mut backlog, new).0, [1, 2, 3]);
@@ -607,7 +669,7 @@ mod tests {
         assert_eq!(skipped, ["{\"event\":\"skipped\",\"events\":10}"]);
         let large = event("n", &"x".repeat(BYTES_MAX / 2));
         (0..3).for_each(|_| backlog.push(large.clone(), Recipient::All));
-        assert!(bytes(&backlog) <= BYTES_MAX);
+        assert!(backlog.bytes() <= BYTES_MAX);
     }
 
     #[test]
@@ -646,7 +708,7 @@ mod tests {
         push(&mut backlog, 3..4, Recipient::One(Some(13)));
         backlog.close();
         assert_eq!(backlog.take_refused(), [12, 13]);
-        assert_eq!(bytes(&backlog), 0);
+        assert_eq!(backlog.bytes(), 0);
     }
 
     #[test]
@@ -713,11 +775,40 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_filters_is_limited() {
+    fn only_the_oldest_filters_without_a_reader_give_way() {
         let mut backlog = Backlog::new(7);
-        for number in 0..FILTERS_MAX {
-            join_where(&mut backlog, None, &only(&number.to_string()));
+        let now = Instant::now();
+        let (stays, _) = join_where(&mut backlog, None, &only("eu"));
+        let mut evicted = 0;
+        for number in 0..UNREAD_FILTERS_MAX as u64 + 3 {
+            let filter = only(&number.to_string());
+            evicted += backlog.make_room_for(&filter);
+            let (visitor, _) = join_where(&mut backlog, None, &filter);
+            backlog.leave(now + Duration::from_millis(number), visitor);
         }
-        assert!(backlog.has_room_for(&only("0")) && !backlog.has_room_for(&only("eu")));
+        assert_eq!(evicted, 2);
+        let has = |region| backlog.log_of(&only(region)).is_some();
+        assert_eq!(["0", "1", "2"].map(has), [false, false, true]);
+        push(&mut backlog, 0..1, from("eu"));
+        assert_eq!(read(&mut backlog, stays).0, [0]);
+    }
+
+    #[test]
+    fn a_reader_releases_nothing_that_another_may_resume() {
+        let mut backlog = Backlog::new(7);
+        let now = Instant::now();
+        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
+        join_where(&mut backlog, None, &only("us"));
+        backlog.leave(now, eu);
+        assert!(backlog.hand_back(now, "7-2-0", true));
+        assert_eq!((backlog.logs.len(), backlog.is_released()), (1, false));
+        backlog.release(eu);
+        assert_eq!((backlog.logs.len(), backlog.is_released()), (0, true));
+    }
+
+    #[test]
+    fn small_backlogs_leave_their_room_to_large_ones() {
+        assert_eq!(fair_share(vec![90, 0, 10, 0], 100), usize::MAX);
+        assert_eq!(fair_share(vec![90, 0, 10, 60], 100), 45);
     }
 }

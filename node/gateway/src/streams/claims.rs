@@ -15,9 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use rolecast::{
-    Filter, InboxItem, Node, NodeId, Owner, Ownership, RegisterError, RoleName, UniqueRole,
-};
+use rolecast::{InboxItem, Node, NodeId, Owner, Ownership, RegisterError, RoleName, UniqueRole};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep_until};
@@ -28,7 +26,7 @@ use crate::http::problem::Problem;
 use crate::http::query::Query;
 use crate::streams::arrivals::{Arrivals, role_event};
 use crate::streams::backlog::{Recipient, backlog_id_of, event};
-use crate::streams::hub::{Events, Hub, Next};
+use crate::streams::hub::{Events, Hub, Next, Reading};
 use crate::streams::readers::retry_while_held;
 
 /// The limit on concurrent claims.
@@ -137,18 +135,19 @@ impl Claims {
         }
     }
 
-    /// Claims a role for a reader, or resumes the claim to which `last_id` belongs; returns the reader's events.
+    /// Claims a role for a reader, or resumes the claim to which `reading.last_id` belongs; returns the reader's events.
     pub(crate) async fn read(
         self: &Arc<Self>,
         role: RoleName,
         options: ClaimOptions,
-        filter: &Filter,
-        last_id: Option<&str>,
+        reading: Reading<'_>,
     ) -> Result<Events, Problem> {
-        let resumed = last_id.and_then(|id| self.find(backlog_id_of(id)?).ok());
+        let resumed = reading
+            .last_id
+            .and_then(|id| self.find(backlog_id_of(id)?).ok());
         if let Some(claim) = resumed.filter(|claim| claim.role == role && claim.options == options)
         {
-            return claim.hub.join(last_id, filter);
+            return Ok(claim.hub.join(reading, &self.arrivals.evictions));
         }
         if lock(&self.by_number).len() >= CLAIMS_MAX {
             let detail = format!("at most {CLAIMS_MAX} claims of unique roles exist at once");
@@ -178,7 +177,7 @@ impl Claims {
             }),
             released: Notify::new(),
         });
-        let events = claim.hub.join(last_id, filter)?;
+        let events = claim.hub.join(reading, &self.arrivals.evictions);
         lock(&self.by_number).insert(number, Arc::clone(&claim));
         tokio::spawn(Arc::clone(self).run(claim, active));
         Ok(events)

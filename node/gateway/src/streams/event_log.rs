@@ -126,7 +126,6 @@ impl EventLog {
         Some((self.first - 1, gone))
     }
 
-    #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -8,20 +8,28 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use rolecast::{Filter, Inbox, InboxItem};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::http::problem::Problem;
+use crate::metrics::Evictions;
 use crate::streams::backlog::{
-    Backlog, Closed, Cursor, FILTERS_MAX, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Recipient,
+    Backlog, Closed, Cursor, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Recipient,
 };
 
 /// How many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
 const UNREAD_BYTES_MAX: usize = 2 << 20;
-/// How often such an inbox is checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The encoded events of one connection.
 pub(crate) type Events = BoxStream<'static, Bytes>;
+
+/// What a client asks for when it connects.
+#[derive(Clone, Copy)]
+pub(crate) struct Reading<'a> {
+    pub(crate) filter: &'a Filter,
+    /// The event after which it resumes.
+    pub(crate) last_id: Option<&'a str>,
+    /// Whether its role and its filter are released as soon as it disconnects.
+    pub(crate) releases: bool,
+}
 
 /// A [`Backlog`] that tasks share.
 pub(crate) struct Hub {
@@ -56,20 +64,12 @@ impl Hub {
         })
     }
 
-    /// Connects a reader, which may resume after the event with `last_id`.
-    pub(crate) fn join(
-        self: &Arc<Self>,
-        last_id: Option<&str>,
-        filter: &Filter,
-    ) -> Result<Events, Problem> {
+    /// Connects a reader.
+    pub(crate) fn join(self: &Arc<Self>, reading: Reading<'_>, evictions: &Evictions) -> Events {
         let mut backlog = self.backlog();
-        if !backlog.has_room_for(filter) {
-            let detail = format!(
-                "the readers of a role at one node have at most {FILTERS_MAX} different filters"
-            );
-            return Err(Problem::busy(detail));
-        }
-        let (cursor, first) = backlog.join(last_id, filter, &self.greeting);
+        let evicted = backlog.make_room_for(reading.filter);
+        evictions.filters.fetch_add(evicted, Ordering::Relaxed);
+        let (cursor, first) = backlog.join(reading.last_id, reading.filter, &self.greeting);
         self.readers.send_replace(backlog.connected_readers());
         drop(backlog);
         // The reader's former connection ends.
@@ -77,19 +77,20 @@ impl Hub {
         let subscription = Subscription {
             hub: Arc::clone(self),
             cursor,
+            releases: reading.releases,
             changes: self.changes.subscribe(),
         };
         let rest = stream::unfold(subscription, |mut subscription| async {
             let chunk = subscription.next().await?;
             Some((chunk, subscription))
         });
-        Ok(stream::iter([first]).chain(rest).boxed())
+        stream::iter([first]).chain(rest).boxed()
     }
 
     /// See [`Backlog::hand_back`].
-    pub(crate) fn hand_back(&self, last_id: &str) -> bool {
+    pub(crate) fn hand_back(&self, last_id: &str, releases: bool) -> bool {
         let mut backlog = self.backlog();
-        let is_known = backlog.hand_back(Instant::now(), last_id);
+        let is_known = backlog.hand_back(Instant::now(), last_id, releases);
         if is_known {
             self.readers.send_replace(backlog.connected_readers());
         }
@@ -134,27 +135,36 @@ impl Hub {
                 inbox.set_ready(has_reader);
             }
             let takes = has_reader || takes_ahead();
-            if !takes && inbox.unread_bytes() > UNREAD_BYTES_MAX {
-                return Next::Backpressure;
-            }
+            let next = async {
+                if takes {
+                    return inbox.next().await.map_or(Next::End, Next::Item);
+                }
+                inbox.wait_for_unread(UNREAD_BYTES_MAX).await;
+                Next::Backpressure
+            };
             tokio::select! {
                 biased;
                 _ = readers.changed() => {}
-                item = inbox.next(), if takes => return item.map_or(Next::End, Next::Item),
-                () = async { sleep(POLL_INTERVAL).await }, if !takes => {}
+                next = next => return next,
             }
         }
     }
 
-    /// Resolves when no reader has been connected for this long.
+    /// Resolves when no reader has been connected for this long, or all readers have released the role.
     pub(crate) async fn without_readers_for(&self, grace: Duration) {
         let mut readers = self.readers.subscribe();
         loop {
             drop(readers.wait_for(|readers| *readers == 0).await);
-            if timeout(grace, readers.changed()).await.is_err() {
+            let is_released = self.backlog().is_released();
+            if is_released || timeout(grace, readers.changed()).await.is_err() {
                 return;
             }
         }
+    }
+
+    /// Follows the number of connected readers.
+    pub(crate) fn watch_readers(&self) -> watch::Receiver<usize> {
+        self.readers.subscribe()
     }
 
     pub(crate) fn backlog(&self) -> MutexGuard<'_, Backlog> {
@@ -171,6 +181,7 @@ impl Hub {
 struct Subscription {
     hub: Arc<Hub>,
     cursor: Cursor,
+    releases: bool,
     changes: watch::Receiver<u64>,
 }
 
@@ -197,6 +208,9 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         let mut backlog = self.hub.backlog();
         backlog.leave(Instant::now(), self.cursor);
+        if self.releases {
+            backlog.release(self.cursor);
+        }
         self.hub.readers.send_replace(backlog.connected_readers());
         drop(backlog);
         self.hub.wake_readers();

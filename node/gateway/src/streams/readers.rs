@@ -1,42 +1,97 @@
 //! Ordinary roles and patterns that this node holds for readers over HTTP.
 //!
 //! One inbox feeds all readers of a role, through a [`Hub`]. It has no filter, because each reader has its own.
-//! The role is held as long as it has a reader, and a little longer, so that a reader that restarts or reconnects misses nothing.
+//! The role is held as long as it has a reader, and a little longer, so that a reader that restarts or reconnects misses nothing, unless it has released the role.
 //! In that time messages stay in the inbox: if no reader comes, the senders' receipts report them as lost.
 //! Behind a pattern or a filter they move on to the backlog instead, and count as taken.
 //! Acknowledgements are cumulative, so one waiting message would hold up those that a filter leaves out; and an observer that has gone must not fail every sender under its prefix.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use rolecast::{Filter, Inbox, Node, RegisterError, RoleName};
+use rolecast::{Inbox, Node, RegisterError, RoleName};
 use serde_json::json;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 use crate::streams::arrivals::Arrivals;
 use crate::streams::backlog::{RECONNECT_GRACE, event};
-use crate::streams::hub::{Events, Hub, Next};
+use crate::streams::hub::{Events, Hub, Next, Reading};
 
-/// The limit on roles that are held for readers.
-const ROLES_MAX: usize = 1_024;
+/// The limit on roles that are held for readers. At the limit, the role that has been without a reader for longest is released.
+pub(crate) const ROLES_MAX: usize = 16_384;
 /// How long to wait for a role that this node is still releasing.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the first reader of a role waits for the other members to learn of it.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// All ordinary roles that are held for readers.
 pub(crate) struct Readers {
     node: Node,
     arrivals: Arc<Arrivals>,
-    hubs: Mutex<BTreeMap<RoleName, Arc<Hub>>>,
+    roles: Mutex<Roles>,
     /// Ensures that a role is registered once when several readers connect at the same time.
     opening: Mutex<BTreeMap<RoleName, Arc<tokio::sync::Mutex<()>>>>,
     /// How long a role without a reader is held.
     grace: watch::Sender<Duration>,
+}
+
+#[derive(Default)]
+struct Roles {
+    held: BTreeMap<RoleName, Held>,
+    /// The roles without a reader, in the order in which they lost their last one.
+    unread: BTreeMap<u64, RoleName>,
+}
+
+struct Held {
+    hub: Arc<Hub>,
+    /// The task that has the inbox. It releases the role when `keeps` is dropped.
+    task: JoinHandle<()>,
+    keeps: oneshot::Sender<()>,
+}
+
+impl Held {
+    async fn release(self) {
+        drop(self.keeps);
+        // A task that has panicked has dropped its inbox too.
+        let _ = self.task.await;
+    }
+}
+
+impl Roles {
+    /// Takes a role out, unless a reader is connected.
+    fn take_unread(&mut self, role: &RoleName) -> Option<Held> {
+        self.held.get(role).filter(|held| held.hub.readers() == 0)?;
+        self.held.remove(role)
+    }
+
+    fn take_oldest_unread(&mut self) -> Option<Held> {
+        loop {
+            let (_, role) = self.unread.pop_first()?;
+            if let Some(held) = self.take_unread(&role) {
+                return Some(held);
+            }
+        }
+    }
+}
+
+/// A role's entry in [`Roles::unread`].
+struct Unread<'a> {
+    readers: &'a Readers,
+    key: u64,
+}
+
+impl Drop for Unread<'_> {
+    fn drop(&mut self) {
+        self.readers.roles().unread.remove(&self.key);
+    }
 }
 
 impl Readers {
@@ -44,18 +99,17 @@ impl Readers {
         Readers {
             node,
             arrivals,
-            hubs: Mutex::default(),
+            roles: Mutex::default(),
             opening: Mutex::default(),
             grace: watch::Sender::new(RECONNECT_GRACE),
         }
     }
 
-    /// Holds a role for a reader, which may resume after `last_id`; returns the reader's events.
+    /// Holds a role for a reader; returns the reader's events.
     pub(crate) async fn read(
         self: &Arc<Self>,
         role: RoleName,
-        filter: &Filter,
-        last_id: Option<&str>,
+        reading: Reading<'_>,
     ) -> Result<Events, Problem> {
         let lock = {
             let mut opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
@@ -63,36 +117,86 @@ impl Readers {
             Arc::clone(opening.entry(role.clone()).or_default())
         };
         let _opening = lock.lock().await;
-        if let Some(hub) = self.hubs().get(&role) {
-            return hub.join(last_id, filter);
+        let evictions = &self.arrivals.evictions;
+        if let Some(held) = self.roles().held.get(&role) {
+            return Ok(held.hub.join(reading, evictions));
         }
-        if self.hubs().len() >= ROLES_MAX {
-            let detail = format!("at most {ROLES_MAX} roles are held for readers at once");
-            return Err(Problem::busy(detail));
-        }
-        let inbox = retry_while_held(|| self.register(&role)).await?;
+        let inbox = self.take_up(&role).await?;
+        // The role is held in any case, and a closed node ends the stream.
+        let _ = timeout(ANNOUNCE_TIMEOUT, inbox.announced()).await;
         let holding =
             json!({ "event": "holding", "role": role.as_str(), "node": self.node.id().to_hex() });
         let hub = Hub::new(next_id(), event("holding", &holding));
-        let events = hub.join(last_id, filter)?;
-        self.hubs().insert(role.clone(), Arc::clone(&hub));
-        tokio::spawn(Arc::clone(self).feed(role, hub, inbox));
+        let events = hub.join(reading, evictions);
+        let (keeps, released) = oneshot::channel();
+        let mut roles = self.roles();
+        let task = tokio::spawn(Arc::clone(self).feed(Arc::clone(&hub), inbox, released));
+        roles.held.insert(role, Held { hub, task, keeps });
         Ok(events)
     }
 
-    /// Ends a reader, and leaves the events after `last_id` to the next one.
-    pub(crate) fn hand_back(&self, role: &RoleName, last_id: &str) -> Result<(), Problem> {
-        let hub = self.hubs().get(role).cloned();
-        let detail = "this node knows no reader with that event id";
-        if hub.is_some_and(|hub| hub.hand_back(last_id)) {
-            Ok(())
-        } else {
-            Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail))
+    /// Registers a role. Where a limit is in the way, roles without a reader make room.
+    async fn take_up(&self, role: &RoleName) -> Result<Inbox, Problem> {
+        while self.roles().held.len() >= ROLES_MAX {
+            if !self.evict_oldest().await {
+                let detail = format!("at most {ROLES_MAX} roles have readers at once");
+                return Err(Problem::busy(detail));
+            }
+        }
+        loop {
+            let error = match retry_while_held(|| self.register(role)).await {
+                Ok(inbox) => return Ok(inbox),
+                Err(error) => error,
+            };
+            let is_full = matches!(
+                error,
+                RegisterError::Record(_) | RegisterError::OldMember { .. }
+            );
+            if !is_full || !self.evict_oldest().await {
+                return Err(error.into());
+            }
         }
     }
 
+    /// Releases the role that has been without a reader for longest; returns false if there is none.
+    async fn evict_oldest(&self) -> bool {
+        let Some(oldest) = self.roles().take_oldest_unread() else {
+            return false;
+        };
+        self.arrivals
+            .evictions
+            .roles
+            .fetch_add(1, Ordering::Relaxed);
+        oldest.release().await;
+        true
+    }
+
+    /// Ends a reader, and leaves the events after `last_id` to the next one, unless it `releases` the role.
+    pub(crate) async fn hand_back(
+        &self,
+        role: &RoleName,
+        last_id: &str,
+        releases: bool,
+    ) -> Result<(), Problem> {
+        let released = {
+            let mut roles = self.roles();
+            let held = roles.held.get(role);
+            let Some(held) = held.filter(|held| held.hub.hand_back(last_id, releases)) else {
+                let detail = "this node knows no reader with that event id";
+                return Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail));
+            };
+            let is_released = held.hub.backlog().is_released();
+            is_released.then(|| roles.take_unread(role)).flatten()
+        };
+        if let Some(held) = released {
+            held.release().await;
+        }
+        Ok(())
+    }
+
     pub(crate) fn all(&self) -> Vec<Arc<Hub>> {
-        self.hubs().values().cloned().collect()
+        let roles = self.roles();
+        Vec::from_iter(roles.held.values().map(|held| Arc::clone(&held.hub)))
     }
 
     /// Gives up roles as soon as they have no reader, so that unread messages do not delay the node's shutdown.
@@ -110,21 +214,48 @@ impl Readers {
     }
 
     /// Delivers the inbox's items to the readers, until the last reader has gone.
-    async fn feed(self: Arc<Self>, role: RoleName, hub: Arc<Hub>, mut inbox: Inbox) {
-        loop {
-            let has_ended = self.feed_while_wanted(&hub, &mut inbox).await;
+    async fn feed(
+        self: Arc<Self>,
+        hub: Arc<Hub>,
+        mut inbox: Inbox,
+        mut released: oneshot::Receiver<()>,
+    ) {
+        let role = inbox.role().clone();
+        let has_ended = loop {
+            let has_ended = tokio::select! {
+                biased;
+                _ = &mut released => break false,
+                has_ended = self.feed_while_wanted(&hub, &mut inbox) => has_ended,
+                never = self.note_when_unread(&role, &hub) => never,
+            };
             // A reader may have connected in the meantime.
-            let mut hubs = self.hubs();
-            if has_ended || hub.readers() == 0 {
-                hubs.remove(&role);
-                if !has_ended {
-                    self.arrivals.set_unread(&role, false);
-                }
-                break;
+            let mut roles = self.roles();
+            let is_own = |held: &Held| Arc::ptr_eq(&held.hub, &hub);
+            if roles.held.get(&role).is_some_and(is_own) && (has_ended || hub.readers() == 0) {
+                roles.held.remove(&role);
+                break has_ended;
             }
+        };
+        if !has_ended {
+            self.arrivals.set_unread(&role, false);
         }
         hub.end();
         self.arrivals.refuse_lost(&hub);
+        // A closed node holds no role.
+        let _ = inbox.unregister().await;
+    }
+
+    /// Lists the role among the unread ones whenever it has no reader. It never ends.
+    async fn note_when_unread(&self, role: &RoleName, hub: &Hub) -> bool {
+        let mut readers = hub.watch_readers();
+        loop {
+            drop(readers.wait_for(|readers| *readers == 0).await);
+            let key = next_id();
+            self.roles().unread.insert(key, role.clone());
+            let _listed = Unread { readers: self, key };
+            // The hub outlives this task.
+            let _ = readers.changed().await;
+        }
     }
 
     /// Returns true if the inbox has ended, and false if the role should be released because it has no reader.
@@ -156,9 +287,9 @@ impl Readers {
         }
     }
 
-    fn hubs(&self) -> MutexGuard<'_, BTreeMap<RoleName, Arc<Hub>>> {
-        // A panic while the lock is held leaves a map that is still well-formed.
-        self.hubs.lock().unwrap_or_else(PoisonError::into_inner)
+    fn roles(&self) -> MutexGuard<'_, Roles> {
+        // A panic while the lock is held leaves maps that are still well-formed.
+        self.roles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

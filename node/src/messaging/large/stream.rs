@@ -174,14 +174,8 @@ async fn begin(
     let permit = outbox.reserve_large(shared).await?;
     let room = reserve(shared, outbox, 0, deadline).await?;
     let upload = Arc::new(Upload::new(length, headers, permit));
-    let seq = outbox.push_large(shared, &upload, room)?;
-    let receipt = Receipt {
-        outbox: Arc::clone(outbox),
-        origin: shared.id,
-        seq,
-        upload: Some(Arc::clone(&upload)),
-        others: None,
-    };
+    let mut receipt = outbox.push_large(shared, &upload, room)?;
+    receipt.upload = Some(Arc::clone(&upload));
     Ok((upload, receipt))
 }
 

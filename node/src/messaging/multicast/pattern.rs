@@ -40,7 +40,7 @@ pub(crate) async fn multicast(
     let mut receipts = Vec::with_capacity(reservations.len());
     for (outbox, room) in reservations {
         match outbox.push(shared, &payload.bytes, &key, &payload.headers, room) {
-            Ok(seq) => receipts.push(Receipt::new(shared, outbox, seq)),
+            Ok(receipt) => receipts.push(receipt),
             Err(why) if receipts.is_empty() => return Err(why.into()),
             // The others may have gone out before the node was closed.
             Err(_) => return Err(Unknown::Closed(shared.closed_reason()).into()),

@@ -4,11 +4,13 @@ use std::fmt;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
+use rolecast_protocol::OpenFlowError;
 use tokio::sync::SemaphorePermit;
 
+use super::opening::{Stage, check_allowed, open_soon};
 use super::receipt::Receipt;
 use super::slow::TrySendError;
-use super::{awaits_start, check_holders, check_key, open_soon, reserve};
+use super::{awaits_start, check_holders, check_key, reserve};
 use crate::error::{NotSent, SendError};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::NO_HEADERS;
@@ -80,8 +82,7 @@ impl Permit<'_> {
         let outbox = outbox
             .as_ref()
             .expect("nothing is reserved where the name is invalid");
-        let seq = outbox.push(shared, &payload, &key, &NO_HEADERS, self.room)?;
-        Ok(Receipt::new(shared, outbox, seq))
+        Ok(outbox.push(shared, &payload, &key, &NO_HEADERS, self.room)?)
     }
 }
 
@@ -176,8 +177,21 @@ impl Channel {
         check_key(&key).map_err(not_sent)?;
         check_whole(self, payload.len()).map_err(not_sent)?;
         if !outbox.is_open() {
-            open_soon(&self.shared, outbox).map_err(not_sent)?;
-            return Err(TrySendError::NotReady { payload });
+            check_allowed(&self.shared, outbox).map_err(not_sent)?;
+            match outbox.stage() {
+                Stage::Open(_) => {}
+                Stage::Idle if self.shared.openings.can_defer() => {}
+                _ if outbox.role.holders() == Some(0) => {}
+                Stage::Blocked(OpenFlowError::Full { node, .. }) => {
+                    let slowest = Some(node);
+                    return Err(TrySendError::Full { slowest, payload });
+                }
+                Stage::Blocked(why) => return Err(not_sent(NotSent::from_opening(&why))),
+                Stage::Unchecked | Stage::Opening | Stage::Idle => {
+                    open_soon(&self.shared, outbox).map_err(not_sent)?;
+                    return Err(TrySendError::NotReady { payload });
+                }
+            }
         }
         if awaits_start(&self.shared, outbox) {
             start_holder_soon(&self.shared, &outbox.role);
@@ -189,10 +203,8 @@ impl Channel {
                 payload,
             });
         };
-        match outbox.push(&self.shared, &payload, &key, &NO_HEADERS, room) {
-            Ok(seq) => Ok(Receipt::new(&self.shared, outbox, seq)),
-            Err(why) => Err(not_sent(why)),
-        }
+        let pushed = outbox.push(&self.shared, &payload, &key, &NO_HEADERS, room);
+        pushed.map_err(not_sent)
     }
 
     /// The holder for which this channel's multicasts currently wait: it has acknowledged the least.
@@ -200,7 +212,11 @@ impl Channel {
     /// `None` as long as there is room.
     #[must_use]
     pub fn slowest(&self) -> Option<NodeId> {
-        self.outbox.as_ref().ok()?.slowest()
+        let outbox = self.outbox.as_ref().ok()?;
+        match outbox.stage() {
+            Stage::Blocked(OpenFlowError::Full { node, .. }) => Some(node),
+            _ => outbox.slowest(),
+        }
     }
 }
 

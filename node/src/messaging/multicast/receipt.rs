@@ -11,7 +11,7 @@ use futures_core::Stream;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Seq;
 
-use super::Outbox;
+use super::sequence::Sequence;
 use super::settlement::{KnownOutcomes, WaitOutcome};
 use crate::error::{NotStable, Unknown};
 use crate::messaging::inbox::message::MessageId;
@@ -43,7 +43,7 @@ use crate::node::shared::Shared;
 /// ```
 #[derive(Clone)]
 pub struct Receipt {
-    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) sequence: Arc<Sequence>,
     pub(crate) origin: NodeId,
     pub(crate) seq: Seq,
     /// What is known of the payload, if it is large.
@@ -53,9 +53,9 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    pub(crate) fn new(shared: &Shared, outbox: &Arc<Outbox>, seq: Seq) -> Self {
+    pub(crate) fn new(shared: &Shared, sequence: Arc<Sequence>, seq: Seq) -> Self {
         Receipt {
-            outbox: Arc::clone(outbox),
+            sequence,
             origin: shared.id,
             seq,
             upload: None,
@@ -63,10 +63,19 @@ impl Receipt {
         }
     }
 
+    /// The receipt of a message that was published when there was no receiver.
+    pub(crate) fn for_nobody(shared: &Shared, sequence: Arc<Sequence>) -> Self {
+        Receipt::new(shared, sequence, Seq(0))
+    }
+
+    fn is_for_nobody(&self) -> bool {
+        self.seq == Seq(0)
+    }
+
     /// The role that the message was sent to.
     #[must_use]
     pub fn role(&self) -> &RoleName {
-        &self.outbox.role.name
+        &self.sequence.role.name
     }
 
     /// The node that sent it: this one.
@@ -76,6 +85,7 @@ impl Receipt {
     }
 
     /// The position of the message in its sequence of multicasts, from 1 and without holes; [`Channel`](crate::Channel) says which channels share one.
+    /// It is 0 for a message that was [published](crate::Channel::publish) to nobody.
     ///
     /// Holders see the same number in [`Message::seq`](crate::Message::seq), unless an earlier message of the sequence was numbered here but never sent.
     /// That happens to a request to all or a large payload that was given up, and to a message whose role had too few holders.
@@ -90,8 +100,11 @@ impl Receipt {
     /// For a message to a pattern it is the id in the first role; [`Receipt::each`] has the others.
     /// Cancel safe.
     pub async fn id(&self) -> Option<MessageId> {
-        let (epoch, seq) = self.outbox.settlement.numbers.of(self.seq).await?;
-        let flow = self.outbox.flow()?;
+        if self.is_for_nobody() {
+            return None;
+        }
+        let (epoch, seq) = self.sequence.settlement.numbers.of(self.seq).await?;
+        let flow = *self.sequence.flow.get()?;
         Some(MessageId::of_multicast(self.origin, epoch, flow, seq))
     }
 
@@ -106,7 +119,7 @@ impl Receipt {
     /// How many holders the role has in this node's view.
     #[must_use]
     pub fn holders(&self) -> usize {
-        self.outbox.role.holders().unwrap_or(0)
+        self.sequence.role.holders().unwrap_or(0)
     }
 
     /// Waits until every holder has taken the message, was lost, was evicted or got a later message instead, and reports which.
@@ -126,18 +139,21 @@ impl Receipt {
     }
 
     async fn acked_in_role(&self) -> Result<Outcome, Unknown> {
+        if self.is_for_nobody() {
+            return Ok(Outcome::default());
+        }
         if let Some(upload) = &self.upload {
             return self.acked_large(upload).await;
         }
-        let settlement = &self.outbox.settlement;
-        let k_safe = self.outbox.mode.k_safe;
+        let settlement = &self.sequence.settlement;
+        let k_safe = self.sequence.k_safe;
         let settled = match settlement.wait(self.seq).await {
             // A message that was given up is settled too, so its stability has to be checked.
             WaitOutcome::Done if k_safe > 1 => settlement.wait_stable(self.seq, k_safe).await,
             settled => settled,
         };
         match settled {
-            WaitOutcome::Closed => Err(Unknown::Closed(self.outbox.closed_reason())),
+            WaitOutcome::Closed => Err(Unknown::Closed(self.sequence.closed_reason())),
             WaitOutcome::Refused => Ok(Outcome {
                 refused: true,
                 ..Outcome::default()
@@ -147,7 +163,7 @@ impl Receipt {
             | WaitOutcome::GivenUp
             | WaitOutcome::Evicted
             | WaitOutcome::Superseded => {
-                let outcome = self.outbox.settlement.outcome(self.seq);
+                let outcome = self.sequence.settlement.outcome(self.seq);
                 let outcome = outcome.ok_or(Unknown::Forgotten)?;
                 let acknowledged_by = outcome.acknowledgers().collect();
                 Ok(Outcome {
@@ -164,7 +180,7 @@ impl Receipt {
     async fn acked_large(&self, upload: &Upload) -> Result<Outcome, Unknown> {
         let outcome = upload.wait_over().await;
         let outcome = outcome.map_err(|why| {
-            let reason = why.unwrap_or_else(|| self.outbox.closed_reason());
+            let reason = why.unwrap_or_else(|| self.sequence.closed_reason());
             Unknown::Closed(reason)
         })?;
         let missing = outcome.lost.len() + outcome.refused.len() + outcome.evicted.len();
@@ -216,9 +232,12 @@ impl Receipt {
 
     /// Waits for more than `known` outcomes in one role, and says whether they are complete; `None` if no more will be known.
     pub(crate) async fn wait_outcomes(self, known: usize) -> Option<KnownOutcomes> {
-        let settlement = &self.outbox.settlement;
+        if self.is_for_nobody() {
+            return None;
+        }
+        let settlement = &self.sequence.settlement;
         let Some(upload) = &self.upload else {
-            let k_safe = self.outbox.mode.k_safe;
+            let k_safe = self.sequence.k_safe;
             return settlement.wait_outcomes(self.seq, k_safe, known).await;
         };
         upload.wait_outcomes(known).await
@@ -262,15 +281,18 @@ impl Receipt {
     }
 
     async fn stable_in_role(&self) -> Result<(), NotStable> {
-        let k_safe = self.outbox.mode.k_safe;
-        match self.outbox.settlement.wait_stable(self.seq, k_safe).await {
+        if self.is_for_nobody() {
+            return Err(NotStable::TooFewHolders);
+        }
+        let k_safe = self.sequence.k_safe;
+        match self.sequence.settlement.wait_stable(self.seq, k_safe).await {
             WaitOutcome::Done => Ok(()),
             WaitOutcome::Refused => Err(NotStable::TooFewHolders),
             WaitOutcome::GivenUp => Err(NotStable::GivenUp),
             WaitOutcome::Evicted => Err(NotStable::Evicted),
             WaitOutcome::Superseded => Err(NotStable::Superseded),
             WaitOutcome::Forgotten => Err(NotStable::Forgotten),
-            WaitOutcome::Closed => Err(NotStable::Closed(self.outbox.closed_reason())),
+            WaitOutcome::Closed => Err(NotStable::Closed(self.sequence.closed_reason())),
         }
     }
 }
@@ -375,7 +397,7 @@ pub enum HolderOutcome {
 ///
 /// It ends when the outcomes at all holders are known, or when this node is closed.
 pub struct Outcomes {
-    /// The receipts of the unfinished roles, each with its followed outbox.
+    /// The receipts of the unfinished roles, each with its followed sequence.
     receipts: VecDeque<(Receipt, Followed)>,
     /// The holders of the first of these roles that were reported.
     told: BTreeSet<NodeId>,
@@ -385,14 +407,14 @@ pub struct Outcomes {
 
 type NextOutcomes = Pin<Box<dyn Future<Output = Option<KnownOutcomes>> + Send>>;
 
-/// Keeps the per-holder acknowledgements of an outbox tracked, until it is dropped.
-struct Followed(Arc<Outbox>);
+/// Keeps the per-holder acknowledgements of a sequence tracked, until it is dropped.
+struct Followed(Arc<Sequence>);
 
 impl Followed {
-    fn new(outbox: &Arc<Outbox>) -> Self {
-        outbox.settlement.count_follower(true);
-        outbox.follow_acknowledgements();
-        Followed(Arc::clone(outbox))
+    fn new(sequence: &Arc<Sequence>) -> Self {
+        sequence.settlement.count_follower(true);
+        sequence.follow_acknowledgements();
+        Followed(Arc::clone(sequence))
     }
 }
 
@@ -409,7 +431,7 @@ impl Outcomes {
                 others: None,
                 ..receipt.clone()
             };
-            (alone, Followed::new(&receipt.outbox))
+            (alone, Followed::new(&receipt.sequence))
         };
         Outcomes {
             receipts: receipt.each().map(followed).collect(),

@@ -15,6 +15,7 @@ use crate::error::{ClosedReason, NotSent, RegisterError, ReplyError};
 use crate::messaging::calls::{CallSlot, CallState};
 use crate::messaging::inbox::Inbox;
 use crate::messaging::multicast::Outbox;
+use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::role::Role;
 use crate::node::describe::DescriptionChange;
 use crate::node::members::{MemberInfo, WatchQueue, send_closed};
@@ -34,6 +35,8 @@ pub(crate) enum Command {
         inbox: InboxId,
         done: Option<oneshot::Sender<()>>,
     },
+    /// Report when the members know the roles that this node holds.
+    Announce { done: oneshot::Sender<()> },
     /// Publish whether the program behind this inbox is ready for calls.
     SetReady { inbox: InboxId, is_ready: bool },
     /// Open the inbox for broadcasts; the answer is `None` if it is in use.
@@ -55,13 +58,13 @@ pub(crate) enum Command {
         change: DescriptionChange,
         done: oneshot::Sender<Result<(), RecordError>>,
     },
-    /// Open the flow of an outbox.
+    /// Look up the holders of an outbox, and open its flow if there are any.
     Open {
         outbox: Arc<Outbox>,
-        done: oneshot::Sender<()>,
+        done: oneshot::Sender<Result<(), NotSent>>,
     },
-    /// Track each holder's acknowledgements for this outbox.
-    FollowAcknowledgements { outbox: Arc<Outbox> },
+    /// Track each holder's acknowledgements for this sequence.
+    FollowAcknowledgements { sequence: Arc<Sequence> },
     /// A sender waits until this outbox may have one more large payload in flight.
     AwaitLarge { outbox: Arc<Outbox> },
     /// Send to one holder.
@@ -181,6 +184,7 @@ impl Driver {
                 done,
             } => self.register(role, replay, filter, done),
             Command::Unregister { inbox, done } => self.unregister(inbox, done),
+            Command::Announce { done } => self.announce(done),
             Command::SetReady { inbox, is_ready } => {
                 self.engine.set_ready(self.now, inbox, is_ready);
             }
@@ -194,7 +198,7 @@ impl Driver {
                 drop(done.send(self.engine.matching(&pattern)));
             }
             Command::Describe { change, done } => drop(done.send(self.describe(change))),
-            Command::Open { outbox, done } => self.open_flow(&outbox, done),
+            Command::Open { outbox, done } => self.on_open(outbox, done),
             Command::AwaitLarge { outbox } => {
                 if let Some(flow) = outbox.flow() {
                     if outbox.has_large_waiters() {
@@ -204,7 +208,7 @@ impl Driver {
                     }
                 }
             }
-            Command::FollowAcknowledgements { outbox } => self.flows.follow(outbox),
+            Command::FollowAcknowledgements { sequence } => self.flows.follow(sequence),
             Command::Seeds { addrs } => {
                 self.forget_dials();
                 self.engine.set_seeds(self.now, addrs);

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use rolecast_membership::NodeId;
-use rolecast_protocol::{Accepted, Batch, Engine, FlowId, MulticastError, OpenFlowError, Seq};
-use tokio::sync::oneshot;
+use rolecast_protocol::{Accepted, Batch, Engine, FlowId, MulticastError, Seq};
 
 use super::Driver;
 use crate::error::NotSent;
 use crate::messaging::large::upload::Announcement;
 use crate::messaging::multicast::receipt::HolderOutcome;
+use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::multicast::settlement::MemberCount;
 use crate::messaging::multicast::{Content, Outbox, OutboxEntry, QueuedRequestAll};
 use crate::node::simulation::Sight;
@@ -23,12 +23,13 @@ pub(super) struct Flows {
     full: BTreeSet<FlowId>,
     /// Flows that take batches again.
     writable: BTreeSet<FlowId>,
-    /// Outboxes for which the program follows each holder's acknowledgements.
-    followed: Vec<Arc<Outbox>>,
+    /// Sequences for which the program follows each holder's acknowledgements.
+    followed: Vec<Arc<Sequence>>,
 }
 
 struct Flow {
     outbox: Arc<Outbox>,
+    sequence: Arc<Sequence>,
     /// Entries taken from the outbox that the engine has not accepted yet.
     entries: VecDeque<OutboxEntry>,
     /// The last message that the engine has taken.
@@ -45,13 +46,37 @@ struct Skipped {
 }
 
 impl Flows {
+    /// Ties a flow that the engine has opened to the next sequence of its outbox.
+    pub(super) fn opened(&mut self, id: FlowId, outbox: &Arc<Outbox>) {
+        let sequence = outbox.sequence();
+        sequence.flow.get_or_init(|| id);
+        let flow = Flow {
+            outbox: Arc::clone(outbox),
+            sequence,
+            entries: VecDeque::new(),
+            last: Seq(0),
+            skipped: Skipped::default(),
+        };
+        self.flows.insert(id, flow);
+    }
+
+    /// Ends a flow, unless messages wait for it; returns whether it did.
+    pub(super) fn end_if_idle(&mut self, id: FlowId) -> bool {
+        let ends = |flow: &Flow| flow.entries.is_empty() && flow.outbox.end_sequence();
+        let has_ended = self.flows.get(&id).is_some_and(ends);
+        if has_ended {
+            self.flows.remove(&id);
+        }
+        has_ended
+    }
+
     pub(super) fn writable(&mut self, flow: FlowId) {
         self.writable.insert(flow);
     }
 
     pub(super) fn settled(&mut self, flow: FlowId, upto: Seq) {
         if let Some(flow) = self.flows.get_mut(&flow) {
-            flow.outbox
+            flow.sequence
                 .settlement
                 .settle(flow.skipped.to_outbox_seq(upto));
             flow.skipped.forget(upto);
@@ -63,7 +88,7 @@ impl Flows {
             let after = flow.skipped.to_outbox_seq(after);
             let upto = flow.skipped.to_outbox_seq(upto);
             tracing::debug!(role = %flow.outbox.role.name, %node, ?why, ?after, ?upto, "a holder is lost");
-            flow.outbox.settlement.lost(node, why, after, upto);
+            flow.sequence.settlement.lost(node, why, after, upto);
         }
     }
 
@@ -72,7 +97,7 @@ impl Flows {
             let after = flow.skipped.to_outbox_seq(after);
             let upto = flow.skipped.to_outbox_seq(upto);
             tracing::warn!(role = %flow.outbox.role.name, %node, ?after, ?upto, "a holder is too slow and left out");
-            flow.outbox.settlement.evicted(node, after, upto);
+            flow.sequence.settlement.evicted(node, after, upto);
         }
     }
 
@@ -89,7 +114,7 @@ impl Flows {
             let first = flow.skipped.to_outbox_seq(first);
             let last = flow.skipped.to_outbox_seq(last);
             tracing::debug!(role = %flow.outbox.role.name, %node, ?first, ?last, "a holder gets later messages instead");
-            flow.outbox.settlement.superseded(node, first, last);
+            flow.sequence.settlement.superseded(node, first, last);
         }
     }
 
@@ -102,7 +127,7 @@ impl Flows {
 
     pub(super) fn stable(&self, flow: FlowId, upto: Seq) {
         if let Some(flow) = self.flows.get(&flow) {
-            flow.outbox
+            flow.sequence
                 .settlement
                 .stable(flow.skipped.to_outbox_seq(upto));
         }
@@ -112,18 +137,18 @@ impl Flows {
         if let Some(flow) = self.flows.get(&flow) {
             let first = flow.skipped.to_outbox_seq(first);
             let upto = flow.skipped.to_outbox_seq(upto);
-            flow.outbox.settlement.unstable(first, upto);
+            flow.sequence.settlement.unstable(first, upto);
         }
     }
 
-    /// Starts tracking each holder's acknowledgements for an outbox.
-    pub(super) fn follow(&mut self, outbox: Arc<Outbox>) {
+    /// Starts tracking each holder's acknowledgements for a sequence.
+    pub(super) fn follow(&mut self, sequence: Arc<Sequence>) {
         if !self
             .followed
             .iter()
-            .any(|known| Arc::ptr_eq(known, &outbox))
+            .any(|known| Arc::ptr_eq(known, &sequence))
         {
-            self.followed.push(outbox);
+            self.followed.push(sequence);
         }
     }
 
@@ -183,7 +208,7 @@ impl Flow {
         let last = self.skipped.to_outbox_seq(accepted.last);
         let version = engine.destination_version(id);
         let nodes = || engine.destinations(id).into();
-        let settlement = &self.outbox.settlement;
+        let settlement = &self.sequence.settlement;
         settlement.sent(first, last, version, members, nodes);
         let epoch = engine.identity().epoch;
         settlement.numbers.sent(first, last, epoch, accepted.first);
@@ -215,56 +240,16 @@ impl Flow {
         // The outbox has assigned the engine's numbers plus the skipped ones.
         let last = self.skipped.to_outbox_seq(Seq(self.last.0 + 1)).0 - 1;
         let first = last + 1 - count;
-        self.outbox.settlement.refused(Seq(first), Seq(last));
+        self.sequence.settlement.refused(Seq(first), Seq(last));
     }
 }
 
 impl Driver {
-    /// Opens the flow of an outbox, and signals `done`.
-    pub(super) fn open_flow(&mut self, outbox: &Arc<Outbox>, done: oneshot::Sender<()>) {
-        let role = &outbox.role;
-        if let Err(forbidden) = self.shared.restrictions.check_sending(&role.name) {
-            outbox.refuse(forbidden);
-            let _ = done.send(());
-            return;
-        }
-        let name = role.name.clone();
-        self.witnessed.saw(&self.engine, || Sight::Asks);
-        match self
-            .engine
-            .open_flow_for(self.now, name, outbox.mode, outbox.policy)
-        {
-            Ok(id) => {
-                self.flows.flows.entry(id).or_insert_with(|| Flow {
-                    outbox: Arc::clone(outbox),
-                    entries: VecDeque::new(),
-                    last: Seq(0),
-                    skipped: Skipped::default(),
-                });
-                let sight = || Sight::Opened {
-                    flow: id,
-                    role: &role.name,
-                    slow: outbox.policy,
-                };
-                self.witnessed.saw(&self.engine, sight);
-                self.refresh_holders(role);
-                outbox.opened(id);
-            }
-            Err(OpenFlowError::TooMany { max }) => outbox.refuse(NotSent::TooManyChannels { max }),
-            Err(OpenFlowError::NotKept) => outbox.refuse(NotSent::NotKept),
-            Err(OpenFlowError::NoFanout) => outbox.refuse(NotSent::NoFanout),
-            Err(OpenFlowError::NotCausal) => outbox.refuse(NotSent::NotCausal),
-            Err(OpenFlowError::Pattern) => outbox.refuse(NotSent::Pattern),
-            Err(OpenFlowError::NotKeepLast) => outbox.refuse(NotSent::NotKeepLast),
-            Err(_) => outbox.refuse(NotSent::Closed(self.closing_reason())),
-        }
-        // The caller may have gone; the flow stays open.
-        let _ = done.send(());
-    }
-
     /// Sends the contents of an outbox, as far as there is room.
-    pub(super) fn send_outbox(&mut self, outbox: &Outbox) {
-        let Some(id) = outbox.flow() else { return };
+    pub(super) fn send_outbox(&mut self, outbox: &Arc<Outbox>) {
+        let Some(id) = outbox.flow().or_else(|| self.open_for_messages(outbox)) else {
+            return;
+        };
         let Some(flow) = self.flows.flows.get_mut(&id) else {
             return;
         };
@@ -321,19 +306,21 @@ impl Driver {
         }
     }
 
-    /// Publishes each holder's acknowledgements for the outboxes that are followed.
+    /// Publishes each holder's acknowledgements for the sequences that are followed.
     pub(super) fn note_acknowledged(&mut self) {
         if self.flows.followed.is_empty() {
             return;
         }
         let mut followed = std::mem::take(&mut self.flows.followed);
-        followed.retain(|outbox| outbox.settlement.reserves_slot());
-        for outbox in &followed {
-            let Some(id) = outbox.flow() else { continue };
+        followed.retain(|sequence| sequence.settlement.reserves_slot());
+        for sequence in &followed {
+            let Some(&id) = sequence.flow.get() else {
+                continue;
+            };
             if let Some(flow) = self.flows.flows.get(&id) {
                 let acknowledged = self.engine.acknowledged(id).into_iter();
                 let renumber = |(node, upto)| (node, flow.skipped.to_outbox_seq(upto));
-                outbox.settlement.acknowledged(acknowledged.map(renumber));
+                sequence.settlement.acknowledged(acknowledged.map(renumber));
             }
         }
         self.flows.followed = followed;
@@ -399,7 +386,7 @@ impl Driver {
                 self.counters.messages_sent.increment(1);
                 let awaited = flow.outbox.has_large_waiters();
                 let seq = flow.skipped.to_outbox_seq(accepted.last);
-                let to = flow.outbox.settlement.nodes(seq);
+                let to = flow.sequence.settlement.nodes(seq);
                 self.begin_upload(large, &upload, to.expect("it was just sent"));
                 if awaited {
                     self.engine.await_large(self.now, id);

@@ -1,6 +1,6 @@
 //! From the engine into the inboxes of the application.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rolecast_membership::RoleName;
@@ -19,6 +19,8 @@ pub(super) struct Inboxes {
     queues: BTreeMap<InboxId, Arc<InboxQueue>>,
     /// The inbox for broadcasts, which the program need not open.
     everyone: InboxId,
+    /// The callers that wait until the members have a version of this node's record, in ascending order.
+    announcing: VecDeque<(u64, oneshot::Sender<()>)>,
 }
 
 impl Inboxes {
@@ -26,11 +28,23 @@ impl Inboxes {
         Inboxes {
             queues: BTreeMap::new(),
             everyone,
+            announcing: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn on_announced(&mut self, version: u64) {
+        let known = self
+            .announcing
+            .partition_point(|(wanted, _)| *wanted <= version);
+        for (_, done) in self.announcing.drain(..known) {
+            // The caller may have gone.
+            let _ = done.send(());
         }
     }
 
     /// Ends all inboxes; what was delivered may still be taken.
     pub(super) fn close(&mut self, reason: ClosedReason) {
+        self.announcing.clear();
         for queue in std::mem::take(&mut self.queues).into_values() {
             // The inbox may have been dropped.
             let _ = queue.push(Arrival::Closed(reason));
@@ -174,7 +188,7 @@ impl Driver {
                 .take_up_matching(self.now, role.clone(), replay, filter.clone())
             {
                 Ok(id) => {
-                    tracing::info!(%role, "took up a role");
+                    tracing::debug!(%role, "took up a role");
                     let sight = || Sight::TookUp {
                         inbox: id,
                         role: &role,
@@ -190,7 +204,7 @@ impl Driver {
                 Err(TakeUpError::Held) => Err(RegisterError::Held {
                     role: role.to_string(),
                 }),
-                Err(TakeUpError::Record(error)) => Err(error.into()),
+                Err(TakeUpError::Record(refusal)) => Err(RegisterError::from_refusal(refusal)),
                 Err(_) => Err(RegisterError::Closed(self.closing_reason())),
             };
         // When the call returns, this node must be listed among the holders.
@@ -199,6 +213,11 @@ impl Driver {
         if let Err(Ok(inbox)) = done.send(result) {
             self.unregister(inbox.into_id(), None);
         }
+    }
+
+    pub(super) fn announce(&mut self, done: oneshot::Sender<()>) {
+        let version = self.engine.announce(self.now);
+        self.inboxes.announcing.push_back((version, done));
     }
 
     pub(super) fn unregister(&mut self, inbox: InboxId, done: Option<oneshot::Sender<()>>) {

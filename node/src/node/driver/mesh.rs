@@ -4,9 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rolecast_membership::{Epoch, Event, Liveness, Member, NodeId, Record, RoleName, Time};
+use rolecast_membership::{
+    Epoch, Event, Liveness, Member, NodeId, OLD_ROLES_MAX, Record, RoleName, Time, Update,
+};
 use rolecast_protocol::{Holder, Incarnation, Reach};
 use tokio::sync::oneshot;
 
@@ -46,14 +49,14 @@ impl Driver {
             after: Record { identity, .. },
             ..
         }
-        | Event::Updated {
-            after: Record { identity, .. },
-            ..
-        }
+        | Event::Updated(Update { identity, .. })
         | Event::Left(identity)
         | Event::Down(identity) = &event
         {
             self.note_restriction(identity.id);
+            if !matches!(event, Event::Updated(_)) {
+                self.note_old_members(identity.id);
+            }
         }
         let event = match event {
             Event::Joined(record) => {
@@ -61,14 +64,7 @@ impl Driver {
                 tracing::info!(node = %identity.id, addr = %identity.addr, epoch = %identity.epoch, "a node joined");
                 MeshEvent::Joined(self.member_of(record))
             }
-            Event::Updated { before, after } => {
-                let changes = role_changes(&before, &after);
-                self.notify_watchers(&MeshEvent::Updated(self.member_of(after)));
-                for change in changes {
-                    self.notify_watchers(&change);
-                }
-                return;
-            }
+            Event::Updated(update) => return self.on_updated(update),
             Event::Replaced { after, .. } => {
                 let identity = after.identity;
                 tracing::info!(node = %identity.id, addr = %identity.addr, epoch = %identity.epoch, "a node restarted");
@@ -98,6 +94,49 @@ impl Driver {
             }
         };
         self.notify_watchers(&event);
+    }
+
+    /// Tells the watchers what has changed in a member's record.
+    fn on_updated(&mut self, update: Update) {
+        self.forget_watchers();
+        if self.watchers.is_empty() {
+            return;
+        }
+        let node = update.identity.id;
+        let record = self.engine.other(node).map(|member| &member.record);
+        // Listing all roles would make each change cost as much as there are roles.
+        let is_listed = |record: &&Record| {
+            record.identity.epoch == update.identity.epoch
+                && (update.head_before.is_some() || record.roles.len() <= OLD_ROLES_MAX)
+        };
+        if let Some(record) = record.filter(is_listed) {
+            self.notify_watchers(&MeshEvent::Updated(self.member_of(record.clone())));
+        }
+        let service = RoleName::service();
+        for role in update.dropped {
+            if role != service {
+                self.notify_watchers(&MeshEvent::RoleDropped { node, role });
+            }
+        }
+        for (role, _) in update.taken_up {
+            if role != service {
+                self.notify_watchers(&MeshEvent::RoleTakenUp { node, role });
+            }
+        }
+    }
+
+    /// This member has come or gone: notes whether any member is of an earlier release.
+    fn note_old_members(&self, node: NodeId) {
+        let is_old = |member: &Member| member.record.is_old();
+        let has_old_members = &self.shared.openings.has_old_members;
+        if self.engine.other(node).is_some_and(is_old) {
+            has_old_members.store(true, Ordering::Release);
+            if !self.engine.is_readable_by_old_nodes() {
+                tracing::warn!(%node, "a node of an earlier release has joined, and sees only the oldest roles of this node, which has more than that release allows: upgrade it");
+            }
+        } else if has_old_members.load(Ordering::Acquire) {
+            has_old_members.store(self.engine.others().any(is_old), Ordering::Release);
+        }
     }
 
     /// Why a holder was lost: the holder is gone, this node was declared down, or the holder dropped the role.
@@ -261,32 +300,6 @@ impl Driver {
 
 /// The holders of a larger role are refreshed at the end of the turn.
 const REFRESHED_AT_ONCE_MAX: usize = 32;
-
-/// Which roles a member took up and dropped.
-fn role_changes(before: &Record, after: &Record) -> Vec<MeshEvent> {
-    let node = after.identity.id;
-    let dropped = before
-        .roles
-        .keys()
-        .filter(|role| after.roles.get(*role) != before.roles.get(*role));
-    // One record may show a role that was dropped and taken up again.
-    let dropped = dropped.map(|role| MeshEvent::RoleDropped {
-        node,
-        role: role.clone(),
-    });
-    let taken_up = after.roles.iter();
-    let taken_up =
-        taken_up.filter(|(role, registration)| before.roles.get(*role) != Some(registration));
-    let taken_up = taken_up.map(|(role, _)| MeshEvent::RoleTakenUp {
-        node,
-        role: role.clone(),
-    });
-    let changes = dropped.chain(taken_up);
-    let service = RoleName::service();
-    changes
-        .filter(|change| !matches!(change, MeshEvent::RoleTakenUp { role, .. } | MeshEvent::RoleDropped { role, .. } if *role == service))
-        .collect()
-}
 
 /// Becomes true when an incarnation ends.
 pub(crate) type IncarnationWatch = watch::Receiver<bool>;

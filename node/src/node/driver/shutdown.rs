@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::Driver;
 use super::command::Command;
 use super::mesh::IncarnationWatches;
+use super::opening::Blocked;
 use crate::error::ClosedReason;
 use crate::node::members::send_closed;
 use crate::node::simulation::Sight;
@@ -167,6 +168,7 @@ impl Driver {
         }
         if let Phase::Emptying { reason, until } = self.phase
             && self.flows.is_empty()
+            && !self.blocked.has_messages()
             && self.uploads.are_taken()
             && self.calls.are_answered()
         {
@@ -226,6 +228,7 @@ impl Driver {
         self.shared.refuse_all(reason);
         self.calls.close(&self.engine, reason);
         self.incarnations = IncarnationWatches::default();
+        self.blocked = Blocked::default();
         self.uploads.close(reason);
     }
 

@@ -42,6 +42,18 @@ impl<M: StateMachine> Seat<M> {
         self.directory.as_ref().is_some_and(lacks)
     }
 
+    /// Notes that this voter has founded a generation alone, or that it cannot vouch for one.
+    pub(crate) fn set_unordered(&mut self, generation: Option<u64>) {
+        self.durable.unordered = generation.filter(|_| self.directory.is_some());
+    }
+
+    /// Whether the directory may say that a generation has ordered nothing.
+    pub(crate) fn may_have_stored_unordered(&self) -> bool {
+        let stored = self.directory.as_ref().map(|directory| &directory.stored);
+        let mut states = stored.into_iter().chain(&self.storing);
+        states.any(|state| state.unordered.is_some())
+    }
+
     /// What this voter has stored.
     pub(super) fn own_reserve(&self) -> Reserved {
         let directory = self.directory.as_ref();

@@ -429,10 +429,11 @@ fn seen(event: &MembershipEvent) -> String {
             "sees {} join in epoch {}",
             record.identity.id, record.identity.epoch
         ),
-        MembershipEvent::Updated { after, .. } => format!(
-            "sees that {} holds {:?}",
-            after.identity.id,
-            after.roles.keys().collect::<Vec<_>>()
+        MembershipEvent::Updated(update) => format!(
+            "sees that {} took up {:?} and dropped {:?}",
+            update.identity.id,
+            Vec::from_iter(update.taken_up.iter().map(|(role, _)| role)),
+            update.dropped
         ),
         MembershipEvent::Replaced { after, .. } => format!(
             "sees {} with a later epoch, {}",

@@ -33,6 +33,7 @@ impl Broken {
             | Broken::Stability { message, .. }
             | Broken::HeldByTooFew { message, .. }
             | Broken::LostInLeaving { message, .. } => vec![message.origin],
+            Broken::Overtaken { sender, .. } | Broken::Unaware { sender, .. } => vec![*sender],
             Broken::Causality { message, missing } => vec![message.origin, missing.origin],
             Broken::Agreement {
                 message, deliverer, ..

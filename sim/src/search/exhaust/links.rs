@@ -257,6 +257,7 @@ fn workload(nodes: Slot) -> Workload {
         replays: Vec::new(),
         sites: Vec::new(),
         subscriptions: Vec::new(),
+        turnover: None,
     }
 }
 

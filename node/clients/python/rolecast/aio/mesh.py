@@ -95,6 +95,21 @@ class Mesh(BaseMesh):
         body = with_headers(body_of(payload, json), headers)
         return await self._caller.run(operations.send(self._endpoint, call, body, order, ack, kept))
 
+    async def publish(
+        self,
+        role: str,
+        payload: Payload | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
+        ack: bool = False,
+    ) -> Sent:
+        """Send a message to every holder and subscriber of a role, if there is any."""
+        call = self._role_call(role, "messages", None, timeout)
+        body = with_headers(body_of(payload, json), headers)
+        return await self._caller.run(operations.publish(self._endpoint, call, body, ack))
+
     async def request(
         self,
         role: str,
@@ -131,12 +146,13 @@ class Mesh(BaseMesh):
         lease: float | None = None,
         *,
         where: Mapping[str, str] | None = None,
+        release: bool = False,
     ) -> Messages:
         """Give the messages to a role or pattern, for `async for`.
 
         The role is held from the first read on; after `async with` or `await`, it is held already.
         """
-        source = self._source(role, unique, lease, conditions_of(where))
+        source = self._source(role, unique, lease, conditions_of(where), release)
         return Messages(self._caller, source, self._parser(source), role)
 
     def events(
@@ -146,9 +162,10 @@ class Mesh(BaseMesh):
         lease: float | None = None,
         *,
         where: Mapping[str, str] | None = None,
+        release: bool = False,
     ) -> Events:
         """Give all that comes to a role: messages, gaps, changes of the owner and so on."""
-        source = self._source(role, unique, lease, conditions_of(where))
+        source = self._source(role, unique, lease, conditions_of(where), release)
         return Events(self._caller, source, self._parser(source))
 
     def own(self, role: str, *, lease: float | None = None, timeout: float | None = None) -> Owning:
@@ -310,12 +327,13 @@ class Mesh(BaseMesh):
         self._blocking.connections.close()
 
     def _source(
-        self, role: str, unique: bool, lease: float | None, where: list[str]
+        self, role: str, unique: bool, lease: float | None, where: list[str], release: bool
     ) -> EventSource | ClaimSource:
         if unique:
             return ClaimSource(partial(Claimant, self._blocking, role, lease, where=where))
         return EventSource(
-            self._caller, Cursor.of_role(self._endpoint, role, lease=lease, where=where)
+            self._caller,
+            Cursor.of_role(self._endpoint, role, lease=lease, where=where, release=release),
         )
 
     def _parser(self, source: EventSource | ClaimSource) -> RoleParser:

@@ -249,6 +249,7 @@ fn scenario(holders: Slot, traffic: Option<Traffic>, plan: FaultPlan) -> Scenari
             replays: Vec::new(),
             sites: Vec::new(),
             subscriptions: Vec::new(),
+            turnover: None,
         },
         core: None,
         ..Scenario::draw_from(calm, 1, Some(nodes))

@@ -137,12 +137,7 @@ impl History<'_> {
             };
             match &**event {
                 MembershipEvent::Down(identity) => incarnation(*identity).then_some(true),
-                MembershipEvent::Joined(record)
-                | MembershipEvent::Updated { after: record, .. }
-                | MembershipEvent::Replaced { after: record, .. } => {
-                    incarnation(record.identity).then_some(false)
-                }
-                _ => None,
+                other => subject(other).is_some_and(incarnation).then_some(false),
             }
         });
         said.next_back().unwrap_or(false)
@@ -388,9 +383,10 @@ impl History<'_> {
 /// The incarnation that the event reports as a member.
 fn subject(event: &MembershipEvent) -> Option<Identity> {
     match event {
-        MembershipEvent::Joined(record)
-        | MembershipEvent::Updated { after: record, .. }
-        | MembershipEvent::Replaced { after: record, .. } => Some(record.identity),
+        MembershipEvent::Joined(record) | MembershipEvent::Replaced { after: record, .. } => {
+            Some(record.identity)
+        }
+        MembershipEvent::Updated(update) => Some(update.identity),
         _ => None,
     }
 }

@@ -176,7 +176,7 @@ fn tell(event: Event) -> Option<Act> {
     Some(match event {
         Event::Joined(record) => alive(&record),
         Event::Replaced { after, .. } => alive(&after),
-        Event::Updated { after, .. } => Act::Role {
+        Event::Updated(after) => Act::Role {
             who: place_of(after.identity.id),
             version: after.version,
         },

@@ -1,0 +1,94 @@
+//! Names that are used briefly: publishing to nobody, and releasing roles and filters.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+
+use super::Served;
+use crate::process::{Place, eventually};
+
+impl Served {
+    /// Opens a stream without a process, and waits for its first event.
+    fn subscribe(&self, target: &str) -> TcpStream {
+        let host = self.url.trim_start_matches("http://").trim_end_matches('/');
+        let mut stream = TcpStream::connect(host).unwrap();
+        let request = format!("GET /v1/roles/{target} HTTP/1.1\r\nHost: {host}\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut lines = BufReader::new(&stream).lines();
+        assert!(
+            lines.any(|line| line.unwrap() == "event: holding"),
+            "{target}"
+        );
+        stream
+    }
+
+    fn is_held(&self, role: &str) -> bool {
+        self.json(&format!("v1/roles/{role}"))["holders"] != json!([])
+    }
+}
+
+#[test]
+fn what_is_published_to_nobody_is_dropped() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let path = "v1/roles/user:17/messages?if_nobody=drop";
+    for body in ["mail".to_owned(), "x".repeat(100_000)] {
+        let sent: Value = serde_json::from_str(&served.post(path, &body)).unwrap();
+        assert_eq!(sent, json!({ "id": null, "holders": 0 }));
+    }
+    let to_one = served.get(&format!("{path}&to=one"), &["-d", "mail"]);
+    to_one.is_problem(400, "malformed", false);
+    let publish = || place.visit(&served.addr(), &["publish", "user:17", "hello"]);
+    let dropped = publish();
+    assert_eq!(dropped.code, Some(0), "{dropped:?}");
+    assert!(dropped.stdout.contains("1 message dropped"), "{dropped:?}");
+
+    let reader = served.read("user:17", None);
+    served.post(path, "mail");
+    assert!(publish().stdout.contains("acknowledged by all"));
+    for payload in ["mail", "hello"] {
+        assert_eq!(reader.next("message").1["payload"], payload);
+    }
+    let habit = place.visit(&served.addr(), &["publish", "user.>", "hello"]);
+    assert!(habit.stderr.contains("'user.*'"), "{habit:?}");
+}
+
+#[test]
+fn a_reader_releases_its_role_at_once_if_it_says_so() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    drop(served.subscribe("stays/messages"));
+    drop(served.subscribe("goes/messages?release=true"));
+    eventually("the role is released", || !served.is_held("goes"));
+    assert!(served.is_held("stays"));
+
+    let reader = served.stream("v1/roles/stays/messages", None);
+    let (id, _) = reader.next("holding");
+    served.await_readers(1);
+    let other = served.stream("v1/roles/other/messages", None);
+    let (other_id, _) = other.next("holding");
+    for (role, id) in [("stays", id), ("other", other_id)] {
+        let path = format!("v1/roles/{role}/messages?after={id}&release=true");
+        assert_eq!(served.get(&path, &["-X", "DELETE"]).status, 204);
+    }
+    assert!(!served.is_held("other"));
+    assert!(served.is_held("stays"), "its first reader may still resume");
+}
+
+#[test]
+fn roles_and_filters_without_a_reader_cause_no_refusal() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    for number in 0..1_100 {
+        drop(served.subscribe(&format!("session:{number}/messages")));
+    }
+    for number in 0..300 {
+        drop(served.subscribe(&format!("orders/messages?where=user={number}")));
+    }
+    served.await_readers(0);
+    let _last = served.subscribe("orders/messages?where=user=last");
+    let metrics = served.get("metrics", &[]).body;
+    assert!(metrics.contains("kind=\"filter\"} 44\n"), "{metrics}");
+    assert!(served.is_held("session:0"));
+}

@@ -1,0 +1,445 @@
+//! [`Outbox`]: the messages that senders have handed over, until the driver takes them.
+//!
+//! Appending takes one lock, held for a copy of the payload, and no allocation.
+//! The driver is woken when the outbox goes from empty to non-empty. Everything appended until it runs travels as one batch, so the load decides how large batches are.
+//! A semaphore of bytes bounds the outbox. Its permits return when the engine has taken the batch, so a full window holds the senders back, in arrival order.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use bytes::Bytes;
+use rolecast_membership::NodeId;
+use rolecast_protocol::{
+    BATCH_BYTES_FULL, Batch, BatchBuilder, FlowId, Headers, LARGE_OPEN_MAX, Mode, Payload,
+    SINGLE_BYTES_MIN, Seq, SlowMembers,
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use super::opening::Stage;
+use super::receipt::Receipt;
+use super::sequence::Sequence;
+use crate::error::{ClosedReason, NotSent};
+use crate::messaging::calls::CallSlot;
+use crate::messaging::large::upload::{Announcement, Upload};
+use crate::messaging::role::Role;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
+
+/// The way to the driver for all channels with one role, mode and policy. It outlives the engine's flows.
+pub(crate) struct Outbox {
+    pub(crate) role: Arc<Role>,
+    pub(crate) mode: Mode,
+    pub(crate) policy: SlowMembers,
+    /// The node's shared state, through which commands reach the driver.
+    node: Weak<Shared>,
+    room: Semaphore,
+    /// One permit for each large payload that may be in flight.
+    large_permits: Arc<Semaphore>,
+    /// How many senders wait for such a permit.
+    large_waiters: AtomicUsize,
+    /// Whether the stage is [`Stage::Open`] and messages are accepted, readable without the lock.
+    open: AtomicBool,
+    /// The slowest holder, while the window is full.
+    slowest: Mutex<Option<NodeId>>,
+    buffered: Mutex<Buffered>,
+}
+
+/// What the driver takes out of an outbox, in order.
+pub(crate) struct OutboxEntry {
+    pub(crate) content: Content,
+    /// The room it takes up, in bytes, to be released when the engine has taken it.
+    pub(crate) cost: usize,
+}
+
+pub(crate) enum Content {
+    /// Messages.
+    Batch(Batch),
+    /// A request to all holders.
+    RequestAll(QueuedRequestAll),
+    /// The announcement of a large payload.
+    Large(Announcement),
+}
+
+/// A request to all holders.
+pub(crate) struct QueuedRequestAll {
+    pub(crate) payload: Payload,
+    pub(crate) deadline: Instant,
+    pub(crate) slot: CallSlot,
+}
+
+struct Buffered {
+    /// Why the outbox accepts no more messages, once it is closed.
+    refused: Option<NotSent>,
+    stage: Stage,
+    /// The sequence that the next message joins, if it has begun.
+    sequence: Option<Arc<Sequence>>,
+    entries: VecDeque<OutboxEntry>,
+    builder: BatchBuilder,
+    /// The room that the messages in the builder take up.
+    builder_cost: usize,
+    /// The position of the message appended last.
+    last: u64,
+    /// Whether the driver knows that there is something to take.
+    scheduled: bool,
+}
+
+impl Outbox {
+    pub(crate) fn new(
+        role: Arc<Role>,
+        mode: Mode,
+        policy: SlowMembers,
+        node: Weak<Shared>,
+    ) -> Self {
+        Outbox {
+            role,
+            mode,
+            policy,
+            node,
+            room: Semaphore::new(CAPACITY_BYTES),
+            large_permits: Arc::new(Semaphore::new(LARGE_OPEN_MAX)),
+            large_waiters: AtomicUsize::new(0),
+            open: AtomicBool::new(false),
+            slowest: Mutex::new(None),
+            buffered: Mutex::new(Buffered {
+                refused: None,
+                stage: Stage::Unchecked,
+                sequence: None,
+                entries: VecDeque::new(),
+                builder: BatchBuilder::new(),
+                builder_cost: 0,
+                last: 0,
+                scheduled: false,
+            }),
+        }
+    }
+
+    /// Whether the driver has opened the flow.
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn stage(&self) -> Stage {
+        self.lock().stage.clone()
+    }
+
+    pub(crate) fn set_stage(&self, stage: Stage) {
+        let mut buffered = self.lock();
+        let is_open = matches!(stage, Stage::Open(_)) && buffered.refused.is_none();
+        self.open.store(is_open, Ordering::Release);
+        buffered.stage = stage;
+    }
+
+    /// Notes that the driver is asked to open the flow; returns false if that is not needed.
+    pub(crate) fn begin_opening(&self) -> bool {
+        let mut buffered = self.lock();
+        let is_needed = matches!(buffered.stage, Stage::Unchecked | Stage::Idle);
+        if is_needed {
+            buffered.stage = Stage::Opening;
+        }
+        is_needed
+    }
+
+    /// The slowest holder of a full window, as the driver last reported it.
+    pub(crate) fn slowest(&self) -> Option<NodeId> {
+        *self.slowest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The driver reports the slowest holder of a full window.
+    pub(crate) fn set_slowest(&self, slowest: Option<NodeId>) {
+        *self.slowest.lock().unwrap_or_else(PoisonError::into_inner) = slowest;
+    }
+
+    /// Reserves room for a payload, without waiting.
+    pub(crate) fn try_reserve(&self, payload_bytes: usize) -> Option<SemaphorePermit<'_>> {
+        self.room.try_acquire_many(cost(payload_bytes)).ok()
+    }
+
+    /// Reserves room for a payload; waiters are served in order.
+    pub(crate) async fn reserve(
+        &self,
+        payload_bytes: usize,
+    ) -> Result<SemaphorePermit<'_>, NotSent> {
+        match self.room.acquire_many(cost(payload_bytes)).await {
+            Ok(permit) => Ok(permit),
+            Err(_) => Err(self.failure()),
+        }
+    }
+
+    /// Appends a message for which there is room.
+    #[inline]
+    pub(crate) fn push(
+        self: &Arc<Self>,
+        shared: &Shared,
+        payload: &Bytes,
+        key: &Bytes,
+        headers: &Headers,
+        room: SemaphorePermit<'_>,
+    ) -> Result<Receipt, NotSent> {
+        let keeps_last = self.policy == SlowMembers::KeepLast;
+        let key = if keeps_last {
+            key.clone()
+        } else {
+            Bytes::new()
+        };
+        let mut buffered = self.lock();
+        if let Some(why) = &buffered.refused {
+            return Err(why.clone());
+        }
+        if payload.len() >= SINGLE_BYTES_MIN {
+            buffered.seal();
+            let batch = Batch::single(payload.clone(), None).keyed(key);
+            let content = Content::Batch(batch.with_headers(headers.clone()));
+            buffered.entries.push_back(OutboxEntry {
+                content,
+                cost: room.num_permits(),
+            });
+        } else {
+            buffered.builder.push_keyed(payload, key);
+            buffered.builder.set_headers(headers);
+            buffered.builder_cost += room.num_permits();
+            if buffered.builder.len_bytes() >= BATCH_BYTES_FULL {
+                buffered.seal();
+            }
+        }
+        Ok(self.appended(shared, buffered, room))
+    }
+
+    /// Appends a request to all holders, for which there is room.
+    pub(crate) fn push_request_all(
+        self: &Arc<Self>,
+        shared: &Shared,
+        payload: Payload,
+        deadline: Instant,
+        slot: CallSlot,
+        room: SemaphorePermit<'_>,
+    ) -> Result<Receipt, NotSent> {
+        let request = QueuedRequestAll {
+            payload,
+            deadline,
+            slot,
+        };
+        self.push_alone(shared, || Content::RequestAll(request), room)
+    }
+
+    /// Waits for a permit to have one more large payload in flight.
+    pub(crate) async fn reserve_large(
+        self: &Arc<Self>,
+        shared: &Shared,
+    ) -> Result<OwnedSemaphorePermit, NotSent> {
+        if let Ok(permit) = Arc::clone(&self.large_permits).try_acquire_owned() {
+            return Ok(permit);
+        }
+        self.large_waiters.fetch_add(1, Ordering::AcqRel);
+        let waiter = LargeWaiter {
+            outbox: self,
+            shared,
+        };
+        // The driver may have to evict the holders that stall the earlier payloads.
+        waiter.notify_driver()?;
+        let permit = Arc::clone(&self.large_permits).acquire_owned().await;
+        permit.map_err(|_| self.failure())
+    }
+
+    /// Whether a sender waits for such a permit.
+    pub(crate) fn has_large_waiters(&self) -> bool {
+        self.large_waiters.load(Ordering::Acquire) > 0
+    }
+
+    /// Appends the announcement of a large payload, for which there is room.
+    pub(crate) fn push_large(
+        self: &Arc<Self>,
+        shared: &Shared,
+        upload: &Arc<Upload>,
+        room: SemaphorePermit<'_>,
+    ) -> Result<Receipt, NotSent> {
+        let content = || Content::Large(Announcement(Arc::clone(upload)));
+        self.push_alone(shared, content, room)
+    }
+
+    /// Appends an entry that is not part of a batch. `content` is called only if the outbox accepts it, since dropping an [`Announcement`] fails its upload.
+    fn push_alone(
+        self: &Arc<Self>,
+        shared: &Shared,
+        content: impl FnOnce() -> Content,
+        room: SemaphorePermit<'_>,
+    ) -> Result<Receipt, NotSent> {
+        let mut buffered = self.lock();
+        if let Some(why) = &buffered.refused {
+            return Err(why.clone());
+        }
+        buffered.seal();
+        buffered.entries.push_back(OutboxEntry {
+            content: content(),
+            cost: room.num_permits(),
+        });
+        Ok(self.appended(shared, buffered, room))
+    }
+
+    fn appended(
+        self: &Arc<Self>,
+        shared: &Shared,
+        mut buffered: MutexGuard<'_, Buffered>,
+        room: SemaphorePermit<'_>,
+    ) -> Receipt {
+        // The driver releases the room when the engine has taken the message.
+        room.forget();
+        buffered.last += 1;
+        let receipt = Receipt::new(shared, self.sequence_of(&mut buffered), Seq(buffered.last));
+        let wake = !std::mem::replace(&mut buffered.scheduled, true);
+        drop(buffered);
+        if wake {
+            shared.schedule(Arc::clone(self));
+        }
+        receipt
+    }
+
+    /// Takes everything out, in order.
+    pub(crate) fn take(&self, into: &mut VecDeque<OutboxEntry>) {
+        let mut buffered = self.lock();
+        buffered.scheduled = false;
+        buffered.seal();
+        into.append(&mut buffered.entries);
+    }
+
+    /// Releases the room of messages that the engine has taken.
+    pub(crate) fn release(&self, cost: usize) {
+        self.room.add_permits(cost);
+    }
+
+    /// The flow of the engine, while it is open.
+    pub(crate) fn flow(&self) -> Option<FlowId> {
+        match self.lock().stage {
+            Stage::Open(flow) => Some(flow),
+            _ => None,
+        }
+    }
+
+    /// The sequence that the next message joins.
+    pub(crate) fn sequence(&self) -> Arc<Sequence> {
+        self.sequence_of(&mut self.lock())
+    }
+
+    #[inline]
+    fn sequence_of(&self, buffered: &mut Buffered) -> Arc<Sequence> {
+        let begin = || {
+            let role = Arc::clone(&self.role);
+            Arc::new(Sequence::new(role, self.mode.k_safe, self.node.clone()))
+        };
+        Arc::clone(buffered.sequence.get_or_insert_with(begin))
+    }
+
+    /// Whether messages wait for the driver.
+    pub(crate) fn has_messages(&self) -> bool {
+        self.lock().scheduled
+    }
+
+    /// Ends the sequence, unless messages wait for the driver; returns whether it did. The next message needs another flow.
+    pub(crate) fn end_sequence(&self) -> bool {
+        let mut buffered = self.lock();
+        if buffered.scheduled {
+            return false;
+        }
+        self.open.store(false, Ordering::Release);
+        buffered.stage = Stage::Idle;
+        buffered.sequence = None;
+        buffered.last = 0;
+        true
+    }
+
+    /// Accepts no more messages, and fails the waiting senders. Messages that were accepted stay.
+    pub(crate) fn refuse(&self, why: NotSent) {
+        let mut buffered = self.lock();
+        buffered.refused.get_or_insert(why);
+        drop(buffered);
+        self.open.store(false, Ordering::Release);
+        self.room.close();
+        self.large_permits.close();
+    }
+
+    /// Drops the unsent messages, and fails the receipts that wait for acknowledgements.
+    pub(crate) fn close(&self) {
+        let mut buffered = self.lock();
+        buffered.seal();
+        let dropped = std::mem::take(&mut buffered.entries);
+        let sequence = buffered.sequence.clone();
+        drop(buffered);
+        drop(dropped);
+        if let Some(sequence) = sequence {
+            sequence.close(self.closed_reason());
+        }
+    }
+
+    /// Fails if the outbox refuses messages.
+    pub(crate) fn check(&self) -> Result<(), NotSent> {
+        match &self.lock().refused {
+            Some(why) => Err(why.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Why the node is closed, once it is.
+    fn closed_reason(&self) -> ClosedReason {
+        match self.check() {
+            Err(NotSent::Closed(reason)) => reason,
+            _ => ClosedReason::Shutdown,
+        }
+    }
+
+    fn failure(&self) -> NotSent {
+        self.check().err().unwrap_or(NotSent::Full)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Buffered> {
+        // A panic while the lock is held can only have come from an allocation, which leaves the lists well-formed.
+        self.buffered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts a sender as waiting for a large payload's permit, until it is dropped.
+struct LargeWaiter<'a> {
+    outbox: &'a Arc<Outbox>,
+    shared: &'a Shared,
+}
+
+impl LargeWaiter<'_> {
+    /// Tells the driver that the set of waiting senders has changed.
+    fn notify_driver(&self) -> Result<(), ClosedReason> {
+        let outbox = Arc::clone(self.outbox);
+        self.shared.submit(Command::AwaitLarge { outbox })
+    }
+}
+
+impl Drop for LargeWaiter<'_> {
+    fn drop(&mut self) {
+        if self.outbox.large_waiters.fetch_sub(1, Ordering::AcqRel) == 1 {
+            // A closed node need not be told.
+            let _ = self.notify_driver();
+        }
+    }
+}
+
+impl Buffered {
+    /// Closes the batch that is being built.
+    fn seal(&mut self) {
+        if let Some(batch) = self.builder.take() {
+            let cost = std::mem::take(&mut self.builder_cost);
+            self.entries.push_back(OutboxEntry {
+                content: Content::Batch(batch),
+                cost,
+            });
+        }
+    }
+}
+
+/// The room that one message takes up; a large one takes all of it, but no more.
+fn cost(payload_bytes: usize) -> u32 {
+    (payload_bytes + MESSAGE_OVERHEAD_BYTES).min(CAPACITY_BYTES) as u32
+}
+
+/// The capacity of an outbox: four full batches.
+/// One can be built while others are sent, and QUIC gets enough at once to fill its sends to the kernel; with two batches these are only half full.
+const CAPACITY_BYTES: usize = 4 * BATCH_BYTES_FULL;
+/// What a message costs beyond its payload, so that empty messages are bounded too.
+const MESSAGE_OVERHEAD_BYTES: usize = 8;

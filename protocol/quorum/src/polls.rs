@@ -1,0 +1,180 @@
+//! The long polls over which a process spreads its channels, or its patterns.
+//!
+//! A poll is sent again whenever a name joins it. So recent names have a small poll, from which they move in batches to large ones that rarely change.
+//! One further name then costs the same however many there are, and every query fits in a payload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rolecast_membership::{RoleName, Time};
+
+use crate::listeners::LISTEN_FOR;
+use crate::picker::{ElectorPicker, PendingQuery};
+
+/// The index of the poll that takes new names.
+pub(crate) const RECENT: usize = 0;
+const RECENT_MAX: usize = 32;
+/// A large poll with this many names takes no more, unless all do.
+const LARGE_FULL: usize = 1_024;
+/// The most large polls, each of which needs a listener's slot.
+pub(crate) const LARGE_POLLS_MAX: u8 = 64;
+
+/// One of the queries that are open at the same time.
+#[derive(Debug, Default)]
+pub(crate) struct LongPoll {
+    /// The listener's slot.
+    pub(crate) slot: u8,
+    pub(crate) names: BTreeSet<RoleName>,
+    pub(crate) pending: Option<PendingQuery>,
+    pub(crate) ask_at: Time,
+    /// The open query asks for enough earlier messages if its answer comes by this time.
+    pub(crate) covers_until: Time,
+    /// The number of queries so far. Each begins with another pattern, since a reply may be full before the last one.
+    pub(crate) queries: usize,
+}
+
+impl LongPoll {
+    fn new(slot: u8) -> Self {
+        LongPoll {
+            slot,
+            ..LongPoll::default()
+        }
+    }
+
+    fn due(&self) -> Time {
+        self.pending.map_or(self.ask_at, |pending| pending.due)
+    }
+
+    /// Whether the next query has to be sent, whose round trip takes about `transit`. If so, gives up on the open one.
+    pub(crate) fn begin_if_due(
+        &mut self,
+        now: Time,
+        picker: &mut ElectorPicker,
+        transit: Duration,
+    ) -> bool {
+        if now < self.due() {
+            return false;
+        }
+        if let Some(pending) = self.pending.take() {
+            picker.on_timeout(now, pending.seat);
+        }
+        self.covers_until = now + transit;
+        self.ask_at = now + LISTEN_FOR;
+        true
+    }
+
+    /// Replaces the open query, because its names have changed.
+    fn restart(&mut self, now: Time) {
+        self.pending = None;
+        self.ask_at = now;
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Polls {
+    /// The fixed polls, and then the large ones.
+    polls: Vec<LongPoll>,
+    fixed: usize,
+    first_large_slot: u8,
+    /// The index of each name's poll.
+    by_name: BTreeMap<RoleName, usize>,
+}
+
+impl Polls {
+    /// Fixed polls in these slots, of which the first is [`RECENT`].
+    pub(crate) fn new(slots: &[u8], first_large_slot: u8) -> Self {
+        Polls {
+            polls: slots.iter().copied().map(LongPoll::new).collect(),
+            fixed: slots.len(),
+            first_large_slot,
+            by_name: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a name to a fixed poll, or moves it there.
+    pub(crate) fn place(&mut self, now: Time, name: RoleName, index: usize) {
+        self.remove(&name);
+        if index == RECENT && self.polls[RECENT].names.len() >= RECENT_MAX {
+            self.move_recent(now);
+        }
+        self.by_name.insert(name.clone(), index);
+        self.polls[index].names.insert(name);
+        self.polls[index].restart(now);
+    }
+
+    fn move_recent(&mut self, now: Time) {
+        let large = self.fixed..self.polls.len();
+        let size = |index: &usize| self.polls[*index].names.len();
+        let count = u8::try_from(large.len()).expect("the slots bound their number");
+        let index = match large.min_by_key(size) {
+            Some(index) if size(&index) < LARGE_FULL || count == LARGE_POLLS_MAX => index,
+            _ => {
+                self.polls
+                    .push(LongPoll::new(self.first_large_slot + count));
+                self.polls.len() - 1
+            }
+        };
+        for name in std::mem::take(&mut self.polls[RECENT].names) {
+            self.by_name.insert(name.clone(), index);
+            self.polls[index].names.insert(name);
+        }
+        self.polls[index].restart(now);
+    }
+
+    pub(crate) fn remove(&mut self, name: &RoleName) {
+        if let Some(index) = self.by_name.remove(name) {
+            self.polls[index].names.remove(name);
+        }
+    }
+
+    /// Replaces the open query of the poll that has this name.
+    pub(crate) fn restart(&mut self, now: Time, name: &RoleName) {
+        if let Some(&index) = self.by_name.get(name) {
+            self.polls[index].restart(now);
+        }
+    }
+
+    pub(crate) fn names(&self, index: usize) -> &BTreeSet<RoleName> {
+        &self.polls[index].names
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Time> {
+        self.polls.iter().map(LongPoll::due).min()
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LongPoll> {
+        self.polls.iter_mut()
+    }
+
+    /// Takes the open query with this id out of its poll.
+    pub(crate) fn take_pending(&mut self, id: u64) -> Option<(&mut LongPoll, PendingQuery)> {
+        self.polls.iter_mut().find_map(|poll| {
+            let pending = poll.pending.take_if(|pending| pending.id == id)?;
+            Some((poll, pending))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_more_name_is_sent_with_few_others_however_many_there_are() {
+        let mut polls = Polls::new(&[0], 100);
+        let names = 50_000;
+        let mut listed = 0;
+        for number in 0..names {
+            let name = format!("user:{number}").parse().expect("it is valid");
+            polls.place(Time::ZERO, name, RECENT);
+            for poll in polls.iter_mut().filter(|poll| poll.ask_at == Time::ZERO) {
+                listed += poll.names.len();
+                poll.ask_at = Time::from_millis(1);
+            }
+        }
+        assert!(listed < 2 * RECENT_MAX * names, "{listed}");
+        let sizes = Vec::from_iter(polls.iter_mut().map(|poll| poll.names.len()));
+        assert_eq!(sizes.iter().sum::<usize>(), names);
+        assert!(sizes.iter().all(|size| *size < LARGE_FULL + RECENT_MAX));
+    }
+}

@@ -1,0 +1,95 @@
+//! Waiting until the other members know this node's record.
+//!
+//! The changes go to each member in its session, and the session's acknowledgement confirms them.
+
+use rolecast_membership::{Liveness, Member, Time};
+
+use crate::api::Event;
+use crate::engine::Engine;
+use crate::link::session::Recipient;
+
+/// Versions of this node's record.
+#[derive(Debug, Default)]
+pub(super) struct Announcing {
+    /// The latest one that the program waits for.
+    wanted: u64,
+    /// The latest one that was reported as announced.
+    reported: u64,
+}
+
+impl Engine {
+    /// Sends this node's record to the members, and returns its version. [`Event::Announced`] follows, with that version or a later one.
+    ///
+    /// Suspects and [old](rolecast_membership::Record::is_old) members are not waited for.
+    /// If the mesh has many attached processes, their daemons answer for them.
+    pub fn announce(&mut self, now: Time) -> u64 {
+        self.cx.links.now = now;
+        let version = self.record().version;
+        self.announcing.wanted = version;
+        self.announcing.reported = self.announcing.reported.min(version - 1);
+        self.send_announcement();
+        self.finish_step(now);
+        version
+    }
+
+    /// Sends the record to the members that lack the wanted version. Needed again after every change of the membership.
+    pub(super) fn send_announcement(&mut self) {
+        if self.announcing.reported >= self.announcing.wanted {
+            return;
+        }
+        for to in Vec::from_iter(self.awaited_members()) {
+            if self.version_at(to) < self.announcing.wanted {
+                self.cx.send_changes(to);
+            }
+        }
+        self.report_announced();
+    }
+
+    /// A peer has acknowledged this version of the record.
+    pub(super) fn on_changes_arrived(&mut self, at: Recipient, version: u64) {
+        if let Some(session) = self.cx.links.session(at.node, at.epoch) {
+            session.version_arrived = version;
+        }
+        self.report_announced();
+    }
+
+    fn report_announced(&mut self) {
+        let Announcing { wanted, reported } = self.announcing;
+        if reported >= wanted {
+            return;
+        }
+        let lowest = self.awaited_members().try_fold(wanted, |lowest, member| {
+            Some(self.version_at(member).min(lowest)).filter(|&version| version > reported)
+        });
+        if let Some(version) = lowest {
+            self.announcing.reported = version;
+            self.cx.event(Event::Announced(version));
+        }
+    }
+
+    fn awaited_members(&self) -> impl Iterator<Item = Recipient> {
+        let own = self.cx.me.id;
+        let is_remote_process =
+            move |member: &&Member| member.record.daemon().is_some_and(|daemon| daemon != own);
+        let are_many = self.others().filter(is_remote_process).count() > PROCESSES_MAX;
+        let members = self.others().filter(move |member| {
+            member.liveness == Liveness::Alive
+                && !member.record.is_old()
+                && !(are_many && is_remote_process(member))
+        });
+        members.map(|member| Recipient {
+            node: member.record.identity.id,
+            epoch: member.record.identity.epoch,
+        })
+    }
+
+    fn version_at(&self, member: Recipient) -> u64 {
+        let peer = self.cx.links.get(member.node);
+        let session = peer.and_then(|peer| peer.session.as_ref());
+        let session = session.filter(|session| session.peer_epoch == member.epoch);
+        session.map_or(0, |session| session.version_arrived)
+    }
+}
+
+/// The most attached processes that are told one by one. Each needs a route, so a thousand that start together would open a million.
+const PROCESSES_MAX: usize = 32;

@@ -1,0 +1,34 @@
+//! Forgetting the flows that their origins have closed; `sender::closing` describes when they do.
+
+use crate::api::{FlowId, Origin};
+use crate::context::Context;
+use crate::receiver::Receiver;
+use crate::wire::FlowKey;
+use crate::wire::closed::ClosedFlows;
+
+impl Receiver {
+    /// Whether the origin has said that it closed a flow. Frames of it that other members still forward are ignored.
+    pub(crate) fn is_closed(&self, key: FlowKey) -> bool {
+        let closed = self.forgotten.closed_by(key.origin());
+        closed.is_some_and(|closed| closed.contains(key.flow))
+    }
+
+    pub(crate) fn on_closed(&mut self, cx: &mut Context, origin: Origin, closed: ClosedFlows) {
+        let [first, end] = [FlowId(0), FlowId::LARGE_FIRST].map(|flow| FlowKey {
+            origin: origin.node,
+            epoch: origin.epoch,
+            flow,
+        });
+        let known = self.flows.range(first..end).map(|(&key, _)| key);
+        for key in Vec::from_iter(known.filter(|key| closed.contains(key.flow))) {
+            let flow = self.flows.remove(&key).expect("it was just found");
+            self.admission.on_forgotten(flow.announcer);
+            // Messages of the flow's earlier incarnations may still be delivered.
+            if flow.born == key.epoch {
+                cx.fan_out.forget_flow(key, flow.born);
+            }
+        }
+        cx.links.forget_flows(origin, |id| closed.contains(id));
+        self.forgotten.on_closed(origin, closed);
+    }
+}
