@@ -212,7 +212,10 @@ pub(crate) enum DataHead {
     /// The sender has closed these of its flows, and the receiver forgets them. It replaces the previous frame of its kind.
     Closed(ClosedFlows),
     /// Changes of the sender's record, ahead of a message; the body is a frame of the membership layer.
-    Changes,
+    Changes {
+        /// Whether the sender waits for the acknowledgement, which then must not be delayed.
+        is_awaited: bool,
+    },
     /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
     #[serde(skip)]
     Later,

@@ -39,7 +39,7 @@ impl Engine {
         }
         for to in Vec::from_iter(self.awaited_members()) {
             if self.version_at(to) < self.announcing.wanted {
-                self.cx.send_changes(to);
+                self.cx.send_awaited_changes(to);
             }
         }
         self.report_announced();

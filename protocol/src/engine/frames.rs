@@ -225,6 +225,7 @@ impl Engine {
             return Ok(());
         };
         self.receiver.acks.schedule(now, node);
+        let is_awaited = matches!(head, DataHead::Changes { is_awaited: true });
         let handled = self.on_head(now, admitted.from, stream, head, body, frame);
         if handled == Err(WINDOW_EXCEEDED)
             && let Some(session) = self.cx.links.session(node, admitted.from.epoch)
@@ -234,7 +235,7 @@ impl Engine {
         }
         handled?;
         self.route_notices(now);
-        if admitted.ack_now {
+        if admitted.ack_now || is_awaited {
             self.receiver.send_acks_to(&mut self.cx, node);
         }
         Ok(())
@@ -305,7 +306,7 @@ impl Engine {
                 self.receiver.on_skipped(&mut self.cx, now, &flows);
             }
             DataHead::Closed(closed) => self.on_closed(now, from, closed),
-            DataHead::Changes => {
+            DataHead::Changes { .. } => {
                 let from = from.node;
                 let bytes = body.bytes;
                 let membership = &mut self.cx.group.membership;
@@ -681,7 +682,7 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::Rejoin { .. }
         | DataHead::LeftOut { .. }
         | DataHead::Closed(_)
-        | DataHead::Changes
+        | DataHead::Changes { .. }
         | DataHead::GivenUp { .. } => Some(StreamName::Data),
     }
 }

@@ -69,16 +69,26 @@ impl Context {
     /// This precedes every message of the program, so that the peer knows a subscription before it acts on what followed it.
     #[inline]
     pub(crate) fn send_changes(&mut self, to: Recipient) {
+        self.send_changes_as(to, false);
+    }
+
+    /// The same, and asks the peer to acknowledge them at once.
+    pub(crate) fn send_awaited_changes(&mut self, to: Recipient) {
+        self.send_changes_as(to, true);
+    }
+
+    #[inline]
+    fn send_changes_as(&mut self, to: Recipient, is_awaited: bool) {
         let session = self.links.get(to.node).and_then(|p| p.session.as_ref());
         let session = session.filter(|session| session.peer_epoch == to.epoch);
         let sent = session.map_or(0, |session| session.version_sent);
         if sent < self.group.membership.record().version {
-            self.send_changes_since(to, sent);
+            self.send_changes_since(to, sent, is_awaited);
         }
     }
 
     #[cold]
-    fn send_changes_since(&mut self, to: Recipient, sent: u64) {
+    fn send_changes_since(&mut self, to: Recipient, sent: u64, is_awaited: bool) {
         let membership = &self.group.membership;
         let version = membership.record().version;
         let member = membership.member(to.node);
@@ -95,7 +105,8 @@ impl Context {
         let bodies = membership.changes_since(sent);
         let last = bodies.len() - 1;
         for (index, body) in bodies.into_iter().enumerate() {
-            let head = self.links.heads.encode(&DataHead::Changes);
+            let is_awaited = is_awaited && index == last;
+            let head = self.links.heads.encode(&DataHead::Changes { is_awaited });
             let cargo = Cargo::Changes(if index == last { version } else { sent });
             let frame = OutFrame { head, body, cargo };
             self.links

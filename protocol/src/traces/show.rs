@@ -215,7 +215,7 @@ impl Net {
         match head {
             DataHead::Relay(_) => unreachable!("what is relayed is told with its body"),
             DataHead::Closed(_) => "closed flows".to_owned(),
-            DataHead::Changes => "changes".to_owned(),
+            DataHead::Changes { .. } => "changes".to_owned(),
             DataHead::Later => "something that a later version says".to_owned(),
             DataHead::Resume {
                 from, to, first, ..

@@ -71,7 +71,8 @@ pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usi
             match frame.stream_kind.stream_kind() {
                 StreamKind::Control => 0,
                 StreamKind::Data | StreamKind::Bulk => {
-                    let frame = decode_data(&whole).filter(|(head, _)| *head != DataHead::Changes);
+                    let frame = decode_data(&whole)
+                        .filter(|(head, _)| !matches!(head, DataHead::Changes { .. }));
                     frame.map_or(0, |(_, payload)| payload.len())
                 }
             }

@@ -196,7 +196,7 @@ pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
     prop_oneof![
         20 => released_data_head(),
         1 => (0..4u32, 0..4u32).prop_map(closed).prop_map(DataHead::Closed),
-        1 => Just(DataHead::Changes),
+        1 => any::<bool>().prop_map(|is_awaited| DataHead::Changes { is_awaited }),
     ]
 }
 

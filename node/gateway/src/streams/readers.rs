@@ -37,6 +37,7 @@ pub(crate) struct Readers {
     node: Node,
     arrivals: Arc<Arrivals>,
     roles: Mutex<Roles>,
+    roles_max: usize,
     /// Ensures that a role is registered once when several readers connect at the same time.
     opening: Mutex<BTreeMap<RoleName, Arc<tokio::sync::Mutex<()>>>>,
     /// How long a role without a reader is held.
@@ -100,6 +101,7 @@ impl Readers {
             node,
             arrivals,
             roles: Mutex::default(),
+            roles_max: ROLES_MAX,
             opening: Mutex::default(),
             grace: watch::Sender::new(RECONNECT_GRACE),
         }
@@ -137,9 +139,9 @@ impl Readers {
 
     /// Registers a role. Where a limit is in the way, roles without a reader make room.
     async fn take_up(&self, role: &RoleName) -> Result<Inbox, Problem> {
-        while self.roles().held.len() >= ROLES_MAX {
+        while self.roles().held.len() >= self.roles_max {
             if !self.evict_oldest().await {
-                let detail = format!("at most {ROLES_MAX} roles have readers at once");
+                let detail = format!("at most {} roles have readers at once", self.roles_max);
                 return Err(Problem::busy(detail));
             }
         }
@@ -307,5 +309,45 @@ where
             registered => return registered,
         }
         sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rolecast::{Filter, MeshSecret};
+
+    use super::*;
+    use crate::http::budget::MemoryBudget;
+
+    #[tokio::test]
+    async fn at_the_limit_the_role_that_has_been_unread_for_longest_gives_way() {
+        let node = Node::builder().secret(MeshSecret::generate());
+        let node = node.listen("127.0.0.1:0").start().await.unwrap();
+        let arrivals = Arrivals::new(MemoryBudget::new(), Arc::default(), None, String::new());
+        let readers = Arc::new(Readers {
+            roles_max: 3,
+            ..Readers::new(node.clone(), Arc::new(arrivals))
+        });
+        let reading = Reading {
+            filter: &Filter::new(),
+            last_id: None,
+            releases: false,
+        };
+        let read = async |role: &str| readers.read(role.parse().unwrap(), reading).await;
+        let _stays = read("a").await.unwrap();
+        let later = read("b").await.unwrap();
+        for leaves in [read("c").await.unwrap(), later] {
+            drop(leaves);
+            tokio::task::yield_now().await;
+        }
+        let _fourth = read("d").await.unwrap();
+        let roles = &node.members().await[0].roles;
+        assert_eq!(
+            Vec::from_iter(roles.iter().map(RoleName::as_str)),
+            ["a", "b", "d"]
+        );
+        let _fifth = read("e").await.unwrap();
+        assert!(read("f").await.is_err(), "all three have a reader");
+        assert_eq!(readers.arrivals.evictions.roles.load(Ordering::Relaxed), 2);
     }
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What one change of roles costs in a mesh of six nodes, and whether a node serves 10,000 subscriptions.
 
-    cargo build --release && tests/scale/names [--elector]
+    cargo build --release && tests/scale/names.py [--elector]
 
 The first node holds 10 roles, and then 50,000. A reader over HTTP takes up one more and releases it, which is two changes.
 It prints the processor time of all six nodes and the bytes on loopback for each change, less what the idle mesh uses.
@@ -34,8 +34,20 @@ def mesh(held: int) -> Iterator[list[int]]:
     Path("first.toml").write_text(f"roles = {json.dumps(roles)}\n")
     nodes = []
     for number in range(NODES):
-        command = [ROLECAST, "node", "--secret-file", "mesh.secret", "--seed", "127.0.0.1:7400"]
-        command += ["--listen", f"127.0.0.1:{7400 + number}", "--http", f"127.0.0.1:{HTTP_PORT + number}"]
+        command = [
+            ROLECAST,
+            "node",
+            "--secret-file",
+            "mesh.secret",
+            "--seed",
+            "127.0.0.1:7400",
+        ]
+        command += [
+            "--listen",
+            f"127.0.0.1:{7400 + number}",
+            "--http",
+            f"127.0.0.1:{HTTP_PORT + number}",
+        ]
         command += ["--config", "first.toml"] * (number == 0)
         command += ["--elector", "1/1"] * (number == 1 and "--elector" in sys.argv)
         nodes.append(subprocess.Popen(command, stdout=subprocess.DEVNULL))
@@ -82,9 +94,13 @@ def subscribe(role: str) -> socket.socket:
 
 def usage(pids: list[int]) -> tuple[float, int]:
     """Give the processor seconds of these processes, and the bytes on loopback."""
-    tasks = [path for pid in pids for path in Path(f"/proc/{pid}/task").glob("*/schedstat")]
+    tasks = [
+        path for pid in pids for path in Path(f"/proc/{pid}/task").glob("*/schedstat")
+    ]
     seconds = sum(int(path.read_text().split()[0]) for path in tasks) / 1e9
-    loopback = next(line for line in Path("/proc/net/dev").read_text().splitlines() if "lo:" in line)
+    loopback = next(
+        line for line in Path("/proc/net/dev").read_text().splitlines() if "lo:" in line
+    )
     return seconds, int(loopback.split()[1])
 
 
@@ -109,14 +125,20 @@ def serve_many() -> None:
     for number, reader in enumerate(readers):
         get(NODES - 1, f"/v1/roles/session:{number}/messages", "POST")
         await_event(reader, "message")
-    print(f"{SUBSCRIPTIONS} open subscriptions got one message each in {time.monotonic() - began:.1f} s")
+    print(
+        f"{SUBSCRIPTIONS} open subscriptions got one message each in {time.monotonic() - began:.1f} s"
+    )
 
 
 def main() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    subprocess.run([ROLECAST, "secret", "new", "--out", "mesh.secret"], check=True, capture_output=True)
+    subprocess.run(
+        [ROLECAST, "secret", "new", "--out", "mesh.secret"],
+        check=True,
+        capture_output=True,
+    )
     for held in (10, 50_000):
         with mesh(held) as pids:
             idle, idle_seconds, idle_sent = measure(pids, lambda: time.sleep(5))
@@ -135,7 +157,14 @@ def main() -> None:
 if __name__ == "__main__":
     if os.getpid() != 1:
         # When the script ends, so do all processes of its namespace of ids.
-        namespaces = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        namespaces = [
+            "unshare",
+            "--net",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+        ]
         os.execvp("unshare", [*namespaces, sys.executable, *sys.argv])
     with tempfile.TemporaryDirectory() as directory:
         os.chdir(directory)
