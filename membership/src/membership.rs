@@ -18,7 +18,7 @@ mod twins;
 mod watching;
 
 use crate::membership::differences::SentRecord;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -104,6 +104,8 @@ pub struct Membership {
     pub(crate) answered: BTreeMap<NodeId, usize>,
     /// The large records that peers were sent since the last exchange, by the peer and the record's node.
     pub(crate) sent_large: BTreeMap<(NodeId, NodeId), SentRecord>,
+    /// The members of the first list from a peer whose records have not come; `None` before that list.
+    pub(crate) unfetched: Option<BTreeSet<NodeId>>,
     /// When the nodes that are declared down are next contacted, if there are any.
     pub(crate) next_reach: Time,
     /// When the members' suspicion states are next checked, if any may have changed.
@@ -167,6 +169,7 @@ impl Membership {
             greeted: 0,
             answered: BTreeMap::new(),
             sent_large: BTreeMap::new(),
+            unfetched: None,
             next_reach: now,
             next_watch: now,
             rng,

@@ -107,6 +107,12 @@ impl Membership {
         }
     }
 
+    /// Whether this node has had a peer's list of members, and has fetched their records.
+    #[must_use]
+    pub fn has_fetched_members(&self) -> bool {
+        self.unfetched.as_ref().is_some_and(|ids| ids.is_empty())
+    }
+
     /// Whether a record would be accepted.
     fn is_wanted(&self, entry: Entry) -> bool {
         let Entry { id, stamp } = entry;
@@ -139,6 +145,9 @@ impl Membership {
             } else {
                 self.gossip.push(self.now, entry, encoded.as_deref());
             }
+        }
+        if let Some(unfetched) = &mut self.unfetched {
+            unfetched.remove(&id);
         }
         self.peers.set_process(id, is_process);
         self.tell(event);
@@ -221,6 +230,9 @@ impl Membership {
         if !gone.is_empty() {
             self.send_frames(from, vec![Frame::Gone(gone).encode()]);
         }
+        let unknown = pull.iter().filter(|id| self.registry.stamp(**id).is_none());
+        self.unfetched
+            .get_or_insert_with(|| unknown.copied().collect());
         self.pull(from, &pull);
     }
 

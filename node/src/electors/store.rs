@@ -13,20 +13,22 @@
 //! A `group` line has the number of its generation, its step, and seat, number and nonce of each member.
 //! `proposed` lines of the same form follow for later groups that may exist.
 //!
-//! A single elector also has the file `elector-unordered`. It has the number of a generation that has ordered no message, or is empty.
+//! A single elector also has the file `elector-channels`. It is empty, or has the number of a generation, a line for each channel that this has used, and `end`.
 
 use std::fmt::Write as _;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rolecast_quorum::{Configuration, Directory, DirectoryId, DurableState, LeaseLength, Voter};
+use rolecast_quorum::{
+    Configuration, Directory, DirectoryId, DurableState, LeaseLength, UsedChannels, Voter,
+};
 
 use crate::error::StartError;
 use crate::node::layer::{StateDir, beside_the_runtime, read};
 
 const FILE: &str = "elector";
-const UNORDERED_FILE: &str = "elector-unordered";
+const USED_FILE: &str = "elector-channels";
 const HEADER: &str = "rolecast elector 1";
 
 /// Where an elector stores what it remembers.
@@ -47,10 +49,10 @@ impl Store {
     /// Reads the file. `random` names a directory that has none yet.
     pub(crate) async fn open(state: StateDir, random: u64) -> Result<Self, StartError> {
         let path = state.file(FILE);
-        let files = [path.clone(), state.file(UNORDERED_FILE)];
-        let [text, unordered] = beside_the_runtime(move || files.map(|file| read(&file))).await;
+        let files = [path.clone(), state.file(USED_FILE)];
+        let [text, used] = beside_the_runtime(move || files.map(|file| read(&file))).await;
         let store = Store::new(Medium::Real(state), path, text?, random)?;
-        Ok(store.with_unordered(unordered?.as_deref()))
+        Ok(store.with_used(used?.as_deref()))
     }
 
     #[cfg(feature = "simulation")]
@@ -60,13 +62,13 @@ impl Store {
         random: u64,
     ) -> Result<Self, StartError> {
         let text = disk.read(&path);
-        let unordered = disk.read(&path.join(UNORDERED_FILE));
+        let used = disk.read(&path.join(USED_FILE));
         let store = Store::new(Medium::Simulated(disk, path.clone()), path, text, random)?;
-        Ok(store.with_unordered(unordered.as_deref()))
+        Ok(store.with_used(used.as_deref()))
     }
 
-    fn with_unordered(mut self, text: Option<&str>) -> Self {
-        self.directory.stored.unordered = text.and_then(|text| text.parse().ok());
+    fn with_used(mut self, text: Option<&str>) -> Self {
+        self.directory.stored.used = text.and_then(parse_used);
         self
     }
 
@@ -103,11 +105,10 @@ impl Store {
             self.write_file(FILE, text).await?;
         }
         // It follows the roster, so that it never names a generation that may be founded again.
-        let unordered = self.directory.stored.unordered;
-        if unordered != before.stored.unordered {
-            let text = unordered.map(|generation| generation.to_string());
-            self.write_file(UNORDERED_FILE, text.unwrap_or_default())
-                .await?;
+        let used = &self.directory.stored.used;
+        if *used != before.stored.used {
+            let text = used.as_ref().map(render_used).unwrap_or_default();
+            self.write_file(USED_FILE, text).await?;
         }
         Ok(self)
     }
@@ -185,6 +186,19 @@ fn parse(text: &str) -> Option<Directory> {
         }
     }
     stored.is_valid().then_some(Directory { id, stored })
+}
+
+fn render_used(used: &UsedChannels) -> String {
+    let channels = used.channels.iter().map(|channel| format!("{channel}\n"));
+    format!("{}\n{}end\n", used.generation, String::from_iter(channels))
+}
+
+fn parse_used(text: &str) -> Option<UsedChannels> {
+    let mut lines = text.strip_suffix("\nend\n")?.lines();
+    Some(UsedChannels {
+        generation: lines.next()?.parse().ok()?,
+        channels: lines.map(|line| line.parse().ok()).collect::<Option<_>>()?,
+    })
 }
 
 fn parse_config(text: &str) -> Option<Configuration> {

@@ -228,8 +228,9 @@ impl Channel {
     /// ```
     ///
     /// # Errors
-    /// As [`Channel::multicast`], without [`NoHolder`](crate::NotSent::NoHolder).
-    /// A node that could not join its mesh cannot know of any receiver, and fails with [`NotJoined`](crate::NotSent::NotJoined).
+    /// As [`Channel::multicast`].
+    /// A node that has seeds and has never joined its mesh cannot know of any receiver, so it waits for up to two seconds after its start.
+    /// Only such a node fails with [`NoHolder`](crate::NotSent::NoHolder) or [`NotJoined`](crate::NotSent::NotJoined).
     pub fn publish(&self, payload: impl Into<Bytes>) -> Multicast<'_> {
         self.multicast(payload).published()
     }

@@ -176,10 +176,10 @@ impl Inbox {
         self.matched.as_ref().unwrap_or(&self.role)
     }
 
-    /// Waits until the members that are alive and reachable know that this node holds the role, so that their next multicasts reach this inbox.
+    /// Waits until the members know that this node holds the role, so that their next multicasts reach this inbox.
     ///
     /// It is not needed before this node's own requests and multicasts: a node that gets one of them knows the role.
-    /// A member that stops answering delays it until it is suspected, for a few seconds. Members of earlier releases are not waited for.
+    /// A member that stops answering delays it until it is declared down, for a few seconds. Members of earlier releases are not waited for.
     /// Cancel safe: it only waits.
     ///
     /// ```

@@ -101,12 +101,10 @@ impl<'a> Multicast<'a> {
     /// Explains a failure, or turns it into a success if no receiver is needed.
     #[cold]
     fn on_failure(&self, error: SendError) -> Result<Receipt, SendError> {
-        let Channel { shared, outbox, .. } = self.channel;
-        match (shared.explain(error), outbox) {
-            (SendError::NotSent(NotSent::NoHolder { .. }), Ok(outbox)) if !self.needs_receiver => {
-                Ok(Receipt::for_nobody(shared, outbox.sequence()))
-            }
-            (error, _) => Err(error),
+        if self.needs_receiver {
+            Err(self.channel.shared.explain(error))
+        } else {
+            Receipt::for_nobody(self.channel, error)
         }
     }
 
@@ -174,7 +172,11 @@ impl<'a> IntoFuture for Multicast<'a> {
     type IntoFuture = Multicasting<'a>;
 
     fn into_future(self) -> Multicasting<'a> {
+        let shared = &self.channel.shared;
+        let must_wait = !self.needs_receiver && !shared.join_state.is_informed();
+        let wait = || -> WaitForMesh<'a> { Box::pin(shared.wait_until_informed(self.timeout)) };
         Multicasting {
+            joining: must_wait.then(wait),
             multicast: self,
             room: None,
             boxed: None,
@@ -189,12 +191,15 @@ impl<'a> IntoFuture for Multicast<'a> {
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Multicasting<'a> {
     multicast: Multicast<'a>,
+    joining: Option<WaitForMesh<'a>>,
     room: Option<WaitForRoom<'a>>,
     /// The sending of a large payload, or to a pattern.
     boxed: Option<SendBoxed<'a>>,
 }
 
 type SendBoxed<'a> = Pin<Box<dyn Future<Output = Result<Receipt, SendError>> + Send + 'a>>;
+
+type WaitForMesh<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 type WaitForRoom<'a> =
     Pin<Box<dyn Future<Output = Result<SemaphorePermit<'a>, NotSent>> + Send + 'a>>;
@@ -204,6 +209,10 @@ impl Future for Multicasting<'_> {
 
     #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Some(joining) = &mut self.joining {
+            ready!(joining.as_mut().poll(cx));
+            self.joining = None;
+        }
         let sent = ready!(self.poll_send(cx));
         Poll::Ready(sent.or_else(|error| self.multicast.on_failure(error)))
     }

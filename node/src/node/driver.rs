@@ -98,6 +98,8 @@ pub(crate) struct Driver {
     counters: Counters,
     work: WorkCount,
     phase: Phase,
+    /// While the node fetches the records of the mesh that it has joined: when it stops waiting for them.
+    informed_by: Option<Time>,
     /// When the links were last checked for an implausible round trip.
     stalls_checked_at: Time,
     /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
@@ -169,6 +171,7 @@ impl Driver {
             counters,
             work: WorkCount::default(),
             phase: Phase::Running,
+            informed_by: None,
             stalls_checked_at: Time::ZERO,
             departed: None,
             stale_roles: Vec::new(),
@@ -237,6 +240,7 @@ impl Driver {
             .chain(self.incarnations.due())
             .chain(self.access.review_at)
             .chain(self.blocked.review_at)
+            .chain(self.informed_by)
             .min();
         self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
     }
@@ -326,6 +330,7 @@ impl Driver {
         }
         self.check_access();
         self.refresh_stale_roles();
+        self.note_informed();
         self.notify_ended_incarnations();
         self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();

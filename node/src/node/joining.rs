@@ -1,11 +1,19 @@
 //! Why a node is alone, as far as it knows.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::Node;
 use crate::error::{JoinError, NotSent, SendError};
 use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 use crate::runtime::watch;
+
+/// How long a node takes at most to meet a peer after its start, and then to fetch the members' records, as far as `publish` waits for that.
+pub(crate) const JOINS_WITHIN: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Why this node has not met a peer; `None` as soon as there are other nodes in its mesh.
@@ -45,6 +53,10 @@ pub(crate) struct JoinState {
     has_peers: watch::Sender<bool>,
     /// Whether the node was given neither seeds nor a daemon.
     is_seedless: bool,
+    /// Whether the node has learnt which roles the mesh has, or has no mesh to learn from.
+    is_informed: AtomicBool,
+    informed: watch::Sender<bool>,
+    started: Instant,
     /// The seeds whose names do not resolve.
     unknown_seeds: Mutex<Vec<String>>,
     pub(crate) dial_status: watch::Sender<DialStatus>,
@@ -55,6 +67,9 @@ impl JoinState {
         JoinState {
             has_peers: watch::Sender::new(false),
             is_seedless,
+            is_informed: AtomicBool::new(is_seedless),
+            informed: watch::Sender::new(is_seedless),
+            started: Instant::now(),
             unknown_seeds: Mutex::new(unknown_seeds),
             dial_status: watch::Sender::default(),
         }
@@ -71,6 +86,16 @@ impl JoinState {
 
     pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
         self.has_peers.subscribe()
+    }
+
+    #[inline]
+    pub(crate) fn is_informed(&self) -> bool {
+        self.is_informed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_informed(&self) {
+        self.is_informed.store(true, Ordering::Release);
+        self.informed.send_replace(true);
     }
 
     /// Whether the node has seeds, and has not met another node yet.
@@ -131,6 +156,32 @@ impl Shared {
             }
             // This node owns the sender, so the wait cannot fail.
             let _ = status.changed().await;
+        }
+    }
+
+    /// Waits while a node that has just started may not know a role's receivers yet.
+    pub(crate) async fn wait_until_informed(&self, timeout: Option<Duration>) {
+        let state = &self.join_state;
+        let mut informed = state.informed.subscribe();
+        let deadline = if state.has_peers() {
+            deadline_in(JOINS_WITHIN)
+        } else {
+            state.started + JOINS_WITHIN
+        };
+        let deadline = timeout.map_or(deadline, |timeout| deadline.min(deadline_in(timeout)));
+        let wait = async { drop(informed.wait_for(|informed| *informed).await) };
+        self.timeout_at(deadline, wait).await;
+    }
+
+    /// Handles the failure of a published message: without a receiver it is dropped, unless this node cannot know whether there is one.
+    pub(crate) fn excuse_no_receiver(&self, error: SendError) -> Result<(), SendError> {
+        match error {
+            SendError::NotSent(NotSent::NoHolder { .. }) if self.join_state.is_informed() => Ok(()),
+            SendError::NotSent(why @ NotSent::NoHolder { .. }) => {
+                let reason = self.join_state.why_alone().map(Box::new);
+                Err(reason.map_or(why, NotSent::NotJoined).into())
+            }
+            error => Err(error),
         }
     }
 

@@ -230,3 +230,22 @@ async fn what_was_given_up_counts_as_taken_by_no_holder() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_registration_is_not_announced_while_a_suspect_lacks_it() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let node = builder(&secret).start().await.expect("it starts");
+        let doomed = Doomed::start(&secret, &node, "pair").await;
+        let suspected = MeshEvent::Suspected(doomed.node.id());
+        node.wait_for("pair", 1).await.expect("it is not closed");
+        let mut watch = node.watch();
+        doomed.die().await;
+        while watch.next().await.expect("it is not closed") != suspected {}
+
+        let inbox = node.register("news").await.expect("the role is free");
+        inbox.announced().await.expect("it is not closed");
+        assert_eq!(node.members().await.len(), 1);
+    })
+    .await;
+}

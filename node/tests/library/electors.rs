@@ -75,7 +75,7 @@ async fn electors_with_state_directories_go_on_after_restarts() {
 }
 
 #[tokio::test]
-async fn a_restart_of_the_only_elector_reports_a_loss_only_if_anything_was_ordered() {
+async fn a_restart_of_the_only_elector_reports_a_loss_only_in_roles_that_had_ordered_messages() {
     within(async {
         let secret = MeshSecret::generate();
         let state = tempfile::tempdir().expect("a temporary directory");
@@ -99,6 +99,8 @@ async fn a_restart_of_the_only_elector_reports_a_loss_only_if_anything_was_order
             inboxes.push(holder.register(name).await.unwrap());
         }
         for has_ordered in [false, true] {
+            let ledger = holder.channel("ledger").total_order();
+            ledger.multicast("add 5").await.unwrap();
             elector.shutdown().await;
             elector = start().await;
             let orders = holder.channel("orders:new").total_order();

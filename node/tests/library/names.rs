@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use rolecast::{Channel, Inbox, MeshEvent, Node, NotSent, SendError, SlowReceivers, TrySendError};
+use rolecast::{
+    Channel, Inbox, MeshEvent, MeshSecret, Node, NotSent, SendError, SlowReceivers, TrySendError,
+};
 use tokio::time::timeout;
 
-use crate::mesh::{answer, mesh, message, within};
+use crate::mesh::{answer, builder, mesh, mesh_of, message, within};
 
 /// More than a sender keeps open, and than one receiver may know.
 const NAMES: usize = 4_500;
@@ -116,6 +118,30 @@ async fn what_is_published_to_nobody_succeeds_and_takes_no_number() {
         let mut inbox = subscribe(&mesh[1], "user:17").await;
         assert_eq!(channel.publish("mail").await.unwrap().seq().0, 1);
         assert_eq!(message(&mut inbox).await.payload(), "mail");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_just_started_drops_nothing_that_has_a_receiver() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let mesh = mesh_of(&secret, 2, |builder| builder).await;
+        let mut inbox = subscribe(&mesh[1], "user:*").await;
+        let joining = builder(&secret).seeds([mesh[0].addr()]);
+        let joining = joining.start().await.unwrap();
+        assert_eq!(user(&joining, 17).publish("mail").await.unwrap().seq().0, 1);
+        assert_eq!(message(&mut inbox).await.payload(), "mail");
+
+        let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let alone = builder(&secret).seeds([silent.local_addr().unwrap()]);
+        let alone = alone.start().await.unwrap();
+        let channel = user(&alone, 17);
+        let published = channel.publish("mail").timeout(Duration::from_millis(20));
+        assert!(matches!(
+            published.await,
+            Err(SendError::NotSent(NotSent::NoHolder { .. }))
+        ));
     })
     .await;
 }

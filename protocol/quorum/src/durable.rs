@@ -9,6 +9,9 @@
 //! A majority stores each fact before it matters.
 //! The founders of the next group are a majority of the roster, so one of them knows it.
 
+use std::collections::BTreeSet;
+
+use rolecast_membership::RoleName;
 use serde::{Deserialize, Serialize};
 
 use crate::leases::LeaseLength;
@@ -19,6 +22,8 @@ use crate::voter::{DirectoryId, Generation, GroupId, SEATS_MAX, Voter};
 const RESERVE: u64 = 1 << 16;
 /// No generation has a larger number.
 pub(crate) const NUMBER_MAX: u64 = 1 << 54;
+/// The most channels that are remembered as used. Each costs a write before its first message.
+const USED_MAX: usize = 64;
 /// The most proposed configurations in a roster. Each further one requires another replaced directory.
 const PROPOSED_MAX: usize = 16;
 
@@ -182,21 +187,64 @@ pub struct DurableState {
     pub lease: LeaseLength,
     /// `lease` accounts for the clients up to this ordinal.
     pub long_client: u64,
-    /// A generation of which this elector was the only member, and which has ordered no message. Other electors are not told.
+    /// What a generation has used of which this elector was the only member. Other electors are not told.
     #[serde(skip)]
-    pub unordered: Option<u64>,
+    pub used: Option<UsedChannels>,
+}
+
+/// All channels in which a generation may have ordered a message. The holders of other roles lose nothing when it ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsedChannels {
+    /// The number of the generation.
+    pub generation: u64,
+    /// The channels.
+    pub channels: BTreeSet<RoleName>,
+}
+
+impl UsedChannels {
+    /// Whether this is that generation, and it had no message for a role or a pattern.
+    pub(crate) fn spared(&self, generation: u64, name: &RoleName) -> bool {
+        let mut channels = self.channels.iter();
+        self.generation == generation && !channels.any(|channel| receives(name, channel))
+    }
+
+    /// The part that concerns the holder of these roles and patterns.
+    pub(crate) fn for_names(&self, names: &[&RoleName]) -> Self {
+        let mut used = self.clone();
+        used.channels
+            .retain(|channel| names.iter().any(|name| receives(name, channel)));
+        used
+    }
+}
+
+fn receives(name: &RoleName, channel: &RoleName) -> bool {
+    name == channel || name.subscribes_to(channel)
 }
 
 impl DurableState {
-    /// The last generation, if it is known to have ordered no message.
+    /// What the last generation has used, if that is known.
     ///
     /// The roster shows if the group had other members, or if an earlier release has founded another one since.
-    pub(crate) fn unordered_past(&self) -> Option<u64> {
+    pub(crate) fn used_in_past(&self) -> Option<UsedChannels> {
         let last = self.roster.group.as_ref()?;
         let was_alone =
             last.step == 0 && last.members.len() == 1 && self.roster.proposed.is_empty();
-        self.unordered
-            .filter(|generation| was_alone && *generation == last.generation)
+        let used = self.used.clone();
+        used.filter(|used| was_alone && used.generation == last.generation)
+    }
+
+    /// Notes that a channel is about to get a message.
+    pub(crate) fn use_channel(&mut self, channel: &RoleName) {
+        if let Some(used) = &mut self.used {
+            used.channels.insert(channel.clone());
+        }
+        self.used.take_if(|used| used.channels.len() > USED_MAX);
+    }
+
+    /// Whether this state allows for a message in a channel.
+    pub(crate) fn allows(&self, channel: &RoleName) -> bool {
+        let used = self.used.as_ref();
+        used.is_none_or(|used| used.channels.contains(channel))
     }
 
     /// Whether its lists and numbers are within the limits. A peer or a file may hold anything.

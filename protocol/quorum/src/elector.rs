@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::ages::{Ages, Moment, Timestamps};
 use crate::batch::BATCH_MESSAGES_MAX;
 use crate::catch_up::CatchUp;
-use crate::durable::DurableState;
+use crate::durable::{DurableState, UsedChannels};
 use crate::feed::Feed;
 use crate::leases::{Leadership, LeaseLength, Leases};
 use crate::listeners::{Listen, Updates};
@@ -157,8 +157,8 @@ pub struct Elector {
     now: Time,
     /// Its group when it was last called.
     group: Option<GroupId>,
-    /// The generation before this process, if that is known to have ordered no message.
-    unordered_past: Option<u64>,
+    /// What the generation before this process has used, if that is known.
+    used_in_past: Option<UsedChannels>,
     /// Since when this process has been in no group.
     free_since: Time,
     leases: Leases,
@@ -185,7 +185,7 @@ impl Elector {
         if let Some(directory) = config.directory {
             seat.use_directory(directory);
         }
-        let unordered_past = seat.durable().unordered_past();
+        let used_in_past = seat.durable().used_in_past();
         if config.only_joins {
             seat.only_join();
         }
@@ -196,7 +196,7 @@ impl Elector {
             last_tick_at: None,
             now,
             group: None,
-            unordered_past,
+            used_in_past,
             free_since: Time::ZERO,
             leases: Leases::default(),
             pending_reads: VecDeque::new(),
@@ -462,7 +462,11 @@ impl Elector {
         let origin = self.origin_for(listen);
         let mut updates = self.feed.ordered_messages(now, state, origin, listen)?;
         updates.fence = state.last_fence();
-        updates.unordered_past = self.unordered_past;
+        if self.is_of_another_generation(listen) {
+            let names = Vec::from_iter(listen.names());
+            let used = self.used_in_past.as_ref();
+            updates.used_in_past = used.map(|used| used.for_names(&names));
+        }
         if let Some(client) = listen.client
             && updates.fence > listen.fence
         {
@@ -635,10 +639,7 @@ impl Elector {
             Query::Execute {
                 action: Action::Append { channel, .. },
                 ..
-            } => {
-                self.seat.set_unordered(None);
-                self.seat.may_have_stored_unordered() || self.feed.is_behind(now, channel)
-            }
+            } => !self.seat.use_channel(channel) || self.feed.is_behind(now, channel),
             Query::Register { .. } => {
                 let registered = self
                     .seat

@@ -60,7 +60,7 @@ pub use ages::Ages;
 pub use batch::{Batch, BatchBuilder, MESSAGE_BYTES_MAX, Messages};
 pub use catch_up::CatchUp;
 pub use claimant::{AppendOutcome, BatchId, Claimant, ClientEvent};
-pub use durable::{Configuration, DurableState, Roster, Watermarks};
+pub use durable::{Configuration, DurableState, Roster, UsedChannels, Watermarks};
 pub use election::{Heartbeat, Term};
 pub use elector::{Elector, ElectorConfig, Output, PeerMessage, QueryId};
 pub use leases::LeaseLength;

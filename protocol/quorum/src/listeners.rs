@@ -9,6 +9,7 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 use serde::{Deserialize, Serialize};
 
+use crate::durable::UsedChannels;
 use crate::elector::QueryId;
 use crate::query::or_default;
 use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
@@ -209,9 +210,9 @@ pub struct Updates {
     /// What there is for the patterns. Those for which the reply has no room are left out.
     #[serde(deserialize_with = "or_default")]
     pub matches: Vec<Matches>,
-    /// The previous generation, if it has ordered no message: a listener with a position of that generation has missed nothing.
+    /// Which of the listener's channels the previous generation has used, if that is known.
     #[serde(deserialize_with = "or_default")]
-    pub unordered_past: Option<u64>,
+    pub used_in_past: Option<UsedChannels>,
 }
 
 impl Updates {

@@ -234,6 +234,7 @@ impl Receiver {
     }
 
     fn on_begins(&mut self, now: Time, sent: Time, covers_until: Time, updates: &Updates) {
+        let used = updates.used_in_past.as_ref();
         for (channel, position) in &updates.begins {
             let Some(progress) = self.channels.get_mut(channel) else {
                 continue;
@@ -261,7 +262,9 @@ impl Receiver {
                 Since::Position {
                     generation: own,
                     position: next,
-                } if updates.unordered_past == Some(own) => next.max(first_position(generation)),
+                } if used.is_some_and(|used| used.spared(own, channel)) => {
+                    next.max(first_position(generation))
+                }
                 Since::Position { position: next, .. } => next,
                 Since::Back(_) => {
                     let first = updates

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
+use crate::durable::UsedChannels;
 use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches};
 use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
 use crate::polls::{LARGE_POLLS_MAX, Polls, RECENT};
@@ -171,7 +172,7 @@ impl Subscriber {
             };
             subscription.resume(
                 updates.generation,
-                updates.unordered_past,
+                updates.used_in_past.as_ref(),
                 &matches,
                 &mut deliver,
             );
@@ -185,7 +186,7 @@ impl Subscription {
     fn resume(
         &mut self,
         generation: u64,
-        unordered_past: Option<u64>,
+        used: Option<&UsedChannels>,
         matches: &Matches,
         deliver: &mut impl FnMut(Delivery),
     ) {
@@ -194,7 +195,11 @@ impl Subscription {
         // From where a channel that has no entry in `positions` is lost.
         let lost_from = match self.cursor {
             Cursor::Start { .. } => matches.lost_from,
-            Cursor::At { generation, .. } if unordered_past == Some(generation) => Some(first),
+            Cursor::At { generation, .. }
+                if used.is_some_and(|used| used.spared(generation, pattern)) =>
+            {
+                Some(first)
+            }
             Cursor::At { generation, .. } => Some(first_position(generation)),
         };
         let is_same =

@@ -187,7 +187,7 @@ impl fmt::Debug for Headers {
 /// assert!(!europe.matching("priority", "high")?.accepts(&headers));
 /// # Ok::<(), HeaderError>(())
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Filter(Vec<(String, String)>);
 
 impl Filter {

@@ -2,7 +2,7 @@
 //!
 //! The changes go to each member in its session, and the session's acknowledgement confirms them.
 
-use rolecast_membership::{Liveness, Member, Time};
+use rolecast_membership::{Member, Time};
 
 use crate::api::Event;
 use crate::engine::Engine;
@@ -20,7 +20,7 @@ pub(super) struct Announcing {
 impl Engine {
     /// Sends this node's record to the members, and returns its version. [`Event::Announced`] follows, with that version or a later one.
     ///
-    /// Suspects and [old](rolecast_membership::Record::is_old) members are not waited for.
+    /// [Old](rolecast_membership::Record::is_old) members are not waited for. Suspects are, because most are alive and go on sending.
     /// If the mesh has many attached processes, their daemons answer for them.
     pub fn announce(&mut self, now: Time) -> u64 {
         self.cx.links.now = now;
@@ -73,9 +73,7 @@ impl Engine {
             move |member: &&Member| member.record.daemon().is_some_and(|daemon| daemon != own);
         let are_many = self.others().filter(is_remote_process).count() > PROCESSES_MAX;
         let members = self.others().filter(move |member| {
-            member.liveness == Liveness::Alive
-                && !member.record.is_old()
-                && !(are_many && is_remote_process(member))
+            !member.record.is_old() && !(are_many && is_remote_process(member))
         });
         members.map(|member| Recipient {
             node: member.record.identity.id,

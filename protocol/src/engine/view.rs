@@ -228,6 +228,12 @@ impl Engine {
         self.cx.group.membership.is_readable_by_old_nodes()
     }
 
+    /// Whether this node has fetched the records of the members that there were when it joined.
+    #[must_use]
+    pub fn has_fetched_members(&self) -> bool {
+        self.cx.group.membership.has_fetched_members()
+    }
+
     /// The flows that this node sends, without those of large payloads.
     pub fn flows_sent(&self) -> impl Iterator<Item = FlowId> {
         let flows = self.sender.flows.range(..FlowId::LARGE_FIRST);

@@ -31,7 +31,7 @@ use crate::wire::{DataHead, encode_head};
 
 /// How many of the flows that a node used last always stay open. It may have a third more.
 pub const FLOWS_KEPT: usize = 1_536;
-/// The most flows of one sender that a node has to know. This is also all that an old node accepts.
+/// The most flows of one sender that a node has to know, besides as many that old nodes keep open. This is also all that an old node accepts.
 pub const FLOWS_PER_RECEIVER_MAX: usize = 4_096;
 
 /// What the sender keeps in order to close flows.
@@ -82,6 +82,23 @@ impl Closing {
     fn count(&self, node: NodeId) -> usize {
         let known = self.receivers.get(&node);
         known.map_or(0, |known| known.open.len())
+    }
+
+    fn old_receivers(&self, cx: &Context) -> Vec<(NodeId, &KnownFlows)> {
+        let receivers = self.receivers.iter().map(|(&node, known)| (node, known));
+        Vec::from_iter(receivers.filter(|(node, _)| cx.group.is_old(*node)))
+    }
+
+    /// How many of a receiver's flows cannot be closed because an old receiver knows them, and the old receiver of the latest one.
+    fn pinned(&self, cx: &Context, node: NodeId) -> (usize, Option<NodeId>) {
+        let old = self.old_receivers(cx);
+        if old.is_empty() {
+            return (0, None);
+        }
+        let flows = self.receivers[&node].open.iter();
+        let pins =
+            flows.filter_map(|(id, ())| old.iter().find(|(_, old)| old.open.get(id).is_some()));
+        pins.fold((0, None), |(count, _), &(by, _)| (count + 1, Some(by)))
     }
 }
 
@@ -148,11 +165,24 @@ impl Sender {
         holders: &[Holder],
     ) -> Result<(), OpenFlowError> {
         let max = FLOWS_PER_RECEIVER_MAX;
-        let nodes = holders.iter().map(|holder| holder.node);
-        let full = nodes.filter(|&node| self.closing.count(node) >= max);
-        let mut blocker = full.max_by_key(|&node| cx.group.is_old(node));
-        if let Some(node) = blocker.filter(|&node| cx.group.is_old(node)) {
-            return Err(OpenFlowError::OldReceiver { node, max });
+        let mut blocker = None;
+        for &Holder { node, .. } in holders {
+            let count = self.closing.count(node);
+            if count < max {
+                continue;
+            }
+            if cx.group.is_old(node) {
+                return Err(OpenFlowError::OldReceiver { node, max });
+            }
+            // Flows that old receivers keep open get room of their own, or they would block this node for good.
+            let (pinned, by) = self.closing.pinned(cx, node);
+            if count < max + pinned.min(max) {
+                continue;
+            }
+            if let Some(node) = by.filter(|_| pinned > max) {
+                return Err(OpenFlowError::OldReceiver { node, max });
+            }
+            blocker = Some(node);
         }
         if blocker.is_none() && self.by_role.len() >= OPEN_FLOWS_MAX {
             let receivers = self.closing.receivers.iter();
@@ -214,8 +244,7 @@ impl Sender {
         let larges = self.flows.range(FlowId::LARGE_FIRST..);
         let parents = larges.filter_map(|(_, flow)| Some(flow.large.as_ref()?.parent));
         let parents: Vec<FlowId> = parents.collect();
-        let receivers = self.closing.receivers.iter();
-        let old = Vec::from_iter(receivers.filter(|(node, _)| cx.group.is_old(**node)));
+        let old = self.closing.old_receivers(cx);
         let mut closable = Vec::new();
         let mut owing = Vec::new();
         for (_, id) in by_use {

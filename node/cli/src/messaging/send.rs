@@ -668,6 +668,7 @@ const PUBLISH_EXAMPLES: &str = "Examples:
 The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
 
 A message is dropped if nobody holds the role or subscribes to it, and the exit code is still 0.
+It is also 0 if a listener leaves or does not read; the receipt names that listener.
 `rolecast send` waits for a receiver instead, and has further options, such as --keep to store the message.";
 
 const BROADCAST_EXAMPLES: &str = "Examples:

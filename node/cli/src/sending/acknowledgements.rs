@@ -9,7 +9,7 @@ use futures_util::future::{FutureExt as _, join_all};
 use rolecast::{Node, NodeId, Receipt, RoleName, Unknown};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::mesh::address::Address;
 use crate::sending::tally::Tally;
@@ -115,6 +115,7 @@ impl Acknowledgements {
             biased;
             _ = timeout(patience, &mut task) => {}
             () = interrupt.grace() => {}
+            () = publishing_stalls(&self.tally) => {}
         }
         task.abort();
         let mut tally = lock(&self.tally).clone();
@@ -126,6 +127,18 @@ impl Acknowledgements {
             tally.set_awaited(join_all(each).await.into_iter().flatten().collect());
         }
         tally
+    }
+}
+
+/// Resolves when the messages are published and acknowledgements have stopped, as they do for a role whose reader has just left.
+async fn publishing_stalls(tally: &Mutex<Tally>) {
+    loop {
+        let before = lock(tally).settled();
+        sleep(STALLED_AFTER).await;
+        let tally = lock(tally);
+        if tally.is_published() && tally.settled() == before {
+            return;
+        }
     }
 }
 
@@ -156,6 +169,8 @@ fn lock(tally: &Mutex<Tally>) -> std::sync::MutexGuard<'_, Tally> {
 
 /// How long this node may take to report an acknowledgement that it has.
 const OUTCOME_WITHIN: Duration = Duration::from_millis(100);
+/// How long a publisher waits at its end for a further acknowledgement.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// So many messages may be unacknowledged.
 const RECEIPTS_MAX: usize = 65_536;
 /// And so many more whose keys have later ones: the library does not remember more of each holder.

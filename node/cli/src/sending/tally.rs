@@ -76,6 +76,16 @@ impl Tally {
         self.dropped = Some(0);
     }
 
+    /// Whether the messages are published, so that no receiver is owed any.
+    pub(crate) fn is_published(&self) -> bool {
+        self.dropped.is_some()
+    }
+
+    /// Of how many messages it is known who has taken them.
+    pub(crate) fn settled(&self) -> u64 {
+        self.settled
+    }
+
     /// Whether it is known of every message who has taken it.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled >= self.sent
@@ -245,8 +255,11 @@ impl Tally {
         Vec::from_iter(self.awaited.iter().map(NodeId::to_string)).join(", ")
     }
 
-    /// A failure unless every holder has taken every message.
+    /// A failure unless every holder has taken every message, or the messages are published.
     pub(crate) fn verdict(&self, patience: Duration) -> Result<(), Failure> {
+        if self.is_published() && self.too_large.is_empty() {
+            return Ok(());
+        }
         let role = &self.role;
         if !self.is_settled() {
             let who = match self.awaited.len() {

@@ -210,10 +210,7 @@ async fn multicast(
     mut body: Incoming,
     publishes: bool,
 ) -> Result<Option<Receipt>, Problem> {
-    let receipt_of = |sent| match sent {
-        Err(SendError::NotSent(NotSent::NoHolder { .. })) if publishes => Ok(None),
-        sent => sent.map(Some),
-    };
+    let receipt_of = |receipt: Receipt| (receipt.seq().0 > 0).then_some(receipt);
     let length = body.size_hint().exact();
     let mut start = Vec::new();
     while start.len() <= BUFFERED_BYTES_MAX {
@@ -222,8 +219,12 @@ async fn multicast(
                 start.extend_from_slice(&piece.map_err(|error| body::read_failed(&error))?);
             }
             None => {
-                let sending = channel.multicast(start).headers(headers).timeout(limit);
-                return Ok(receipt_of(sending.await)?);
+                let sending = if publishes {
+                    channel.publish(start)
+                } else {
+                    channel.multicast(start)
+                };
+                return Ok(receipt_of(sending.headers(headers).timeout(limit).await?));
             }
         }
     }
@@ -238,7 +239,10 @@ async fn multicast(
     if let Some(length) = length {
         sending = sending.length(length);
     }
-    let receipt = receipt_of(sending.await)?;
+    if publishes {
+        sending = sending.published();
+    }
+    let receipt = receipt_of(sending.await?);
     if receipt.is_none() {
         // A client that is still writing would not read the response.
         pieces.count().await;

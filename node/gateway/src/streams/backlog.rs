@@ -4,12 +4,13 @@
 //! A disconnected reader's position is kept for a while, so that it can resume there.
 //! Readers with the same filter share an [`EventLog`], and succeed each other in it, whatever readers with other filters do.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use rolecast::{Filter, Headers};
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::streams::event_log::{Audience, BYTES_MAX, EVENTS_MAX, Entry, EventLog};
@@ -57,6 +58,7 @@ pub(crate) struct Backlog {
     number: u64,
     /// One for each filter, by the number of the reader that began it.
     logs: BTreeMap<u64, EventLog>,
+    log_by_filter: HashMap<Filter, u64>,
     last_serial: u64,
     /// Events for a single reader that arrived while none was connected.
     unassigned: VecDeque<(Bytes, Option<u64>)>,
@@ -68,6 +70,8 @@ pub(crate) struct Backlog {
     /// The event that every new reader gets, such as who owns the role.
     announcement: Option<Bytes>,
     readers: BTreeMap<u64, Reader>,
+    /// Since when each of the readers that are not connected has been away.
+    away_since: BTreeMap<u64, Instant>,
     last_reader: u64,
     /// The reader that round-robin chose last.
     last_chosen: u64,
@@ -83,8 +87,6 @@ struct Reader {
     connection: u64,
     /// The number of the first event that it has not been given.
     next: u64,
-    /// When it disconnected.
-    disconnected_at: Option<Instant>,
 }
 
 impl Backlog {
@@ -97,25 +99,20 @@ impl Backlog {
 
     /// Before another filter joins, forgets those that have been without a reader for longest; returns how many.
     pub(crate) fn make_room_for(&mut self, filter: &Filter) -> u64 {
-        if self.logs.len() <= UNREAD_FILTERS_MAX || self.log_of(filter).is_some() {
+        if self.away_since.len() <= UNREAD_FILTERS_MAX || self.log_of(filter).is_some() {
             return 0;
         }
-        let mut unread_since = BTreeMap::new();
-        for reader in self.readers.values() {
-            let since = unread_since
-                .entry(reader.log)
-                .or_insert(reader.disconnected_at);
-            *since = since.zip(reader.disconnected_at).map(|(a, b)| a.max(b));
-        }
-        let unread = unread_since.into_iter();
-        let mut oldest = Vec::from_iter(unread.filter_map(|(log, since)| Some((since?, log))));
+        let away = self.away_since.keys();
+        let logs = BTreeSet::from_iter(away.map(|reader| self.readers[reader].log));
+        let unread = logs
+            .into_iter()
+            .map(|log| Some((self.unread_since(log)?, log)));
+        let mut oldest = Vec::from_iter(unread.flatten());
         oldest.sort_unstable();
         oldest.truncate(oldest.len().saturating_sub(UNREAD_FILTERS_MAX));
-        for (_, log) in &oldest {
-            self.logs.remove(log);
+        for &(_, log) in &oldest {
+            self.remove_log(log);
         }
-        self.readers
-            .retain(|_, reader| self.logs.contains_key(&reader.log));
         oldest.len() as u64
     }
 
@@ -183,7 +180,9 @@ impl Backlog {
         let reader = self.readers.get_mut(&number).expect("it is known");
         reader.connection += 1;
         reader.next = next;
-        reader.disconnected_at = None;
+        self.away_since.remove(&number);
+        // Its former connection ends.
+        self.logs[&reader.log].wake_readers();
         Cursor {
             reader: number,
             connection: reader.connection,
@@ -197,10 +196,10 @@ impl Backlog {
         let connection = 0;
         let log = self.log_of(filter).unwrap_or_else(|| {
             self.logs.insert(reader, self.begin_log(filter));
+            self.log_by_filter.insert(filter.clone(), reader);
             reader
         });
-        let is_peer = |other: &Reader| other.log == log && other.disconnected_at.is_none();
-        let next = if self.readers.values().any(is_peer) {
+        let next = if self.unread_since(log).is_none() && !self.logs[&log].readers.is_empty() {
             self.logs[&log].end()
         } else {
             self.first_unread(log)
@@ -211,9 +210,10 @@ impl Backlog {
                 log,
                 connection,
                 next,
-                disconnected_at: None,
             },
         );
+        let log = self.logs.get_mut(&log).expect("it was just found");
+        log.readers.insert(reader);
         Cursor { reader, connection }
     }
 
@@ -238,15 +238,47 @@ impl Backlog {
     }
 
     fn log_of(&self, filter: &Filter) -> Option<u64> {
-        let found = self.logs.iter().find(|(_, log)| log.filter == *filter);
-        found.map(|(key, _)| *key)
+        self.log_by_filter.get(filter).copied()
+    }
+
+    /// When the last reader of a log disconnected, if it has readers and none is connected.
+    fn unread_since(&self, log: u64) -> Option<Instant> {
+        let mut readers = self.logs[&log].readers.iter().rev();
+        readers.try_fold(None, |last, reader| {
+            Some(last.max(Some(*self.away_since.get(reader)?)))
+        })?
+    }
+
+    /// Forgets a reader, and returns the key of its log. The next reader of that log begins where this one stopped.
+    fn remove_reader(&mut self, number: u64) -> u64 {
+        let reader = self.readers.remove(&number).expect("it is known");
+        self.away_since.remove(&number);
+        let log = self.logs.get_mut(&reader.log).expect("it has a reader");
+        log.readers.remove(&number);
+        log.first_unsent = log.first_unsent.max(reader.next);
+        reader.log
+    }
+
+    /// Forgets a log and its readers.
+    fn remove_log(&mut self, key: u64) {
+        let log = self.logs.remove(&key).expect("it is known");
+        self.log_by_filter.remove(&log.filter);
+        for reader in &log.readers {
+            self.readers.remove(reader);
+            self.away_since.remove(reader);
+        }
+    }
+
+    /// Follows the changes of a connected reader's log.
+    pub(crate) fn watch(&self, cursor: Cursor) -> watch::Receiver<()> {
+        self.logs[&self.readers[&cursor.reader].log].watch()
     }
 
     /// The number of the first event of a log that none of its readers was given.
     fn first_unread(&self, log: u64) -> u64 {
-        let readers = self.readers.values().filter(|reader| reader.log == log);
-        let sent = readers.map(|reader| reader.next);
-        sent.fold(self.logs[&log].first_unsent, u64::max)
+        let log = &self.logs[&log];
+        let sent = log.readers.iter().map(|reader| self.readers[reader].next);
+        sent.fold(log.first_unsent, u64::max)
     }
 
     /// Parses the event id of a known reader into that reader and the number of its next event.
@@ -260,27 +292,26 @@ impl Backlog {
 
     /// Marks a reader as disconnected.
     pub(crate) fn leave(&mut self, now: Instant, cursor: Cursor) {
-        let reader = self.readers.get_mut(&cursor.reader);
-        // The reader may already have resumed over another connection.
-        if let Some(reader) = reader.filter(|reader| reader.connection == cursor.connection) {
-            reader.disconnected_at = Some(now);
+        if self.is_current(cursor) {
+            self.away_since.insert(cursor.reader, now);
             self.reassign(cursor.reader);
         }
     }
 
+    /// Whether the reader is known, and has not resumed over another connection.
+    fn is_current(&self, cursor: Cursor) -> bool {
+        let reader = self.readers.get(&cursor.reader);
+        reader.is_some_and(|reader| reader.connection == cursor.connection)
+    }
+
     /// Forgets a reader that has left, and its filter unless another reader has that.
     pub(crate) fn release(&mut self, cursor: Cursor) {
-        let is_current = |reader: &&Reader| reader.connection == cursor.connection;
-        let Some(&Reader { log, next, .. }) = self.readers.get(&cursor.reader).filter(is_current)
-        else {
+        if !self.is_current(cursor) {
             return;
-        };
-        self.readers.remove(&cursor.reader);
-        if self.readers.values().any(|reader| reader.log == log) {
-            let log = self.logs.get_mut(&log).expect("it has a reader");
-            log.first_unsent = log.first_unsent.max(next);
-        } else {
-            self.logs.remove(&log);
+        }
+        let log = self.remove_reader(cursor.reader);
+        if self.logs[&log].readers.is_empty() {
+            self.remove_log(log);
         }
         self.is_released = self.readers.is_empty();
     }
@@ -325,25 +356,22 @@ impl Backlog {
 
     /// How many readers are connected.
     pub(crate) fn connected_readers(&self) -> usize {
-        let here = self.readers.values();
-        here.filter(|reader| reader.disconnected_at.is_none())
-            .count()
+        self.readers.len() - self.away_since.len()
     }
 
     /// Removes readers that have not reconnected in time, and the logs that only they read.
     pub(crate) fn expire_disconnected(&mut self, now: Instant) {
-        self.readers.retain(|_, reader| {
-            let disconnected_at = reader.disconnected_at;
-            let stays = disconnected_at.is_none_or(|since| now < since + RECONNECT_GRACE);
-            if !stays && let Some(log) = self.logs.get_mut(&reader.log) {
-                log.first_unsent = log.first_unsent.max(reader.next);
+        for (reader, since) in self.away_since.clone() {
+            if now >= since + RECONNECT_GRACE {
+                self.remove_reader(reader);
             }
-            stays
-        });
+        }
         // A renewed claim outlasts its readers, and keeps its events for the next one.
         if self.logs.len() > 1 && !self.readers.is_empty() {
-            let read: BTreeSet<u64> = self.readers.values().map(|reader| reader.log).collect();
-            self.logs.retain(|key, _| read.contains(key));
+            let unread = self.logs.iter().filter(|(_, log)| log.readers.is_empty());
+            for log in Vec::from_iter(unread.map(|(key, _)| *key)) {
+                self.remove_log(log);
+            }
         }
     }
 
@@ -420,7 +448,7 @@ impl Backlog {
     }
 
     fn next_round_robin(&mut self) -> Option<u64> {
-        let is_connected = |(_, reader): &(&u64, &Reader)| reader.disconnected_at.is_none();
+        let is_connected = |(number, _): &(&u64, &Reader)| !self.away_since.contains_key(number);
         let after = self
             .readers
             .range(self.last_chosen + 1..)
@@ -439,6 +467,7 @@ impl Backlog {
     /// Ends the backlog: no more events follow.
     pub(crate) fn close(&mut self) {
         self.is_closed = true;
+        self.logs.values().for_each(EventLog::wake_readers);
         if self.connected_readers() == 0 {
             let absent: Vec<u64> = self.readers.keys().copied().collect();
             let unread = absent
@@ -791,6 +820,21 @@ mod tests {
         assert_eq!(["0", "1", "2"].map(has), [false, false, true]);
         push(&mut backlog, 0..1, from("eu"));
         assert_eq!(read(&mut backlog, stays).0, [0]);
+    }
+
+    #[test]
+    fn a_reader_sleeps_through_what_does_not_concern_it() {
+        let mut backlog = Backlog::new(7);
+        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
+        let changes = backlog.watch(eu);
+        for region in ["eu", "us"] {
+            let (other, _) = join_where(&mut backlog, None, &only(region));
+            push(&mut backlog, 0..1, from("us"));
+            backlog.leave(Instant::now(), other);
+        }
+        assert!(!changes.has_changed().unwrap());
+        push(&mut backlog, 1..2, from("eu"));
+        assert!(changes.has_changed().unwrap());
     }
 
     #[test]

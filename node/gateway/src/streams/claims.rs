@@ -324,7 +324,7 @@ impl Claims {
         claim.queue.status.send_replace(Some(status));
         let feeding = async {
             loop {
-                let item = match claim.hub.next_item(&mut inbox, || false).await {
+                let item = match claim.hub.next_item(&mut inbox, || false, || ()).await {
                     Next::Item(item) => Some(item),
                     // The claim outlasts its connection, and must not hold the senders back.
                     Next::Backpressure => inbox.next().await,

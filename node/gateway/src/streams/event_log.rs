@@ -3,10 +3,11 @@
 //! A message that the filter leaves out never enters the log.
 //! So it takes no room there, has no number, and is not counted when a reader is told what it has missed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use rolecast::{Filter, Headers};
+use tokio::sync::watch;
 
 /// How many events a reader may fall behind.
 pub(crate) const EVENTS_MAX: usize = 4_096;
@@ -19,6 +20,10 @@ pub(crate) struct EventLog {
     pub(crate) filter: Filter,
     /// The number of the first event that none of the expired readers was given.
     pub(crate) first_unsent: u64,
+    /// The numbers of its readers, connected or not.
+    pub(crate) readers: BTreeSet<u64>,
+    /// Signals that one of them may have something to read.
+    changes: watch::Sender<()>,
     events: VecDeque<Entry>,
     /// The number of the first event that is still there.
     first: u64,
@@ -64,6 +69,8 @@ impl EventLog {
         EventLog {
             filter,
             first_unsent: 1,
+            readers: BTreeSet::new(),
+            changes: watch::Sender::new(()),
             events: VecDeque::new(),
             first: 1 + missed,
             bytes: 0,
@@ -92,6 +99,16 @@ impl EventLog {
     pub(crate) fn push(&mut self, entry: Entry) {
         self.bytes += entry.event.len();
         self.events.push_back(entry);
+        self.wake_readers();
+    }
+
+    pub(crate) fn wake_readers(&self) {
+        self.changes.send_replace(());
+    }
+
+    /// Follows the changes of this log.
+    pub(crate) fn watch(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
     }
 
     /// The entries from this number on, as far as they are still there.

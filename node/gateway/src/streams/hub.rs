@@ -34,8 +34,6 @@ pub(crate) struct Reading<'a> {
 /// A [`Backlog`] that tasks share.
 pub(crate) struct Hub {
     backlog: Mutex<Backlog>,
-    /// Incremented whenever a reader may have something to read.
-    changes: watch::Sender<u64>,
     /// How many readers are connected. It changes under the backlog's lock.
     readers: watch::Sender<usize>,
     /// What senders were last told about the inbox.
@@ -57,7 +55,6 @@ impl Hub {
     pub(crate) fn new(number: u64, greeting: Bytes) -> Arc<Self> {
         Arc::new(Hub {
             backlog: Mutex::new(Backlog::new(number)),
-            changes: watch::Sender::new(0),
             readers: watch::Sender::new(0),
             is_ready: AtomicBool::new(true),
             greeting,
@@ -71,15 +68,13 @@ impl Hub {
         evictions.filters.fetch_add(evicted, Ordering::Relaxed);
         let (cursor, first) = backlog.join(reading.last_id, reading.filter, &self.greeting);
         self.readers.send_replace(backlog.connected_readers());
-        drop(backlog);
-        // The reader's former connection ends.
-        self.wake_readers();
         let subscription = Subscription {
             hub: Arc::clone(self),
             cursor,
             releases: reading.releases,
-            changes: self.changes.subscribe(),
+            changes: backlog.watch(cursor),
         };
+        drop(backlog);
         let rest = stream::unfold(subscription, |mut subscription| async {
             let chunk = subscription.next().await?;
             Some((chunk, subscription))
@@ -94,8 +89,6 @@ impl Hub {
         if is_known {
             self.readers.send_replace(backlog.connected_readers());
         }
-        drop(backlog);
-        self.wake_readers();
         is_known
     }
 
@@ -105,28 +98,27 @@ impl Hub {
 
     pub(crate) fn push(&self, event: Bytes, recipient: Recipient) {
         self.backlog().push(event, recipient);
-        self.wake_readers();
     }
 
     /// Tells the readers, and later ones too, who owns the role.
     pub(crate) fn announce(&self, event: Bytes) {
         self.backlog().announce(event);
-        self.wake_readers();
     }
 
     /// Ends each stream after its last event.
     pub(crate) fn end(&self) {
         self.backlog().close();
-        self.wake_readers();
     }
 
     /// Takes the next item, but only while a reader is connected or `takes_ahead` says so: taking a message acknowledges it to its sender. Cancel safe.
     ///
     /// While no reader is connected, the inbox is marked as not ready, so that requests go to other holders.
-    pub(crate) async fn next_item(
+    /// The result of `on_waiting` is kept for as long as multicasts then wait in the inbox.
+    pub(crate) async fn next_item<Guard>(
         &self,
         inbox: &mut Inbox,
         takes_ahead: impl Fn() -> bool,
+        on_waiting: impl Fn() -> Guard,
     ) -> Next {
         let mut readers = self.readers.subscribe();
         loop {
@@ -139,6 +131,8 @@ impl Hub {
                 if takes {
                     return inbox.next().await.map_or(Next::End, Next::Item);
                 }
+                inbox.wait_for_unread(0).await;
+                let _waiting = on_waiting();
                 inbox.wait_for_unread(UNREAD_BYTES_MAX).await;
                 Next::Backpressure
             };
@@ -171,10 +165,6 @@ impl Hub {
         // A panic while the lock is held leaves lists that are still well-formed.
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn wake_readers(&self) {
-        self.changes.send_modify(|changes| *changes += 1);
-    }
 }
 
 /// One connection of a reader.
@@ -182,7 +172,7 @@ struct Subscription {
     hub: Arc<Hub>,
     cursor: Cursor,
     releases: bool,
-    changes: watch::Receiver<u64>,
+    changes: watch::Receiver<()>,
 }
 
 impl Subscription {
@@ -212,7 +202,5 @@ impl Drop for Subscription {
             backlog.release(self.cursor);
         }
         self.hub.readers.send_replace(backlog.connected_readers());
-        drop(backlog);
-        self.hub.wake_readers();
     }
 }

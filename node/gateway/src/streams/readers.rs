@@ -27,6 +27,8 @@ use crate::streams::hub::{Events, Hub, Next, Reading};
 
 /// The limit on roles that are held for readers. At the limit, the role that has been without a reader for longest is released.
 pub(crate) const ROLES_MAX: usize = 16_384;
+/// The limit on roles without a reader in which multicasts wait. Each keeps a flow of their sender open, and too many would block its other roles at this node.
+const WAITING_MAX: usize = 1_024;
 /// How long to wait for a role that this node is still releasing.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the first reader of a role waits for the other members to learn of it.
@@ -49,6 +51,8 @@ struct Roles {
     held: BTreeMap<RoleName, Held>,
     /// The roles without a reader, in the order in which they lost their last one.
     unread: BTreeMap<u64, RoleName>,
+    /// Those of them in which multicasts wait, in the order in which they began to.
+    waiting: BTreeMap<u64, RoleName>,
 }
 
 struct Held {
@@ -83,7 +87,7 @@ impl Roles {
     }
 }
 
-/// A role's entry in [`Roles::unread`].
+/// A role's entry in [`Roles::unread`] or [`Roles::waiting`].
 struct Unread<'a> {
     readers: &'a Readers,
     key: u64,
@@ -91,7 +95,9 @@ struct Unread<'a> {
 
 impl Drop for Unread<'_> {
     fn drop(&mut self) {
-        self.readers.roles().unread.remove(&self.key);
+        let mut roles = self.readers.roles();
+        roles.unread.remove(&self.key);
+        roles.waiting.remove(&self.key);
     }
 }
 
@@ -260,15 +266,30 @@ impl Readers {
         }
     }
 
+    /// Lists a role among those in which multicasts wait, and releases the oldest beyond the limit.
+    fn note_waiting(&self, role: &RoleName) -> Unread<'_> {
+        let key = next_id();
+        let mut roles = self.roles();
+        roles.waiting.insert(key, role.clone());
+        if roles.waiting.len() > WAITING_MAX
+            && let Some((_, oldest)) = roles.waiting.pop_first()
+            && roles.take_unread(&oldest).is_some()
+        {
+            let evictions = &self.arrivals.evictions.roles;
+            evictions.fetch_add(1, Ordering::Relaxed);
+        }
+        Unread { readers: self, key }
+    }
+
     /// Returns true if the inbox has ended, and false if the role should be released because it has no reader.
     async fn feed_while_wanted(&self, hub: &Arc<Hub>, inbox: &mut Inbox) -> bool {
         let mut abandoned = pin!(self.abandoned(hub));
-        let is_pattern = inbox.role().is_pattern();
-        let takes_ahead = || is_pattern || hub.backlog().has_filter();
+        let role = inbox.role().clone();
+        let takes_ahead = || role.is_pattern() || hub.backlog().has_filter();
         loop {
             tokio::select! {
                 biased;
-                next = hub.next_item(inbox, takes_ahead) => match next {
+                next = hub.next_item(inbox, takes_ahead, || self.note_waiting(&role)) => match next {
                     Next::Item(item) => self.arrivals.deliver(inbox, hub, item),
                     Next::End => return true,
                     Next::Backpressure => return false,

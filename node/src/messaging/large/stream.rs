@@ -52,6 +52,7 @@ pub struct MulticastStream<'a> {
     length: Option<u64>,
     headers: Draft,
     timeout: Option<Duration>,
+    needs_receiver: bool,
 }
 
 /// Where the bytes come from.
@@ -100,6 +101,15 @@ impl<'a> MulticastStream<'a> {
             length: None,
             headers: Draft::EMPTY,
             timeout: None,
+            needs_receiver: true,
+        }
+    }
+
+    /// Succeeds without reading the payload if there is no receiver, as [`Channel::publish`] does.
+    pub fn published(self) -> Self {
+        MulticastStream {
+            needs_receiver: false,
+            ..self
         }
     }
 
@@ -310,8 +320,16 @@ impl<'a> IntoFuture for MulticastStream<'a> {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let shared = &self.channel.shared;
-        Box::pin(async move { self.run().await.map_err(|error| shared.explain(error)) })
+        let channel = self.channel;
+        Box::pin(async move {
+            if self.needs_receiver {
+                let sent = self.run().await;
+                return sent.map_err(|error| channel.shared.explain(error));
+            }
+            channel.shared.wait_until_informed(self.timeout).await;
+            let sent = self.run().await;
+            sent.or_else(|error| Receipt::for_nobody(channel, error))
+        })
     }
 }
 

@@ -13,7 +13,8 @@ use rolecast_protocol::Seq;
 
 use super::sequence::Sequence;
 use super::settlement::{KnownOutcomes, WaitOutcome};
-use crate::error::{NotStable, Unknown};
+use crate::error::{NotStable, SendError, Unknown};
+use crate::messaging::channel::Channel;
 use crate::messaging::inbox::message::MessageId;
 use crate::messaging::large::upload::Upload;
 use crate::node::shared::Shared;
@@ -63,9 +64,14 @@ impl Receipt {
         }
     }
 
-    /// The receipt of a message that was published when there was no receiver.
-    pub(crate) fn for_nobody(shared: &Shared, sequence: Arc<Sequence>) -> Self {
-        Receipt::new(shared, sequence, Seq(0))
+    /// The receipt of a published message that has failed with this error, if it only had no receiver.
+    pub(crate) fn for_nobody(channel: &Channel, error: SendError) -> Result<Self, SendError> {
+        channel.shared.excuse_no_receiver(error)?;
+        let outbox = channel
+            .outbox
+            .as_ref()
+            .expect("a role without a holder has a valid name");
+        Ok(Receipt::new(&channel.shared, outbox.sequence(), Seq(0)))
     }
 
     fn is_for_nobody(&self) -> bool {

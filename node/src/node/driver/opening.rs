@@ -25,6 +25,8 @@ pub(super) struct Blocked {
     pub(super) review_at: Option<Time>,
     /// Whether flows have closed since the first ones were tried.
     pub(super) has_room: bool,
+    /// When the log may next name a receiver that blocks flows.
+    warns_at: Time,
 }
 
 struct Waiter {
@@ -131,6 +133,7 @@ impl Driver {
         }
         let node = receiver_of(&why).expect("senders have checked the settings of the flow");
         waiter.outbox.set_stage(Stage::Blocked(why));
+        self.counters.full.increment(1);
         let blocked = &mut self.blocked;
         blocked.waiting.entry(node).or_default().push_back(waiter);
         blocked.review_at.get_or_insert(self.now + REVIEW_EVERY);
@@ -177,6 +180,16 @@ impl Driver {
 
     fn review_blocked(&mut self) {
         let waiting = std::mem::take(&mut self.blocked.waiting);
+        for (node, waiters) in &waiting {
+            let stage = waiters.front().map(|waiter| waiter.outbox.stage());
+            if let Some(Stage::Blocked(OpenFlowError::Full { since, .. })) = stage
+                && self.now.since(since) >= REVIEW_EVERY
+                && self.now >= self.blocked.warns_at
+            {
+                self.blocked.warns_at = self.now + WARN_EVERY;
+                tracing::warn!(%node, "a node does not read its messages in thousands of roles, so multicasts to its further roles wait");
+            }
+        }
         for waiter in waiting.into_values().flatten() {
             if waiter.is_wanted() {
                 self.open_or_block(waiter);
@@ -195,3 +208,4 @@ fn receiver_of(why: &OpenFlowError) -> Option<NodeId> {
 }
 
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
+const WARN_EVERY: Duration = Duration::from_secs(60);

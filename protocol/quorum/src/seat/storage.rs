@@ -3,8 +3,12 @@
 //! A voter sends nothing while its directory lacks a change of members that it has agreed to.
 //! Fences, positions and long leases wait until a majority of the members has reserved them.
 
+use std::collections::BTreeSet;
+
+use rolecast_membership::RoleName;
+
 use super::{Phase, Seat};
-use crate::durable::{Configuration, DurableState, Reserved};
+use crate::durable::{Configuration, DurableState, Reserved, UsedChannels};
 use crate::machine::StateMachine;
 use crate::voter::{DirectoryId, GroupId, Voter};
 
@@ -42,16 +46,21 @@ impl<M: StateMachine> Seat<M> {
         self.directory.as_ref().is_some_and(lacks)
     }
 
-    /// Notes that this voter has founded a generation alone, or that it cannot vouch for one.
-    pub(crate) fn set_unordered(&mut self, generation: Option<u64>) {
-        self.durable.unordered = generation.filter(|_| self.directory.is_some());
+    /// Begins to track the channels of a generation that this voter has founded alone, or stops tracking.
+    pub(crate) fn track_channels(&mut self, generation: Option<u64>) {
+        let generation = generation.filter(|_| self.directory.is_some());
+        self.durable.used = generation.map(|generation| UsedChannels {
+            generation,
+            channels: BTreeSet::new(),
+        });
     }
 
-    /// Whether the directory may say that a generation has ordered nothing.
-    pub(crate) fn may_have_stored_unordered(&self) -> bool {
+    /// Notes that a channel is about to get a message; returns whether the directory allows for that already.
+    pub(crate) fn use_channel(&mut self, channel: &RoleName) -> bool {
+        self.durable.use_channel(channel);
         let stored = self.directory.as_ref().map(|directory| &directory.stored);
         let mut states = stored.into_iter().chain(&self.storing);
-        states.any(|state| state.unordered.is_some())
+        states.all(|state| state.allows(channel))
     }
 
     /// What this voter has stored.

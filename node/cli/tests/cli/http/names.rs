@@ -50,6 +50,11 @@ fn what_is_published_to_nobody_is_dropped() {
     for payload in ["mail", "hello"] {
         assert_eq!(reader.next("message").1["payload"], payload);
     }
+    drop(reader);
+    served.await_readers(0);
+    let unread = publish();
+    assert_eq!(unread.code, Some(0), "{unread:?}");
+    assert!(unread.stdout.contains("no acknowledgement"), "{unread:?}");
     let habit = place.visit(&served.addr(), &["publish", "user.>", "hello"]);
     assert!(habit.stderr.contains("'user.*'"), "{habit:?}");
 }
@@ -91,4 +96,10 @@ fn roles_and_filters_without_a_reader_cause_no_refusal() {
     let metrics = served.get("metrics", &[]).body;
     assert!(metrics.contains("kind=\"filter\"} 44\n"), "{metrics}");
     assert!(served.is_held("session:0"));
+
+    served.post("v1/roles/session:*/messages", "to all that have gone");
+    eventually("they hold few flows open", || {
+        let metrics = served.get("metrics", &[]).body;
+        metrics.contains("kind=\"role\"} 76\n")
+    });
 }
