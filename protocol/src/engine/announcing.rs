@@ -73,7 +73,8 @@ impl Engine {
             move |member: &&Member| member.record.daemon().is_some_and(|daemon| daemon != own);
         let are_many = self.others().filter(is_remote_process).count() > PROCESSES_MAX;
         let members = self.others().filter(move |member| {
-            !member.record.is_old() && !(are_many && is_remote_process(member))
+            let has_proxy = are_many && is_remote_process(member);
+            !has_proxy && !member.record.is_old()
         });
         members.map(|member| Recipient {
             node: member.record.identity.id,
