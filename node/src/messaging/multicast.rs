@@ -98,6 +98,23 @@ impl<'a> Multicast<'a> {
         }
     }
 
+    /// Runs `send`, but a published message first waits while the node may not know its receivers yet.
+    fn once_informed<F, S>(&self, send: S) -> Pin<Box<dyn Future<Output = F::Output> + Send + 'a>>
+    where
+        S: FnOnce() -> F + Send + 'a,
+        F: Future + Send + 'a,
+    {
+        let shared = &self.channel.shared;
+        let must_wait = !self.needs_receiver && !shared.join_state.is_informed();
+        let timeout = self.timeout;
+        Box::pin(async move {
+            if must_wait {
+                shared.wait_until_informed(timeout).await;
+            }
+            send().await
+        })
+    }
+
     /// Explains a failure, or turns it into a success if no receiver is needed.
     #[cold]
     fn on_failure(&self, error: SendError) -> Result<Receipt, SendError> {
@@ -172,11 +189,7 @@ impl<'a> IntoFuture for Multicast<'a> {
     type IntoFuture = Multicasting<'a>;
 
     fn into_future(self) -> Multicasting<'a> {
-        let shared = &self.channel.shared;
-        let must_wait = !self.needs_receiver && !shared.join_state.is_informed();
-        let wait = || -> WaitForMesh<'a> { Box::pin(shared.wait_until_informed(self.timeout)) };
         Multicasting {
-            joining: must_wait.then(wait),
             multicast: self,
             room: None,
             boxed: None,
@@ -191,15 +204,12 @@ impl<'a> IntoFuture for Multicast<'a> {
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Multicasting<'a> {
     multicast: Multicast<'a>,
-    joining: Option<WaitForMesh<'a>>,
     room: Option<WaitForRoom<'a>>,
     /// The sending of a large payload, or to a pattern.
     boxed: Option<SendBoxed<'a>>,
 }
 
 type SendBoxed<'a> = Pin<Box<dyn Future<Output = Result<Receipt, SendError>> + Send + 'a>>;
-
-type WaitForMesh<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 type WaitForRoom<'a> =
     Pin<Box<dyn Future<Output = Result<SemaphorePermit<'a>, NotSent>> + Send + 'a>>;
@@ -209,10 +219,6 @@ impl Future for Multicasting<'_> {
 
     #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(joining) = &mut self.joining {
-            ready!(joining.as_mut().poll(cx));
-            self.joining = None;
-        }
         let sent = ready!(self.poll_send(cx));
         Poll::Ready(sent.or_else(|error| self.multicast.on_failure(error)))
     }
@@ -270,7 +276,8 @@ impl<'a> Multicasting<'a> {
         let headers = self.multicast.checked_headers()?;
         let begin = || -> SendBoxed<'a> {
             let stream = MulticastStream::from_bytes(channel, payload.clone(), timeout);
-            Box::pin(stream.headers(headers).run())
+            let stream = stream.headers(headers);
+            self.multicast.once_informed(|| stream.run())
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
@@ -292,8 +299,8 @@ impl<'a> Multicasting<'a> {
             let headers = headers.clone();
             let key = key.clone();
             let payload = Payload { bytes, headers };
-            let deadline = deadline.map(deadline_in);
-            Box::pin(pattern::multicast(channel, payload, key, deadline))
+            let send = move || pattern::multicast(channel, payload, key, deadline.map(deadline_in));
+            self.multicast.once_informed(send)
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
@@ -307,10 +314,12 @@ impl<'a> Multicasting<'a> {
         let Multicast {
             channel, timeout, ..
         } = &self.multicast;
-        let deadline = timeout.or(channel.slow.deadline()).map(deadline_in);
+        let shared = &channel.shared;
+        let timeout = timeout.or(channel.slow.deadline());
         let bytes = self.multicast.room_bytes();
-        let wait = reserve(&channel.shared, outbox, bytes, deadline);
-        self.room.insert(Box::pin(wait)).as_mut().poll(cx)
+        let wait = move || reserve(shared, outbox, bytes, timeout.map(deadline_in));
+        let wait = self.multicast.once_informed(wait);
+        self.room.insert(wait).as_mut().poll(cx)
     }
 }
 

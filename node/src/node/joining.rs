@@ -173,14 +173,12 @@ impl Shared {
         self.timeout_at(deadline, wait).await;
     }
 
-    /// Handles the failure of a published message: without a receiver it is dropped, unless this node cannot know whether there is one.
+    /// Handles the failure of a published message: without a receiver it is dropped, unless this node is still joining its mesh or is refused by it.
     pub(crate) fn excuse_no_receiver(&self, error: SendError) -> Result<(), SendError> {
-        match error {
-            SendError::NotSent(NotSent::NoHolder { .. }) if self.join_state.is_informed() => Ok(()),
-            SendError::NotSent(why @ NotSent::NoHolder { .. }) => {
-                let reason = self.join_state.why_alone().map(Box::new);
-                Err(reason.map_or(why, NotSent::NotJoined).into())
-            }
+        let state = &self.join_state;
+        let has_settled = state.is_informed() || Instant::now() >= state.started + JOINS_WITHIN;
+        match self.explain(error) {
+            SendError::NotSent(NotSent::NoHolder { .. }) if has_settled => Ok(()),
             error => Err(error),
         }
     }

@@ -142,6 +142,7 @@ async fn a_node_that_has_just_started_drops_nothing_that_has_a_receiver() {
             published.await,
             Err(SendError::NotSent(NotSent::NoHolder { .. }))
         ));
+        assert_eq!(channel.publish("mail").await.unwrap().holders(), 0);
     })
     .await;
 }
