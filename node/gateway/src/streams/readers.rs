@@ -357,9 +357,11 @@ mod tests {
         let read = async |role: &str| readers.read(role.parse().unwrap(), reading).await;
         let _stays = read("a").await.unwrap();
         let later = read("b").await.unwrap();
-        for leaves in [read("c").await.unwrap(), later] {
+        for (unread, leaves) in (1..).zip([read("c").await.unwrap(), later]) {
             drop(leaves);
-            tokio::task::yield_now().await;
+            while readers.roles().unread.len() < unread {
+                tokio::task::yield_now().await;
+            }
         }
         let _fourth = read("d").await.unwrap();
         let roles = &node.members().await[0].roles;
