@@ -53,6 +53,7 @@ struct Roles {
     unread: BTreeMap<u64, RoleName>,
     /// Those of them in which multicasts wait, in the order in which they began to.
     waiting: BTreeMap<u64, RoleName>,
+    last_key: u64,
 }
 
 struct Held {
@@ -71,6 +72,12 @@ impl Held {
 }
 
 impl Roles {
+    /// A key that sorts after all earlier ones.
+    fn next_key(&mut self) -> u64 {
+        self.last_key += 1;
+        self.last_key
+    }
+
     /// Takes a role out, unless a reader is connected.
     fn take_unread(&mut self, role: &RoleName) -> Option<Held> {
         self.held.get(role).filter(|held| held.hub.readers() == 0)?;
@@ -258,7 +265,7 @@ impl Readers {
         let mut readers = hub.watch_readers();
         loop {
             drop(readers.wait_for(|readers| *readers == 0).await);
-            let key = next_id();
+            let key = self.roles().next_key();
             self.roles().unread.insert(key, role.clone());
             let _listed = Unread { readers: self, key };
             // The hub outlives this task.
@@ -268,8 +275,8 @@ impl Readers {
 
     /// Lists a role among those in which multicasts wait, and releases the oldest beyond the limit.
     fn note_waiting(&self, role: &RoleName) -> Unread<'_> {
-        let key = next_id();
         let mut roles = self.roles();
+        let key = roles.next_key();
         roles.waiting.insert(key, role.clone());
         if roles.waiting.len() > WAITING_MAX
             && let Some((_, oldest)) = roles.waiting.pop_first()
