@@ -34,6 +34,20 @@ pub(crate) struct FanOut {
     /// The large payloads that ended last, each with the newest inbox at that time.
     /// A payload may end and be forgotten while its announcement is held back.
     ended: VecDeque<(FlowKey, InboxId)>,
+    /// The flows that were closed last in a later incarnation of their origin than the one in which they began.
+    /// Messages of the earlier incarnations may still be delivered, or reported as lost.
+    closed: VecDeque<SharedFlow>,
+}
+
+/// How far a node has come in a flow that an inbox may join.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedFlow {
+    pub(crate) key: FlowKey,
+    pub(crate) role: RoleName,
+    /// The origin's incarnation in which the flow began.
+    pub(crate) born: Epoch,
+    /// The last message that the node has delivered.
+    pub(crate) delivered: u64,
 }
 
 /// One delivery of a flow.
@@ -111,6 +125,21 @@ impl FanOut {
         while let Some((&start, _)) = self.starts.range(own.clone()).next() {
             self.starts.remove(&start);
         }
+    }
+
+    /// Remembers a closed flow that began in an earlier incarnation of its origin, in place of the oldest such flow.
+    pub(crate) fn remember_closed(&mut self, flow: SharedFlow) {
+        if self.closed.len() == CLOSED_MAX
+            && let Some(oldest) = self.closed.pop_front()
+        {
+            self.forget_flow(oldest.key, oldest.born);
+        }
+        self.closed.push_back(flow);
+    }
+
+    /// The closed flows whose earlier incarnations may still deliver something.
+    pub(crate) fn closed(&self) -> impl Iterator<Item = &SharedFlow> {
+        self.closed.iter()
     }
 
     /// Forgets the deliveries to an incarnation of this node that has ended.
@@ -415,3 +444,5 @@ fn ticket_of(delivery: &mut Delivery) -> Option<&mut Ticket> {
 
 /// So many ends of large payloads are remembered; a guess at how many can overtake one announcement.
 const ENDED_MAX: usize = 256;
+/// So many closed flows are remembered: all that an origin can have open when it is declared down.
+const CLOSED_MAX: usize = 4_096;

@@ -1,10 +1,11 @@
 //! Registering and dropping roles and patterns, also while other inboxes of this node share their flows.
 
-use rolecast_membership::{Epoch, RoleName, Time};
+use rolecast_membership::{RoleName, Time};
 
 use crate::api::error::TakeUpError;
 use crate::api::headers::Filter;
 use crate::api::{InboxId, TicketKind};
+use crate::context::fan_out::SharedFlow;
 use crate::engine::Engine;
 use crate::group::OwnRole;
 use crate::group::patterns::gets;
@@ -64,7 +65,15 @@ impl Engine {
             inbox,
             registration,
         } = self.cx.group.register(now, &role, replay, filter)?;
-        for (key, born, delivered) in self.shared_flows(&role) {
+        let is_shared = |flow: &&SharedFlow| self.cx.group.fans_out && gets(&role, &flow.role);
+        let closed = Vec::from_iter(self.cx.fan_out.closed().filter(is_shared).cloned());
+        for flow in self.shared_flows(&role).into_iter().chain(closed) {
+            let SharedFlow {
+                key,
+                born,
+                delivered,
+                ..
+            } = flow;
             let born = if key.flow.is_large() { key.epoch } else { born };
             self.cx.fan_out.begin_late(inbox, key, born, delivered + 1);
         }
@@ -101,31 +110,35 @@ impl Engine {
             self.route_notices(now);
             // The inbox of a pattern never has a ticket from before the node's first pattern.
             if !role.is_pattern() {
-                for (key, _, delivered) in self.shared_flows(&role) {
-                    self.release_unshared(now, key, delivered);
+                for flow in self.shared_flows(&role) {
+                    self.release_unshared(now, flow.key, flow.delivered);
                 }
             }
         }
         self.finish_step(now);
     }
 
-    /// The flows that this node receives for other inboxes and that match a role or pattern, each with the origin's incarnation in which it began and the last message that it has delivered.
-    fn shared_flows(&self, registered: &RoleName) -> Vec<(FlowKey, Epoch, u64)> {
+    /// The flows that this node receives for other inboxes and that match a role or pattern.
+    fn shared_flows(&self, registered: &RoleName) -> Vec<SharedFlow> {
         if !self.cx.group.fans_out {
             return Vec::new();
         }
         let matches = |role: &RoleName| gets(registered, role);
         let received = self.receiver.flows.values();
-        let received = received.filter(|flow| flow.has_inbox() && flow.role().is_some_and(matches));
-        let received = received.map(|flow| (flow.key, flow.born, flow.highest_delivered()));
+        let received = received.filter(|flow| flow.role().is_some_and(matches));
+        let received = received.filter_map(|flow| flow.shared());
         let own = self
             .sender
             .flows
             .values()
             .filter(|flow| matches(&flow.role));
         let own = own.filter_map(|flow| {
-            let delivered = flow.handed_to_own_inbox(self.cx.me.id)?;
-            Some((self.cx.own_key(flow.id), flow.first_epoch, delivered))
+            Some(SharedFlow {
+                delivered: flow.handed_to_own_inbox(self.cx.me.id)?,
+                key: self.cx.own_key(flow.id),
+                role: flow.role.clone(),
+                born: flow.first_epoch,
+            })
         });
         received.chain(own).collect()
     }

@@ -10,6 +10,7 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
+use crate::context::fan_out::SharedFlow;
 use crate::due::Due;
 use crate::flow::dissemination;
 use crate::group::patterns::Outlet;
@@ -81,6 +82,16 @@ impl FlowIn {
 
     pub(crate) fn has_inbox(&self) -> bool {
         self.inbox.is_some()
+    }
+
+    /// How far the flow has come, if an inbox receives it.
+    pub(crate) fn shared(&self) -> Option<SharedFlow> {
+        Some(SharedFlow {
+            key: self.key,
+            role: self.role().filter(|_| self.has_inbox())?.clone(),
+            born: self.born,
+            delivered: self.highest_delivered(),
+        })
     }
 
     /// Counts all deliveries as taken except the last `count`, which have `bytes` together.

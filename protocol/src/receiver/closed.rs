@@ -23,9 +23,10 @@ impl Receiver {
         for key in Vec::from_iter(known.filter(|key| closed.contains(key.flow))) {
             let flow = self.flows.remove(&key).expect("it was just found");
             self.admission.on_forgotten(flow.announcer);
-            // Messages of the flow's earlier incarnations may still be delivered.
-            if flow.born == key.epoch {
-                cx.fan_out.forget_flow(key, flow.born);
+            match flow.shared().filter(|shared| shared.born < key.epoch) {
+                Some(shared) => cx.fan_out.remember_closed(shared),
+                None if flow.born == key.epoch => cx.fan_out.forget_flow(key, flow.born),
+                None => {}
             }
         }
         cx.links.forget_flows(origin, |id| closed.contains(id));
