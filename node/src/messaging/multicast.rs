@@ -219,8 +219,11 @@ impl Future for Multicasting<'_> {
 
     #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let sent = ready!(self.poll_send(cx));
-        Poll::Ready(sent.or_else(|error| self.multicast.on_failure(error)))
+        let mut sent = self.poll_send(cx);
+        if let Poll::Ready(Err(error)) = &sent {
+            sent = Poll::Ready(self.multicast.on_failure(error.clone()));
+        }
+        sent
     }
 }
 
@@ -255,14 +258,14 @@ impl<'a> Multicasting<'a> {
         };
         let payload = self.multicast.payload()?;
         let key = &self.multicast.key;
-        let receipt = outbox.push(
+        let (sequence, seq) = outbox.append(
             shared,
             payload,
             key,
             self.multicast.checked_headers()?,
             room,
         )?;
-        Poll::Ready(Ok(receipt))
+        Poll::Ready(Ok(Receipt::new(shared, sequence, seq)))
     }
 
     /// Continues to send a payload that is too large to travel in one piece.

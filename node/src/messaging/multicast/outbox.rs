@@ -177,6 +177,20 @@ impl Outbox {
         headers: &Headers,
         room: SemaphorePermit<'_>,
     ) -> Result<Receipt, NotSent> {
+        let (sequence, seq) = self.append(shared, payload, key, headers, room)?;
+        Ok(Receipt::new(shared, sequence, seq))
+    }
+
+    /// As [`push`](Self::push), for a caller that makes the receipt where it is needed. Copying one from result to result slows small messages down.
+    #[inline]
+    pub(crate) fn append(
+        self: &Arc<Self>,
+        shared: &Shared,
+        payload: &Bytes,
+        key: &Bytes,
+        headers: &Headers,
+        room: SemaphorePermit<'_>,
+    ) -> Result<(Arc<Sequence>, Seq), NotSent> {
         let keeps_last = self.policy == SlowMembers::KeepLast;
         let key = if keeps_last {
             key.clone()
@@ -274,25 +288,28 @@ impl Outbox {
             content: content(),
             cost: room.num_permits(),
         });
-        Ok(self.appended(shared, buffered, room))
+        let (sequence, seq) = self.appended(shared, buffered, room);
+        Ok(Receipt::new(shared, sequence, seq))
     }
 
+    #[inline]
     fn appended(
         self: &Arc<Self>,
         shared: &Shared,
         mut buffered: MutexGuard<'_, Buffered>,
         room: SemaphorePermit<'_>,
-    ) -> Receipt {
+    ) -> (Arc<Sequence>, Seq) {
         // The driver releases the room when the engine has taken the message.
         room.forget();
         buffered.last += 1;
-        let receipt = Receipt::new(shared, self.sequence_of(&mut buffered), Seq(buffered.last));
+        let sequence = self.sequence_of(&mut buffered);
+        let seq = Seq(buffered.last);
         let wake = !std::mem::replace(&mut buffered.scheduled, true);
         drop(buffered);
         if wake {
             shared.schedule(Arc::clone(self));
         }
-        receipt
+        (sequence, seq)
     }
 
     /// Takes everything out, in order.
