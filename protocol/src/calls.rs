@@ -65,6 +65,8 @@ pub(crate) struct SingleCall {
     pub(crate) at: Recipient,
     /// The number of the call's frame in the session with that holder; `None` if the holder is this node itself.
     pub(crate) frame: Option<u64>,
+    /// Whether the holder was stopping before the call could arrive, so that it has not acted on it.
+    pub(crate) is_too_late: bool,
     /// Holders that refused the call or could not be reached.
     pub(crate) tried: BTreeSet<NodeId>,
 }
@@ -186,6 +188,25 @@ impl Calls {
             .filter(|(_, call)| awaits(call))
             .map(|(&id, _)| id)
             .collect()
+    }
+
+    /// Marks the calls that a stopping holder refuses, because they follow the `frames` that it has received.
+    pub(crate) fn mark_too_late(&mut self, at: Recipient, frames: u64) {
+        if self.outstanding_at(at.node) == 0 {
+            return;
+        }
+        for call in self.by_id.values_mut() {
+            if let Kind::SingleCall(one) = &mut call.kind
+                && one.at == at
+            {
+                one.is_too_late |= one.frame.is_some_and(|frame| frame > frames);
+            }
+        }
+    }
+
+    fn is_too_late(&self, call: CallId) -> bool {
+        let kind = self.by_id.get(&call).map(|call| &call.kind);
+        matches!(kind, Some(Kind::SingleCall(one)) if one.is_too_late)
     }
 
     /// Removes a call whose deadline has passed.

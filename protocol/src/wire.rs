@@ -56,7 +56,7 @@ pub(crate) enum Control<'a> {
         /// The receiver's incarnation.
         to: Epoch,
     },
-    /// The sender is stopping, and refuses calls from here on.
+    /// The sender is stopping, and refuses calls from here on. [`BeforeStop`] may follow.
     Stopping {
         /// The sender's incarnation.
         epoch: Epoch,
@@ -81,6 +81,15 @@ pub(crate) struct Hello {
     pub(crate) known: Option<(Epoch, Received)>,
     /// The sender has given up its routes with numbers up to this one, even if frames of them still arrive.
     pub(crate) routes_over: u64,
+}
+
+/// What a stopping node has received of a session. It refuses every call in a later frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BeforeStop {
+    /// The receiver's incarnation.
+    pub(crate) to: Epoch,
+    /// How many frames of the data stream the sender has.
+    pub(crate) frames: u64,
 }
 
 /// The acknowledgements for a session and for its flows, in one frame.
@@ -275,6 +284,17 @@ fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, 
 /// Encodes a control frame.
 pub(crate) fn encode_control(control: &Control<'_>) -> Bytes {
     encode(control)
+}
+
+/// Encodes [`Control::Stopping`] with what follows it.
+pub(crate) fn encode_stopping(epoch: Epoch, before: Option<BeforeStop>) -> Bytes {
+    encode(&(Control::Stopping { epoch }, before))
+}
+
+/// What follows [`Control::Stopping`] in a frame; `None` if the sender does not say.
+pub(crate) fn decode_before_stop(frame: &[u8]) -> Option<BeforeStop> {
+    let ((_, before), _later_fields) = postcard::take_from_bytes::<(Control<'_>, _)>(frame).ok()?;
+    before
 }
 
 /// Encodes the head of a data frame, with its length before it.

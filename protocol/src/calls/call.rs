@@ -62,6 +62,7 @@ impl Calls {
                 payload,
                 at,
                 frame: None,
+                is_too_late: false,
                 tried,
             },
             deadline,
@@ -153,6 +154,7 @@ impl Calls {
         let role = role_at(cx, one.at.node, &role);
         let wants_reply = one.kind == CallKind::Request;
         let at = one.at;
+        one.is_too_late = cx.links.is_stopping(at.node, at.epoch);
         let payload = one.payload.clone();
         if at.node == cx.me.id {
             self.insert_one(call, one, deadline);
@@ -273,7 +275,9 @@ impl Calls {
         }
     }
 
-    /// Ends the calls to incarnations of `node` before `epoch` with an unknown outcome, except those in `unsent`, which never reached a link.
+    /// Ends the calls to incarnations of `node` before `epoch` with an unknown outcome.
+    ///
+    /// Those in `unsent` never reached a link, and are left to the caller. Those that came too late for a stopping holder go to another one.
     pub(crate) fn end_sent_calls_to(
         &mut self,
         cx: &mut Context,
@@ -286,6 +290,8 @@ impl Calls {
                 report_answer(cx, call, node, Answer::Unknown, last);
             } else if unsent.contains(&call) {
                 continue;
+            } else if self.is_too_late(call) {
+                self.retry(cx, call, node, Answer::NotSent);
             } else if self.remove_one_at(call, node).is_some() {
                 report_answer(cx, call, node, Answer::Unknown, true);
             }

@@ -24,7 +24,8 @@ use crate::wire::batch::Body;
 use crate::wire::closed::ClosedFlows;
 use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
 use crate::wire::{
-    Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_control, decode_with_headers,
+    Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_before_stop, decode_control,
+    decode_with_headers,
 };
 
 impl Engine {
@@ -152,6 +153,11 @@ impl Engine {
             Control::Stopping { epoch } => {
                 let peer = cx.links.get_mut(node).expect("a frame came from it");
                 peer.stopping = Some(epoch);
+                let before = decode_before_stop(frame).filter(|before| before.to == cx.me.epoch);
+                if let Some(before) = before {
+                    self.calls
+                        .mark_too_late(Recipient { node, epoch }, before.frames);
+                }
             }
             Control::Idle { .. } | Control::Later => {}
         }

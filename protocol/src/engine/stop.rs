@@ -13,7 +13,7 @@ use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::session::Session;
 use crate::receiver::FlowIn;
-use crate::wire::{Control, FlowKey, encode_control};
+use crate::wire::FlowKey;
 
 impl Engine {
     /// Refuses all calls from here on, which then go to other holders, and tells the linked peers, so that they send none.
@@ -22,8 +22,6 @@ impl Engine {
     pub fn stop_taking_calls(&mut self, now: Time) {
         self.cx.links.now = now;
         if !std::mem::replace(&mut self.cx.lifecycle.stopping, true) && self.may_be_called() {
-            let epoch = self.cx.me.epoch;
-            let frame = encode_control(&Control::Stopping { epoch });
             // A peer with an idle-closed link is told when the link is reopened.
             let awake = self
                 .cx
@@ -31,6 +29,7 @@ impl Engine {
                 .iter()
                 .filter(|(_, peer)| !peer.is_idle_closed());
             for node in awake.map(|(node, _)| node).collect::<Vec<_>>() {
+                let frame = self.cx.link_layer().stopping_frame(node);
                 self.cx.send_encoded_to(node, &frame);
             }
         }

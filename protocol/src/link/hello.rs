@@ -12,8 +12,9 @@ use crate::context::Notice;
 use crate::link::connection::Path;
 use crate::link::route::{Carrier, InboundRoute};
 use crate::link::session::Recipient;
+use crate::link::stream::StreamName;
 use crate::link::{LinkLayer, LostLink, NewLink, Peer};
-use crate::wire::{Control, Hello, encode_control};
+use crate::wire::{BeforeStop, Control, Hello, encode_control, encode_stopping};
 
 impl LinkLayer<'_> {
     pub(crate) fn on_link_up(&mut self, now: Time, link: LinkId, addr: SocketAddr, node: NodeId) {
@@ -67,8 +68,8 @@ impl LinkLayer<'_> {
         let hello = self.hello_for(node);
         self.send_control(node, &Control::Hello(hello));
         if self.lifecycle.stopping && self.links.is_indirect(node) {
-            let epoch = self.me.epoch;
-            self.send_control(node, &Control::Stopping { epoch });
+            let frame = self.stopping_frame(node);
+            self.send_encoded(node, || frame);
         }
     }
 
@@ -76,9 +77,23 @@ impl LinkLayer<'_> {
         let hello = self.hello_for(node);
         self.send_control_over(link, &Control::Hello(hello));
         if self.lifecycle.stopping {
-            let epoch = self.me.epoch;
-            self.send_control_over(link, &Control::Stopping { epoch });
+            let frame = self.stopping_frame(node);
+            self.send_encoded_over(link, frame);
         }
+    }
+
+    /// Tells a peer that this node is stopping, and which of the peer's calls it cannot have begun.
+    pub(crate) fn stopping_frame(&mut self, node: NodeId) -> Bytes {
+        if let Some(epoch) = self.links.incarnation_of_link(node) {
+            // Sessions are created on demand, and the peer's first call may be on its way.
+            self.links.session(node, epoch);
+        }
+        let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
+        let before = session.map(|session| BeforeStop {
+            to: session.peer_epoch,
+            frames: session.stream(StreamName::Data).received(),
+        });
+        encode_stopping(self.me.epoch, before)
     }
 
     fn hello_for(&self, node: NodeId) -> Hello {
