@@ -9,7 +9,10 @@ mod sending;
 use std::io;
 use std::path::PathBuf;
 
-use rolecast_membership::{Epoch, NodeId, OLD_ROLES_MAX, RecordError, RoleNameError, RoleRefusal};
+use rolecast_membership::{
+    CONSUMER_PREFIX, Epoch, NodeId, OLD_ROLES_MAX, RecordError, RoleNameError, RoleRefusal,
+    WORKER_PREFIX,
+};
 use rolecast_protocol::{HeaderError, Refusal};
 use rolecast_transport::{BindError, ParseSecretError, TrustError};
 
@@ -151,7 +154,7 @@ pub enum RegisterError {
     #[error(transparent)]
     Name(#[from] RoleNameError),
     /// This node holds the role already.
-    #[error("this node already holds the role {role}: drop the other inbox first")]
+    #[error("{}", already_held(role))]
     Held {
         /// The role.
         role: String,
@@ -343,4 +346,21 @@ fn refusal_text(refusal: Refusal) -> &'static str {
         Refusal::Busy => "its inbox is full",
         Refusal::Dropped => "its program dropped the message without a reply",
     }
+}
+
+/// Says that a node holds a role, in the words of the program that has asked for it.
+fn already_held(role: &str) -> String {
+    let Some(queue) = role.strip_prefix(WORKER_PREFIX) else {
+        return format!("this node already holds the role {role}: drop the other inbox first");
+    };
+    let named = queue
+        .strip_prefix(CONSUMER_PREFIX)
+        .and_then(|rest| rest.split_once(':'));
+    let what = match named {
+        Some((consumer, role)) => format!("the consumer {consumer} of {role}"),
+        None => format!("the queue {queue}"),
+    };
+    format!(
+        "this node already has a worker for {what}: let that one take several jobs with `at_once`, or drop it and wait until its jobs have ended"
+    )
 }

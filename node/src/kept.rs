@@ -7,6 +7,8 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `sending.rs` | the API that stores messages and jobs |
+//! | `options.rs` | the rules for their options, in every interface |
+//! | `queues.rs` | the API that shows queues, in memory and on disk |
 //! | `ticket.rs` | the API that waits for what becomes of them |
 //! | `consumer.rs` | the API of consumers and their workers |
 //! | `admission.rs` | a worker's check-ins with the leader |
@@ -35,7 +37,9 @@ mod handle;
 mod info;
 mod keeping;
 mod notices;
+mod options;
 mod pulse;
+mod queues;
 mod sending;
 mod thread;
 mod ticket;
@@ -52,6 +56,7 @@ pub use self::handle::{
 };
 pub use self::info::{ConsumerInfo, KeeperInfo, KeptInfo, StoreRecovery};
 pub(crate) use self::keeping::serve;
+pub use self::options::{JobOptions, KeepOptions, Spelling};
 pub use self::sending::{KEPT_BYTES_MAX, KeptChannel, KeptMulticast, KeptSubmit};
 pub(crate) use self::thread::OpenStore;
 pub use self::ticket::{KeptReceipt, KeptTicket};
@@ -61,7 +66,7 @@ use crate::node::layer::Core;
 /// This layer's state in one node.
 #[derive(Default)]
 pub(crate) struct Keepers {
-    leader: client::Leader,
+    leader: client::KnownLeader,
     unsent: batching::Unsent,
     /// The state of this node's keeper, if it is one.
     own: std::sync::Mutex<Option<KeeperStatus>>,

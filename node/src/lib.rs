@@ -87,11 +87,11 @@ pub use error::{
     ReplyError, SendError, StartError, Unknown, WaitError,
 };
 pub use jobs::{
-    Job, JobError, JobResult, KeptJob, KeyedJob, Part, Parts, Queue, QueueInfo, StartWorker,
-    Submit, Ticket, TicketState, Worker, WorkerInfo,
+    Job, JobError, JobResult, KeptJob, KeptQueueInfo, KeyedJob, Part, Parts, Queue, QueueInfo,
+    StartWorker, Submit, Ticket, TicketState, Worker, WorkerInfo,
 };
 #[doc(hidden)]
-pub use kept::Admission;
+pub use kept::{Admission, JobOptions, KeepOptions, Spelling};
 pub use kept::{
     BackupStore, ConsumerInfo, DeadLetter, DeadLetters, KEPT_BYTES_MAX, KeeperInfo, Kept,
     KeptChannel, KeptError, KeptInfo, KeptMessage, KeptMessages, KeptMulticast, KeptReceipt,
@@ -131,6 +131,7 @@ pub use rolecast_protocol::{
     Dissemination, Filter, FlowId, Gap, HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers,
     HeadersIter, LagReason, Lagged, Limits, Order, Origin, Pick, Refusal, Seq, Started,
 };
+pub use rolecast_queue::{JobInfo, JobPhase, JobStatus};
 pub use rolecast_transport::{
     BindError, Credential, DialError, MeshSecret, MeshSecrets, ParseSecretError, TrustError,
 };

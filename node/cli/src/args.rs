@@ -15,6 +15,7 @@ use crate::host::dev::DevArgs;
 use crate::host::node::NodeArgs;
 use crate::host::program_logs::LogsArgs;
 use crate::host::programs::{DeployArgs, HostOptions, ProgramArgs, ProgramsArgs, SwitchArgs};
+use crate::jobs::list::JobsArgs;
 use crate::jobs::queues::QueuesArgs;
 use crate::jobs::submit::SubmitArgs;
 use crate::jobs::work::WorkArgs;
@@ -74,6 +75,8 @@ pub(crate) enum Command {
     Result(ResultArgs),
     /// List the queues with their backlog, workers and failures
     Queues(QueuesArgs),
+    /// List the running, retrying and scheduled jobs of a queue, with their last errors
+    Jobs(JobsArgs),
     /// List, read and purge messages on disk, and retry dead letters
     Kept(KeptArgs),
     /// Run a command under a distributed lock

@@ -1,5 +1,6 @@
-//! `rolecast submit`, `work` and `queues`.
+//! `rolecast submit`, `work`, `queues` and `jobs`.
 
+pub(crate) mod list;
 pub(crate) mod queues;
 pub(crate) mod replay;
 pub(crate) mod submit;

@@ -25,7 +25,7 @@ use self::limit::LimitArgs;
 use self::reading::{DeadArgs, ReadArgs};
 use self::recover::RecoverArgs;
 use self::rewind::RewindArgs;
-pub(crate) use self::sending::{KeepOptions, KeptSend, SendOptions};
+pub(crate) use self::sending::{KeepArgs, KeptSend, SendOptions};
 pub(crate) use self::tickets::{ResultArgs, run_result, submit};
 use crate::settings::node_options::NodeOptions;
 use crate::terminal::duration::parse_duration;

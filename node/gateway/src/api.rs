@@ -26,7 +26,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use self::clients::Clients;
-use self::kept::{KeepOptions, KeeperCache};
+use self::kept::KeeperCache;
 use self::page::page;
 use self::roles::Registrations;
 use crate::daemon::programs::Programs;
@@ -312,6 +312,10 @@ impl Api {
                 self.reply(self::number(number)?, &parts.headers, body)
                     .await?
             }
+            ["v1", "queues", queue, "jobs"] if !is_post => {
+                query(&[])?;
+                self.list_jobs(&role_name(queue)?).await?
+            }
             ["v1", "queues", queue, "jobs"] => {
                 let query = query(&submitting::PARAMETERS)?;
                 self.submit(&parts.headers, role_name(queue)?, &query, body)
@@ -322,6 +326,13 @@ impl Api {
                 // With a body unread, it would not be noticed that the client goes.
                 drop(body::read(body, BODY_BYTES_MAX, &self.budget).await?);
                 return self.take(&parts.headers, role_name(queue)?, &query).await;
+            }
+            ["v1", "jobs", job, "alive"] => {
+                self.heartbeat(number(job)?, &query(&["wait"])?).await?
+            }
+            ["v1", "jobs", job, "parts", part] => {
+                self.read_part(number(job)?, number(part)?, &query(&["wait"])?)
+                    .await?
             }
             ["v1", "jobs", job, end] => {
                 query(&[])?;
@@ -358,7 +369,7 @@ impl Api {
         let name = sending::role_name_or_pattern(role)?;
         let headers = headers::from_fields(&parts.headers)?;
         let query = Query::parse(parts.uri.query(), &sending::PARAMETERS)?;
-        if let Some(keep) = KeepOptions::of_message(&query, &parts.headers)? {
+        if let Some(keep) = kept::message_options(&query, &parts.headers)? {
             return Box::pin(self.keep_message(&name, keep, &query, &headers, body)).await;
         }
         match self.send(name, &query, &headers, body).await {
@@ -588,7 +599,8 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         ]
         | ["v1", "roles" | "queues" | "programs", _] => "GET, HEAD",
         ["v1", "kept", rest @ ..] => return kept::methods(rest),
-        ["v1", "payloads", _] => "GET",
+        ["v1", "payloads", _] | ["v1", "jobs", _, "parts", _] => "GET",
+        ["v1", "queues", _, "jobs"] => "GET, HEAD, POST",
         ["v1", "roles", _, "messages"] => "GET, HEAD, POST, DELETE",
         ["v1", "tickets", _] => "GET, HEAD, DELETE",
         ["v1", "claims", _] => "DELETE",
@@ -597,7 +609,7 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         | ["v1", "claims", _, "renew"]
         | ["v1", "electors", "recover"]
         | ["v1", "revocations", _]
-        | ["v1", "queues", _, "jobs" | "take"]
+        | ["v1", "queues", _, "take"]
         | ["v1", "programs", _, "start" | "stop" | "restart" | "revert"]
         | [
             "v1",

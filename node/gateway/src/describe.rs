@@ -5,9 +5,9 @@ mod kept;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rolecast::{
-    CredentialInfo, ElectorInfo, ElectorState, Gap, Headers, LagReason, Lagged, LinkState,
-    Liveness, LostReason, MemberInfo, Message, OwnerInfo, QueueInfo, Revocation, Right, RoleName,
-    Started,
+    CredentialInfo, ElectorInfo, ElectorState, Gap, Headers, JobInfo, JobStatus, LagReason, Lagged,
+    LinkState, Liveness, LostReason, MemberInfo, Message, OwnerInfo, QueueInfo, Revocation, Right,
+    RoleName, Started,
 };
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -94,13 +94,49 @@ pub fn queue(queue: &QueueInfo) -> Value {
             "failed": worker.failed, "last_failure": some(&worker.last_failure),
         })
     });
+    let kept = queue.kept.map(|kept| {
+        json!({
+            "waiting": kept.waiting, "scheduled": kept.scheduled, "retrying": kept.retrying,
+            "running": kept.running, "dead": kept.dead, "oldest_ms": kept.oldest.as_millis() as u64,
+        })
+    });
     json!({
+        "all_waiting": queue.all_waiting(), "all_retrying": queue.all_retrying(),
+        "scheduled": queue.kept.map_or(0, |kept| kept.scheduled), "kept": kept,
         "event": "queue", "queue": queue.name, "waiting": queue.waiting,
         "running": queue.running, "done": queue.done, "failed": queue.failed,
         "oldest_ms": queue.oldest.as_millis() as u64, "rate": rate(queue),
         "retrying": queue.retrying, "partial": queue.is_partial,
         "last_failure": last_failure(queue), "workers": workers.collect::<Vec<_>>(),
     })
+}
+
+/// A job in the list of its queue.
+#[must_use]
+pub fn job(queue: &str, job: &JobInfo) -> Value {
+    let mut described = json!({
+        "event": "job", "queue": queue, "ticket": job.ticket, "name": job.name,
+        "priority": job.priority, "origin": job.origin.map(|origin| origin.to_hex()),
+    });
+    add_job_status(&mut described, &job.status);
+    described
+}
+
+/// Adds a job's phase to an object, and as much else as is known.
+pub fn add_job_status(object: &mut Value, status: &JobStatus) {
+    object["phase"] = status.phase.as_str().into();
+    if status.attempt > 0 {
+        object["attempt"] = status.attempt.into();
+    }
+    if let Some(worker) = status.worker {
+        object["node"] = worker.to_hex().into();
+    }
+    if let Some(due_in) = status.due_in {
+        object["due_in_ms"] = (due_in.as_millis() as u64).into();
+    }
+    if let Some(error) = &status.last_error {
+        object["last_error"] = error.as_str().into();
+    }
 }
 
 /// `None` for an empty string.

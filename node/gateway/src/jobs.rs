@@ -2,6 +2,7 @@
 //!
 //! A worker has no connection while it works, so it sends heartbeats: a job without one for too long has failed.
 
+pub(crate) mod parts;
 mod pollers;
 pub(crate) mod tickets;
 
@@ -9,12 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use hyper::StatusCode;
 use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
+use self::parts::PartReader;
 use self::pollers::{Offer, Poller, serve};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
@@ -34,8 +36,7 @@ pub(crate) struct Jobs {
     budget: MemoryBudget,
     /// The channel to each queue's polling task.
     queues: tokio::sync::Mutex<BTreeMap<RoleName, mpsc::Sender<Poller>>>,
-    /// The channel to the task that supervises each taken job.
-    taken: Mutex<BTreeMap<u64, mpsc::Sender<JobUpdate>>>,
+    taken: Mutex<BTreeMap<u64, TakenJob>>,
     /// Whether the node is about to leave.
     is_draining: watch::Sender<bool>,
     /// Whether the one program that these workers belong to has ended.
@@ -53,25 +54,29 @@ pub(crate) struct TakeOptions {
     pub(crate) time_limit: Option<Duration>,
     /// The least time between the starts of two jobs of the queue.
     pub(crate) interval: Option<Duration>,
+    /// Whether the worker can read the parts of a keyed job.
+    pub(crate) reads_parts: bool,
+}
+
+/// A job that a worker has.
+#[derive(Clone)]
+struct TakenJob {
+    /// The channel to the task that supervises it, which closes when the job is over.
+    updates: mpsc::Sender<JobUpdate>,
+    parts: Arc<PartReader>,
 }
 
 /// A message to the task that supervises a job.
 enum JobUpdate {
     /// The worker is still working on the job.
     Heartbeat,
-    Ended(JobEnd, oneshot::Sender<Result<(), ReplyError>>),
+    Ended(EndJob, oneshot::Sender<Result<(), ReplyError>>),
     /// The worker did not receive the job.
     Requeue,
 }
 
-/// How a job has ended.
-pub(crate) enum JobEnd {
-    Done(Bytes),
-    Failed(String),
-    Rejected(String),
-    /// The worker returned the job for another worker.
-    Requeued,
-}
+/// Ends a job as its worker has asked.
+pub(crate) type EndJob = Box<dyn FnOnce(Job) -> BoxFuture<'static, Result<(), ReplyError>> + Send>;
 
 /// A job in flight to its worker. If this is dropped before the worker has it, the job goes back to the queue.
 pub(crate) struct Handoff {
@@ -157,7 +162,7 @@ impl Jobs {
         let offer = tokio::select! {
             biased;
             () = self.draining() => return Err(Problem::draining()),
-            offer = timeout(options.wait.max(WAIT_MIN), self.poll_queue(queue, options.interval)) => offer,
+            offer = timeout(options.wait.max(WAIT_MIN), self.poll_queue(queue, options)) => offer,
         };
         let Ok(offer) = offer else {
             return Ok(None);
@@ -173,7 +178,11 @@ impl Jobs {
         let number = next_id();
         let described = describe(number, offer.job());
         let (updates, update_rx) = mpsc::channel(4);
-        self.taken().insert(number, updates.clone());
+        let taken = TakenJob {
+            updates: updates.clone(),
+            parts: Arc::new(PartReader::new(offer.job())),
+        };
+        self.taken().insert(number, taken);
         let jobs = Arc::clone(self);
         tokio::spawn(async move {
             let (job, _busy) = offer.accept();
@@ -189,16 +198,24 @@ impl Jobs {
     }
 
     /// Cancel safe.
-    async fn poll_queue(
-        &self,
-        queue: &RoleName,
-        interval: Option<Duration>,
-    ) -> Result<Offer, Problem> {
+    async fn poll_queue(&self, queue: &RoleName, options: TakeOptions) -> Result<Offer, Problem> {
+        let TakeOptions {
+            interval,
+            reads_parts,
+            ..
+        } = options;
         loop {
             let (offer, offered) = oneshot::channel();
             let pollers = self.pollers_of(queue, interval).await?;
             // The queue's task exits when it is idle, which may race with this request.
-            if pollers.send(Poller { offer, interval }).await.is_ok()
+            if pollers
+                .send(Poller {
+                    offer,
+                    interval,
+                    reads_parts,
+                })
+                .await
+                .is_ok()
                 && let Ok(offer) = offered.await
             {
                 return Ok(offer);
@@ -230,24 +247,36 @@ impl Jobs {
     }
 
     /// Ends a job; resolves when its client has been told.
-    pub(crate) async fn end(&self, number: u64, end: JobEnd) -> Result<(), Problem> {
+    pub(crate) async fn end(&self, number: u64, end: EndJob) -> Result<(), Problem> {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         self.send_update(number, JobUpdate::Ended(end, outcome_tx))
             .await?;
         outcome_rx.await.map_err(|_| gone())?.map_err(Problem::from)
     }
 
-    /// Records a worker's heartbeat for a job.
-    pub(crate) async fn heartbeat(&self, number: u64) -> Result<(), Problem> {
-        self.send_update(number, JobUpdate::Heartbeat).await
+    /// Records a worker's heartbeat for a job, and fails if the job is over within `wait`. Cancel safe.
+    pub(crate) async fn heartbeat(&self, number: u64, wait: Duration) -> Result<(), Problem> {
+        let updates = self.find(number)?.updates;
+        updates
+            .send(JobUpdate::Heartbeat)
+            .await
+            .map_err(|_| gone())?;
+        if !wait.is_zero() && timeout(wait, updates.closed()).await.is_ok() {
+            return Err(gone());
+        }
+        Ok(())
+    }
+
+    fn find(&self, number: u64) -> Result<TakenJob, Problem> {
+        self.taken().get(&number).cloned().ok_or_else(gone)
     }
 
     async fn send_update(&self, number: u64, update: JobUpdate) -> Result<(), Problem> {
-        let updates = self.taken().get(&number).cloned().ok_or_else(gone)?;
+        let updates = self.find(number)?.updates;
         updates.send(update).await.map_err(|_| gone())
     }
 
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<JobUpdate>>> {
+    fn taken(&self) -> MutexGuard<'_, BTreeMap<u64, TakenJob>> {
         // A panic while the lock is held leaves a map that is still well-formed.
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -266,12 +295,6 @@ async fn supervise(
     mut update_rx: mpsc::Receiver<JobUpdate>,
     mut is_abandoned: watch::Receiver<bool>,
 ) {
-    if job.key().is_some() {
-        let reason = "workers over HTTP get no parts: `rolecast work` and Rust programs do";
-        // Its clients may have gone.
-        let _ = job.failed(reason).await;
-        return;
-    }
     let heartbeat_timeout = options.heartbeat_timeout;
     let limit = options.time_limit.unwrap_or(Duration::MAX);
     let mut overdue = std::pin::pin!(sleep(limit));
@@ -285,12 +308,12 @@ async fn supervise(
             update = update_rx.recv() => update.unwrap_or(JobUpdate::Requeue),
             () = job.cancelled() => JobUpdate::Requeue,
             () = async { drop(is_abandoned.wait_for(|is| *is).await) } => {
-                let _ = job.failed("its worker's program has ended").await;
+                let _ = job.crashed("its worker's program has ended").await;
                 return;
             }
             () = sleep(heartbeat_timeout) => {
                 let reason = format!("its worker was silent for {} s", heartbeat_timeout.as_secs_f64());
-                let _ = job.failed(reason).await;
+                let _ = job.crashed(reason).await;
                 return;
             }
         };
@@ -298,15 +321,7 @@ async fn supervise(
             JobUpdate::Heartbeat => {}
             JobUpdate::Requeue => return job.give_back(),
             JobUpdate::Ended(end, outcome_tx) => {
-                let outcome = match end {
-                    JobEnd::Done(result) => job.done(result).await,
-                    JobEnd::Failed(reason) => job.failed(reason).await,
-                    JobEnd::Rejected(reason) => job.reject(reason).await,
-                    JobEnd::Requeued => {
-                        job.give_back();
-                        Ok(())
-                    }
-                };
+                let outcome = end(job).await;
                 // The worker may have disconnected.
                 let _ = outcome_tx.send(outcome);
                 return;

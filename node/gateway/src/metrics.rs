@@ -8,7 +8,7 @@ use std::fmt::{Display, Write as _};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use rolecast::{ElectorInfo, ElectorState, Node, QueueInfo};
+use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo};
 use serde_json::Value;
 
 use self::recorder::{Family, Kind, Registry};
@@ -219,6 +219,20 @@ fn add_queues(writer: &mut MetricWriter<'_, impl Display>, queues: &[QueueInfo])
     add("rolecast_queue_failed_total", Kind::Counter, |queue| {
         queue.failed_total as f64
     });
+    let mut add_kept = |name, value: fn(&KeptQueueInfo) -> u64| {
+        let row = |queue: &QueueInfo| {
+            Some((
+                vec![("queue", queue.name.clone())],
+                value(&queue.kept?) as f64,
+            ))
+        };
+        writer.add(name, Kind::Gauge, queues.iter().filter_map(row));
+    };
+    add_kept("rolecast_queue_kept_waiting", |kept| kept.waiting);
+    add_kept("rolecast_queue_kept_scheduled", |kept| kept.scheduled);
+    add_kept("rolecast_queue_kept_retrying", |kept| kept.retrying);
+    add_kept("rolecast_queue_kept_running", |kept| kept.running);
+    add_kept("rolecast_queue_kept_dead", |kept| kept.dead);
 }
 
 /// Writes metrics, each labelled with the node's id.
@@ -255,6 +269,13 @@ fn help(name: &str) -> &'static str {
         "queue_waiting" => "Jobs that wait for a worker.",
         "queue_retrying" => "Jobs that pause between two attempts.",
         "queue_running" => "Jobs that workers have.",
+        "queue_kept_waiting" => {
+            "Kept jobs that wait for a worker, or for an earlier job of their group."
+        }
+        "queue_kept_scheduled" => "Kept jobs whose delay is not over.",
+        "queue_kept_retrying" => "Kept jobs that pause between two attempts.",
+        "queue_kept_running" => "Kept jobs that workers have.",
+        "queue_kept_dead" => "Kept jobs that have become dead letters.",
         "queue_workers" => "Workers of the queue.",
         "queue_oldest_seconds" => "How long the oldest job has waited.",
         "queue_partial" => "1 if no dispatcher has answered, so that the gauges may be stale.",

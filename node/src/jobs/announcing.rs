@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast_membership::BACKLOG_PREFIX;
-use rolecast_queue::JobKey;
+use rolecast_queue::{JobInfo, JobKey, LISTED_RETRIES_MAX, or_default};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -30,6 +30,9 @@ pub(super) struct BacklogSummary {
     pub(super) oldest: Duration,
     /// Several clients may wait for one keyed job.
     pub(super) keys: BTreeSet<JobKey>,
+    /// The first of the jobs in back-off.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) retries: Vec<JobInfo>,
 }
 
 impl BacklogSummary {
@@ -41,6 +44,8 @@ impl BacklogSummary {
         self.retrying = self.retrying.saturating_add(other.retrying);
         self.oldest = self.oldest.max(other.oldest);
         self.keys.extend(other.keys);
+        self.retries
+            .extend(other.retries.into_iter().take(LISTED_RETRIES_MAX));
     }
 
     pub(super) fn is_empty(&self) -> bool {

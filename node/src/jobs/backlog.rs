@@ -1,26 +1,38 @@
 //! The jobs of this node that wait for a worker.
 //!
 //! Each queue with waiting jobs has one task. It reports the next jobs to the dispatcher, and gives each granted slot to the job that is most urgent when the grant arrives.
+//! Jobs with the same restriction wait in one lane, and every lane is reported, so that no job waits behind one that cannot start.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Demand, FailedWorkers, Grants, HEADS_MAX, JobKey, QueueHead};
+use rolecast_queue::{
+    Decision, Demand, FailedWorkers, Grants, HEADS_MAX, JobInfo, JobKey, LISTED_ERROR_BYTES_MAX,
+    LISTED_RETRIES_MAX, Life, Outcome, QueueHead, Restriction, truncate,
+};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
+use super::attempt::jitter;
 use super::dispatching::{dispatcher_channel, request_grants};
 use super::info::SeenTotals;
-use super::retry::AvoidList;
 use crate::node::layer::{Core, WeakCore};
+use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
 
 /// How long the task of an empty queue waits for the next job.
 const IDLE_MAX: Duration = Duration::from_secs(10);
+/// How often a client lists its jobs in back-off.
+const LISTED_EVERY: Duration = Duration::from_millis(200);
+/// How long a worker is taken for one of an earlier release. It may be upgraded meanwhile.
+const LEGACY_FOR: Duration = Duration::from_secs(1);
 
 /// The capacity of all backlogs of one node, in units of [`UNIT_BYTES`]: a million small jobs, or 1 GiB.
 const CAPACITY: usize = 1 << 20;
@@ -78,7 +90,7 @@ impl Backlogs {
     }
 
     /// The backlog of a queue.
-    pub(super) fn of(&self, core: &Core, queue: &RoleName) -> Arc<Backlog> {
+    pub(crate) fn of(&self, core: &Core, queue: &RoleName) -> Arc<Backlog> {
         let mut backlogs = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(backlog) = backlogs.get(queue).and_then(Weak::upgrade) {
             return backlog;
@@ -102,12 +114,34 @@ fn cost(bytes: usize) -> u32 {
 
 /// Permission to send one job to a worker.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Slot {
-    pub(super) worker: NodeId,
+pub(crate) struct Slot {
+    pub(crate) worker: NodeId,
     /// Whether the dispatcher has just granted it.
     pub(super) is_granted: bool,
     /// The slot may be reused until this time.
     until: Instant,
+    /// Whether it is for a suspect or for another job; `None` if the dispatcher does not tell them apart.
+    is_for_suspect: Option<bool>,
+}
+
+/// A job in its back-off.
+#[derive(Debug)]
+pub(super) struct Paused {
+    pub(super) job: JobInfo,
+    pub(super) due: Instant,
+}
+
+impl Paused {
+    pub(super) fn new(life: &Life, priority: u8, origin: NodeId, pause: Duration) -> Self {
+        let mut job = JobInfo::default();
+        job.status = life.status();
+        let error = job.status.last_error.take();
+        job.status.last_error = error.map(|error| truncate(error, LISTED_ERROR_BYTES_MAX));
+        job.priority = priority;
+        job.origin = Some(origin);
+        let due = deadline_in(pause);
+        Paused { job, due }
+    }
 }
 
 impl Slot {
@@ -118,10 +152,10 @@ impl Slot {
 
 /// The jobs of one queue that wait on this node.
 #[derive(Debug)]
-pub(super) struct Backlog {
+pub(crate) struct Backlog {
     /// Weak, because the node owns its backlogs.
     core: WeakCore,
-    pub(super) queue: RoleName,
+    pub(crate) queue: RoleName,
     state: Mutex<BacklogState>,
     changed: Notify,
     pub(super) announcement: Announcement,
@@ -131,20 +165,30 @@ pub(super) struct Backlog {
 #[derive(Debug)]
 struct Waiter {
     slot_sender: oneshot::Sender<Box<Slot>>,
-    avoids: Option<Box<AvoidList>>,
+    enqueued: Instant,
 }
 
-impl Waiter {
-    fn avoided(&self) -> Option<&FailedWorkers> {
-        self.avoids.as_ref()?.workers()
-    }
+/// A job at the front of its lane.
+struct Head<'a> {
+    key: BacklogKey,
+    restriction: &'a Restriction,
+    /// The workers that it still avoids.
+    avoided: Option<&'a FailedWorkers>,
 }
 
 #[derive(Debug, Default)]
 struct BacklogState {
-    waiting: BTreeMap<BacklogKey, Waiter>,
-    /// How many jobs pause before their next attempt.
+    /// The waiting jobs, by their restriction. Only the lane of those without one may be empty.
+    lanes: BTreeMap<Restriction, BTreeMap<BacklogKey, Waiter>>,
+    /// How many jobs the lanes have.
+    waiting: u64,
+    /// How many jobs pause before their next attempt, and the first of them.
     retrying: u64,
+    paused: BTreeMap<u64, Paused>,
+    /// When those were last listed for the dispatcher.
+    listed_at: Option<Instant>,
+    /// The workers that have dropped a marked job, and when.
+    legacy_workers: BTreeMap<NodeId, Instant>,
     /// The keyed jobs that wait for a worker, with the start of their wait. Each queries the dispatcher itself.
     keyed: BTreeMap<u64, (JobKey, Instant)>,
     /// Workers that take jobs, as the dispatcher last named them.
@@ -161,49 +205,47 @@ struct BacklogState {
 
 impl Backlog {
     /// Queues a job that was submitted at this time.
-    pub(super) fn enqueue(
+    pub(crate) fn enqueue(
         self: &Arc<Self>,
         priority: u8,
         submitted: Instant,
-        avoids: Option<Box<AvoidList>>,
+        restriction: Option<&Restriction>,
     ) -> QueuedJob {
+        let restriction = restriction.filter(|own| **own != Restriction::default());
         let (slot_sender, slot_receiver) = oneshot::channel();
         let mut state = self.state();
         state.jobs += 1;
-        let key = BacklogKey {
-            priority: Reverse(priority),
-            submitted,
-            number: state.jobs,
+        let queued = QueuedJob {
+            backlog: Arc::clone(self),
+            key: BacklogKey {
+                priority: Reverse(priority),
+                submitted,
+                number: state.jobs,
+            },
+            restriction: restriction.cloned().map(Box::new),
+            slot_receiver,
         };
-        if state.waiting.is_empty()
-            && avoids.is_none()
+        if state.waiting == 0
+            && restriction.is_none()
             && let Some(slot) = state.take_free()
         {
             drop(state);
             // The receiver is still in scope, so this cannot fail.
             let _ = slot_sender.send(Box::new(slot));
-            return QueuedJob {
-                backlog: Arc::clone(self),
-                key,
-                slot_receiver,
-            };
+            return queued;
         }
-        state.waiting.insert(
-            key,
-            Waiter {
-                slot_sender,
-                avoids,
-            },
-        );
+        let waiter = Waiter {
+            slot_sender,
+            enqueued: Instant::now(),
+        };
+        let lane = state.lanes.entry(restriction.cloned().unwrap_or_default());
+        lane.or_default().insert(queued.key, waiter);
+        state.waiting += 1;
         let is_more_urgent = state
             .reported
             .is_none_or(|reported| Reverse(priority) < reported);
         self.wake_task(state, is_more_urgent);
-        QueuedJob {
-            backlog: Arc::clone(self),
-            key,
-            slot_receiver,
-        }
+        queued
     }
 
     /// Starts the queue's task, or wakes it if `is_more_urgent`.
@@ -227,15 +269,18 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
     let mut queries_in_flight = 0_u32;
     let mut seen = 0;
     let mut returned = Vec::new();
+    let mut returned_by_suspects = Vec::new();
     // How many jobs the dispatcher believes to be here.
     let mut reported_jobs = 0_u64;
     loop {
         let demand = backlog.demand(Instant::now());
         let jobs = demand.waiting + demand.retrying;
-        if std::mem::replace(&mut reported_jobs, jobs) > 0 || jobs > 0 || !returned.is_empty() {
+        let has_unused = !returned.is_empty() || !returned_by_suspects.is_empty();
+        if std::mem::replace(&mut reported_jobs, jobs) > 0 || jobs > 0 || has_unused {
             let demand = Demand {
                 seen,
                 returned: std::mem::take(&mut returned),
+                returned_by_suspects: std::mem::take(&mut returned_by_suspects),
                 ..demand
             };
             queries.push(request_grants(
@@ -255,19 +300,17 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                         queries_in_flight -= 1;
                         let Some(grants) = grants else { continue };
                         seen = seen.max(grants.number);
-                        if !grants.workers.is_empty() {
-                            reported_jobs = reported_jobs.saturating_sub(grants.workers.len() as u64);
-                            backlog.state().alternatives = grants.alternatives;
+                        for slot in backlog.slots_in(grants) {
+                            reported_jobs = reported_jobs.saturating_sub(1);
+                            if backlog.grant(slot) {
+                                continue;
+                            }
+                            if slot.is_for_suspect == Some(true) {
+                                returned_by_suspects.push(slot.worker);
+                            } else {
+                                returned.push(slot.worker);
+                            }
                         }
-                        let until = Instant::now() + Duration::from_millis(grants.reuse_ms.into());
-                        let unused = grants.workers.into_iter().filter(|worker| {
-                            !backlog.grant(Slot {
-                                worker: *worker,
-                                is_granted: true,
-                                until,
-                            })
-                        });
-                        returned.extend(unused);
                     }
                     if queries_in_flight == 0 {
                         break;
@@ -295,44 +338,83 @@ impl Backlog {
     fn demand(&self, now: Instant) -> Demand {
         let mut state = self.state();
         let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
-        let next = state.waiting.iter().take(HEADS_MAX);
-        let heads = next.clone().map(|(key, _)| QueueHead {
-            priority: key.priority.0,
-            age_ms: age_ms(key.submitted),
-        });
-        let heads = heads.collect();
-        let avoided = next.clone().map(|(_, waiter)| waiter.avoided());
-        let avoids = match avoided.clone().flatten().next() {
-            Some(_) => avoided.map(|at| at.cloned().unwrap_or_default()).collect(),
-            None => Vec::new(),
+        let mut heads: Vec<Head<'_>> = state.lanes_heads(now).flatten().collect();
+        heads.sort_by_key(|head| head.key);
+        let avoids = if heads.iter().any(|head| head.avoided.is_some()) {
+            heads
+                .iter()
+                .map(|head| head.avoided.cloned().unwrap_or_default())
+                .collect()
+        } else {
+            Vec::new()
         };
-        let takes_any = next.clone().find(|(_, waiter)| waiter.avoided().is_none());
-        state.reported = takes_any.map(|(key, _)| key.priority);
-        Demand {
+        let suspects = (0..)
+            .zip(&heads)
+            .filter(|(_, head)| head.restriction.is_suspect);
+        let takes_any = |head: &&Head<'_>| head.avoided.is_none() && !head.restriction.is_suspect;
+        let reported = heads.iter().find(takes_any).map(|head| head.key.priority);
+        let queue_head = |head: &Head<'_>| QueueHead {
+            priority: head.key.priority.0,
+            age_ms: age_ms(head.key.submitted),
+        };
+        let lists_retries =
+            state.retrying > 0 && state.listed_at.is_none_or(|at| now >= at + LISTED_EVERY);
+        let demand = Demand {
             oldest_ms: state.oldest().map_or(0, age_ms),
-            heads,
+            heads: heads.iter().map(queue_head).collect(),
             avoids,
-            waiting: state.waiting.len() as u64,
+            suspects: suspects.map(|(index, _)| index).collect(),
+            waiting: state.waiting,
             retrying: state.retrying,
+            retries: lists_retries.then(|| state.retries(now)),
             ..Demand::default()
+        };
+        state.reported = reported;
+        if lists_retries {
+            state.listed_at = Some(now);
         }
+        demand
     }
 
     /// Whether a waiting job is more urgent than all reported ones.
     fn has_more_urgent(&self) -> bool {
         let state = self.state();
-        let first = state.waiting.first_key_value();
-        first.is_some_and(|(key, _)| {
+        let mut firsts = state.lanes.values().filter_map(BTreeMap::first_key_value);
+        firsts.any(|(key, _)| {
             state
                 .reported
                 .is_none_or(|reported| key.priority < reported)
         })
     }
 
+    /// Records what a dispatcher says about the workers, and returns the slots that it grants.
+    fn slots_in(&self, grants: Grants) -> Vec<Slot> {
+        let until = Instant::now() + Duration::from_millis(grants.reuse_ms.into());
+        let slot = |worker, is_for_suspect| Slot {
+            worker,
+            is_granted: true,
+            until,
+            is_for_suspect,
+        };
+        let is_for_suspect = grants.for_suspects.as_ref().map(|_| false);
+        let plain = grants
+            .workers
+            .into_iter()
+            .map(|worker| slot(worker, is_for_suspect));
+        let for_suspects = grants.for_suspects.into_iter().flatten();
+        let slots: Vec<Slot> = plain
+            .chain(for_suspects.map(|worker| slot(worker, Some(true))))
+            .collect();
+        if !slots.is_empty() {
+            self.state().alternatives = grants.alternatives;
+        }
+        slots
+    }
+
     /// Gives a slot to the most urgent job; returns false if none takes it.
     fn grant(&self, slot: Slot) -> bool {
         loop {
-            let next = self.state().take_next(slot.worker);
+            let next = self.state().take_next(slot);
             let Some(Waiter { slot_sender, .. }) = next else {
                 return false;
             };
@@ -347,6 +429,7 @@ impl Backlog {
     pub(super) fn reuse(&self, slot: Slot) {
         let slot = Slot {
             is_granted: false,
+            is_for_suspect: slot.is_for_suspect.map(|_| false),
             ..slot
         };
         if slot.may_be_used_again() {
@@ -355,31 +438,58 @@ impl Backlog {
     }
 
     /// Gives a slot to the next job, or keeps it for reuse until it expires.
-    pub(super) fn offer(&self, slot: Slot) {
-        if !self.grant(slot) && slot.may_be_used_again() {
+    pub(crate) fn offer(&self, slot: Slot) {
+        if !self.grant(slot) && slot.may_be_used_again() && slot.is_for_suspect != Some(true) {
             self.state().free.push(slot);
         }
     }
 
-    /// Records that a job has failed at a worker.
-    pub(super) fn record_failure(&self, failed_workers: &mut FailedWorkers, worker: NodeId) {
-        failed_workers.add(worker, &self.state().alternatives);
+    /// Lets a job's life decide what follows its attempt, given the workers that the dispatcher has named.
+    pub(super) fn decide(&self, core: &Core, life: &mut Life, outcome: Outcome) -> Decision {
+        life.on_outcome(outcome, &self.state().alternatives, jitter(core))
     }
 
-    /// Waits until a job's next attempt is due or the node is closed, and counts the job meanwhile. Cancel safe.
-    pub(super) async fn pause_until(self: &Arc<Self>, core: &Core, due: Instant) {
+    /// Waits until a job's next attempt is due, its time is over or the node is closed, and lists the job meanwhile. Cancel safe.
+    pub(super) async fn pause(self: &Arc<Self>, core: &Core, paused: Paused, end_by: Instant) {
+        let until = paused.due.min(end_by);
+        if until <= Instant::now() {
+            return;
+        }
         let _counted = {
             let mut state = self.state();
             state.retrying += 1;
+            state.jobs += 1;
+            let number = state.jobs;
+            if state.paused.len() < LISTED_RETRIES_MAX {
+                state.paused.insert(number, paused);
+            }
             self.wake_task(state, true);
             CountGuard {
                 backlog: self,
-                keyed: None,
+                number,
+                is_keyed: false,
             }
         };
         let mut closed = core.watch_closed();
-        core.timeout_at(due, closed.wait_for(|closed| *closed))
+        core.timeout_at(until, closed.wait_for(|closed| *closed))
             .await;
+    }
+
+    /// Whether a worker has lately dropped a marked job.
+    pub(super) fn is_legacy(&self, worker: NodeId) -> bool {
+        let state = self.state();
+        state
+            .legacy_workers
+            .get(&worker)
+            .is_some_and(|at| at.elapsed() < LEGACY_FOR)
+    }
+
+    pub(super) fn note_legacy(&self, worker: NodeId) {
+        let mut state = self.state();
+        state
+            .legacy_workers
+            .retain(|_, at| at.elapsed() < LEGACY_FOR);
+        state.legacy_workers.insert(worker, Instant::now());
     }
 
     /// Counts a keyed job as waiting, until the guard is dropped.
@@ -390,7 +500,8 @@ impl Backlog {
         state.keyed.insert(number, (key, since));
         CountGuard {
             backlog: self,
-            keyed: Some(number),
+            number,
+            is_keyed: true,
         }
     }
 
@@ -400,7 +511,8 @@ impl Backlog {
         let keyed = state.keyed.values();
         let oldest = keyed.clone().map(|(_, since)| *since).chain(state.oldest());
         BacklogSummary {
-            jobs: state.waiting.len() as u64,
+            jobs: state.waiting,
+            retries: state.retries(Instant::now()),
             retrying: state.retrying,
             oldest: oldest
                 .min()
@@ -416,7 +528,7 @@ impl Backlog {
     /// Ends the task if no job waits.
     fn end_if_idle(&self) -> bool {
         let mut state = self.state();
-        state.has_task = !state.waiting.is_empty() || state.retrying > 0;
+        state.has_task = state.waiting > 0 || state.retrying > 0;
         state.reported = None;
         !state.has_task
     }
@@ -425,7 +537,8 @@ impl Backlog {
     fn end(&self) {
         let mut state = self.state();
         state.has_task = false;
-        let waiting = std::mem::take(&mut state.waiting);
+        state.waiting = 0;
+        let waiting = std::mem::take(&mut state.lanes);
         drop(state);
         drop(waiting);
     }
@@ -439,26 +552,70 @@ impl Backlog {
 impl BacklogState {
     /// When the oldest job was submitted, whatever its priority.
     fn oldest(&self) -> Option<Instant> {
-        let first = self.waiting.keys().next().copied()?;
-        let first_of_each_priority = std::iter::successors(Some(first), |key| {
-            let after = BacklogKey {
-                priority: key.priority,
-                submitted: Instant::now(),
-                number: u64::MAX,
-            };
-            let mut rest = self.waiting.range(after..).map(|(key, _)| *key);
-            rest.find(|next| next.priority != key.priority)
+        let first_of_each_priority = self.lanes.values().flat_map(|lane| {
+            std::iter::successors(lane.keys().next().copied(), |key| {
+                let after = BacklogKey {
+                    priority: key.priority,
+                    submitted: Instant::now(),
+                    number: u64::MAX,
+                };
+                let mut rest = lane.range(after..).map(|(key, _)| *key);
+                rest.find(|next| next.priority != key.priority)
+            })
         });
         first_of_each_priority.map(|key| key.submitted).min()
     }
 
-    /// Removes the most urgent job that does not avoid this worker, among those that a demand lists.
-    fn take_next(&mut self, worker: NodeId) -> Option<Waiter> {
-        let avoids =
-            |failed_workers: &FailedWorkers| failed_workers.avoids(worker, &self.alternatives);
-        let mut heads = self.waiting.iter().take(HEADS_MAX);
-        let (&key, _) = heads.find(|(_, waiter)| !waiter.avoided().is_some_and(avoids))?;
-        self.waiting.remove(&key)
+    /// The jobs that a demand lists, lane by lane.
+    fn lanes_heads(&self, now: Instant) -> impl Iterator<Item = impl Iterator<Item = Head<'_>>> {
+        let share = (HEADS_MAX / self.lanes.len().max(1)).max(1);
+        self.lanes
+            .iter()
+            .take(HEADS_MAX)
+            .map(move |(restriction, lane)| {
+                lane.iter().take(share).map(move |(key, waiter)| Head {
+                    key: *key,
+                    restriction,
+                    avoided: restriction
+                        .avoided_after(now.saturating_duration_since(waiter.enqueued)),
+                })
+            })
+    }
+
+    /// Removes the most urgent job that may take a slot, among those that a demand lists.
+    fn take_next(&mut self, slot: Slot) -> Option<Waiter> {
+        let may_take = |head: &Head<'_>| {
+            let avoids = |workers: &FailedWorkers| workers.avoids(slot.worker, &self.alternatives);
+            slot.is_for_suspect
+                .is_none_or(|is| is == head.restriction.is_suspect)
+                && !head.avoided.is_some_and(avoids)
+        };
+        let firsts = self
+            .lanes_heads(Instant::now())
+            .filter_map(|mut lane| lane.find(may_take));
+        let next = firsts.min_by_key(|head| head.key)?;
+        let restriction = next.restriction.clone();
+        self.remove(&restriction, next.key)
+    }
+
+    fn remove(&mut self, restriction: &Restriction, key: BacklogKey) -> Option<Waiter> {
+        let lane = self.lanes.get_mut(restriction)?;
+        let waiter = lane.remove(&key)?;
+        self.waiting -= 1;
+        if lane.is_empty() && *restriction != Restriction::default() {
+            self.lanes.remove(restriction);
+        }
+        Some(waiter)
+    }
+
+    /// The first of the jobs in back-off.
+    fn retries(&self, now: Instant) -> Vec<JobInfo> {
+        let listed = self.paused.values().map(|paused| {
+            let mut job = paused.job.clone();
+            job.status.due_in = Some(paused.due.saturating_duration_since(now));
+            job
+        });
+        listed.collect()
     }
 
     /// Takes a slot that may still be reused.
@@ -477,36 +634,46 @@ impl BacklogState {
 /// Counts a keyed job, or one in back-off, in the statistics of its backlog.
 pub(super) struct CountGuard<'a> {
     backlog: &'a Backlog,
-    keyed: Option<u64>,
+    number: u64,
+    is_keyed: bool,
 }
 
 impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.backlog.state();
-        match self.keyed {
-            Some(number) => drop(state.keyed.remove(&number)),
-            None => state.retrying -= 1,
+        if self.is_keyed {
+            state.keyed.remove(&self.number);
+        } else {
+            state.retrying -= 1;
+            state.paused.remove(&self.number);
         }
     }
 }
 
 /// A job that waits for a slot. Dropping it removes the job from the backlog.
-pub(super) struct QueuedJob {
+pub(crate) struct QueuedJob {
     backlog: Arc<Backlog>,
     key: BacklogKey,
+    restriction: Option<Box<Restriction>>,
     slot_receiver: oneshot::Receiver<Box<Slot>>,
 }
 
 impl QueuedJob {
     /// Waits for a slot; `None` if the node is closed. Cancel safe.
-    pub(super) async fn wait(&mut self) -> Option<Box<Slot>> {
-        (&mut self.slot_receiver).await.ok()
+    pub(crate) async fn wait(&mut self) -> Option<Box<Slot>> {
+        poll_fn(|cx| self.poll_slot(cx)).await
+    }
+
+    pub(super) fn poll_slot(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<Slot>>> {
+        Pin::new(&mut self.slot_receiver).poll(cx).map(Result::ok)
     }
 }
 
 impl Drop for QueuedJob {
     fn drop(&mut self) {
-        self.backlog.state().waiting.remove(&self.key);
+        let restriction = self.restriction.take().map(|own| *own).unwrap_or_default();
+        let waiter = self.backlog.state().remove(&restriction, self.key);
+        drop(waiter);
         // A slot that arrived too late for this job goes to the next one.
         self.slot_receiver.close();
         if let Ok(slot) = self.slot_receiver.try_recv() {

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::NodeId;
+use rolecast_queue::{Decision, JobPhase, Life, Outcome, RetryPolicy};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
+use super::attempt::{Attempt, Holder, is_dropped};
+use super::backlog::Paused;
 use super::job::Content;
 use super::packet::{JobHeader, JobReply, Retries, WorkerRequest, pack, send_reply, unpack};
-use super::retry::{AvoidList, back_off};
-use super::submit::{Attempt, AttemptOutcome, is_dropped};
-use super::worker::{ReadyJob, WorkerState};
+use super::worker::{Client, ReadyJob, WorkerState};
 use crate::Responder;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -24,9 +25,11 @@ const ADOPTED_WITHIN: Duration = Duration::from_secs(1);
 
 /// A job that this worker is responsible for retrying.
 pub(super) struct Detached {
-    /// The header of the current attempt, or of the next one while the job waits.
-    header: JobHeader,
-    retries: Box<Retries>,
+    life: Life,
+    priority: u8,
+    /// The node that submitted it.
+    origin: NodeId,
+    policy: RetryPolicy,
     content: Content,
     arrived: Instant,
     /// No attempt begins after this.
@@ -40,48 +43,52 @@ impl Detached {
     fn new(
         core: &Core,
         header: JobHeader,
-        retries: Box<Retries>,
+        retries: Retries,
         content: Content,
     ) -> Option<Box<Self>> {
         let bytes = content.payload.len() + content.headers.encoded().len();
+        let policy = RetryPolicy::in_memory(Some(retries.attempts), Some(retries.back_off));
+        let failures = header.attempt.saturating_sub(1);
         Some(Box::new(Detached {
             _permit: core.backlogs().try_reserve(bytes)?,
             end_by: deadline_in(Duration::from_millis(retries.left_ms)),
-            header,
-            retries,
+            life: Life::resume(policy, failures, retries.failed_workers, content.is_suspect),
+            priority: header.priority,
+            origin: retries.origin,
+            policy,
             content,
             arrived: Instant::now(),
         }))
     }
 
-    /// Resubmits a job that failed at this worker, if it has an attempt and time left.
-    pub(super) fn retry(mut self: Box<Self>, worker: &Arc<WorkerState>) {
-        if self.header.attempt < self.retries.attempts {
-            let core = &worker.core;
-            if let Err(error) = core.check_sending(&worker.queue) {
-                return tracing::warn!(%error, "a failed job whose client does not wait is not retried");
-            }
-            let pause = back_off(core, &self.retries.back_off, self.header.attempt);
-            self.header.attempt += 1;
-            let backlog = core.backlogs().of(core, &worker.queue);
-            backlog.record_failure(&mut self.retries.failed_workers, core.id());
-            if deadline_in(pause) < self.end_by {
-                self.resubmit(worker, pause);
-            }
+    /// Ends the attempt at this worker, and submits the job again if its life says so.
+    pub(super) fn end_attempt(mut self: Box<Self>, worker: &Arc<WorkerState>, outcome: Outcome) {
+        let core = &worker.core;
+        self.life.on_granted(core.id());
+        let backlog = core.backlogs().of(core, &worker.queue);
+        let pause = match backlog.decide(core, &mut self.life, outcome) {
+            Decision::Retry(pause) => pause,
+            Decision::Requeue => Duration::ZERO,
+            Decision::Finish(_) | Decision::GiveUp => return,
+        };
+        if let Err(error) = core.check_sending(&worker.queue) {
+            tracing::warn!(%error, "a failed job whose client does not wait is not retried");
+        } else if deadline_in(pause) < self.end_by {
+            self.resubmit(worker, pause);
         }
     }
 
     /// Submits the job after a pause.
-    pub(super) fn resubmit(mut self: Box<Self>, worker: &Arc<WorkerState>, pause: Duration) {
-        let due = deadline_in(pause);
+    fn resubmit(mut self: Box<Self>, worker: &Arc<WorkerState>, pause: Duration) {
+        let mut due = deadline_in(pause);
         let unfinished = worker.core.delay_shutdown();
         let shared = Arc::clone(worker);
         // The daemon does not stop a program as idle while it has the job.
         let busy = worker.core.mark_busy();
         worker.core.spawn(async move {
-            if !self.submit(&shared, due).await && !self.hand_off(&shared, due).await {
+            if !self.submit(&shared, &mut due).await && !self.hand_off(&shared, due).await {
                 tracing::warn!(
-                    queue = %shared.queue, attempt = self.header.attempt,
+                    queue = %shared.queue, attempt = self.life.attempt(),
                     "a job that was waiting for a retry is lost: this worker is stopping, and no other worker adopted it"
                 );
             }
@@ -91,16 +98,19 @@ impl Detached {
     }
 
     /// Waits until a worker has taken the job or no attempt or time is left; returns false if this worker stops first.
-    async fn submit(&mut self, worker: &WorkerState, due: Instant) -> bool {
+    async fn submit(&mut self, worker: &WorkerState, due: &mut Instant) -> bool {
         let core = &worker.core;
         let backlog = core.backlogs().of(core, &worker.queue);
         loop {
             let granted = async {
-                backlog.pause_until(core, due).await;
-                let is_last = self.header.attempt >= self.retries.attempts;
-                let avoids = AvoidList::new(&self.retries.failed_workers, is_last);
+                let pause = due.saturating_duration_since(Instant::now());
+                let mut paused = Paused::new(&self.life, self.priority, self.origin, pause);
+                // A job that another worker has handed off has lost the rest of its past.
+                paused.job.status.phase = JobPhase::Retrying;
+                backlog.pause(core, paused, self.end_by).await;
+                let restriction = Some(self.life.restriction());
                 backlog
-                    .enqueue(self.header.priority, self.arrived, avoids)
+                    .enqueue(self.priority, self.arrived, restriction)
                     .wait()
                     .await
             };
@@ -113,33 +123,51 @@ impl Detached {
             let Some(slot) = slot else {
                 return false;
             };
+            self.life.on_granted(slot.worker);
             let attempt = Attempt {
-                workers: super::workers_channel(core, &worker.queue),
-                worker: slot.worker,
-                header: JobHeader {
-                    is_granted: slot.is_granted,
-                    ..self.header
-                },
-                retries: Some(self.retries.until(self.end_by)),
+                core,
+                backlog: &backlog,
+                slot: *slot,
+                number: self.life.attempt(),
+                priority: self.priority,
+                is_suspect: self.life.restriction().is_suspect,
+                holder: Holder::Worker(self.retries()),
                 payload: &self.content.payload,
                 headers: &self.content.headers,
                 end_by: deadline_in(Duration::MAX),
             };
-            match attempt.run().await {
-                AttemptOutcome::Refused => {}
-                AttemptOutcome::Failed(_) if self.header.attempt < self.retries.attempts => {
-                    self.header.attempt += 1;
-                }
-                _ => return true,
+            let outcome = attempt.run().await;
+            match backlog.decide(core, &mut self.life, outcome) {
+                Decision::Retry(pause) => *due = deadline_in(pause),
+                Decision::Requeue => {}
+                Decision::Finish(_) | Decision::GiveUp => return true,
             }
         }
+    }
+
+    /// What the next worker needs to take the job's life over.
+    fn retries(&self) -> Box<Retries> {
+        let retries = Retries {
+            origin: self.origin,
+            attempts: self.policy.attempts,
+            back_off: self.policy.back_off,
+            failed_workers: self.life.restriction().failed_workers.clone(),
+            left_ms: u64::MAX,
+        };
+        retries.until(self.end_by)
     }
 
     /// Asks the other workers in turn to adopt the job; returns whether one has.
     async fn hand_off(&self, worker: &WorkerState, due: Instant) -> bool {
         let header = WorkerRequest::Adopt {
-            header: self.header,
-            retries: self.retries.until(self.end_by),
+            header: JobHeader {
+                attempt: self.life.attempt(),
+                priority: self.priority,
+                is_awaited: false,
+                is_granted: true,
+                reserves_slot: false,
+            },
+            retries: self.retries(),
             pause_ms: due.saturating_duration_since(Instant::now()).as_millis() as u64,
         };
         let workers = super::workers_channel(&worker.core, &worker.queue);
@@ -170,22 +198,21 @@ impl WorkerState {
     pub(super) fn receive_detached(
         self: &Arc<Self>,
         header: JobHeader,
-        retries: Box<Retries>,
+        retries: Retries,
         content: Content,
         responder: Responder,
         now: Instant,
     ) {
         let from = retries.origin;
         let Some(detached) = Detached::new(&self.core, header, retries, content.clone()) else {
-            self.lock().report.arrived += u64::from(header.is_granted);
+            self.lock().on_arrived(header, &content);
             return send_reply(responder, &JobReply::Busy);
         };
-        let job = ReadyJob::Single {
+        let job = ReadyJob {
             header,
             content,
             from,
-            responder,
-            detached: Some(detached),
+            client: Client::Single(responder, Some(detached)),
         };
         self.admit(job, now);
     }
@@ -200,7 +227,7 @@ impl WorkerState {
     pub(super) fn adopt(
         self: &Arc<Self>,
         header: JobHeader,
-        retries: Box<Retries>,
+        retries: Retries,
         pause: Duration,
         content: Content,
         responder: Responder,

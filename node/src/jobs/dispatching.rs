@@ -181,7 +181,7 @@ fn is_allowed(core: &Core, queue: &RoleName, from: NodeId, query: &DispatchQuery
     let workers = || super::role(super::WORKER_PREFIX, queue);
     let (right, is_allowed) = match query {
         _ if !may.is_guest() => return true,
-        DispatchQuery::Status => return true,
+        DispatchQuery::Status | DispatchQuery::Retries => return true,
         DispatchQuery::Demand(_) | DispatchQuery::Locate(_) => {
             (Right::Send, workers().is_ok_and(|role| may.send_to(&role)))
         }

@@ -7,16 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName, WORKER_PREFIX};
 use rolecast_queue::{
-    DispatchQuery, DispatchReply, QueueStatus, Totals, WorkerReport, WorkerStatus,
+    DispatchQuery, DispatchReply, JobInfo, QueueStatus, Totals, WorkerReport, WorkerStatus,
 };
 use tokio::time::Instant;
 
 use super::announcing::BacklogSummary;
 use super::dispatching::dispatcher_channel;
-use crate::Node;
+use super::packet::WorkerRequest;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
 use crate::runtime::{decode, encode};
+use crate::{Channel, Node};
 
 /// A dispatcher that does not answer within this time is assumed to be moving to another node.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
@@ -51,6 +52,46 @@ pub struct QueueInfo {
     pub ended_lately: u64,
     /// Its workers.
     pub workers: Vec<WorkerInfo>,
+    /// Its kept jobs or messages; `None` if the keepers know no such queue, or do not answer.
+    pub kept: Option<KeptQueueInfo>,
+}
+
+/// What a queue has on the keepers' disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeptQueueInfo {
+    /// How many jobs wait for a worker, or for an earlier job of their group.
+    pub waiting: u64,
+    /// How many of those the leader has fetched ahead. [`QueueInfo::waiting`] counts them too.
+    pub offered: u64,
+    /// How many jobs have a delay that is not over.
+    pub scheduled: u64,
+    /// How many jobs have failed, and pause before their next attempt.
+    pub retrying: u64,
+    /// How many jobs are running. [`QueueInfo::running`] counts them too.
+    pub running: u64,
+    /// How many dead letters there are.
+    pub dead: u64,
+    /// The age of the oldest job that has not ended.
+    pub oldest: Duration,
+}
+
+impl QueueInfo {
+    /// How many jobs wait for a worker, in memory and on disk together.
+    #[must_use]
+    pub fn all_waiting(&self) -> u64 {
+        let kept = self.kept.unwrap_or_default();
+        self.waiting
+            .saturating_sub(kept.offered)
+            .saturating_add(kept.waiting)
+    }
+
+    /// How many jobs pause before their next attempt, in memory and on disk together.
+    #[must_use]
+    pub fn all_retrying(&self) -> u64 {
+        self.retrying
+            .saturating_add(self.kept.unwrap_or_default().retrying)
+    }
 }
 
 /// The state of a worker.
@@ -70,32 +111,8 @@ pub struct WorkerInfo {
 }
 
 impl Node {
-    /// All queues that have a worker or a waiting job, by their names.
-    ///
-    /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::{QueueInfo, WorkerInfo};
-    ///
-    /// let mut jobs = node.worker("resize").await?;
-    /// let photo = node.queue("resize").submit("a photo").later().await?;
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// job.done("small").await?;
-    /// photo.result().await?;
-    /// # tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    ///
-    /// let queues: Vec<QueueInfo> = node.queues().await;
-    /// assert_eq!((queues[0].name.as_str(), queues[0].done), ("resize", 1));
-    /// let worker: &WorkerInfo = &queues[0].workers[0];
-    /// assert_eq!(worker.node, node.id());
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn queues(&self) -> Vec<QueueInfo> {
+    /// The queues that have a worker, or a job in the memory of a client, by their names.
+    pub(crate) async fn queues_in_memory(&self) -> Vec<QueueInfo> {
         let mut queues: BTreeMap<RoleName, Parties> = BTreeMap::new();
         for member in self.members().await {
             for role in &member.roles {
@@ -159,35 +176,26 @@ impl SeenTotals {
     }
 }
 
-async fn ask_dispatcher(core: &Core, name: &RoleName) -> Option<QueueStatus> {
+async fn ask_dispatcher(
+    core: &Core,
+    name: &RoleName,
+    query: &DispatchQuery,
+) -> Option<DispatchReply> {
     let dispatcher = dispatcher_channel(core, name);
-    let query = encode(&DispatchQuery::Status);
-    let reply = dispatcher.request(query).timeout(ANSWERED_WITHIN).await;
-    match decode(&reply.ok()?.payload)? {
-        DispatchReply::Status(status) => Some(status),
-        _ => None,
-    }
+    let reply = dispatcher
+        .request(encode(query))
+        .timeout(ANSWERED_WITHIN)
+        .await;
+    decode(&reply.ok()?.payload)
 }
 
 /// Collects the status of a queue from its clients, when no dispatcher answers.
 async fn ask_clients(core: &Core, name: &RoleName, parties: Parties) -> QueueStatus {
-    let mut waiting = parties.own;
-    let clients = core.channel(super::role(BACKLOG_PREFIX, name));
-    if parties.has_clients
-        && let Ok(mut answers) = clients
-            .request_all(Bytes::new())
-            .timeout(ANSWERED_WITHIN)
-            .await
-    {
-        while let Some(answer) = answers.next().await {
-            let of_other = answer.result.ok().filter(|_| answer.node != core.id());
-            waiting.add(
-                of_other
-                    .and_then(|bytes| decode(&bytes))
-                    .unwrap_or_default(),
-            );
-        }
-    }
+    let waiting = if parties.has_clients {
+        with_other_clients(core, name, parties.own).await
+    } else {
+        parties.own
+    };
     let workers = parties.workers.into_iter().map(|node| WorkerStatus {
         node,
         report: WorkerReport::default(),
@@ -204,8 +212,11 @@ async fn ask_clients(core: &Core, name: &RoleName, parties: Parties) -> QueueSta
 /// The state of a queue; `None` if it has neither workers nor jobs.
 async fn info(core: Core, name: RoleName, parties: Parties) -> Option<QueueInfo> {
     let has_workers = !parties.workers.is_empty();
-    let status = if has_workers {
-        ask_dispatcher(&core, &name).await
+    let status = if has_workers
+        && let Some(DispatchReply::Status(status)) =
+            ask_dispatcher(&core, &name, &DispatchQuery::Status).await
+    {
+        Some(status)
     } else {
         None
     };
@@ -241,7 +252,66 @@ async fn info(core: Core, name: RoleName, parties: Parties) -> Option<QueueInfo>
         is_partial,
         ended_lately: status.ended_lately,
         workers,
+        kept: None,
     })
+}
+
+/// The jobs in memory that are running or retrying, as far as workers, dispatcher and clients answer.
+pub(crate) async fn jobs_in_memory(core: &Core, queue: &RoleName) -> Vec<JobInfo> {
+    let workers = super::workers_channel(core, queue);
+    let mut jobs: Vec<JobInfo> = Vec::new();
+    for answer in ask_all(&workers, encode(&WorkerRequest::List)).await {
+        jobs.extend(decode::<Vec<JobInfo>>(&answer.reply).unwrap_or_default());
+    }
+    if let Some(DispatchReply::Retries(retries)) =
+        ask_dispatcher(core, queue, &DispatchQuery::Retries).await
+    {
+        jobs.extend(retries);
+    } else {
+        let own = core.backlogs().of(core, queue).summary();
+        jobs.extend(with_other_clients(core, queue, own).await.retries);
+    }
+    jobs
+}
+
+/// One holder's reply.
+struct HolderReply {
+    node: NodeId,
+    reply: Bytes,
+}
+
+async fn ask_all(channel: &Channel, request: impl Into<Bytes>) -> Vec<HolderReply> {
+    let mut replies = Vec::new();
+    if channel
+        .holders()
+        .await
+        .is_ok_and(|holders| !holders.is_empty())
+        && let Ok(mut answers) = channel
+            .request_all(request.into())
+            .timeout(ANSWERED_WITHIN)
+            .await
+    {
+        while let Some(answer) = answers.next().await {
+            let node = answer.node;
+            replies.extend(answer.result.ok().map(|reply| HolderReply { node, reply }));
+        }
+    }
+    replies
+}
+
+/// Adds the backlogs that other nodes announce to that of this node.
+async fn with_other_clients(
+    core: &Core,
+    queue: &RoleName,
+    mut all: BacklogSummary,
+) -> BacklogSummary {
+    let clients = core.channel(super::role(BACKLOG_PREFIX, queue));
+    for answer in ask_all(&clients, Bytes::new()).await {
+        if answer.node != core.id() {
+            all.add(decode(&answer.reply).unwrap_or_default());
+        }
+    }
+    all
 }
 
 /// Sums a count that the workers report, which may have any value.

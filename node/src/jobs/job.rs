@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
+use rolecast_queue::{AttemptId, Outcome, truncate};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use super::adoption::KeptJob;
+use super::attempt::DROPPED;
 use super::detached::Detached;
-use super::handing::KeptJob;
 use super::keyed::{Assembly, Parts};
-use super::packet::{
-    HEADER_BYTES_MAX, JobHeader, JobReply, REASON_BYTES_MAX, REJECTED, pack, send_reply, truncate,
-};
-use super::submit::DROPPED;
+use super::packet::{HEADER_BYTES_MAX, JobHeader, REASON_BYTES_MAX, reply_of};
 use super::worker::WorkerState;
 use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard, header_getter};
@@ -33,6 +32,8 @@ pub(super) struct Content {
     pub(super) payload: Bytes,
     pub(super) headers: Headers,
     pub(super) kept: Option<Box<KeptJob>>,
+    /// See [`Restriction::is_suspect`](rolecast_queue::Restriction::is_suspect).
+    pub(super) is_suspect: bool,
 }
 
 /// A job to be done; see [`Node::worker`](crate::Node::worker).
@@ -40,11 +41,15 @@ pub(super) struct Content {
 /// A job that is dropped without being ended has failed.
 #[must_use = "dropped, it has failed"]
 pub struct Job {
+    /// Its number at its worker.
+    number: u64,
     header: JobHeader,
     content: Content,
     from: NodeId,
     worker: Arc<WorkerState>,
     assembly: Option<Arc<Assembly>>,
+    /// Set if it is a kept attempt that outlives its leader.
+    kept_attempt: Option<AttemptId>,
     reply_to: Arc<SharedReplyTo>,
     limit: Option<TimeLimit>,
     /// Whether the program has ended the job.
@@ -56,6 +61,7 @@ pub struct Job {
 
 impl Job {
     pub(super) fn new(
+        number: u64,
         header: JobHeader,
         content: Content,
         from: NodeId,
@@ -64,6 +70,10 @@ impl Job {
     ) -> Self {
         let assembly = match &reply_to {
             ReplyTo::Keyed(assembly) => Some(Arc::clone(assembly)),
+            _ => None,
+        };
+        let kept_attempt = match reply_to {
+            ReplyTo::Keepers(id) => Some(id),
             _ => None,
         };
         let reply_to = Arc::new(SharedReplyTo(Mutex::new(Some(reply_to))));
@@ -77,7 +87,9 @@ impl Job {
                 .time_limit
                 .map(|time| TimeLimit::start(&worker, &reply_to, time)),
             worker,
+            number,
             assembly,
+            kept_attempt,
             reply_to,
             has_ended: false,
         }
@@ -146,6 +158,7 @@ impl Job {
     }
 
     /// Ends the job with a result; resolves when that is in flight.
+    /// While the keepers change their leader, that waits for the next one, for ten seconds at most.
     /// Dropped before it resolved, the result may or may not have been sent.
     ///
     /// # Errors
@@ -161,10 +174,10 @@ impl Job {
         let bytes = result.len();
         let max = limit.saturating_sub(header_bytes);
         if bytes <= max || !self.header.is_awaited {
-            return self.end(JobOutcome::Done(result)).await;
+            return self.end(Outcome::Done(result)).await;
         }
         let reason = format!("its result of {bytes} bytes is too large: {max} are allowed");
-        self.end(JobOutcome::Rejected(reason)).await?;
+        self.end(Outcome::Rejected(reason)).await?;
         Err(ReplyError::TooLarge { bytes, max })
     }
 
@@ -175,7 +188,7 @@ impl Job {
     /// The client no longer waits ([`ReplyError::Gone`]), or this node is closed.
     pub async fn failed(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
         let reason = truncate(reason.to_string(), REASON_BYTES_MAX);
-        self.end(JobOutcome::Failed(reason)).await
+        self.end(Outcome::Failed(reason)).await
     }
 
     /// As [`failed`](Self::failed), but without a retry: for a job that can never succeed.
@@ -185,7 +198,18 @@ impl Job {
     /// As for [`failed`](Self::failed).
     pub async fn reject(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
         let reason = truncate(reason.to_string(), REASON_BYTES_MAX);
-        self.end(JobOutcome::Rejected(reason)).await
+        self.end(Outcome::Rejected(reason)).await
+    }
+
+    /// As [`failed`](Self::failed), for a gateway whose client has died while it had the job.
+    /// Dropped before it resolved, the failure may or may not have been sent.
+    ///
+    /// # Errors
+    /// As for [`failed`](Self::failed).
+    #[doc(hidden)]
+    pub async fn crashed(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
+        let reason = truncate(reason.to_string(), REASON_BYTES_MAX);
+        self.end(Outcome::Crashed(reason)).await
     }
 
     /// Requeues the job for this worker or another one. This does not count as an attempt.
@@ -218,7 +242,7 @@ impl Job {
     }
 
     /// The outcome of the job if its time limit has passed.
-    fn overdue(&self) -> Option<JobOutcome> {
+    fn overdue(&self) -> Option<Outcome> {
         let limit = self
             .worker
             .time_limit
@@ -236,7 +260,7 @@ impl Job {
         reply_to
     }
 
-    async fn end(&mut self, outcome: JobOutcome) -> Result<(), ReplyError> {
+    async fn end(&mut self, outcome: Outcome) -> Result<(), ReplyError> {
         let reply_to = self.take_reply_to().ok_or(ReplyError::Gone)?;
         let overdue = self.overdue();
         let is_overdue = overdue.is_some();
@@ -262,6 +286,7 @@ impl Job {
     }
 
     /// Resolves when the job is not awaited any more: its client has cancelled it or has gone, its time limit has passed, or the keyed job was abandoned or starts over.
+    /// A kept job outlives its leader by ten seconds, so that the next leader can take it over.
     ///
     /// Cancel safe.
     ///
@@ -294,6 +319,9 @@ impl Job {
         if let Some(assembly) = &self.assembly {
             return assembly.lost().await;
         }
+        if let Some(id) = self.kept_attempt {
+            return self.worker.kept.cancelled(&self.worker.core, id).await;
+        }
         if !self.header.is_awaited {
             return std::future::pending().await;
         }
@@ -315,9 +343,10 @@ impl Drop for Job {
         {
             let outcome = self
                 .overdue()
-                .unwrap_or_else(|| JobOutcome::Failed(DROPPED.to_owned()));
+                .unwrap_or_else(|| Outcome::Failed(DROPPED.to_owned()));
             deliver_now(&self.worker, reply_to, outcome);
         }
+        self.worker.forget_job(self.number);
     }
 }
 
@@ -334,7 +363,7 @@ impl fmt::Debug for Job {
 async fn deliver(
     worker: &Arc<WorkerState>,
     reply_to: ReplyTo,
-    outcome: JobOutcome,
+    outcome: Outcome,
     reserves_slot: bool,
 ) -> Result<(), ReplyError> {
     match reply_to {
@@ -345,8 +374,12 @@ async fn deliver(
         },
         ReplyTo::Client(responder) => {
             worker.record_outcome(&outcome, reserves_slot);
-            let (end, result) = outcome.as_reply();
-            responder.reply(pack(&end, result)).await
+            responder.reply(reply_of(&outcome)).await
+        }
+        ReplyTo::Keepers(id) => {
+            worker.record_outcome(&outcome, reserves_slot);
+            let unsent = worker.kept.end(id, &outcome);
+            worker.kept.deliver(&worker.core, unsent).await
         }
         other => {
             deliver_now(worker, other, outcome);
@@ -356,25 +389,17 @@ async fn deliver(
 }
 
 /// As [`deliver`], without waiting until the reply is in flight.
-fn deliver_now(worker: &Arc<WorkerState>, reply_to: ReplyTo, outcome: JobOutcome) {
+fn deliver_now(worker: &Arc<WorkerState>, reply_to: ReplyTo, outcome: Outcome) {
     if let ReplyTo::Keyed(assembly) = reply_to {
         return drop(worker.end_keyed(assembly, outcome));
     }
     worker.record_outcome(&outcome, false);
-    match reply_to {
-        ReplyTo::Client(responder) => {
-            let (end, result) = outcome.as_reply();
-            // Its client may have gone.
-            let _ = responder.send_reply(pack(&end, result));
-        }
-        ReplyTo::Detached(job) if matches!(outcome, JobOutcome::Failed(_)) => job.retry(worker),
-        _ => {}
-    }
+    worker.send_outcome(reply_to, outcome);
 }
 
 impl WorkerState {
     /// Frees the slot of a finished job, and counts its outcome.
-    pub(super) fn record_outcome(&self, outcome: &JobOutcome, reserves_slot: bool) {
+    pub(super) fn record_outcome(&self, outcome: &Outcome, reserves_slot: bool) {
         let mut inner = self.lock();
         if reserves_slot {
             inner.reserved.push_back(Instant::now() + SLOT_RESERVED_FOR);
@@ -382,11 +407,12 @@ impl WorkerState {
         let report = &mut inner.report;
         report.running = report.running.saturating_sub(1);
         match outcome {
-            JobOutcome::Done(_) => report.done += 1,
-            JobOutcome::Failed(reason) | JobOutcome::Rejected(reason) => {
+            Outcome::Done(_) => report.done += 1,
+            Outcome::Failed(reason) | Outcome::Rejected(reason) | Outcome::Crashed(reason) => {
                 report.failed += 1;
                 report.last_failure = truncate(reason.clone(), REASON_BYTES_MAX / 8);
             }
+            Outcome::Lost | Outcome::Interrupted { .. } | Outcome::Returned => {}
         }
         drop(inner);
         self.changed.notify_one();
@@ -408,31 +434,18 @@ impl WorkerState {
 
     /// Hands a job back to its clients, or resubmits it if it is detached.
     pub(super) fn requeue(self: &Arc<Self>, job: ReplyTo) {
-        match job {
-            // Its client may have gone.
-            ReplyTo::Client(responder) => send_reply(responder, &JobReply::Busy),
-            ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
-            ReplyTo::Detached(job) => job.resubmit(self, Duration::ZERO),
-            ReplyTo::Untracked => {}
-        }
+        self.send_outcome(job, Outcome::Returned);
     }
-}
 
-/// How a job ended at its worker.
-pub(super) enum JobOutcome {
-    Done(Bytes),
-    Failed(String),
-    /// The job failed and must not be retried.
-    Rejected(String),
-}
-
-impl JobOutcome {
-    /// The header and the payload of the reply to the client.
-    pub(super) fn as_reply(&self) -> (JobReply, &[u8]) {
-        match self {
-            JobOutcome::Done(result) => (JobReply::Done, result),
-            JobOutcome::Failed(reason) => (JobReply::Failed(reason.clone()), &[]),
-            JobOutcome::Rejected(reason) => (JobReply::Failed(reason.clone()), REJECTED),
+    /// Hands an outcome to the holder of the job's life, without waiting.
+    fn send_outcome(self: &Arc<Self>, reply_to: ReplyTo, outcome: Outcome) {
+        match reply_to {
+            // Its client may have gone.
+            ReplyTo::Client(responder) => drop(responder.send_reply(reply_of(&outcome))),
+            ReplyTo::Keepers(id) => self.kept.end(id, &outcome).send(),
+            ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
+            ReplyTo::Detached(job) => job.end_attempt(self, outcome),
+            ReplyTo::Untracked => {}
         }
     }
 }
@@ -446,6 +459,8 @@ pub(super) enum ReplyTo {
     Client(Responder),
     /// All clients that send parts of the job, or ask for its result.
     Keyed(Arc<Assembly>),
+    /// The leader of the keepers that follows this attempt by then.
+    Keepers(AttemptId),
 }
 
 /// `None` once the job has ended. Shared, because either the program or the time limit may end it.
@@ -485,6 +500,6 @@ impl TimeLimit {
     }
 }
 
-fn overdue(limit: Duration) -> JobOutcome {
-    JobOutcome::Failed(format!("the time limit of {limit:?} was exceeded"))
+fn overdue(limit: Duration) -> Outcome {
+    Outcome::Failed(format!("the time limit of {limit:?} was exceeded"))
 }

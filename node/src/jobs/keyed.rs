@@ -1,4 +1,4 @@
-//! Jobs to which many clients send parts. This file has the client's API and its retries.
+//! Jobs to which many clients send parts. This file has the client's API, and carries out what the job's [`Life`] decides.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -16,7 +16,7 @@ mod worker;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -24,18 +24,20 @@ use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::canary::{Canary, is_planted};
 use rolecast_queue::{
-    BackOff, DispatchQuery, DispatchReply, FailedWorkers, JobKey, KEY_BYTES_MAX, Locate, Location,
-    QueueHead, RunId,
+    BackOff, Decision, DispatchQuery, DispatchReply, JobKey, JobPhase, JobStatus, KEY_BYTES_MAX,
+    Life, Locate, Location, Outcome, QueueHead, Restriction, RetryPolicy, RunId,
 };
 use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::attempt::jitter;
+use super::backlog::Paused;
 use super::dispatching::{dispatcher_channel, query_as_client};
-use super::outcome::{JobError, JobResult};
-use super::packet::{Join, LONG_HEADER_BYTES_MAX, PartName, REASON_BYTES_MAX, truncate};
-use super::retry::{AvoidList, DEFAULT_ATTEMPTS, back_off};
+use super::packet::{Join, LONG_HEADER_BYTES_MAX, PartName};
+use super::result::{JobError, JobResult};
 use super::submit::{Queue, closed};
+use super::ticket::ShownLife;
 use super::workers_channel;
 use crate::Headers;
 use crate::error::NotSent;
@@ -46,7 +48,7 @@ pub(super) use assembly::Assembly;
 use assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
 pub use parts::{Part, Parts};
 use source::{PartSource, unreadable};
-use upload::{RunOutcome, Upload};
+use upload::Upload;
 pub(super) use worker::KeyedJobs;
 
 impl Queue {
@@ -94,12 +96,13 @@ impl Queue {
             key: key_of(key.into()),
             headers: Draft::EMPTY,
             part: None,
-            back_off: BackOff::DEFAULT,
+            back_off: None,
             timeout: Duration::MAX,
             is_conditional: false,
             priority: 0,
             parts: None,
-            attempts: DEFAULT_ATTEMPTS,
+            attempts: None,
+            life: Arc::default(),
             state: Arc::default(),
         }
     }
@@ -128,12 +131,14 @@ pub struct KeyedJob {
     parts: Option<u64>,
     /// The name of the parts that this handle sends.
     part: Option<Result<JobKey, NotSent>>,
-    attempts: u32,
-    back_off: BackOff,
+    attempts: Option<u32>,
+    back_off: Option<BackOff>,
     timeout: Duration,
     /// Whether the parts count only while this client waits for the result.
     is_conditional: bool,
     state: Arc<Mutex<ClientState>>,
+    /// Apart from `state`, which is locked while a part is sent. `None` until this client takes part in a job.
+    life: Arc<std::sync::Mutex<Option<ShownLife>>>,
 }
 
 /// The pause after a dispatcher has found no worker.
@@ -166,35 +171,23 @@ struct ClientState {
     left: BTreeSet<RunId>,
     /// Whether the program has seen the job's outcome, so that its next part belongs to the next job.
     is_outcome_seen: bool,
-    failures: KeyedFailures,
-}
-
-/// This client's attempts that have failed since the job last had a result.
-#[derive(Default)]
-struct KeyedFailures {
-    count: u32,
-    failed_workers: FailedWorkers,
-    /// The worker of the last failure, until it is added to `failed_workers`.
-    last_at: Option<NodeId>,
-    /// Whether the last failure forbids a retry.
-    is_rejected: bool,
+    /// What follows the last attempt, until [`KeyedJob::run_attempts`] has taken it.
+    decision: Option<Decision>,
 }
 
 impl ClientState {
     /// Resets the state once the program has seen the job's outcome.
     fn reset_if_ended(&mut self) {
         if self.is_outcome_seen {
-            let failures = std::mem::take(&mut self.failures);
             *self = ClientState {
-                failures,
+                decision: self.decision.take(),
                 ..ClientState::default()
             };
         }
     }
 
-    /// Withdraws the parts of a job that has not ended, and resets its failures.
+    /// Withdraws the parts of a job that has not ended.
     fn withdraw(&mut self) {
-        self.failures = KeyedFailures::default();
         let open = self.upload.take_if(|open| open.ended().is_none());
         if let Some(mut open) = open.filter(Upload::has_begun) {
             open.withdraws = true;
@@ -209,6 +202,7 @@ struct WithdrawOnDrop<'a>(&'a KeyedJob);
 impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
         let KeyedJob { queue, state, .. } = self.0;
+        self.0.with_life(Life::on_cancelled);
         if let Ok(mut state) = state.try_lock() {
             return state.withdraw();
         }
@@ -254,14 +248,14 @@ impl KeyedJob {
     /// Sets how often [`submit_all`](Self::submit_all) sends its parts at most, if workers die or fail the job. The default is 3.
     #[must_use]
     pub fn attempts(self, attempts: u32) -> Self {
-        let attempts = attempts.max(1);
+        let attempts = Some(attempts);
         KeyedJob { attempts, ..self }
     }
 
     /// Sets the pauses between those attempts; as [`Submit::back_off`](super::Submit::back_off).
     #[must_use]
     pub fn back_off(self, pauses: Range<Duration>) -> Self {
-        let back_off = BackOff::doubling(pauses);
+        let back_off = Some(BackOff::doubling(pauses));
         KeyedJob { back_off, ..self }
     }
 
@@ -348,21 +342,21 @@ impl KeyedJob {
             drop(state);
             let Some(mut end) = end else {
                 // Another client may begin the job meanwhile, and so may this one.
-                let found = self.locate(None, excluded, FailedWorkers::default()).await;
+                let found = self.locate(None, excluded, &Restriction::default()).await;
                 if found.is_err() {
                     self.state.lock().await.excluded = None;
                 }
                 if let Some(placement) = found? {
                     let mut state = self.state.lock().await;
                     if state.upload.is_none() {
-                        state.upload = Some(self.join(placement, false, 0)?);
+                        state.upload = Some(self.join(placement, false)?);
                     }
                 }
                 continue;
             };
             // Only a closed node reports no end.
             let _ = end.wait_for(Option::is_some).await;
-            if let Some(end) = self.take_outcome(&mut *self.state.lock().await) {
+            if let Some(end) = self.take_outcome(&mut *self.state.lock().await).await {
                 return end;
             }
         }
@@ -417,6 +411,13 @@ impl KeyedJob {
         job.run_attempts(send).await
     }
 
+    /// Where the job is in its life, as far as this client has taken part in it.
+    #[must_use]
+    pub fn job_status(&self) -> JobStatus {
+        let life = self.life.lock().unwrap_or_else(PoisonError::into_inner);
+        life.as_ref().map(ShownLife::status).unwrap_or_default()
+    }
+
     async fn send_all(&self, parts: impl IntoIterator<Item: Into<Bytes>>) -> Result<(), JobError> {
         for (index, part) in (0..).zip(parts) {
             self.send_part(PartSource::Whole(part.into()), index)
@@ -435,10 +436,23 @@ impl KeyedJob {
     {
         let core = &self.queue.core;
         let end_by = deadline_in(self.timeout);
+        // The program may have sent parts itself, which are at a worker.
+        let placed = self
+            .state
+            .lock()
+            .await
+            .upload
+            .as_ref()
+            .filter(|upload| upload.ended().is_none())
+            .map(|upload| upload.worker);
+        self.with_life(|life| {
+            *life = Life::new(self.policy());
+            if let Some(worker) = placed {
+                life.on_granted(worker);
+            }
+        });
         let _withdraw = WithdrawOnDrop(self);
-        let mut last: Option<JobError> = None;
         loop {
-            let attempt = self.state.lock().await.failures.count + 1;
             let sending = send();
             let ending = async {
                 sending.await?;
@@ -446,48 +460,89 @@ impl KeyedJob {
             };
             let error = match core.timeout_at(end_by, ending).await {
                 Some(Ok(result)) => {
-                    return Ok(JobResult {
-                        attempts: attempt,
-                        ..result
-                    });
+                    let attempts = self.with_life(|life| life.attempt());
+                    return Ok(JobResult { attempts, ..result });
                 }
-                Some(Err(error)) => error.after(attempt),
+                Some(Err(error)) => error,
                 None if Instant::now() < end_by => return Err(closed(core)),
-                None => {
-                    return Err(
-                        last.map_or(JobError::TooLate { may_have_run: true }, |last| {
-                            last.at_timeout(Some(attempt))
-                        }),
-                    );
-                }
+                None => return Err(self.time_out()),
             };
-            let state = self.state.lock().await;
-            let may_retry = state.failures.count < self.attempts && !state.failures.is_rejected;
-            drop(state);
-            match (error, last.as_ref()) {
-                (JobError::SendAgain { .. }, _) if may_retry => {}
-                (JobError::SendAgain { worker }, _) => {
-                    return Err(JobError::WorkerLost {
-                        worker,
-                        attempts: attempt,
-                    });
-                }
-                (error @ JobError::Failed { .. }, _) if may_retry => {
-                    let due = Instant::now() + back_off(core, &self.back_off, attempt);
-                    let backlog = core.backlogs().of(core, self.name()?);
-                    backlog.pause_until(core, due.min(end_by)).await;
-                    if due >= end_by {
-                        return Err(error.at_timeout(None));
-                    }
-                    last = Some(error);
-                }
+            let decision = self.state.lock().await.decision.take();
+            let last = self.with_life(|life| life.last_explained_failure().map(JobError::of));
+            match (error, last) {
+                (JobError::SendAgain { .. } | JobError::Failed { .. }, _) => {}
                 (JobError::Unreadable { kind, message }, Some(last)) => {
                     let message = format!("{message}; before that, {last}");
                     return Err(JobError::Unreadable { kind, message });
                 }
                 (error, _) => return Err(error),
             }
+            match decision {
+                Some(Decision::GiveUp) => {
+                    return Err(self.with_life(|life| JobError::after_last_attempt(life)));
+                }
+                Some(Decision::Retry(pause)) => self.back_off_for(pause, end_by).await?,
+                // A job that has ended without some of these parts is followed by another one.
+                Some(Decision::Requeue | Decision::Finish(_)) | None => {}
+            }
         }
+    }
+
+    async fn back_off_for(&self, pause: Duration, end_by: Instant) -> Result<(), JobError> {
+        let core = &self.queue.core;
+        let mut paused = self.with_life(|life| Paused::new(life, self.priority, core.id(), pause));
+        paused.job.name = Some(self.key.clone()?.into());
+        let due = paused.due;
+        self.with_shown_life(|shown| shown.due = Some(due));
+        core.backlogs()
+            .of(core, self.name()?)
+            .pause(core, paused, end_by)
+            .await;
+        if due < end_by {
+            Ok(())
+        } else {
+            Err(self.time_out())
+        }
+    }
+
+    /// Other clients may have begun the job, even if this one has not.
+    fn time_out(&self) -> JobError {
+        match self.with_life(JobError::time_out) {
+            JobError::TooLate { .. } => JobError::TooLate { may_have_run: true },
+            failed => failed,
+        }
+    }
+
+    /// A program that sends its parts itself also decides how often.
+    fn policy(&self) -> RetryPolicy {
+        let attempts = if self.is_conditional {
+            self.attempts
+        } else {
+            Some(u32::MAX)
+        };
+        RetryPolicy::in_memory(attempts, self.back_off)
+    }
+
+    /// Once a job has ended, its key names the next one.
+    fn renew_ended_life(&self) {
+        self.with_life(|life| {
+            if life.phase().has_ended() {
+                *life = Life::new(self.policy());
+            }
+        });
+    }
+
+    fn with_life<T>(&self, act: impl FnOnce(&mut Life) -> T) -> T {
+        self.with_shown_life(|shown| act(&mut shown.life))
+    }
+
+    fn with_shown_life<T>(&self, act: impl FnOnce(&mut ShownLife) -> T) -> T {
+        // A life is well-formed at every point.
+        let mut shown = self.life.lock().unwrap_or_else(PoisonError::into_inner);
+        act(shown.get_or_insert_with(|| ShownLife {
+            life: Life::new(self.policy()),
+            due: None,
+        }))
     }
 
     /// Sends a part, chunk by chunk, to the worker that has the job.
@@ -504,7 +559,15 @@ impl KeyedJob {
         loop {
             let ended = state.upload.as_ref();
             let ended = ended.and_then(Upload::ended);
-            if let (false, Some(RunOutcome::Done(_) | RunOutcome::Failed { .. })) = (begins, ended)
+            if let (
+                false,
+                Some(
+                    Outcome::Done(_)
+                    | Outcome::Failed(_)
+                    | Outcome::Rejected(_)
+                    | Outcome::Crashed(_),
+                ),
+            ) = (begins, ended)
             {
                 // The program has read as much of it as it wanted.
                 return Ok(());
@@ -532,7 +595,7 @@ impl KeyedJob {
         state: &'a mut ClientState,
     ) -> Result<&'a mut Upload, JobError> {
         state.reset_if_ended();
-        if let Some(end) = self.take_outcome(state) {
+        if let Some(end) = self.take_outcome(state).await {
             state.reset_if_ended();
             return Err(match end {
                 Ok(JobResult { worker, .. }) => JobError::SendAgain { worker },
@@ -546,12 +609,13 @@ impl KeyedJob {
                 let since = Instant::now();
                 let backlog = core.backlogs().of(core, self.name()?);
                 let _counted = backlog.count_keyed(self.key.clone()?, since);
-                let avoids = self.avoids(&mut state.failures).await?;
+                self.renew_ended_life();
+                let restriction = self.with_life(|life| {
+                    life.on_due();
+                    life.restriction().clone()
+                });
                 loop {
-                    let avoided = avoids.as_ref().and_then(|avoids| avoids.workers()).cloned();
-                    let found = self
-                        .locate(Some(since), state.excluded, avoided.unwrap_or_default())
-                        .await;
+                    let found = self.locate(Some(since), state.excluded, &restriction).await;
                     // An error ends the previous job for this client.
                     if found.is_err() {
                         state.excluded = None;
@@ -564,9 +628,7 @@ impl KeyedJob {
                                 asks_if_ended: false,
                             });
                         }
-                        Some(placement) => {
-                            break self.join(placement, true, state.failures.count)?;
-                        }
+                        Some(placement) => break self.join(placement, true)?,
                         None => {}
                     }
                 }
@@ -575,84 +637,64 @@ impl KeyedJob {
         Ok(state.upload.insert(upload))
     }
 
-    /// The workers that the next attempt avoids.
-    async fn avoids(
-        &self,
-        failures: &mut KeyedFailures,
-    ) -> Result<Option<Box<AvoidList>>, JobError> {
-        if std::mem::take(&mut failures.is_rejected) {
-            *failures = KeyedFailures::default();
-        }
-        if let Some(worker) = failures.last_at.take() {
-            let workers = workers_channel(&self.queue.core, self.name()?)
-                .holders()
-                .await;
-            failures
-                .failed_workers
-                .add(worker, &workers.unwrap_or_default());
-        }
-        let is_last = failures.count.saturating_add(1) >= self.attempts;
-        Ok(AvoidList::new(&failures.failed_workers, is_last))
-    }
-
-    /// Returns the job's outcome for this client, if it has ended, and updates the state.
-    fn take_outcome(&self, state: &mut ClientState) -> Option<Result<JobResult, JobError>> {
+    /// Returns the job's outcome for this client, if it has ended, and updates the state and the job's life. Cancel safe.
+    async fn take_outcome(&self, state: &mut ClientState) -> Option<Result<JobResult, JobError>> {
+        let core = &self.queue.core;
         let upload = state.upload.as_ref()?;
         let worker = upload.worker;
         let run = upload.run;
-        match upload.ended()? {
-            RunOutcome::Done(payload) => {
-                state.is_outcome_seen = true;
-                state.failures = KeyedFailures::default();
-                Some(Ok(JobResult {
-                    payload,
-                    worker,
-                    attempts: 1,
-                }))
-            }
-            RunOutcome::Failed {
-                reason,
-                is_rejected,
-            } => {
-                if !std::mem::replace(&mut state.is_outcome_seen, true) {
-                    let failures = &mut state.failures;
-                    failures.count = failures.count.saturating_add(1);
-                    failures.last_at = Some(worker);
-                    failures.is_rejected = is_rejected;
-                }
+        let has_sent = upload.has_sent();
+        let outcome = upload.ended()?;
+        let end = match &outcome {
+            Outcome::Done(payload) => Some(Ok(JobResult::new(payload.clone(), worker, 1))),
+            Outcome::Failed(reason) | Outcome::Rejected(reason) | Outcome::Crashed(reason) => {
                 Some(Err(JobError::Failed {
                     worker,
                     attempts: 1,
-                    reason: truncate(reason, REASON_BYTES_MAX),
+                    reason: reason.clone(),
                 }))
             }
-            end => {
-                let has_sent = upload.has_sent();
-                state.upload = None;
-                if *self.queue.core.watch_closed().borrow() {
-                    return Some(Err(closed(&self.queue.core)));
-                }
-                state.excluded = (end != RunOutcome::TooLate).then_some(ExcludedRun {
-                    worker,
-                    run,
-                    asks_if_ended: has_sent && end == RunOutcome::Lost,
-                });
-                if has_sent {
-                    state.left.insert(run);
-                }
-                if is_planted(Canary::SentTwice) {
-                    state.left.remove(&run);
-                }
-                // With a single attempt, the program begins at most once.
-                let is_counted =
-                    end != RunOutcome::Again { is_counted: false } || self.attempts == 1;
-                if has_sent && is_counted {
-                    state.failures.count = state.failures.count.saturating_add(1);
-                }
-                // A client that sent nothing has nothing to send again.
-                has_sent.then_some(Err(JobError::SendAgain { worker }))
-            }
+            Outcome::Lost | Outcome::Interrupted { .. } | Outcome::Returned => None,
+        };
+        if !state.is_outcome_seen {
+            // A client that sent nothing has lost nothing.
+            let own = if has_sent || end.is_some() {
+                outcome.clone()
+            } else {
+                Outcome::Returned
+            };
+            let workers = match (&own, &self.queue.name) {
+                (Outcome::Done(_), _) | (_, Err(_)) => Vec::new(),
+                (_, Ok(name)) => workers_channel(core, name)
+                    .holders()
+                    .await
+                    .unwrap_or_default(),
+            };
+            state.decision = self.with_life(|life| {
+                let is_running = life.phase() == JobPhase::Running;
+                is_running.then(|| life.on_outcome(own, &workers, jitter(core)))
+            });
         }
+        if end.is_some() {
+            state.is_outcome_seen = true;
+            return end;
+        }
+        state.upload = None;
+        if *core.watch_closed().borrow() {
+            return Some(Err(closed(core)));
+        }
+        state.excluded = (outcome != Outcome::Returned).then_some(ExcludedRun {
+            worker,
+            run,
+            asks_if_ended: has_sent && outcome == Outcome::Lost,
+        });
+        if has_sent {
+            state.left.insert(run);
+        }
+        if is_planted(Canary::SentTwice) {
+            state.left.remove(&run);
+        }
+        has_sent.then_some(Err(JobError::SendAgain { worker }))
     }
 
     /// Asks the dispatcher once which worker has the job. With `since`, the start of this client's wait, the query also starts the job.
@@ -660,7 +702,7 @@ impl KeyedJob {
         &self,
         since: Option<Instant>,
         excluded: Option<ExcludedRun>,
-        avoids: FailedWorkers,
+        restriction: &Restriction,
     ) -> Result<Option<Placement>, JobError> {
         let core = &self.queue.core;
         let query = DispatchQuery::Locate(Locate {
@@ -671,7 +713,10 @@ impl KeyedJob {
             }),
             excluded: excluded.map(|excluded| excluded.run),
             asks_if_ended: excluded.is_some_and(|excluded| excluded.asks_if_ended),
-            avoids,
+            avoids: since
+                .and_then(|since| restriction.avoided_after(since.elapsed()).cloned())
+                .unwrap_or_default(),
+            is_suspect: restriction.is_suspect,
         });
         let name = self.name()?;
         let backlog = core.backlogs().of(core, name);
@@ -695,9 +740,14 @@ impl KeyedJob {
         }
     }
 
-    fn join(&self, placement: Placement, begins: bool, failures: u32) -> Result<Upload, JobError> {
+    fn join(&self, placement: Placement, begins: bool) -> Result<Upload, JobError> {
         let Placement { worker, run } = placement;
         let core = &self.queue.core;
+        self.renew_ended_life();
+        let life = self.with_life(|life| {
+            life.on_granted(worker);
+            life.clone()
+        });
         let header = Join {
             key: self.key.clone()?,
             run,
@@ -706,7 +756,8 @@ impl KeyedJob {
             parts: self.parts,
             begins,
             has_sent: false,
-            failures,
+            failures: life.attempt() - 1,
+            is_suspect: life.restriction().is_suspect,
             is_conditional: self.is_conditional,
         };
         let workers = workers_channel(core, self.name()?);

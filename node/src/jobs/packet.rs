@@ -1,15 +1,17 @@
 //! The messages between client and worker: a short header, followed by the program's bytes.
 //!
-//! A worker of release `49012fe` drops a request whose variant it does not know, so the client falls back to one that it does.
+//! A worker of an earlier release drops a request whose variant it does not know, so the client falls back to one that it does.
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
-use rolecast_queue::{BackOff, FailedWorkers, JobKey, RunId, or_default};
+use rolecast_queue::{
+    AttemptId, BackOff, FailedWorkers, Fence, JobKey, Outcome, RunId, or_default, truncate,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::handing::KeptJob;
+use super::adoption::KeptJob;
 use crate::Responder;
 
 /// The longest header, without a failure reason.
@@ -17,9 +19,11 @@ pub(super) const HEADER_BYTES_MAX: usize = 64;
 /// The longest header with [`Retries`] or a [`PartName`].
 pub(super) const LONG_HEADER_BYTES_MAX: usize = 512;
 /// Follows [`JobReply::Failed`] if the job must not be retried.
-pub(super) const REJECTED: &[u8] = &[1];
+const REJECTED: &[u8] = &[1];
+/// Follows [`JobReply::Failed`] if the program has died. To a legacy client that is an ordinary failure.
+const CRASHED: &[u8] = &[2];
 /// Follows [`JobReply::Again`] if the run counts as no attempt, because the program never had all its parts.
-pub(super) const UNCOUNTED: &[u8] = &[1];
+const UNCOUNTED: &[u8] = &[1];
 /// A failure reason is truncated to this many bytes.
 pub(super) const REASON_BYTES_MAX: usize = 4_096;
 
@@ -45,12 +49,40 @@ pub(super) enum WorkerRequest {
     /// A client withdraws its parts of a keyed job. The answer is empty.
     Withdraw { submission: u64 },
     /// As `Job`, for a kept message of this sender, with the fence of the leading keeper.
-    Kept(JobHeader, NodeId, Box<KeptJob>, (u64, u64)),
+    Kept(JobHeader, NodeId, Box<KeptJob>, Fence),
+    /// Precedes a `Job`, `Detached` or `Kept`, which says nothing else about these.
+    Marked(Marks),
+    /// A leader asks for the kept attempts that the worker has, or has had lately. The answer is a list of [`FoundAttempt`]s.
+    Census(Fence),
+    /// A leader adopts one of those. The answer is the attempt's [`JobReply`].
+    Follow(Fence, AttemptId),
+    /// A leader cancels a kept attempt. The answer is empty.
+    Cancel(Fence, AttemptId),
+    /// Asks for the running jobs that are not kept. The answer is a list of [`JobInfo`](rolecast_queue::JobInfo)s.
+    List,
+}
+
+/// What the workers of release `59d13e95` do not know about a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Marks {
+    /// See [`Restriction::is_suspect`](rolecast_queue::Restriction::is_suspect).
+    pub(super) is_suspect: bool,
+    /// Set if it is a kept attempt that outlives its request, so that another leader can adopt it.
+    pub(super) attempt: Option<AttemptId>,
+    /// The group of a kept message.
+    pub(super) group: Option<String>,
+}
+
+/// A kept attempt that a worker knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FoundAttempt {
+    pub(crate) id: AttemptId,
+    pub(crate) is_running: bool,
 }
 
 /// The retry policy and state of a detached job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Retries {
+pub(crate) struct Retries {
     /// The node that submitted the job.
     pub(super) origin: NodeId,
     pub(super) attempts: u32,
@@ -130,6 +162,9 @@ pub(super) struct Join {
     /// Whether the client's parts count only while it waits for the result.
     #[serde(deserialize_with = "or_default")]
     pub(super) is_conditional: bool,
+    /// As in [`Marks`].
+    #[serde(deserialize_with = "or_default")]
+    pub(super) is_suspect: bool,
 }
 
 /// Precedes a chunk of a part.
@@ -158,7 +193,7 @@ pub(super) enum ChunkReply {
 /// Encodes a header, and appends the payload unchanged.
 pub(super) fn pack(header: &impl Serialize, payload: &[u8]) -> Bytes {
     let buffer = Vec::with_capacity(HEADER_BYTES_MAX + payload.len());
-    let mut packet = postcard::to_extend(header, buffer).expect("memory takes everything");
+    let mut packet = postcard::to_extend(header, buffer).expect("writing to a Vec cannot fail");
     packet.extend_from_slice(payload);
     packet.into()
 }
@@ -175,12 +210,40 @@ pub(super) fn send_reply(responder: Responder, end: &JobReply) {
     let _ = responder.send_reply(pack(end, &[]));
 }
 
-/// Truncates a text to at most `bytes_max` bytes, at a character boundary.
-pub(super) fn truncate(mut text: String, bytes_max: usize) -> String {
-    let ends = text.char_indices().map(|(at, char)| at + char.len_utf8());
-    let end = ends.take_while(|end| *end <= bytes_max).last();
-    text.truncate(end.unwrap_or(0));
-    text
+/// The reply that tells a client how its attempt has ended.
+pub(super) fn reply_of(outcome: &Outcome) -> Bytes {
+    let failed = |reason: &String| JobReply::Failed(reason.clone());
+    match outcome {
+        Outcome::Done(result) => pack(&JobReply::Done, result),
+        Outcome::Failed(reason) => pack(&failed(reason), &[]),
+        Outcome::Rejected(reason) => pack(&failed(reason), REJECTED),
+        Outcome::Crashed(reason) => pack(&failed(reason), CRASHED),
+        Outcome::Lost => pack(&JobReply::Over, &[]),
+        Outcome::Interrupted { is_counted: true } => pack(&JobReply::Again, &[]),
+        Outcome::Interrupted { is_counted: false } => pack(&JobReply::Again, UNCOUNTED),
+        Outcome::Returned => pack(&JobReply::Busy, &[]),
+    }
+}
+
+/// Undoes [`reply_of`].
+pub(super) fn outcome_in(reply: &Bytes) -> Outcome {
+    match unpack(reply) {
+        Some((JobReply::Done, result)) => Outcome::Done(result),
+        Some((JobReply::Failed(reason), rest)) => {
+            let reason = truncate(reason, REASON_BYTES_MAX);
+            match &rest[..] {
+                REJECTED => Outcome::Rejected(reason),
+                CRASHED => Outcome::Crashed(reason),
+                _ => Outcome::Failed(reason),
+            }
+        }
+        Some((JobReply::Over, _)) => Outcome::Lost,
+        Some((JobReply::Again, rest)) => Outcome::Interrupted {
+            is_counted: rest != UNCOUNTED,
+        },
+        Some((JobReply::Busy | JobReply::Confirm, _)) => Outcome::Returned,
+        None => Outcome::Failed("the worker's answer is malformed".to_owned()),
+    }
 }
 
 #[cfg(test)]
@@ -204,6 +267,22 @@ mod tests {
             Some((header, Bytes::from_static(b"photo")))
         );
         assert_eq!(unpack::<JobReply>(&Bytes::from_static(&[9])), None);
-        assert_eq!(truncate("für".to_owned(), 2), "f");
+    }
+
+    #[test]
+    fn an_outcome_survives_its_reply() {
+        let no = || "no".to_owned();
+        for outcome in [
+            Outcome::Done("yes".into()),
+            Outcome::Failed(no()),
+            Outcome::Rejected(no()),
+            Outcome::Crashed(no()),
+            Outcome::Lost,
+            Outcome::Interrupted { is_counted: true },
+            Outcome::Interrupted { is_counted: false },
+            Outcome::Returned,
+        ] {
+            assert_eq!(outcome_in(&reply_of(&outcome)), outcome);
+        }
     }
 }

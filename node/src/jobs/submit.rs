@@ -1,40 +1,29 @@
-//! A job at its client: `Submit` waits in the backlog for a slot, sends the job to that worker, and retries it.
+//! A job at its client: `Submit` waits in the backlog for a slot, sends the job to that worker, and carries out what the job's [`Life`] decides.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
+use std::future::{Future, IntoFuture, pending, poll_fn};
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{NodeId, RoleName, RoleNameError};
-use rolecast_protocol::Refusal;
-use rolecast_queue::{BackOff, FailedWorkers};
+use rolecast_membership::{RoleName, RoleNameError};
+use rolecast_queue::{BackOff, Decision, FailedWorkers, Life, Outcome, RetryPolicy};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use super::backlog::{Backlog, Slot};
-use super::outcome::{JobError, JobResult};
-use super::packet::{
-    HEADER_BYTES_MAX, JobHeader, JobReply, LONG_HEADER_BYTES_MAX, REASON_BYTES_MAX, REJECTED,
-    Retries, WorkerRequest, pack, truncate, unpack,
-};
-use super::retry::{AvoidList, DEFAULT_ATTEMPTS, Failures, back_off};
-use super::ticket::TicketState;
-use crate::error::{NotSent, SendError};
+use super::attempt::{Attempt, Holder};
+use super::backlog::{Backlog, Paused, Slot};
+use super::packet::{HEADER_BYTES_MAX, LONG_HEADER_BYTES_MAX, Retries};
+use super::result::{JobError, JobResult};
+use crate::Node;
+use crate::error::NotSent;
 use crate::node::layer::{Core, Draft, header_setters};
-use crate::runtime::clock::deadline_in;
-use crate::{Channel, Headers, HolderChange, Node};
 
 /// Ten years: long enough for "no timeout", short enough not to overflow the clock.
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-/// A granted worker that does not appear in this node's view within this time has gone.
-const SEEN_WITHIN: Duration = Duration::from_millis(500);
-/// The pause after a worker refuses a detached job, which it does while its node has no capacity for retries.
-const REFUSED_PAUSE: Duration = Duration::from_millis(10);
-/// The failure reason of a job that the program dropped.
-pub(super) const DROPPED: &str = "the worker's program dropped the job without a result";
 
 impl Node {
     /// A handle on a queue, to submit jobs to whichever of its [workers](Node::worker) is free.
@@ -180,14 +169,14 @@ impl Submit {
     /// ```
     pub fn attempts(self, attempts: u32) -> Self {
         Submit {
-            attempts: Some(attempts.max(1)),
+            attempts: Some(attempts),
             ..self
         }
     }
 
     /// Sets the back-off after failed attempts: the pause doubles from the start of the range to its end, with up to 50% of random jitter added.
     ///
-    /// By default it starts at 100 ms and grows fourfold, up to a minute. A job whose worker has died is retried without a pause.
+    /// By default it starts at 100 ms and grows fourfold, up to a minute. A job whose worker has died is retried without a pause, but never beside another such job.
     pub fn back_off(self, pauses: Range<Duration>) -> Self {
         let back_off = Some(Box::new(BackOff::doubling(pauses)));
         Submit { back_off, ..self }
@@ -222,239 +211,134 @@ impl Submit {
             Some(permit) => permit,
             None => self.reserve(submitted).await?,
         };
-        self.run_attempts(submitted, |_| ()).await
+        self.run_attempts(submitted, |_, _| ()).await
     }
 
-    /// Sends the job to workers until one has done it, and reports its progress.
-    ///
-    /// A million jobs may wait at a time, so state that few of them need is boxed.
+    /// Sends the job to workers until it has ended. `report` gets each change of its life, and when a back-off is over.
     pub(super) async fn run_attempts(
         &self,
         submitted: Instant,
-        report: impl Fn(TicketState),
+        report: impl Fn(&Life, Option<Instant>),
     ) -> Result<JobResult, JobError> {
         let core = &self.queue.core;
         let backlog = core.backlogs().of(core, self.check()?);
-        let mut failures: Option<Box<Failures>> = None;
-        loop {
-            report(TicketState::Waits);
-            let attempt = failures.as_ref().map_or(1, |failures| failures.count + 1);
-            let avoids = failures.as_ref().and_then(|failures| {
-                AvoidList::new(&failures.failed_workers, attempt >= self.attempts_max())
-            });
-            let mut queued = backlog.enqueue(self.priority, submitted, avoids);
-            let waited = match self.begin_by(submitted, attempt) {
-                Some(begin_by) => Box::pin(core.timeout_at(begin_by, queued.wait())).await,
-                None => Some(queued.wait().await),
-            };
-            drop(queued);
-            let slot = match (waited, failures.as_ref()) {
-                (Some(Some(slot)), _) => slot,
-                (Some(None), Some(_)) => return Err(JobError::Cancelled { may_have_run: true }),
-                (Some(None), None) => return Err(closed(core)),
-                (None, Some(failures)) => return Err(failures.at_timeout(None)),
-                (None, None) => return Err(Box::pin(self.too_late()).await),
-            };
-            let worker = slot.worker;
-            report(TicketState::Runs { worker, attempt });
-            let tried = self.run_attempt(*slot, submitted, &backlog, &mut failures, &report);
-            if let Some(payload) = Box::pin(tried).await? {
-                return Ok(JobResult {
-                    payload,
-                    worker,
-                    attempts: attempt,
-                });
-            }
+        // A million jobs may wait at a time, so all that only a job with an attempt needs is boxed.
+        match self.wait_for_slot(&backlog, submitted, None).await {
+            Some(Some(slot)) => Box::pin(self.live(&backlog, submitted, *slot, report)).await,
+            Some(None) => Err(closed(core)),
+            None => Err(Box::pin(self.too_late()).await),
         }
     }
 
-    /// Makes one attempt. Returns its result, or `None` when the next one is due.
-    async fn run_attempt(
+    /// `None` if the job's time is over first, and `Some(None)` if the node is closed.
+    ///
+    /// It is no `async fn`, which would keep its arguments for each waiting job.
+    fn wait_for_slot(
         &self,
-        slot: Slot,
-        submitted: Instant,
         backlog: &Arc<Backlog>,
-        failures: &mut Option<Box<Failures>>,
-        report: impl Fn(TicketState),
-    ) -> Result<Option<Bytes>, JobError> {
+        submitted: Instant,
+        life: Option<&Life>,
+    ) -> impl Future<Output = Option<Option<Box<Slot>>>> {
+        let mut queued = backlog.enqueue(self.priority, submitted, life.map(Life::restriction));
+        let begin_by = self.begin_by(submitted, life.map_or(1, Life::attempt));
+        let mut time_over =
+            begin_by.map(|at| Box::pin(self.queue.core.timeout_at(at, pending::<()>())));
+        poll_fn(move |cx| match (queued.poll_slot(cx), &mut time_over) {
+            (Poll::Pending, Some(time_over)) => time_over.as_mut().poll(cx).map(|_| None),
+            (slot, _) => slot.map(Some),
+        })
+    }
+
+    /// Carries a job from its first slot to its end.
+    async fn live(
+        &self,
+        backlog: &Arc<Backlog>,
+        submitted: Instant,
+        mut slot: Slot,
+        report: impl Fn(&Life, Option<Instant>),
+    ) -> Result<JobResult, JobError> {
         let core = &self.queue.core;
         let end_by = self.end_by(submitted);
-        let attempt = failures.as_ref().map_or(1, |failures| failures.count + 1);
-        let retries = || Retries {
-            origin: core.id(),
-            attempts: self.attempts_max(),
-            back_off: self.pauses(),
-            failed_workers: FailedWorkers::default(),
-            left_ms: u64::MAX,
+        let mut life = Life::new(self.policy());
+        let error = loop {
+            life.on_granted(slot.worker);
+            report(&life, None);
+            let result =
+                |payload, life: &Life| JobResult::new(payload, slot.worker, life.attempt());
+            let decision = match self.attempt(backlog, slot, &life, end_by)?.run().await {
+                // This client learns no more than that the job is running.
+                Outcome::Done(nothing) if self.until_taken => return Ok(result(nothing, &life)),
+                Outcome::Interrupted { .. } if self.timeout.is_some() => {
+                    break JobError::time_out(&mut life);
+                }
+                outcome => backlog.decide(core, &mut life, outcome),
+            };
+            match decision {
+                Decision::Finish(payload) => {
+                    report(&life, None);
+                    return Ok(result(payload, &life));
+                }
+                Decision::GiveUp => break JobError::after_last_attempt(&life),
+                Decision::Requeue => {}
+                Decision::Retry(pause) => {
+                    let paused = Paused::new(&life, self.priority, core.id(), pause);
+                    report(&life, Some(paused.due));
+                    backlog.pause(core, paused, end_by).await;
+                    life.on_due();
+                }
+            }
+            if Instant::now() >= end_by {
+                break JobError::time_out(&mut life);
+            }
+            report(&life, None);
+            slot = match self.wait_for_slot(backlog, submitted, Some(&life)).await {
+                Some(Some(slot)) => *slot,
+                Some(None) if life.may_have_run() => break JobError::cancel(&mut life),
+                Some(None) => break closed(core),
+                None if life.may_have_run() => break JobError::time_out(&mut life),
+                None => break self.too_late().await,
+            };
         };
-        let request = Attempt {
-            workers: super::workers_channel(core, self.check()?),
-            worker: slot.worker,
-            header: JobHeader {
-                attempt,
-                priority: self.priority,
-                is_awaited: !self.until_taken,
-                is_granted: slot.is_granted,
-                reserves_slot: !self.until_taken && slot.may_be_used_again(),
-            },
-            retries: self.is_detached().then(|| retries().until(end_by)),
+        report(&life, None);
+        Err(error)
+    }
+
+    fn attempt<'a>(
+        &'a self,
+        backlog: &'a Backlog,
+        slot: Slot,
+        life: &Life,
+        end_by: Instant,
+    ) -> Result<Attempt<'a>, JobError> {
+        let core = &self.queue.core;
+        let policy = self.policy();
+        let holder = if self.is_detached() {
+            let retries = Retries {
+                origin: core.id(),
+                attempts: policy.attempts,
+                back_off: policy.back_off,
+                failed_workers: FailedWorkers::default(),
+                left_ms: u64::MAX,
+            };
+            Holder::Worker(retries.until(end_by))
+        } else if self.until_taken {
+            Holder::Nobody
+        } else {
+            Holder::Client
+        };
+        Ok(Attempt {
+            core,
+            backlog,
+            slot,
+            number: life.attempt(),
+            priority: self.priority,
+            is_suspect: life.restriction().is_suspect,
+            holder,
             payload: &self.payload,
             headers: self.headers.get().map_err(NotSent::from)?,
             end_by,
-        };
-        let error = match request.run().await {
-            AttemptOutcome::Done(payload) => {
-                if !self.until_taken {
-                    backlog.reuse(slot);
-                }
-                return Ok(Some(payload));
-            }
-            AttemptOutcome::Refused => return Ok(None),
-            AttemptOutcome::Rejected(error) => return Err(error),
-            AttemptOutcome::Failed(error @ JobError::TooLate { .. }) => {
-                let earlier = failures.as_ref();
-                return Err(earlier.map_or(error, |earlier| earlier.at_timeout(Some(attempt))));
-            }
-            AttemptOutcome::Failed(error) => error,
-        };
-        if attempt >= self.attempts_max() {
-            return Err(error);
-        }
-        let failures = failures.get_or_insert_default();
-        failures.count = attempt;
-        backlog.record_failure(&mut failures.failed_workers, slot.worker);
-        if matches!(error, JobError::Failed { .. }) {
-            failures.last = Some(error);
-            let due = Instant::now() + back_off(core, &self.pauses(), attempt);
-            report(TicketState::Waits);
-            backlog.pause_until(core, due.min(end_by)).await;
-        }
-        if Instant::now() < end_by {
-            Ok(None)
-        } else {
-            Err(failures.at_timeout(None))
-        }
+        })
     }
-}
-
-/// One attempt of a job at one worker.
-pub(super) struct Attempt<'a> {
-    pub(super) workers: Channel,
-    pub(super) worker: NodeId,
-    pub(super) header: JobHeader,
-    /// Set if the worker is responsible for further attempts.
-    pub(super) retries: Option<Box<Retries>>,
-    pub(super) payload: &'a [u8],
-    /// The program's headers, which travel as those of the request.
-    pub(super) headers: &'a Headers,
-    pub(super) end_by: Instant,
-}
-
-/// How one attempt ended.
-pub(super) enum AttemptOutcome {
-    Done(Bytes),
-    /// The worker did not start the job, so the attempt does not count.
-    Refused,
-    Failed(JobError),
-    /// The job failed and must not be retried.
-    Rejected(JobError),
-}
-
-impl Attempt<'_> {
-    /// Sends the job to the worker, and waits for the reply.
-    pub(super) async fn run(mut self) -> AttemptOutcome {
-        if let Some(retries) = self.retries.take() {
-            let reply = self
-                .request(&WorkerRequest::Detached(self.header, retries))
-                .await;
-            if !reply.as_ref().is_err_and(is_dropped) {
-                let outcome = self.interpret(reply);
-                if matches!(outcome, AttemptOutcome::Refused) {
-                    self.workers.core().pause(REFUSED_PAUSE).await;
-                }
-                return outcome;
-            }
-            tracing::warn!(worker = %self.worker, "the worker is too old to retry a job that its client does not wait for");
-        }
-        self.interpret(self.request(&WorkerRequest::Job(self.header)).await)
-    }
-
-    /// Sends the header and the payload as one request, which the worker handles in `WorkerState::receive`.
-    pub(super) async fn request(&self, header: &WorkerRequest) -> Result<Bytes, SendError> {
-        let workers = &self.workers;
-        let job = pack(header, self.payload);
-        let within = || self.end_by.saturating_duration_since(Instant::now());
-        let request = || {
-            workers
-                .request(job.clone())
-                .headers(self.headers)
-                .to(self.worker)
-                .timeout(within())
-        };
-        let mut reply = request().await;
-        if let Err(SendError::NotSent(NotSent::NoHolder { .. })) = reply {
-            wait_for_worker(workers, self.worker).await;
-            reply = request().await;
-        }
-        reply.map(|reply| reply.payload)
-    }
-
-    /// Decodes the reply: a [`JobReply`], followed by the result if the job is done.
-    pub(super) fn interpret(&self, reply: Result<Bytes, SendError>) -> AttemptOutcome {
-        let worker = self.worker;
-        let attempts = self.header.attempt;
-        let failed = |reason: String| JobError::Failed {
-            worker,
-            attempts,
-            reason: truncate(reason, REASON_BYTES_MAX),
-        };
-        match reply {
-            Ok(reply) => match unpack::<JobReply>(&reply) {
-                Some((JobReply::Done, payload)) => AttemptOutcome::Done(payload),
-                Some((JobReply::Failed(reason), rest)) if rest == REJECTED => {
-                    AttemptOutcome::Rejected(failed(reason))
-                }
-                Some((JobReply::Failed(reason), _)) => AttemptOutcome::Failed(failed(reason)),
-                Some(_) => AttemptOutcome::Refused,
-                None => {
-                    AttemptOutcome::Failed(failed("the worker's answer is malformed".to_owned()))
-                }
-            },
-            Err(error) if is_dropped(&error) => AttemptOutcome::Failed(failed(DROPPED.to_owned())),
-            Err(error) if error.is_timeout() => AttemptOutcome::Failed(JobError::TooLate {
-                may_have_run: error.may_have_arrived() || attempts > 1,
-            }),
-            Err(error) if error.may_have_arrived() => {
-                AttemptOutcome::Failed(JobError::WorkerLost { worker, attempts })
-            }
-            Err(_) => AttemptOutcome::Refused,
-        }
-    }
-}
-
-/// Whether the worker has dropped a request unanswered.
-pub(super) fn is_dropped(error: &SendError) -> bool {
-    matches!(
-        error,
-        SendError::Refused {
-            reason: Refusal::Dropped,
-            ..
-        }
-    )
-}
-
-/// Waits briefly for a worker to appear in this node's view, which may lag behind the dispatcher's. Returns whether it did.
-pub(super) async fn wait_for_worker(workers: &Channel, worker: NodeId) -> bool {
-    let appears = async {
-        let mut changes = workers.holder_changes().ok()?;
-        while changes.next().await? != HolderChange::Came(worker) {}
-        Some(())
-    };
-    let seen = workers
-        .core()
-        .timeout_at(deadline_in(SEEN_WITHIN), appears)
-        .await;
-    seen.flatten().is_some()
 }
 
 impl Submit {
@@ -479,21 +363,14 @@ impl Submit {
         self.payload.len() + headers.map_or(0, |headers| headers.encoded().len())
     }
 
-    fn attempts_max(&self) -> u32 {
-        self.attempts.unwrap_or(DEFAULT_ATTEMPTS)
-    }
-
-    fn pauses(&self) -> BackOff {
-        self.back_off
-            .as_deref()
-            .copied()
-            .unwrap_or(BackOff::DEFAULT)
+    fn policy(&self) -> RetryPolicy {
+        RetryPolicy::in_memory(self.attempts, self.back_off.as_deref().copied())
     }
 
     /// Whether the workers are responsible for retries.
     fn is_detached(&self) -> bool {
         let asks_for_retries = self.attempts.is_some() || self.back_off.is_some();
-        self.until_taken && asks_for_retries && self.attempts_max() > 1
+        self.until_taken && asks_for_retries && self.policy().attempts > 1
     }
 
     /// The time by which a worker must have started an attempt.

@@ -6,9 +6,10 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use rolecast_membership::NodeId;
+use rolecast_queue::{JobPhase, JobStatus, Life};
 use tokio::time::Instant;
 
-use super::outcome::{JobError, JobResult};
+use super::result::{JobError, JobResult};
 use super::submit::{Submit, closed};
 use crate::node::layer::Core;
 use crate::runtime::watch;
@@ -45,9 +46,10 @@ impl Submit {
         let permit = self.reserve(submitted).await?;
         let (sender, ticket) = TicketSender::with_ticket(core.clone());
         core.spawn(async move {
-            let mut running = pin!(self.run_attempts(submitted, |state| sender.report(state)));
+            let mut running =
+                pin!(self.run_attempts(submitted, |life, due| sender.report(life, due)));
             let result = poll_fn(|cx| match sender.poll_cancelled(cx) {
-                Some(may_have_run) => Poll::Ready(Err(JobError::Cancelled { may_have_run })),
+                Some(cancelled) => Poll::Ready(Err(cancelled)),
                 None => running.as_mut().poll(cx),
             });
             let result = result.await;
@@ -78,13 +80,44 @@ pub enum TicketState {
 
 #[derive(Clone, Debug, Default)]
 struct Progress {
-    state: TicketState,
+    /// `None` before the first attempt.
+    life: Option<Box<ShownLife>>,
     is_cancelled: bool,
-    /// Whether a worker has had it.
-    has_run: bool,
     /// Wakes the job's task when it is cancelled.
     task: Option<Waker>,
     result: Option<Box<Result<JobResult, JobError>>>,
+}
+
+/// A job's life, and when its back-off is over.
+#[derive(Clone, Debug)]
+pub(super) struct ShownLife {
+    pub(super) life: Life,
+    pub(super) due: Option<Instant>,
+}
+
+impl ShownLife {
+    pub(super) fn status(&self) -> JobStatus {
+        let mut status = self.life.status();
+        let due = self.due.filter(|_| status.phase == JobPhase::Retrying);
+        status.due_in = due.map(|due| due.saturating_duration_since(Instant::now()));
+        status
+    }
+}
+
+impl Progress {
+    fn cancel(&mut self) -> JobError {
+        match &mut self.life {
+            Some(shown) => JobError::cancel(&mut shown.life),
+            None => JobError::Cancelled {
+                may_have_run: false,
+            },
+        }
+    }
+
+    fn end(&mut self, result: Result<JobResult, JobError>) {
+        self.task = None;
+        self.result = Some(Box::new(result));
+    }
 }
 
 /// Updates a ticket. Dropping it ends the ticket, because a closed node may drop the job's task at any time.
@@ -102,18 +135,20 @@ impl TicketSender {
         (TicketSender(state), ticket)
     }
 
-    fn report(&self, state: TicketState) {
-        self.0.send_modify(|progress| {
-            progress.has_run |= state != TicketState::Waits;
-            progress.state = state;
+    fn report(&self, life: &Life, due: Option<Instant>) {
+        let life = life.clone();
+        // Only the result is awaited.
+        self.0.send_if_modified(|progress| {
+            progress.life = Some(Box::new(ShownLife { life, due }));
+            false
         });
     }
 
-    /// If the job is cancelled, whether a worker may have begun it. Otherwise registers the task to be woken on cancellation.
-    fn poll_cancelled(&self, cx: &Context<'_>) -> Option<bool> {
+    /// If the job is cancelled, its error. Otherwise registers the task to be woken on cancellation.
+    fn poll_cancelled(&self, cx: &Context<'_>) -> Option<JobError> {
         let mut cancelled = None;
         self.0.send_if_modified(|progress| {
-            cancelled = progress.is_cancelled.then_some(progress.has_run);
+            cancelled = progress.is_cancelled.then(|| progress.cancel());
             let task = progress.task.as_ref();
             if !task.is_some_and(|task| task.will_wake(cx.waker())) {
                 progress.task = Some(cx.waker().clone());
@@ -124,19 +159,17 @@ impl TicketSender {
     }
 
     fn end(&self, result: Result<JobResult, JobError>) {
-        self.0.send_modify(|progress| {
-            progress.state = TicketState::Ended;
-            progress.task = None;
-            progress.result.get_or_insert_with(|| Box::new(result));
-        });
+        self.0.send_modify(|progress| progress.end(result));
     }
 }
 
 impl Drop for TicketSender {
     fn drop(&mut self) {
         if self.0.borrow().result.is_none() {
-            let may_have_run = self.0.borrow().has_run;
-            self.end(Err(JobError::Cancelled { may_have_run }));
+            self.0.send_modify(|progress| {
+                let cancelled = progress.cancel();
+                progress.end(Err(cancelled));
+            });
         }
     }
 }
@@ -150,10 +183,35 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// The progress of the job.
+    /// Whether the job waits, runs or has ended; [`job_status`](Self::job_status) tells more.
     #[must_use]
     pub fn status(&self) -> TicketState {
-        self.progress.borrow().state
+        let progress = self.progress.borrow();
+        let status = progress.life.as_ref().map(|shown| shown.life.status());
+        match status.and_then(|status| Some((status.worker?, status.attempt))) {
+            _ if progress.result.is_some() => TicketState::Ended,
+            Some((worker, attempt)) => TicketState::Runs { worker, attempt },
+            None => TicketState::Waits,
+        }
+    }
+
+    /// Where the job is in its life, and why its last attempt has failed.
+    ///
+    /// The ticket of a job that is submitted [until it is taken](Submit::until_taken) learns nothing after [`JobPhase::Running`].
+    #[must_use]
+    pub fn job_status(&self) -> JobStatus {
+        let progress = self.progress.borrow();
+        let mut status = progress
+            .life
+            .as_deref()
+            .map(ShownLife::status)
+            .unwrap_or_default();
+        if let Some(Err(error)) = progress.result.as_deref()
+            && !status.phase.has_ended()
+        {
+            status.phase = error.phase();
+        }
+        status
     }
 
     /// Waits for the job's result.

@@ -1,6 +1,6 @@
 //! A worker: its task receives jobs and reports free slots, and its program takes the jobs with [`Worker::next`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
@@ -8,19 +8,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, Right, RoleName, RoleNameError};
-use rolecast_queue::{DispatchQuery, DispatchReply, ReportDetails, WorkerReport};
+use rolecast_queue::{
+    AttemptId, JobInfo, JobPhase, JobStatus, ReportDetails, Suspects, WorkerReport,
+};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::adoption::KeptAttempts;
 use super::detached::Detached;
-use super::dispatching::{dispatch, dispatcher_channel, query_as_worker};
+use super::dispatching::{dispatch, dispatcher_channel};
 use super::job::{Content, Job, ReplyTo};
 use super::keyed::{Assembly, KeyedJobs};
-use super::packet::{JobHeader, JobReply, WorkerRequest, send_reply, unpack};
+use super::packet::{JobHeader, JobReply, Marks, WorkerRequest, send_reply, unpack};
+use super::reporting::{Reporter, send_report};
 use crate::error::RegisterError;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
-use crate::runtime::watch;
+use crate::runtime::{encode, watch};
 use crate::{Channel, Inbox, InboxItem, Message, Node, Responder};
 
 /// A program that has taken a job is expected to ask for the next one within this time.
@@ -31,17 +35,13 @@ const ROLE_RELEASED_WITHIN: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(5);
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 64;
-/// While no client waits, free slots are reported at this interval.
-const NO_DEMAND_INTERVAL: Duration = Duration::from_millis(2);
-/// The interval of reports that only update the statistics.
-const STATS_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a worker counts as newly started.
-const NEW_FOR: Duration = Duration::from_secs(2);
-/// The interval of reports when nothing has changed.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// The most running jobs that a worker lists.
+const LISTED_MAX: usize = 1_000;
 
 impl Node {
     /// Makes this node a worker of a queue, which gets jobs whenever it is free.
+    ///
+    /// A node has one worker for a queue. To run jobs side by side, use [`at_once`](StartWorker::at_once).
     pub fn worker(&self, queue: impl AsRef<str>) -> StartWorker<'_> {
         StartWorker {
             node: self,
@@ -164,9 +164,9 @@ impl Worker {
             {
                 let mut inner = self.state.lock();
                 if let Some(waiting) = inner.waiting.pop_front() {
-                    inner.report.running += 1;
+                    let number = inner.begin_running(&waiting);
                     drop(inner);
-                    return Some(self.state.start_job(waiting));
+                    return Some(self.state.start_job(waiting, number));
                 }
                 if inner.is_stopped {
                     return None;
@@ -262,6 +262,7 @@ pub(super) struct WorkerState {
     pub(super) is_stopped: watch::Sender<bool>,
     inner: Mutex<Inner>,
     pub(super) keyed: KeyedJobs,
+    pub(super) kept: KeptAttempts,
     /// Signalled when a job is ready, or the worker stops.
     arrived: Notify,
     /// Signalled when the next report may have changed.
@@ -282,28 +283,38 @@ pub(super) struct Inner {
     /// The next report, except for the number of free slots.
     pub(super) report: WorkerReport,
     details: ReportDetails,
-    /// The fence of the latest leading keeper that has sent a job.
-    leader: (u64, u64),
+    /// Only the suspects that the program has taken count as running here.
+    suspects: Suspects,
+    /// The jobs that the program has not dropped, by their numbers.
+    taken: BTreeMap<u64, TakenJob>,
+    last_number: u64,
 }
 
 /// A job that has arrived, and that the program has not taken yet.
-pub(super) enum ReadyJob {
-    Single {
-        header: JobHeader,
-        content: Content,
-        from: NodeId,
-        responder: Responder,
-        /// Set if this worker is responsible for retries.
-        detached: Option<Box<Detached>>,
-    },
-    Keyed {
-        assembly: Arc<Assembly>,
-        /// The header sent by the client that started the job.
-        header: JobHeader,
-        /// That client's headers, and no payload.
-        content: Content,
-        from: NodeId,
-    },
+pub(super) struct ReadyJob {
+    pub(super) header: JobHeader,
+    /// A keyed job has the headers of the client that started it, and no payload.
+    pub(super) content: Content,
+    pub(super) from: NodeId,
+    pub(super) client: Client,
+}
+
+/// Who has sent a job.
+pub(super) enum Client {
+    /// One client, with the job's life if this worker is responsible for retries.
+    Single(Responder, Option<Box<Detached>>),
+    Keyed(Arc<Assembly>),
+    /// A leader of the keepers, whose successor may adopt the attempt.
+    Keepers(AttemptId),
+}
+
+/// What a worker knows of a job that its program has.
+struct TakenJob {
+    header: JobHeader,
+    from: NodeId,
+    key: Option<String>,
+    is_kept: bool,
+    is_suspect: bool,
 }
 
 /// Whether the program is polling for a job.
@@ -340,6 +351,7 @@ impl WorkerState {
             time_limit: config.time_limit,
             is_stopped: watch::Sender::new(false),
             keyed: KeyedJobs::new(core.limits()),
+            kept: KeptAttempts::new(),
             inner: Mutex::new(Inner {
                 at_once: config.at_once,
                 is_gated: config.is_gated,
@@ -348,6 +360,7 @@ impl WorkerState {
                 details: ReportDetails {
                     incarnation: core.unique_number(),
                     interval: config.interval,
+                    suspects: None,
                 },
                 ..Inner::default()
             }),
@@ -375,6 +388,7 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
     loop {
         let now = Instant::now();
         worker.requeue_unclaimed(now);
+        worker.kept.forget_old(now);
         let (report, details) = worker.report(now);
         if std::mem::replace(&mut reporter.details, details) != details {
             reporter.last_sent = None;
@@ -429,75 +443,120 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
 }
 
 impl WorkerState {
-    /// Handles a client's message.
-    fn receive(self: &Arc<Self>, message: Message, now: Instant) {
+    /// Handles a client's message. One that is malformed or not allowed is refused when its responder is dropped.
+    fn receive(self: &Arc<Self>, message: Message, now: Instant) -> Option<()> {
         let from = message.origin();
         let headers = message.headers().clone();
-        // A malformed message is refused when its responder is dropped.
-        let (packet, Some(responder)) = message.into_parts() else {
-            return;
+        let (packet, responder) = message.into_parts();
+        let (marks, (mut request, payload)) = match unpack(&packet)? {
+            (WorkerRequest::Marked(marks), rest) => (marks, unpack(&rest)?),
+            unmarked => (Marks::default(), unmarked),
         };
-        let Some((mut header, payload)) = unpack::<WorkerRequest>(&packet) else {
-            return;
-        };
-        let is_guest = || self.core.rights_of(from).is_guest();
-        let (header, from, kept) = match header {
-            // A guest speaks in no other node's name.
-            WorkerRequest::Kept(..) if is_guest() => return,
-            WorkerRequest::Adopt { .. } if !self.may_hand_off(from) => {
-                return self
-                    .core
-                    .log_refusal(from, Right::Hold, self.queue.as_str());
-            }
-            WorkerRequest::Detached(_, ref mut retries)
-            | WorkerRequest::Adopt {
-                ref mut retries, ..
-            } => {
-                if is_guest() {
-                    retries.origin = from;
-                }
-                (header, from, None)
-            }
-            WorkerRequest::Kept(header, origin, kept, fence) => {
-                if !self.lock().accepts_leader(fence) {
-                    self.lock().on_arrived(header.is_granted);
-                    return self.requeue(ReplyTo::Client(responder));
-                }
-                (WorkerRequest::Job(header), origin, Some(kept))
-            }
-            other => (other, from, None),
-        };
+        self.authorize(from, &mut request)?;
         let content = Content {
             payload,
             headers,
-            kept,
+            kept: None,
+            is_suspect: marks.is_suspect,
         };
-        match header {
-            WorkerRequest::Job(header) | WorkerRequest::Kept(header, ..) => {
-                let job = ReadyJob::Single {
-                    header,
-                    content,
-                    from,
-                    responder,
-                    detached: None,
+        self.handle(from, request, marks, content, responder?, now);
+        Some(())
+    }
+
+    /// `None` if a node may not make a request. A guest speaks in no other node's name.
+    fn authorize(&self, from: NodeId, request: &mut WorkerRequest) -> Option<()> {
+        use WorkerRequest::{Adopt, Cancel, Census, Detached, Follow, Kept};
+        let is_guest = || self.core.rights_of(from).is_guest();
+        match request {
+            Kept(..) | Census(_) | Follow(..) | Cancel(..) if is_guest() => return None,
+            Adopt { .. } if !self.may_hand_off(from) => {
+                self.core
+                    .log_refusal(from, Right::Hold, self.queue.as_str());
+                return None;
+            }
+            Detached(_, retries) | Adopt { retries, .. } if is_guest() => retries.origin = from,
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn handle(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: WorkerRequest,
+        marks: Marks,
+        mut content: Content,
+        responder: Responder,
+        now: Instant,
+    ) {
+        match request {
+            WorkerRequest::Job(header) => {
+                let client = Client::Single(responder, None);
+                self.admit(
+                    ReadyJob {
+                        header,
+                        content,
+                        from,
+                        client,
+                    },
+                    now,
+                );
+            }
+            WorkerRequest::Kept(header, from, mut kept, fence) => {
+                kept.group = marks.group;
+                content.kept = Some(kept);
+                let client = match marks.attempt {
+                    _ if !self.kept.follow_leader(fence) => Err(responder),
+                    Some(id) => self.kept.begin(id, responder).map(|()| Client::Keepers(id)),
+                    None => Ok(Client::Single(responder, None)),
                 };
-                self.admit(job, now);
+                match client {
+                    Ok(client) => self.admit(
+                        ReadyJob {
+                            header,
+                            content,
+                            from,
+                            client,
+                        },
+                        now,
+                    ),
+                    Err(responder) => {
+                        self.lock().on_arrived(header, &content);
+                        send_reply(responder, &JobReply::Busy);
+                    }
+                }
+            }
+            WorkerRequest::Census(fence) if self.kept.follow_leader(fence) => {
+                // The leader may have gone.
+                let _ = responder.send_reply(encode(&self.kept.census()));
+            }
+            WorkerRequest::Follow(fence, id) if self.kept.follow_leader(fence) => {
+                self.kept.follow(id, responder);
+            }
+            WorkerRequest::Cancel(fence, id) if self.kept.follow_leader(fence) => {
+                self.kept.cancel(id);
+                send_reply(responder, &JobReply::Done);
             }
             WorkerRequest::Detached(header, retries) => {
-                self.receive_detached(header, retries, content, responder, now);
+                self.receive_detached(header, *retries, content, responder, now);
             }
             WorkerRequest::Adopt {
                 header,
                 retries,
                 pause_ms,
-            } => self.adopt(
-                header,
-                retries,
-                Duration::from_millis(pause_ms),
-                content,
-                responder,
-            ),
-            WorkerRequest::Join(header) => self.join(from, header, content, responder, now),
+            } => {
+                self.adopt(
+                    header,
+                    *retries,
+                    Duration::from_millis(pause_ms),
+                    content,
+                    responder,
+                );
+            }
+            WorkerRequest::Join(header) => {
+                content.is_suspect = header.is_suspect;
+                self.join(from, header, content, responder, now);
+            }
             WorkerRequest::Chunk(header) => {
                 self.receive_chunk(from, header, None, content.payload, responder);
             }
@@ -505,16 +564,19 @@ impl WorkerState {
                 self.receive_chunk(from, header, Some(name), content.payload, responder);
             }
             WorkerRequest::Withdraw { submission } => self.withdraw(from, submission, responder),
+            WorkerRequest::List => drop(responder.send_reply(encode(&self.running_jobs()))),
+            // Marks twice, or a request of a former leader.
+            WorkerRequest::Marked(_)
+            | WorkerRequest::Census(_)
+            | WorkerRequest::Follow(..)
+            | WorkerRequest::Cancel(..) => {}
         }
     }
 
     /// Queues a job for the program, or refuses it if no slot is free.
     pub(super) fn admit(self: &Arc<Self>, job: ReadyJob, now: Instant) {
-        let is_granted = match &job {
-            ReadyJob::Single { header, .. } | ReadyJob::Keyed { header, .. } => header.is_granted,
-        };
         let mut inner = self.lock();
-        inner.on_arrived(is_granted);
+        inner.on_arrived(job.header, &job.content);
         if inner.free(now) > 0 {
             inner.waiting.push_back(job);
             drop(inner);
@@ -526,42 +588,60 @@ impl WorkerState {
     }
 
     /// Makes the [`Job`] that the program takes.
-    fn start_job(self: &Arc<Self>, waiting: ReadyJob) -> Job {
-        match waiting {
-            ReadyJob::Single {
-                header,
-                content,
-                from,
-                responder,
-                detached,
-            } => {
-                let reply_to = if header.is_awaited {
-                    ReplyTo::Client(responder)
-                } else {
-                    // The job runs even if its client has gone.
-                    send_reply(responder, &JobReply::Done);
-                    detached.map_or(ReplyTo::Untracked, ReplyTo::Detached)
-                };
-                Job::new(header, content, from, Arc::clone(self), reply_to)
+    fn start_job(self: &Arc<Self>, job: ReadyJob, number: u64) -> Job {
+        let reply_to = match job.client {
+            Client::Single(responder, detached) if !job.header.is_awaited => {
+                // The job runs even if its client has gone.
+                send_reply(responder, &JobReply::Done);
+                detached.map_or(ReplyTo::Untracked, ReplyTo::Detached)
             }
-            ReadyJob::Keyed {
-                assembly,
-                header,
-                content,
-                from,
-            } => {
-                let end = ReplyTo::Keyed(assembly);
-                Job::new(header, content, from, Arc::clone(self), end)
-            }
+            client => client.into(),
+        };
+        Job::new(
+            number,
+            job.header,
+            job.content,
+            job.from,
+            Arc::clone(self),
+            reply_to,
+        )
+    }
+
+    /// The program has dropped a job.
+    pub(super) fn forget_job(&self, number: u64) {
+        let mut inner = self.lock();
+        let was_suspect = inner
+            .taken
+            .remove(&number)
+            .is_some_and(|job| job.is_suspect);
+        inner.suspects.running -= u32::from(was_suspect);
+        let is_news = was_suspect || inner.is_stopped;
+        drop(inner);
+        if is_news {
+            self.changed.notify_one();
         }
+    }
+
+    /// The keepers list the kept jobs.
+    fn running_jobs(&self) -> Vec<JobInfo> {
+        let inner = self.lock();
+        let in_memory = inner.taken.values().filter(|job| !job.is_kept);
+        let listed = in_memory.take(LISTED_MAX).map(|taken| {
+            let mut job = JobInfo::default();
+            job.status = JobStatus::of(JobPhase::Running);
+            job.status.attempt = taken.header.attempt;
+            job.status.worker = Some(self.core.id());
+            job.priority = taken.header.priority;
+            job.origin = Some(taken.from);
+            job.name.clone_from(&taken.key);
+            job
+        });
+        listed.collect()
     }
 
     /// Refuses a job that has not started, so that another worker can run it.
     fn refuse(self: &Arc<Self>, job: ReadyJob) {
-        self.requeue(match job {
-            ReadyJob::Single { responder, .. } => ReplyTo::Client(responder),
-            ReadyJob::Keyed { assembly, .. } => ReplyTo::Keyed(assembly),
-        });
+        self.requeue(job.client.into());
     }
 
     /// Requeues the ready jobs if the program has not polled within [`POLL_GRACE`].
@@ -609,7 +689,16 @@ impl WorkerState {
             rate: inner.details.interval.map(per_second),
             ..inner.report.clone()
         };
-        (report, inner.details)
+        let waiting = inner.waiting.iter().filter(|job| job.content.is_suspect);
+        let suspects = Suspects {
+            running: inner.suspects.running + waiting.count() as u32,
+            ..inner.suspects
+        };
+        let details = ReportDetails {
+            suspects: Some(suspects),
+            ..inner.details
+        };
+        (report, details)
     }
 
     /// When the report may change without any event.
@@ -620,9 +709,9 @@ impl WorkerState {
     }
 
     /// Whether the worker has stopped, and all its jobs have ended.
-    fn is_drained(&self) -> bool {
+    pub(super) fn is_drained(&self) -> bool {
         let inner = self.lock();
-        inner.is_stopped && inner.report.running == 0
+        inner.is_stopped && inner.report.running == 0 && inner.taken.is_empty()
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -631,23 +720,45 @@ impl WorkerState {
     }
 }
 
+impl From<Client> for ReplyTo {
+    fn from(client: Client) -> Self {
+        match client {
+            Client::Single(responder, _) => ReplyTo::Client(responder),
+            Client::Keyed(assembly) => ReplyTo::Keyed(assembly),
+            Client::Keepers(id) => ReplyTo::Keepers(id),
+        }
+    }
+}
+
 impl Inner {
     /// A job has used up a granted slot, or a reserved one.
-    fn on_arrived(&mut self, is_granted: bool) {
-        if is_granted {
+    pub(super) fn on_arrived(&mut self, header: JobHeader, content: &Content) {
+        self.suspects.arrived += u64::from(content.is_suspect);
+        if header.is_granted {
             self.report.arrived += 1;
         } else {
             self.reserved.pop_front();
         }
     }
 
-    /// Whether a job is not from a former leader of the keepers, whose successor may have finished it long ago.
-    fn accepts_leader(&mut self, (group, leader): (u64, u64)) -> bool {
-        let is_former = group == self.leader.0 && leader < self.leader.1;
-        if !is_former {
-            self.leader = (group, leader);
-        }
-        !is_former
+    /// Counts a job that the program takes; returns its number.
+    fn begin_running(&mut self, job: &ReadyJob) -> u64 {
+        let key = match &job.client {
+            Client::Keyed(assembly) => Some(assembly.key.as_str().to_owned()),
+            _ => None,
+        };
+        let taken = TakenJob {
+            header: job.header,
+            from: job.from,
+            key,
+            is_kept: job.content.kept.is_some(),
+            is_suspect: job.content.is_suspect,
+        };
+        self.report.running += 1;
+        self.suspects.running += u32::from(taken.is_suspect);
+        self.last_number += 1;
+        self.taken.insert(self.last_number, taken);
+        self.last_number
     }
 
     /// When the grace period after the program's last poll ends.
@@ -674,114 +785,6 @@ impl Inner {
         }
         self.at_once.saturating_sub(taken)
     }
-}
-
-/// What a worker has reported to its dispatcher, and when the next report is due.
-struct Reporter {
-    /// The last report; `None` if a full report is due.
-    last_sent: Option<WorkerReport>,
-    details: ReportDetails,
-    sent_at: Instant,
-    /// Whether a report awaits its answer.
-    is_in_flight: bool,
-    /// Whether the dispatcher's last answer asked for free workers.
-    has_demand: bool,
-    /// Until then, full reports are more frequent: peers may learn late that a previous worker of this node has gone, and forget this worker with it.
-    new_until: Instant,
-    /// When the next full report is due.
-    refresh_at: Instant,
-}
-
-impl Reporter {
-    fn new() -> Self {
-        Reporter {
-            last_sent: None,
-            details: ReportDetails::default(),
-            sent_at: Instant::now(),
-            is_in_flight: false,
-            has_demand: true,
-            new_until: Instant::now() + NEW_FOR,
-            refresh_at: Instant::now() + STATS_INTERVAL,
-        }
-    }
-
-    /// When `report` should be sent; `None` if the dispatcher already has it.
-    fn due_at(&self, worker: &WorkerState, report: &WorkerReport, now: Instant) -> Option<Instant> {
-        match &self.last_sent {
-            None => Some(now),
-            Some(last_sent) if last_sent == report => None,
-            Some(_) if worker.is_drained() => Some(now),
-            Some(last_sent) if is_urgent(last_sent, report) => Some(if self.has_demand {
-                now
-            } else {
-                self.sent_at + NO_DEMAND_INTERVAL
-            }),
-            Some(_) => Some(self.sent_at + STATS_INTERVAL),
-        }
-    }
-
-    /// Records `report` as sent, and returns what to send.
-    fn begin(&mut self, worker: &WorkerState, report: WorkerReport, now: Instant) -> WorkerReport {
-        // A full report lists the worker's keyed jobs, and the answer says which of them the worker has lost.
-        let keys = self.last_sent.is_none().then(|| worker.keys());
-        let full = WorkerReport {
-            keys,
-            ..report.clone()
-        };
-        if full.keys.is_some() {
-            self.schedule_refresh(now);
-        }
-        self.last_sent = Some(report);
-        self.sent_at = now;
-        self.is_in_flight = true;
-        full
-    }
-
-    fn on_reply(&mut self, worker: &Arc<WorkerState>, reply: Option<DispatchReply>) {
-        match reply {
-            Some(DispatchReply::ReportAck { lost, has_demand }) => {
-                worker.lose(&lost);
-                self.has_demand = has_demand;
-            }
-            _ => self.last_sent = None,
-        }
-    }
-
-    fn refresh_if_due(&mut self, now: Instant) {
-        if now >= self.refresh_at {
-            self.last_sent = None;
-            self.schedule_refresh(now);
-        }
-    }
-
-    fn schedule_refresh(&mut self, now: Instant) {
-        self.refresh_at = now
-            + if now < self.new_until {
-                STATS_INTERVAL
-            } else {
-                HEARTBEAT_INTERVAL
-            };
-    }
-}
-
-/// Whether a report is urgent: the dispatcher underestimates the worker's free slots, or grants slots that the worker does not have.
-fn is_urgent(last_sent: &WorkerReport, report: &WorkerReport) -> bool {
-    let arrived = report.arrived.saturating_sub(last_sent.arrived);
-    let believed = u64::from(last_sent.free).saturating_sub(arrived);
-    let free = u64::from(report.free);
-    match free {
-        0 => believed > 0,
-        _ => free > believed && free >= 2 * believed,
-    }
-}
-
-/// Sends a report to the dispatcher; `None` if it may not have arrived.
-async fn send_report(
-    dispatcher: Channel,
-    report: WorkerReport,
-    details: ReportDetails,
-) -> Option<DispatchReply> {
-    query_as_worker(&dispatcher, &DispatchQuery::Report(report, details)).await
 }
 
 /// Marks the program as polling, until it is dropped.

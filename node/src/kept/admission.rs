@@ -7,7 +7,7 @@ use rolecast_kept::{CheckIn, ConsumerId, ConsumerSettings, Query, Reply};
 use rolecast_membership::RoleName;
 
 use super::{KeptError, KeptStart, client};
-use crate::jobs::{Gate, workers_of};
+use crate::jobs::{Gate, workers_channel};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
@@ -90,7 +90,7 @@ impl Admission {
 
     /// Whether this node has a worker for the consumer that is not about to end.
     pub(super) async fn has_local_worker(&self) -> bool {
-        let workers = workers_of(&self.core, &self.queue);
+        let workers = workers_channel(&self.core, &self.queue);
         let given_up_at = deadline_in(RELEASED_WITHIN);
         while (workers.holders().await).is_ok_and(|nodes| nodes.contains(&self.core.id())) {
             if deadline_in(Duration::ZERO) >= given_up_at {

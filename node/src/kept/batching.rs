@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{BatchBuilder, Limit, Message, Query, Reply, Stored, sender_id};
+use rolecast_kept::{BatchBuilder, Limit, Message, Query, Reply, StoreOptions, Stored, sender_id};
 use rolecast_membership::RoleName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -47,7 +47,7 @@ pub(super) struct Placed {
 struct Outgoing {
     role: RoleName,
     message: Message,
-    replaces: bool,
+    options: StoreOptions,
     began: Instant,
     deadline: Instant,
     /// `None` once its sender has an answer.
@@ -70,7 +70,7 @@ pub(super) async fn store(
     core: &Core,
     role: RoleName,
     message: Message,
-    replaces: bool,
+    options: StoreOptions,
     deadline: Instant,
 ) -> Result<Placed, KeptError> {
     let unsent = &core.keepers().unsent;
@@ -97,7 +97,7 @@ pub(super) async fn store(
     let outgoing = Outgoing {
         role,
         message,
-        replaces,
+        options,
         began,
         deadline,
         done: Some(done),
@@ -185,9 +185,8 @@ impl Batcher {
                 continue;
             }
             bytes += next.message.as_bytes().len() + next.role.as_str().len();
-            let is_apart = |first: &Outgoing| {
-                bytes > BatchBuilder::BYTES_MAX || first.replaces != next.replaces
-            };
+            let is_apart =
+                |first: &Outgoing| bytes > BatchBuilder::BYTES_MAX || first.options != next.options;
             if batch.first().is_some_and(is_apart) {
                 self.waiting.push_front(next);
                 break;
@@ -208,7 +207,7 @@ impl Batcher {
         let mut attempts = Attempts::new();
         let mut query = Bytes::new();
         let mut full_until = None;
-        attempts.needs_upgrade = batch.iter().any(|outgoing| outgoing.replaces);
+        attempts.needs_upgrade = batch.iter().any(Outgoing::needs_upgrade);
         let mut error = crowded();
         loop {
             if !attempts.is_unknown {
@@ -287,15 +286,17 @@ impl Batcher {
             builder.push(&outgoing.role, &outgoing.message);
         }
         self.number += 1;
-        let replaces = batch.iter().any(|outgoing| outgoing.replaces);
+        let special = batch.iter().find(|outgoing| outgoing.needs_upgrade());
+        let options = special.map(|outgoing| outgoing.options);
         let sender = self.sender;
         let number = self.number;
         let batch = builder.finish();
-        encode(&if replaces {
-            Query::Replace {
+        encode(&if let Some(options) = options {
+            Query::StoreWith {
                 sender,
                 number,
                 batch,
+                options,
             }
         } else {
             Query::Store {
@@ -368,6 +369,11 @@ impl Outgoing {
             // The sender may have gone.
             let _ = done.send(Err(error.clone()));
         }
+    }
+
+    /// Whether the keepers of release `59d13e95` would ignore something about it.
+    fn needs_upgrade(&self) -> bool {
+        self.options != StoreOptions::default() || self.message.properties().group().is_some()
     }
 
     fn is_awaited(&self) -> bool {

@@ -31,7 +31,7 @@ pub(super) const PAUSE: Duration = Duration::from_millis(50);
 
 /// What a node knows of the leader.
 #[derive(Default)]
-pub(super) struct Leader {
+pub(super) struct KnownLeader {
     /// Its seat; 0 if that is unknown.
     seat: AtomicU8,
     /// Held during a search. It has the last failure, which answers the queries that have waited for it.
@@ -230,7 +230,7 @@ pub(super) async fn ask(
     }
 }
 
-impl Leader {
+impl KnownLeader {
     async fn find(&self, core: &Core, deadline: Instant) -> Result<u8, KeptError> {
         let known = || Some(self.seat.load(Ordering::Relaxed)).filter(|seat| *seat > 0);
         if let Some(seat) = known() {

@@ -1,59 +1,66 @@
-//! The leader's task for one consumer: it offers the messages that the keeper hands out to the workers of the consumer's queue.
+//! The leader's task for one consumer: it carries out the keeper's [`Order`]s at the workers of the consumer's queue, and reports what becomes of each attempt.
 //!
-//! It asks for none while there is no worker, and otherwise for a few more than the workers are getting through.
-//! Each message that it holds has a counted attempt, which a change of leaders would skip.
+//! It asks for no messages while there is no worker, and otherwise for a few more than the workers are getting through.
+//! Each message that it holds has a counted attempt, which a crash of the leader leaves in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rolecast_kept::{Attempted, ConsumerId, Delivery, Kind, Verdict};
-use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::FailedWorkers;
+use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
+use rolecast_membership::NodeId;
+use rolecast_queue::{AttemptId, Fence, Outcome};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::message_id;
 use super::thread::{Input, Inputs};
-use crate::jobs::{Handed, Handout, workers_of};
+use crate::jobs::{Attempt, Backlog, FoundAttempt, Holder, KeptWorker, QueuedJob, workers_channel};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::{HolderChange, KeptJob};
+use crate::{Channel, HolderChange, KeptJob};
 
-/// The fewest and the most messages that are in hand while there are workers.
-const WANTED_MIN: usize = 8;
-const WANTED_MAX: usize = 8_192;
+/// The smallest and the largest window while there are workers.
+const WINDOW_MIN: usize = 8;
+const WINDOW_MAX: usize = 8_192;
 /// The messages that workers finish in this time are fetched ahead.
 const AHEAD: Duration = Duration::from_millis(50);
-/// How often the number is reconsidered when nothing happens: a daemon may have learned to start a worker.
+/// How often the window is reconsidered when nothing happens: a daemon may have learned to start a worker.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How many messages remember the workers that have failed them.
-const FAILED_MAX: usize = 1_024;
+/// The pause before a worker that has not answered is asked for its attempts again.
+const CENSUS_PAUSE: Duration = Duration::from_millis(200);
+/// How long a leader that stops waits for running attempts. By then the others have surely reached their workers.
+const DRAINS_WITHIN: Duration = Duration::from_millis(50);
 
-/// What a consumer's task is told. When the channel closes, it returns what no worker has begun, and ends with its last attempt.
-pub(super) enum FeedCommand {
-    Deliver(Vec<Delivery>),
-    Recall(u64),
-}
-
-struct Feed {
-    core: Core,
+struct DeliveryTask {
+    context: Arc<AttemptContext>,
     id: ConsumerId,
-    queue: RoleName,
     inputs: Inputs,
+    fence: Fence,
+    channel: Channel,
     workers: BTreeSet<NodeId>,
-    attempts: JoinSet<(Attempted, FailedWorkers)>,
+    /// The workers that are being asked for their attempts.
+    censuses: BTreeMap<NodeId, AbortHandle>,
+    census_tasks: JoinSet<(NodeId, Vec<FoundAttempt>)>,
+    attempts: JoinSet<()>,
+    events: mpsc::UnboundedReceiver<(AttemptId, AttemptEvent)>,
     /// Dropping one recalls the message at that position, unless a worker has it.
     recalls: BTreeMap<u64, oneshot::Sender<()>>,
-    failed: BTreeMap<u64, FailedWorkers>,
-    /// How many messages workers have.
-    running: Arc<AtomicUsize>,
     ended: Ended,
-    wanted: usize,
+    window: usize,
     /// Orders the messages in the queue's backlog.
     last_offered: Instant,
+}
+
+/// What the tasks of the attempts share.
+struct AttemptContext {
+    core: Core,
+    backlog: Arc<Backlog>,
+    /// How many messages workers have.
+    running: AtomicUsize,
+    events: mpsc::UnboundedSender<(AttemptId, AttemptEvent)>,
 }
 
 /// How many attempts ended in the current period of [`AHEAD`], and in the one before.
@@ -64,75 +71,146 @@ struct Ended {
     since: Instant,
 }
 
-/// Counts a message as running, until it is dropped.
-struct Running(Arc<AtomicUsize>);
+/// A message on its way to a worker.
+struct Offer {
+    delivery: Delivery,
+    job: KeptJob,
+    priority: u8,
+    /// Its place in the queue's backlog.
+    offered_at: Instant,
+}
 
+/// Counts a message as running, until it is dropped.
+struct Running<'a>(&'a AtomicUsize);
+
+/// Serves a consumer until it is retired. If `orders` closes instead, the leader stops, and first hears of all that is assigned.
 pub(super) async fn run(
     core: Core,
     id: ConsumerId,
+    fence: Fence,
     inputs: Inputs,
-    mut commands: mpsc::UnboundedReceiver<FeedCommand>,
+    mut orders: mpsc::UnboundedReceiver<Order>,
 ) {
     let Ok(queue) = id.queue() else { return };
-    let Ok(mut workers) = workers_of(&core, &queue).holder_changes() else {
+    let channel = workers_channel(&core, &queue);
+    let Ok(mut workers) = channel.holder_changes() else {
         return;
     };
-    let mut feed = Feed {
-        core,
+    let (event_sender, events) = mpsc::unbounded_channel();
+    let mut task = DeliveryTask {
+        context: Arc::new(AttemptContext {
+            backlog: core.backlogs().of(&core, &queue),
+            core,
+            running: AtomicUsize::new(0),
+            events: event_sender,
+        }),
         id,
-        queue,
         inputs,
+        fence,
+        channel,
         workers: BTreeSet::new(),
+        censuses: BTreeMap::new(),
+        census_tasks: JoinSet::new(),
         attempts: JoinSet::new(),
+        events,
         recalls: BTreeMap::new(),
-        failed: BTreeMap::new(),
-        running: Arc::default(),
         ended: Ended {
             current: 0,
             before: 0,
             since: Instant::now(),
         },
-        wanted: 0,
+        window: 0,
         last_offered: Instant::now(),
     };
     // The workers that are there come at once, and nothing marks the last one.
     let mut all_known = std::pin::pin!(sleep(AHEAD));
     let mut is_reported = false;
     loop {
-        feed.adjust();
-        let may_grow = feed.attempts.len() >= feed.wanted.max(1)
-            && feed.last_offered.elapsed() < CHECK_INTERVAL;
+        task.adjust_window();
+        let may_grow = task.attempts.len() >= task.window.max(1)
+            && task.last_offered.elapsed() < CHECK_INTERVAL;
         let check_at = deadline_in(if may_grow { AHEAD } else { CHECK_INTERVAL });
         tokio::select! {
             biased;
-            Some(change) = workers.next() => feed.on_worker_change(change),
+            Some(change) = workers.next() => task.on_worker_change(change),
             () = &mut all_known, if !is_reported => {
                 is_reported = true;
-                feed.report_workers();
+                task.report_workers();
             }
-            command = commands.recv() => match command {
-                Some(FeedCommand::Deliver(all)) => all.into_iter().for_each(|delivery| feed.offer(delivery)),
-                Some(FeedCommand::Recall(position)) => drop(feed.recalls.remove(&position)),
-                None => break,
+            order = orders.recv() => match order {
+                Some(Order::Retire) => return,
+                Some(order) => task.carry_out(order),
+                None => return task.stop().await,
             },
-            Some(Ok(first)) = feed.attempts.join_next() => feed.settle(first),
+            Some(Ok((worker, found))) = task.census_tasks.join_next() => task.on_census(worker, found),
+            Some(first) = task.events.recv() => task.report(Some(first)),
+            Some(_) = task.attempts.join_next() => {}
             () = sleep_until(check_at) => {}
         }
     }
-    feed.inputs.send(Input::Want(feed.id.clone(), 0));
-    feed.recalls.clear();
-    while let Some(Ok(first)) = feed.attempts.join_next().await {
-        feed.settle(first);
-    }
 }
 
-impl Feed {
+impl DeliveryTask {
+    fn carry_out(&mut self, order: Order) {
+        match order {
+            Order::Deliver(all) => all.into_iter().for_each(|delivery| self.offer(delivery)),
+            Order::Recall(position) => drop(self.recalls.remove(&position)),
+            Order::Follow(attempt, worker) => {
+                let worker = self.worker(worker);
+                let context = Arc::clone(&self.context);
+                self.attempts.spawn(async move {
+                    let _running = Running::begin(&context.running);
+                    let outcome = worker.follow(attempt).await;
+                    context.report(attempt, AttemptEvent::Ended(outcome));
+                });
+            }
+            Order::Cancel(attempt, worker) => {
+                let worker = self.worker(worker);
+                self.context
+                    .core
+                    .spawn(async move { worker.cancel(attempt).await });
+            }
+            Order::Serve(_) | Order::Retire => {}
+        }
+    }
+
+    fn worker(&self, node: NodeId) -> KeptWorker {
+        KeptWorker {
+            workers: self.channel.clone(),
+            node,
+            fence: self.fence,
+        }
+    }
+
+    /// A worker that comes may have attempts of a former leader, or ones that this leader has given up.
     fn on_worker_change(&mut self, change: HolderChange) {
-        match change {
-            HolderChange::Came(node) => self.workers.insert(node),
-            HolderChange::Went(node) => self.workers.remove(&node),
-        };
+        let (HolderChange::Came(node) | HolderChange::Went(node)) = change;
+        if let Some(census) = self.censuses.remove(&node) {
+            census.abort();
+        }
+        self.workers.remove(&node);
+        if change == HolderChange::Came(node) {
+            self.workers.insert(node);
+            let worker = self.worker(node);
+            let census = self.census_tasks.spawn(async move {
+                loop {
+                    match worker.census().await {
+                        Some(found) => return (node, found),
+                        None => sleep(CENSUS_PAUSE).await,
+                    }
+                }
+            });
+            self.censuses.insert(node, census);
+        }
         self.report_workers();
+    }
+
+    fn on_census(&mut self, worker: NodeId, found: Vec<FoundAttempt>) {
+        self.censuses.remove(&worker);
+        for FoundAttempt { id, is_running } in found {
+            self.context
+                .report(id, AttemptEvent::Found { worker, is_running });
+        }
     }
 
     fn report_workers(&self) {
@@ -141,7 +219,7 @@ impl Feed {
     }
 
     /// Tells the keeper how many messages are wanted, if that has changed by much.
-    fn adjust(&mut self) {
+    fn adjust_window(&mut self) {
         let Ended {
             current,
             before,
@@ -156,113 +234,170 @@ impl Feed {
             *current = 0;
             *since = Instant::now();
         }
-        let demand = 2 * self.running.load(Ordering::Relaxed) + *current.max(before);
-        let wanted = if !self.workers.is_empty() || self.core.is_startable(&self.queue) {
+        let AttemptContext {
+            core,
+            backlog,
+            running,
+            ..
+        } = &*self.context;
+        let demand = 2 * running.load(Ordering::Relaxed) + *current.max(before);
+        let window = if !self.workers.is_empty() || core.is_startable(&backlog.queue) {
             demand.clamp(
-                WANTED_MIN.max(2 * self.workers.len()).min(WANTED_MAX),
-                WANTED_MAX,
+                WINDOW_MIN.max(2 * self.workers.len()).min(WINDOW_MAX),
+                WINDOW_MAX,
             )
         } else {
             0
         };
-        if wanted == 0 {
+        if window == 0 {
             self.recalls.clear();
         }
-        if wanted > self.wanted + self.wanted / 4 || wanted < self.wanted.div_ceil(2) {
-            self.wanted = wanted;
-            self.inputs.send(Input::Want(self.id.clone(), wanted));
+        if window > self.window + self.window / 4 || window < self.window.div_ceil(2) {
+            self.window = window;
+            self.inputs.send(Input::Window(self.id.clone(), window));
         }
     }
 
     fn offer(&mut self, delivery: Delivery) {
-        let Delivery {
-            position,
-            attempt,
-            message,
-            ..
-        } = &delivery;
-        let position = *position;
-        let attempt = *attempt;
-        let properties = message.properties();
-        let mut handout = Handout {
-            queue: self.queue.clone(),
-            origin: properties.origin,
-            kept: KeptJob {
+        // A recovery begins another era under the same leader.
+        self.fence = delivery.fence;
+        let position = delivery.attempt.position;
+        let properties = delivery.message.properties();
+        self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
+        let offer = Offer {
+            job: KeptJob {
                 role: self.id.role.clone(),
                 position,
                 id: message_id(&self.id.role, position, properties.id),
                 key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
+                group: properties.group().map(str::to_owned),
             },
-            payload: message.payload(),
-            headers: message.headers(),
-            attempt,
-            is_last: delivery.is_last,
-            priority: match properties.kind {
-                Kind::Job(options) => options.priority,
-                _ => 0,
-            },
-            fence: delivery.fence,
-            failed_workers: self.failed.remove(&position).unwrap_or_default(),
+            priority: delivery.message.job_options().map_or(0, |job| job.priority),
+            offered_at: self.last_offered,
+            delivery,
         };
         let (recall, recalled) = oneshot::channel();
         self.recalls.insert(position, recall);
-        self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
-        let enqueued = handout.enqueue(&self.core, self.last_offered);
-        let core = self.core.clone();
-        let running = Arc::clone(&self.running);
-        let offered_at = Instant::now();
+        // Tasks start in any order, so the message takes its place before its task does.
+        let queued = offer.enqueue(&self.context.backlog);
+        let context = Arc::clone(&self.context);
         self.attempts.spawn(async move {
-            let begin = || {
-                core.keepers()
-                    .pulse()
-                    .has_run_since(offered_at)
-                    .then(|| Running::begin(&running))
-            };
-            let recalled = async { drop(recalled.await) };
-            let verdict = match handout.run(&core, enqueued, recalled, begin).await {
-                Handed::Done(worker, result) => Verdict::Done(worker, result),
-                Handed::Failed(reason) => Verdict::Failed(reason),
-                Handed::Rejected(reason) => Verdict::Rejected(reason),
-                Handed::Lost(worker) => Verdict::Lost(format!("its worker {worker} is gone")),
-                Handed::Recalled => Verdict::Returned,
-            };
-            let attempted = Attempted {
-                position,
-                attempt,
-                verdict,
-            };
-            (attempted, handout.failed_workers)
+            let outcome = offer.run(&context, queued, recalled).await;
+            context.report(offer.delivery.attempt, AttemptEvent::Ended(outcome));
         });
     }
 
-    /// Reports this attempt, and all others that have ended.
-    fn settle(&mut self, first: (Attempted, FailedWorkers)) {
-        let rest = std::iter::from_fn(|| self.attempts.try_join_next()?.ok());
-        let mut all = Vec::new();
-        for (attempted, failed_workers) in [first].into_iter().chain(rest) {
-            self.recalls.remove(&attempted.position);
-            if !failed_workers.is_empty() && !matches!(attempted.verdict, Verdict::Done(..)) {
-                self.failed.insert(attempted.position, failed_workers);
+    /// Hands the keeper this event, and all others that have come.
+    fn report(&mut self, first: Option<(AttemptId, AttemptEvent)>) {
+        let rest = std::iter::from_fn(|| self.events.try_recv().ok());
+        let all: Vec<_> = first.into_iter().chain(rest).collect();
+        for (attempt, event) in &all {
+            if matches!(event, AttemptEvent::Ended(_)) {
+                self.recalls.remove(&attempt.position);
+                self.ended.current += 1;
             }
-            if self.failed.len() > FAILED_MAX {
-                self.failed.pop_first();
-            }
-            all.push(attempted);
         }
-        self.ended.current += all.len();
-        self.inputs.send(Input::Settle(self.id.clone(), all));
+        self.inputs.send(Input::Attempts(self.id.clone(), all));
+    }
+
+    /// Returns what no worker has begun. The attempts that run on are left to the next leader.
+    async fn stop(mut self) {
+        self.inputs.send(Input::Window(self.id.clone(), 0));
+        self.recalls.clear();
+        let drained = async { while self.attempts.join_next().await.is_some() {} };
+        drop(timeout(DRAINS_WITHIN, drained).await);
+        self.attempts.shutdown().await;
+        self.report(None);
     }
 }
 
-impl Running {
-    /// Also returns whether no other message is running.
-    fn begin(count: &Arc<AtomicUsize>) -> (Self, bool) {
-        let others = count.fetch_add(1, Ordering::Relaxed);
-        (Running(Arc::clone(count)), others == 0)
+impl Offer {
+    fn enqueue(&self, backlog: &Arc<Backlog>) -> QueuedJob {
+        backlog.enqueue(
+            self.priority,
+            self.offered_at,
+            Some(&self.delivery.restriction),
+        )
+    }
+
+    /// Sends the message to one free worker after another, until one has begun it or it is recalled.
+    async fn run(
+        &self,
+        context: &AttemptContext,
+        mut queued: QueuedJob,
+        mut recalled: oneshot::Receiver<()>,
+    ) -> Outcome {
+        let AttemptContext { core, backlog, .. } = context;
+        let Delivery {
+            attempt,
+            message,
+            fence,
+            restriction,
+            ..
+        } = &self.delivery;
+        loop {
+            let slot = tokio::select! {
+                biased;
+                _ = &mut recalled => None,
+                slot = queued.wait() => slot,
+            };
+            drop(queued);
+            let Some(slot) = slot else {
+                return Outcome::Returned;
+            };
+            if !core.keepers().pulse().has_run_since(self.offered_at) {
+                backlog.offer(*slot);
+                return Outcome::Returned;
+            }
+            // A reused slot can race with a granted one, which would mix up the order for a worker that takes one at a time.
+            let may_reuse_slot = context.running.load(Ordering::Relaxed) > 0;
+            let running = Running::begin(&context.running);
+            context.report(*attempt, AttemptEvent::Assigned(slot.worker));
+            let outcome = Attempt {
+                core,
+                backlog,
+                slot: *slot,
+                number: attempt.number,
+                priority: self.priority,
+                is_suspect: restriction.is_suspect,
+                holder: Holder::Keepers {
+                    origin: message.properties().origin,
+                    job: &self.job,
+                    attempt: *attempt,
+                    fence: *fence,
+                    may_reuse_slot,
+                },
+                payload: &message.payload(),
+                headers: &message.headers(),
+                end_by: deadline_in(Duration::MAX),
+            }
+            .run()
+            .await;
+            drop(running);
+            if outcome != Outcome::Returned {
+                return outcome;
+            }
+            context.report(*attempt, AttemptEvent::Unassigned);
+            queued = self.enqueue(backlog);
+        }
     }
 }
 
-impl Drop for Running {
+impl AttemptContext {
+    fn report(&self, attempt: AttemptId, event: AttemptEvent) {
+        // The consumer's task ends its attempts when it goes.
+        let _ = self.events.send((attempt, event));
+    }
+}
+
+impl<'a> Running<'a> {
+    fn begin(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Running(count)
+    }
+}
+
+impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -13,7 +13,7 @@ use rolecast_protocol::{Filter, HeaderError};
 
 use super::client::{self, checked_role};
 use super::consumer::conditions_of;
-use super::sending::checked_name;
+use super::options::check_name;
 use super::{KeptError, KeptStart, Subscribe, message_id};
 use crate::node::layer::{BoxFuture, Core, header_getter};
 use crate::{DEFAULT_TIMEOUT, Headers, Node};
@@ -112,7 +112,8 @@ impl Kept {
     /// The role or the key is invalid, or the keepers do not answer.
     pub async fn last(&self, key: impl AsRef<str>) -> Result<Option<KeptMessage>, KeptError> {
         let role = self.role()?;
-        let key = checked_name("key", Some(key.as_ref()))?.to_owned();
+        let key = key.as_ref().to_owned();
+        check_name("key", Some(&key)).map_err(KeptError::invalid)?;
         match client::read(&self.core, &Query::Last(role.clone(), key)).await? {
             Reply::Messages(mut page) => Ok(page
                 .items

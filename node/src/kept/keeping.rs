@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{ConsumerId, Output, Reply, Trouble};
+use rolecast_kept::{ConsumerId, Order, Reply, Trouble};
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::delivering::{self, FeedCommand};
+use super::delivering;
 use super::thread::{self, Event, Input, Inputs, OpenStore, send_reply};
 use super::{keeper_channel, keeper_role};
 use crate::electors::elector_role;
@@ -27,9 +27,9 @@ const IN_FLIGHT_BYTES_MAX: usize = 24 << 20;
 const PACKET_BYTES: usize = 128 << 10;
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
-/// How long a shutdown waits for running attempts, and then for the disk.
-const DRAINS_WITHIN: Duration = Duration::from_millis(300);
+/// How long a shutdown waits for the disk, and then for its last packets.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
+const SENT_WITHIN: Duration = Duration::from_millis(200);
 
 /// Runs a keeper until its node stops.
 pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
@@ -52,8 +52,8 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
             events,
             in_flight: FutureSet::new(),
             in_flight_bytes: [0; SEATS_MAX as usize + 1],
-            feeds: BTreeMap::new(),
-            feed_tasks: JoinSet::new(),
+            orders: BTreeMap::new(),
+            delivery_tasks: JoinSet::new(),
         };
         task.run(seat).await;
         task.stop().await;
@@ -69,8 +69,9 @@ struct KeeperTask {
     /// The packets in flight, each with its seat and its cost.
     in_flight: FutureSet<(u8, usize)>,
     in_flight_bytes: [usize; SEATS_MAX as usize + 1],
-    feeds: BTreeMap<ConsumerId, (mpsc::UnboundedSender<FeedCommand>, AbortHandle)>,
-    feed_tasks: JoinSet<()>,
+    /// The channel to each consumer's task.
+    orders: BTreeMap<ConsumerId, mpsc::UnboundedSender<Order>>,
+    delivery_tasks: JoinSet<()>,
 }
 
 impl KeeperTask {
@@ -101,12 +102,8 @@ impl KeeperTask {
                     (count > 0).then_some(())?;
                     items.drain(..).for_each(|item| self.on_item(item));
                 }
-                arrived = self.in_flight.next() => {
-                    for (seat, cost) in arrived {
-                        self.in_flight_bytes[usize::from(seat)] -= cost;
-                    }
-                }
-                Some(_) = self.feed_tasks.join_next() => {}
+                arrived = self.in_flight.next() => self.on_arrived(arrived),
+                Some(_) = self.delivery_tasks.join_next() => {}
             }
         }
     }
@@ -145,31 +142,27 @@ impl KeeperTask {
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Packet(seat, packet) => self.send(seat, packet),
-            Event::Consumer(Output::Feed(id)) => {
-                let (sender, commands) = mpsc::unbounded_channel();
-                let feed =
-                    delivering::run(self.core.clone(), id.clone(), self.inputs.clone(), commands);
-                self.feeds.insert(id, (sender, self.feed_tasks.spawn(feed)));
+            Event::Consumer(id, Order::Serve(fence)) => {
+                let (sender, orders) = mpsc::unbounded_channel();
+                let inputs = self.inputs.clone();
+                let task = delivering::run(self.core.clone(), id.clone(), fence, inputs, orders);
+                self.delivery_tasks.spawn(task);
+                self.orders.insert(id, sender);
             }
-            Event::Consumer(Output::Deliver(id, all)) => self.tell(&id, FeedCommand::Deliver(all)),
-            Event::Consumer(Output::Recall(id, at)) => self.tell(&id, FeedCommand::Recall(at)),
-            Event::Consumer(Output::Retire(id)) => {
-                if let Some((_, task)) = self.feeds.remove(&id) {
-                    task.abort();
+            Event::Consumer(id, order) => {
+                let is_last = matches!(order, Order::Retire);
+                if let Some(sender) = self.orders.get(&id) {
+                    // A task ends early only with its node.
+                    let _ = sender.send(order);
+                }
+                if is_last {
+                    self.orders.remove(&id);
                 }
             }
-            Event::Consumer(Output::Send(..) | Output::Reply(..) | Output::Expired(_)) => {}
             Event::Failed => {
-                self.feeds.clear();
-                self.feed_tasks.abort_all();
+                self.delivery_tasks.abort_all();
+                self.orders.clear();
             }
-        }
-    }
-
-    fn tell(&self, consumer: &ConsumerId, command: FeedCommand) {
-        if let Some((sender, _)) = self.feeds.get(consumer) {
-            // A feed ends early only with its node.
-            let _ = sender.send(command);
         }
     }
 
@@ -188,18 +181,16 @@ impl KeeperTask {
         });
     }
 
-    /// Lets the feeds report what is done and what no worker has seen, so that a restart repeats little, and closes the store.
+    /// Lets the consumers' tasks report, so that the keeper can hand its leadership over, and closes the store.
     async fn stop(mut self) {
-        self.feeds.clear();
-        let drained = async { while self.feed_tasks.join_next().await.is_some() {} };
-        // What is still running is delivered again.
-        let _ = timeout(DRAINS_WITHIN, drained).await;
+        self.orders.clear();
+        while self.delivery_tasks.join_next().await.is_some() {}
         self.inputs.send(Input::Stop);
         let closed = async {
             loop {
                 tokio::select! {
                     biased;
-                    _ = self.in_flight.next() => {}
+                    arrived = self.in_flight.next() => self.on_arrived(arrived),
                     event = self.events.recv() => match event {
                         Some(Event::Packet(seat, packet)) => self.send(seat, packet),
                         Some(_) => {}
@@ -210,6 +201,21 @@ impl KeeperTask {
         };
         // A disk that hangs does not hold the shutdown up.
         let _ = timeout(CLOSES_WITHIN, closed).await;
+        let sent = async {
+            while self.in_flight_bytes.iter().any(|bytes| *bytes > 0) {
+                let arrived = self.in_flight.next().await;
+                self.on_arrived(arrived);
+            }
+        };
+        // Neither does a keeper that cannot be reached.
+        let _ = timeout(SENT_WITHIN, sent).await;
+    }
+
+    /// Packets to these seats, with these costs, are not in flight any more.
+    fn on_arrived(&mut self, arrived: impl IntoIterator<Item = (u8, usize)>) {
+        for (seat, cost) in arrived {
+            self.in_flight_bytes[usize::from(seat)] -= cost;
+        }
     }
 }
 

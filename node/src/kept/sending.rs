@@ -5,11 +5,12 @@ use std::future::IntoFuture;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{JobOptions, Kind, Message, NAME_BYTES_MAX, Properties};
+use rolecast_kept::{GROUP_HEADER, Kind, Message, Properties, StoreOptions};
 use rolecast_membership::{RoleName, RoleNameError};
 
 use super::batching::{Placed, store};
 use super::client::checked_role;
+use super::options::{JobOptions, KeepOptions, Spelling};
 use super::{KeptError, KeptReceipt, KeptTicket};
 use crate::error::NotSent;
 use crate::node::layer::{BoxFuture, Core, Draft, header_setters};
@@ -100,11 +101,7 @@ impl fmt::Debug for KeptChannel {
 struct MessageDraft {
     payload: Bytes,
     headers: Draft,
-    id: Option<String>,
-    key: Option<String>,
-    replaces: bool,
-    time_to_live: Duration,
-    delay: Duration,
+    options: KeepOptions,
     timeout: Duration,
 }
 
@@ -117,25 +114,44 @@ macro_rules! draft_setters {
         ///
         /// The keepers remember an id for 24 hours, and at most 100,000 ids. Beyond that, the role with the most ids loses its oldest, and [`has_evicted_id`](crate::KeptReceipt::has_evicted_id) tells its sender.
         pub fn id(mut self, id: impl Into<String>) -> Self {
-            self.draft.id = Some(id.into());
+            self.draft.options.id = Some(id.into());
             self
         }
 
         /// Sets the key, of up to 256 bytes. The newest message of each key stays for its whole time to live, and [`Kept::last`](crate::Kept::last) finds it.
         pub fn key(mut self, key: impl Into<String>) -> Self {
-            self.draft.key = Some(key.into());
+            self.draft.options.key = Some(key.into());
             self
         }
 
         /// Removes the earlier messages with its [key](Self::key), whether or not the consumers have finished with them. A role that serves as a key-value store then holds one value for each key.
         pub fn replace(mut self) -> Self {
-            self.draft.replaces = true;
+            self.draft.options.replaces = true;
+            self
+        }
+
+        /// Sets the group, of up to 256 bytes. Each consumer gets the messages of a group one at a time and in the order stored, and different groups side by side.
+        ///
+        /// A message that is delayed or waits for a retry holds up only its group; a dead letter does not. The group counts as one of the message's headers.
+        pub fn group(mut self, group: impl Into<String>) -> Self {
+            self.draft.options.group = Some(group.into());
+            self
+        }
+
+        /// For the command and the gateway: sets all options but the time to live.
+        #[doc(hidden)]
+        pub fn options(mut self, options: KeepOptions) -> Self {
+            let time_to_live = self.draft.options.time_to_live;
+            self.draft.options = KeepOptions {
+                time_to_live,
+                ..options
+            };
             self
         }
 
         /// Delivers it no earlier than this long after it is stored. That counts towards its time to live.
         pub fn delay(mut self, delay: Duration) -> Self {
-            self.draft.delay = delay;
+            self.draft.options.delay = Some(delay);
             self
         }
 
@@ -174,6 +190,10 @@ impl<'a> IntoFuture for KeptMulticast<'a> {
         };
         Box::pin(async move {
             let role = checked_role(core, role, crate::Right::Send)?;
+            self.draft
+                .options
+                .check(Spelling::Library)
+                .map_err(KeptError::invalid)?;
             let placed = self.draft.store(core, role.clone(), kind).await?;
             Ok(KeptReceipt::new(core, role, placed))
         })
@@ -213,12 +233,12 @@ impl Submit {
             core: self.queue.core,
             queue: self.queue.name,
             draft,
-            options: JobOptions {
+            options: rolecast_kept::JobOptions {
                 attempts: self.attempts,
                 back_off: self.back_off.map(|back_off| *back_off),
                 priority: self.priority,
             },
-            has_deadline: self.deadline.is_some(),
+            deadline: self.deadline,
         }
     }
 }
@@ -232,12 +252,20 @@ pub struct KeptSubmit {
     core: Core,
     queue: Result<RoleName, RoleNameError>,
     draft: MessageDraft,
-    options: JobOptions,
-    has_deadline: bool,
+    options: rolecast_kept::JobOptions,
+    deadline: Option<Duration>,
 }
 
 impl KeptSubmit {
     draft_setters!();
+
+    /// Replaces the job with the same [id](Self::id), if that is scheduled, waiting, retrying, cancelled or expired. Its ticket then says that it was cancelled.
+    ///
+    /// If that job is running, done or a dead letter, this one is a [duplicate](KeptTicket::is_duplicate).
+    pub fn reschedule(mut self) -> Self {
+        self.draft.options.reschedules = true;
+        self
+    }
 
     /// Resolves when a majority of the keepers has synced the job; the ticket gives its result.
     ///
@@ -246,11 +274,14 @@ impl KeptSubmit {
     /// # Errors
     /// [`KeptError::may_be_stored`] says whether the job may still run.
     pub async fn later(self) -> Result<KeptTicket, KeptError> {
-        if self.has_deadline {
-            return Err(KeptError::invalid(
-                "a kept job has no deadline: its time to live says how long it waits",
-            ));
-        }
+        let options = JobOptions {
+            deadline: self.deadline,
+            keep: self.draft.options.clone(),
+            ..JobOptions::default()
+        };
+        options
+            .check(Spelling::Library)
+            .map_err(KeptError::invalid)?;
         let queue = checked_role(&self.core, &self.queue, crate::Right::Send)?;
         let kind = Kind::Job(self.options);
         let placed = self.draft.store(&self.core, queue.clone(), kind).await?;
@@ -280,11 +311,10 @@ impl MessageDraft {
         MessageDraft {
             payload,
             headers,
-            id: None,
-            key: None,
-            replaces: false,
-            time_to_live,
-            delay: Duration::ZERO,
+            options: KeepOptions {
+                time_to_live: Some(time_to_live),
+                ..KeepOptions::default()
+            },
             timeout: DEFAULT_TIMEOUT,
         }
     }
@@ -292,9 +322,12 @@ impl MessageDraft {
     async fn store(self, core: &Core, role: RoleName, kind: Kind) -> Result<Placed, KeptError> {
         let message = self.encode(core, kind)?;
         let deadline = deadline_in(self.timeout);
-        let replaces = self.replaces;
+        let options = StoreOptions {
+            replaces: self.options.replaces,
+            reschedules: self.options.reschedules,
+        };
         drop(self);
-        store(core, role, message, replaces, deadline).await
+        store(core, role, message, options, deadline).await
     }
 
     fn encode(&self, core: &Core, kind: Kind) -> Result<Message, KeptError> {
@@ -303,49 +336,22 @@ impl MessageDraft {
         if bytes > max {
             return Err(NotSent::TooLarge { bytes, max }.into());
         }
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let ttl_ms = millis(self.time_to_live);
-        let delay_ms = millis(self.delay);
-        if delay_ms >= ttl_ms {
-            return Err(KeptError::invalid(match delay_ms {
-                0 => "the time to live is at least a millisecond",
-                _ => {
-                    "the message would expire before it is due: its time to live has to be longer than its delay"
-                }
-            }));
-        }
-        if self.replaces && self.key.is_none() {
-            return Err(KeptError::invalid(
-                "a message replaces the earlier ones with its key, and this one has no key",
-            ));
+        let millis = |time: Option<Duration>| {
+            u64::try_from(time.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+        };
+        let mut headers = self.headers.get()?.clone();
+        if let Some(group) = &self.options.group {
+            headers.insert(GROUP_HEADER, group)?;
         }
         let properties = Properties {
             origin: core.id(),
             kind,
-            ttl_ms,
-            delay_ms,
-            id: checked_name("id", self.id.as_deref())?,
-            key: checked_name("key", self.key.as_deref())?,
-            headers: self.headers.get()?.encoded(),
+            ttl_ms: millis(self.options.time_to_live),
+            delay_ms: millis(self.options.delay),
+            id: self.options.id.as_deref().unwrap_or_default(),
+            key: self.options.key.as_deref().unwrap_or_default(),
+            headers: headers.encoded(),
         };
         Ok(Message::new(&properties, &self.payload))
     }
-}
-
-/// An id or a key as it is stored: empty if there is none.
-pub(super) fn checked_name<'a>(what: &str, name: Option<&'a str>) -> Result<&'a str, KeptError> {
-    let problem = match name {
-        Some("") => "cannot be empty".to_owned(),
-        Some(name) if name.len() > NAME_BYTES_MAX => {
-            format!(
-                "has at most {NAME_BYTES_MAX} bytes, and this one has {}",
-                name.len()
-            )
-        }
-        Some(name) if name.contains(char::is_control) => {
-            "cannot contain control characters".to_owned()
-        }
-        _ => return Ok(name.unwrap_or_default()),
-    };
-    Err(KeptError::invalid(format!("a message's {what} {problem}")))
 }

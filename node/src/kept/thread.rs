@@ -14,11 +14,12 @@ use bytes::Bytes;
 #[cfg(feature = "simulation")]
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
-    Attempted, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Keeper, KeeperStatus, Now, OpenError,
-    Output, Query, QueryId, Reply, TICK, Trouble, is_scarcity,
+    AttemptEvent, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Keeper, KeeperStatus, Now,
+    OpenError, Order, Output, Query, QueryId, Reply, TICK, Trouble, is_scarcity,
 };
 use rolecast_membership::{May, Right, RoleName};
 use rolecast_membership::{NodeId, Time};
+use rolecast_queue::AttemptId;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::directory::{Directory, Lock};
@@ -65,8 +66,8 @@ pub(super) enum Input {
     Packet(Bytes),
     Query(NodeId, Bytes, Responder),
     Workers(ConsumerId, BTreeSet<NodeId>),
-    Want(ConsumerId, usize),
-    Settle(ConsumerId, Vec<Attempted>),
+    Window(ConsumerId, usize),
+    Attempts(ConsumerId, Vec<(AttemptId, AttemptEvent)>),
     /// Whether this node has the seat.
     Seated(bool),
     Stop,
@@ -75,8 +76,7 @@ pub(super) enum Input {
 /// What it tells the keeper's task.
 pub(super) enum Event {
     Packet(u8, Bytes),
-    /// An output that concerns a consumer.
-    Consumer(Output),
+    Consumer(ConsumerId, Order),
     /// The keeper has failed, so all deliveries end.
     Failed,
 }
@@ -394,13 +394,10 @@ impl KeeperThread {
                 None => send_reply(responder, &Reply::Refused),
             },
             Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
-            Input::Want(consumer, count) => keeper.want(&consumer, count),
-            Input::Settle(consumer, all) => {
-                all.into_iter()
-                    .for_each(|attempted| keeper.settle(&consumer, attempted));
-            }
+            Input::Window(consumer, count) => keeper.set_window(&consumer, count),
+            Input::Attempts(consumer, events) => keeper.handle_attempt_events(&consumer, events),
             Input::Seated(_) => keeper.compare_again(),
-            Input::Stop => {}
+            Input::Stop => keeper.hand_over()?,
         }
         Ok(())
     }
@@ -444,7 +441,7 @@ impl KeeperThread {
                     }
                 }
                 Output::Expired(expiry) => self.notices.on_expiry(expiry),
-                other => tell(Event::Consumer(other)),
+                Output::Consumer(id, order) => tell(Event::Consumer(id, order)),
             }
         }
         for (seat, packet) in packets {
@@ -544,14 +541,17 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         | Query::Forget(ConsumerId { role, .. })
         | Query::Purge { role, .. }
         | Query::Revive { role, .. }
+        | Query::Jobs(ConsumerId { role, .. })
         | Query::Last(role, _)
         | Query::Read(role, _)
         | Query::Dead(role, _) => (!may.hold(role)).then_some((Right::Hold, role)),
-        Query::Outcome { role, .. } => (!may.send_to(role)).then_some((Right::Send, role)),
+        Query::Outcome { role, .. } | Query::Job(role, _) => {
+            (!may.send_to(role)).then_some((Right::Send, role))
+        }
         Query::Status
         | Query::Roles { .. }
         | Query::Store { .. }
-        | Query::Replace { .. }
+        | Query::StoreWith { .. }
         | Query::Limit(..)
         | Query::Backup(_)
         | Query::Recover { .. } => None,

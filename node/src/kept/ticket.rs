@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rolecast_kept::{Kind, Message, Outcome, Query, Reply};
 use rolecast_membership::RoleName;
+use rolecast_queue::{JobPhase, JobStatus};
 
 use super::batching::Placed;
 use super::client::{self, Attempts, checked_role};
@@ -107,7 +108,7 @@ impl KeptTicket {
         &self.id
     }
 
-    /// Whether submitting found a job with the same [id](crate::KeptSubmit::id). The ticket is then that job's.
+    /// Whether submitting found a job with the same [id](crate::KeptSubmit::id). The ticket is then that job's, and [`job_status`](Self::job_status) says how far it has come.
     #[must_use]
     pub fn is_duplicate(&self) -> bool {
         self.placed.is_some_and(|placed| placed.is_duplicate)
@@ -132,7 +133,25 @@ impl KeptTicket {
             return Ok(result);
         }
         let (queue, position) = self.parse()?;
-        result_of(interpret(wait(&self.core, &queue, position, true).await?)?)
+        self.result_of(wait(&self.core, &queue, position, true).await?)
+    }
+
+    /// Where the job is in its life, and why its last attempt has failed.
+    ///
+    /// Keepers of release `59d13e95` say of every job that has not ended that it waits.
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The job is [unknown](KeptError::Forgotten), or the keepers do not answer.
+    pub async fn job_status(&self) -> Result<JobStatus, KeptError> {
+        let (role, position) = self.parse()?;
+        match client::read(&self.core, &Query::Job(role, position)).await {
+            Ok(Reply::Job(status)) => Ok(status),
+            Ok(Reply::Outcome(outcome)) => status_of(outcome),
+            Ok(_) => Err(KeptError::unexpected()),
+            Err(KeptError::NeedsUpgrade) => status_of(self.outcome().await?),
+            Err(error) => Err(error),
+        }
     }
 
     /// The job's result; `None` while the job waits or runs.
@@ -142,6 +161,29 @@ impl KeptTicket {
     /// # Errors
     /// The job is [dead](KeptError::Dead), [expired](KeptError::Expired), [cancelled](KeptError::Purged) or [unknown](KeptError::Forgotten), or the keepers do not answer.
     pub async fn try_result(&self) -> Result<Option<JobResult>, KeptError> {
+        match self.outcome().await? {
+            Outcome::Waiting => Ok(None),
+            outcome => self.result_of(outcome).map(Some),
+        }
+    }
+
+    fn result_of(&self, outcome: Outcome) -> Result<JobResult, KeptError> {
+        let result = interpret(outcome)?.ok_or(KeptError::Forgotten)?;
+        let properties = result.properties();
+        let Kind::Result {
+            attempts,
+            is_dropped: false,
+        } = properties.kind
+        else {
+            return Err(KeptError::ResultDropped);
+        };
+        Ok(JobResult {
+            is_duplicate: self.is_duplicate(),
+            ..JobResult::new(result.payload(), properties.origin, attempts)
+        })
+    }
+
+    async fn outcome(&self) -> Result<Outcome, KeptError> {
         let (role, position) = self.parse()?;
         let query = Query::Outcome {
             role,
@@ -150,13 +192,12 @@ impl KeptTicket {
             wait_ms: 0,
         };
         match client::read(&self.core, &query).await? {
-            Reply::Outcome(Outcome::Waiting) => Ok(None),
-            Reply::Outcome(outcome) => result_of(interpret(outcome)?).map(Some),
+            Reply::Outcome(outcome) => Ok(outcome),
             _ => Err(KeptError::unexpected()),
         }
     }
 
-    /// Removes the job and its result; returns whether the job was still stored. An attempt that is running goes on.
+    /// Removes the job and its result; returns whether the job was still stored. A worker that runs it is [notified](crate::Job::cancelled).
     ///
     /// Dropped before it resolved, the job may or may not be removed.
     ///
@@ -237,18 +278,26 @@ fn interpret(outcome: Outcome) -> Result<Option<Message>, KeptError> {
     })
 }
 
-fn result_of(result: Option<Message>) -> Result<JobResult, KeptError> {
-    let result = result.ok_or(KeptError::Forgotten)?;
-    let properties = result.properties();
-    match properties.kind {
-        Kind::Result {
-            attempts,
-            is_dropped: false,
-        } => Ok(JobResult {
-            payload: result.payload(),
-            worker: properties.origin,
-            attempts,
-        }),
-        _ => Err(KeptError::ResultDropped),
-    }
+fn status_of(outcome: Outcome) -> Result<JobStatus, KeptError> {
+    let mut status = JobStatus::default();
+    status.phase = match outcome {
+        Outcome::Waiting => JobPhase::Waiting,
+        Outcome::Expired => JobPhase::Expired,
+        Outcome::Purged => JobPhase::Cancelled,
+        Outcome::Unknown => return Err(KeptError::Forgotten),
+        Outcome::Dead { attempts, reason } => {
+            status.attempt = attempts;
+            status.last_error = Some(reason);
+            JobPhase::Failed
+        }
+        Outcome::Taken(result) => {
+            let properties = result.as_ref().ok_or(KeptError::Forgotten)?.properties();
+            if let Kind::Result { attempts, .. } = properties.kind {
+                status.attempt = attempts;
+            }
+            status.worker = Some(properties.origin);
+            JobPhase::Done
+        }
+    };
+    Ok(status)
 }

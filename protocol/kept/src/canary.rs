@@ -9,4 +9,6 @@ rolecast_membership::canaries! {
     AnswersBeforeSync,
     /// A new segment is used before its name is synced.
     DirectoryNotSynced,
+    /// A new leader begins the attempts of its predecessor again at once.
+    ForgetsRunningAttempts,
 }

@@ -176,15 +176,29 @@ pub(crate) enum Command {
     },
     /// Removes the finished messages that were held since the era began.
     EndHold,
+    /// As `Store` or `Replace`, and each job takes the place of the one with its id, unless that is running or has run to its end.
+    Reschedule {
+        sender: u64,
+        number: u64,
+        replaces: bool,
+        /// The positions of the jobs that the leader knows to be running.
+        running: Vec<u64>,
+    },
 }
 
 impl Command {
     /// Whether it names no position, so that it can be applied after a gap in the log.
     pub(crate) fn only_adds(&self) -> bool {
-        use Command::{Configure, Limit, Replace, Store, Subscribe, Upgrade};
+        use Command::{Configure, Limit, Replace, Reschedule, Store, Subscribe, Upgrade};
         matches!(
             self,
-            Store { .. } | Replace { .. } | Subscribe(..) | Configure { .. } | Limit(..) | Upgrade
+            Store { .. }
+                | Replace { .. }
+                | Reschedule { .. }
+                | Subscribe(..)
+                | Configure { .. }
+                | Limit(..)
+                | Upgrade
         )
     }
 }
@@ -212,6 +226,13 @@ pub(crate) enum Next {
     },
     /// No worker has seen it, so the attempt is taken back.
     Returned,
+    /// As `Retry`, in format 2.
+    Failed {
+        pause_ms: u64,
+        reason: String,
+        /// See [`Restriction::is_suspect`](rolecast_queue::Restriction::is_suspect).
+        is_suspect: bool,
+    },
 }
 
 pub(crate) fn encode(stamp: Stamp, command: &Command, body: &[u8]) -> Bytes {

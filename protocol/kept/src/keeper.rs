@@ -10,12 +10,14 @@
 //! After any error the keeper has to be dropped: what its disk holds is unknown.
 
 mod admission;
+pub(crate) mod attempts;
 mod clock;
-pub(crate) mod feed;
+mod index;
 mod joining;
 mod leading;
 mod reading;
 mod rights;
+mod scheduler;
 mod space;
 pub(crate) mod transfer;
 
@@ -28,15 +30,16 @@ use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{May, NodeId, Time};
+use rolecast_queue::{AttemptId, Fence};
 use rolecast_quorum::{Entry, LogIndex, Message, Replica, Term};
 use siphasher::sip::SipHasher13;
 
-use self::feed::{Attempted, Delivery};
+use self::attempts::{AttemptEvent, Delivery};
 use self::joining::Comparing;
-use self::leading::{Lead, Leading};
+use self::leading::{Leader, LeaderState};
 use self::transfer::Transfers;
 use crate::canary::planted;
-use crate::command::ConsumerId;
+use crate::command::{ConsumerId, Format};
 use crate::disk::Disk;
 use crate::peer::{Body, Envelope, Peer, Peers, Relay, Report, format_of};
 use crate::query::{Expiry, KeeperStatus, Query, Reply, Trouble};
@@ -87,16 +90,27 @@ pub enum Output {
     Send(u8, Envelope),
     /// Answer a query. Each gets one reply.
     Reply(QueryId, Reply),
-    /// Watch for this consumer's workers, and call [`Keeper::set_workers`] and [`Keeper::want`].
-    Feed(ConsumerId),
-    /// Offer these messages to the consumer's workers, and call [`Keeper::settle`] for each.
-    Deliver(ConsumerId, Vec<Delivery>),
-    /// The message at this position has gone, or its consumer has other settings: return it, unless a worker has it.
-    Recall(ConsumerId, u64),
-    /// Cancel this consumer's attempts, and stop watching: it was removed, or this keeper no longer leads.
-    Retire(ConsumerId),
+    /// Do something for a consumer.
+    Consumer(ConsumerId, Order),
     /// Tell the operator.
     Expired(Expiry),
+}
+
+/// What the driver has to do for one consumer. It reports with [`Keeper::handle_attempt_events`].
+#[derive(Debug)]
+pub enum Order {
+    /// Watch for its workers, ask each one for its attempts, and call [`Keeper::set_workers`] and [`Keeper::set_window`].
+    Serve(Fence),
+    /// Offer these messages to its workers.
+    Deliver(Vec<Delivery>),
+    /// Wait for the outcome of an attempt that a former leader has sent to this worker.
+    Follow(AttemptId, NodeId),
+    /// Return the message at this position, unless a worker has it.
+    Recall(u64),
+    /// Tell this worker to stop an attempt.
+    Cancel(AttemptId, NodeId),
+    /// Drop its attempts, and stop watching: it was removed, or this keeper no longer leads.
+    Retire,
 }
 
 enum Phase {
@@ -118,7 +132,7 @@ pub struct Keeper {
     peers: Peers,
     phase: Phase,
     transfers: Transfers,
-    leading: Option<Leading>,
+    leading: Option<LeaderState>,
     isolated_ticks: u8,
     /// For how many more ticks it does not campaign.
     abstaining_ticks: u8,
@@ -220,6 +234,10 @@ impl Keeper {
                 Ok(())
             }
             Body::Fetched { number, part } => self.on_fetched(seat, number, part),
+            Body::TakeOver { nonce, term } => {
+                self.take_over(nonce, term);
+                Ok(())
+            }
         }
     }
 
@@ -239,8 +257,8 @@ impl Keeper {
             Query::Status => Reply::Status(self.status()),
             Query::Backup(want) if is_serving => self.serve_backup(&want),
             query if is_serving => {
-                let lead = self.lead().expect("it serves");
-                return lead.handle_query(id, from, may, query);
+                let leader = self.leader().expect("it serves");
+                return leader.handle_query(id, from, may, query);
             }
             Query::Recover { is_dry_run } if !self.has_majority() => self.recover(is_dry_run)?,
             _ => match (self.trouble(), &self.phase) {
@@ -254,25 +272,48 @@ impl Keeper {
         Ok(())
     }
 
-    /// Sets how many messages of a consumer may be delivered and not settled; 0 while it has no worker.
-    pub fn want(&mut self, consumer: &ConsumerId, count: usize) {
-        if let Some(mut lead) = self.lead() {
-            lead.want(consumer, count);
+    /// Sets how many messages of a consumer may be delivered and not ended, of those that are equally urgent and that the same workers may take; 0 while it has no worker.
+    pub fn set_window(&mut self, consumer: &ConsumerId, count: usize) {
+        if let Some(mut leader) = self.leader() {
+            leader.set_window(consumer, count);
         }
     }
 
     /// Reports the nodes that have a worker for a consumer.
     pub fn set_workers(&mut self, consumer: &ConsumerId, nodes: BTreeSet<NodeId>) {
-        if let Some(mut lead) = self.lead() {
-            lead.set_workers(consumer, nodes);
+        if let Some(mut leader) = self.leader() {
+            leader.set_workers(consumer, nodes);
         }
     }
 
-    /// Reports the end of an attempt.
-    pub fn settle(&mut self, consumer: &ConsumerId, attempted: Attempted) {
-        if let Some(mut lead) = self.lead() {
-            lead.settle(consumer, attempted);
+    /// Reports what has become of a consumer's attempts, in order.
+    pub fn handle_attempt_events(
+        &mut self,
+        consumer: &ConsumerId,
+        events: Vec<(AttemptId, AttemptEvent)>,
+    ) {
+        if let Some(mut leader) = self.leader() {
+            leader.on_attempt_events(consumer, events);
         }
+    }
+
+    /// Prepares to stop. A leader takes back the attempts that no worker has, and asks a follower to take over.
+    ///
+    /// The driver has reported all that it has assigned, and assigns nothing more. It takes one more turn, and drops the keeper.
+    pub fn hand_over(&mut self) -> io::Result<()> {
+        let Some(mut leader) = self.leader() else {
+            return Ok(());
+        };
+        leader.return_unassigned()?;
+        let term = leader.state.term;
+        // This sends every follower all entries.
+        leader.replica.confirm();
+        self.follow_replica();
+        let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
+        if let Some(seat) = self.successor(term) {
+            self.send(seat, Body::TakeOver { nonce, term });
+        }
+        Ok(())
     }
 
     /// Does what is due, without waiting for the disk.
@@ -306,7 +347,7 @@ impl Keeper {
         if self.store.is_dirty() || self.store.is_cleaning() || !self.held.is_empty() {
             return self.now.time;
         }
-        let leading = self.leading.as_ref().and_then(Leading::poll_timeout);
+        let leading = self.leading.as_ref().and_then(LeaderState::poll_timeout);
         leading.map_or(self.tick_at, |due| due.min(self.tick_at))
     }
 }
@@ -342,8 +383,10 @@ impl Keeper {
             };
         }
         self.follow_replica();
-        if let Some(mut lead) = self.lead() {
-            lead.tick()?;
+        if let Some(mut leader) = self.leader() {
+            leader.tick()?;
+        } else {
+            self.store.state.forget_removed();
         }
         self.tick_transfers();
         self.compare()?;
@@ -351,11 +394,27 @@ impl Keeper {
         Ok(())
     }
 
+    /// Campaigns at once, if the leader that asks for it is still this keeper's.
+    fn take_over(&mut self, nonce: u64, term: Term) {
+        let is_own_group = self
+            .store
+            .membership()
+            .is_some_and(|own| own.group.nonce == nonce);
+        if let Phase::Voting(replica) = &mut self.phase
+            && is_own_group
+            && replica.terms().term == term
+            && self.abstaining_ticks == 0
+        {
+            replica.campaign();
+        }
+        self.follow_replica();
+    }
+
     /// Lets a leader work on what has been committed.
     fn lead_on(&mut self) -> io::Result<()> {
         self.follow_replica();
-        if let Some(mut lead) = self.lead() {
-            lead.advance()?;
+        if let Some(mut leader) = self.leader() {
+            leader.advance()?;
             self.follow_replica();
         }
         Ok(())
@@ -501,7 +560,7 @@ impl Keeper {
             let last_index = self.store.marks().last_index;
             let leading = self
                 .leading
-                .get_or_insert_with(|| Leading::new(term, self.rng.random(), last_index));
+                .get_or_insert_with(|| LeaderState::new(term, self.rng.random(), last_index));
             leading.applied.extend(applied);
         }
         let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
@@ -541,13 +600,13 @@ impl Keeper {
         self.follow_replica();
     }
 
-    fn lead(&mut self) -> Option<Lead<'_>> {
+    fn leader(&mut self) -> Option<Leader<'_>> {
         let is_exhausted = self.is_repair_exhausted();
         let Phase::Voting(replica) = &mut self.phase else {
             return None;
         };
-        Some(Lead {
-            leading: self.leading.as_mut()?,
+        Some(Leader {
+            state: self.leading.as_mut()?,
             replica,
             store: &mut self.store,
             peers: &self.peers,
@@ -559,12 +618,32 @@ impl Keeper {
         })
     }
 
+    /// The seat of the follower that is best placed to lead: it knows how to take over, has room, was heard lately and is up to date.
+    fn successor(&self, term: Term) -> Option<u8> {
+        let group = self.store.membership()?.group;
+        let followers = self.peers.reports().filter(|(seat, report)| {
+            let format = self.peers.get(*seat).incarnation.map(format_of);
+            report.is_voter_of(group)
+                && report.marks.terms.log_term == term
+                && format == Some(Format::V2)
+        });
+        let best = followers.max_by_key(|(seat, report)| {
+            let peer = self.peers.get(*seat);
+            (
+                peer.silent_ticks <= 1,
+                self.could_lead(peer),
+                report.marks.last_index,
+            )
+        });
+        best.map(|(seat, _)| seat)
+    }
+
     fn has_majority(&self) -> bool {
         matches!(&self.phase, Phase::Voting(replica) if replica.reaches_quorum())
     }
 
     fn is_serving(&self) -> bool {
-        self.has_majority() && self.leading.as_ref().is_some_and(Leading::is_ready)
+        self.has_majority() && self.leading.as_ref().is_some_and(LeaderState::is_ready)
     }
 
     fn trouble(&self) -> Option<Trouble> {

@@ -14,7 +14,9 @@
 //! | `keeper/clock.rs` | the store's time, and how it outlasts a leader |
 //! | `keeper/space.rs` | whose lack of room stops the sends |
 //! | `keeper/admission.rs` | which workers may take a consumer's messages |
-//! | `keeper/feed.rs` | which message a consumer gets next |
+//! | `keeper/index.rs` | which messages could start, and what the others wait for |
+//! | `keeper/scheduler.rs` | which of those a consumer gets next |
+//! | `keeper/attempts.rs` | how their attempts begin and end in the log |
 //! | `keeper/joining.rs` | when a keeper may vote: founding, restarts, lost disks and recovery |
 //! | `keeper/transfer.rs` | how it fetches entries, the state and single messages from another one |
 //! | `backup.rs` | a copy that is fetched in the same way |
@@ -42,16 +44,16 @@ mod supplement;
 pub use backup::{Backup, BackupError, BackupProgress};
 pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER};
 pub use disk::{Disk, is_scarcity, lacks_descriptors};
-pub use keeper::feed::{Attempted, Delivery, Verdict};
-pub use keeper::{Config, Keeper, Now, Output, QueryId, TICK};
+pub use keeper::attempts::{AttemptEvent, Delivery};
+pub use keeper::{Config, Keeper, Now, Order, Output, QueryId, TICK};
 pub use message::{
-    BatchBuilder, JobOptions, Kind, Message, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX, Properties,
-    sender_id,
+    BatchBuilder, GROUP_HEADER, JobOptions, Kind, Message, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX,
+    Properties, sender_id,
 };
 pub use peer::Envelope;
 pub use query::{
-    CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, KeeperStatus, Limit, Outcome, Page, Query,
-    Recovery, Reply, RoleStatus, Start, Stored, Trouble,
+    CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, JobCounts, KeeperStatus, Limit, Outcome,
+    Page, Query, Recovery, Reply, RoleStatus, Start, StoreOptions, Stored, Trouble,
 };
 pub use state::{ID_WINDOW, IDS_MAX};
 pub use store::{BYTES_MIN, OpenError};

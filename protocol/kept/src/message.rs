@@ -13,8 +13,10 @@ use siphasher::sip::SipHasher13;
 
 /// The longest payload of a message, or of a job's result.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
-/// The longest id or key.
+/// The longest id, key or group.
 pub const NAME_BYTES_MAX: usize = 256;
+/// The header that carries a message's group. [`Properties`] cannot grow, since clients of release `59d13e95` read them.
+pub const GROUP_HEADER: &str = "rolecast-group";
 
 /// Everything about a message except its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +62,7 @@ pub struct JobOptions {
     pub attempts: Option<u32>,
     /// The pauses between its attempts.
     pub back_off: Option<BackOff>,
-    /// Its priority among the jobs that are being handed out.
+    /// Jobs with a higher priority go first.
     pub priority: u8,
 }
 
@@ -94,10 +96,16 @@ impl Message {
         self.0.slice_ref(split(&self.0).expect("it was checked").1)
     }
 
-    /// Its headers.
+    /// The headers that its sender has given it.
     #[must_use]
     pub fn headers(&self) -> Headers {
         self.properties().decoded_headers()
+    }
+
+    /// Its options, if it is a job.
+    #[must_use]
+    pub fn job_options(&self) -> Option<JobOptions> {
+        self.properties().job_options()
     }
 
     /// Its encoding.
@@ -125,9 +133,27 @@ impl From<Message> for Bytes {
     }
 }
 
-impl Properties<'_> {
+impl<'a> Properties<'a> {
+    /// The message's group, if it has one.
+    #[must_use]
+    pub fn group(&self) -> Option<&'a str> {
+        self.headers.lines().find_map(group_in)
+    }
+
+    pub(crate) fn job_options(&self) -> Option<JobOptions> {
+        match self.kind {
+            Kind::Job(options) => Some(options),
+            _ => None,
+        }
+    }
+
     pub(crate) fn decoded_headers(&self) -> Headers {
-        Headers::decode(self.headers.as_bytes()).unwrap_or_default()
+        if self.group().is_none() {
+            return Headers::decode(self.headers.as_bytes()).unwrap_or_default();
+        }
+        let lines = self.headers.split_inclusive('\n');
+        let own: String = lines.filter(|line| group_in(line).is_none()).collect();
+        Headers::decode(own.as_bytes()).unwrap_or_default()
     }
 }
 
@@ -238,6 +264,10 @@ pub(crate) fn is_intact(bytes: &[u8]) -> bool {
     parts.is_some_and(|(sum, rest)| {
         !rest.is_empty() && u32::from_le_bytes(*sum) == crc32fast::hash(rest)
     })
+}
+
+fn group_in(header: &str) -> Option<&str> {
+    header.strip_prefix(GROUP_HEADER)?.strip_prefix(':')
 }
 
 fn split(bytes: &[u8]) -> Option<(Properties<'_>, &[u8])> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rolecast_membership::Time;
-use rolecast_quorum::{LogIndex, SEATS_MAX, StateMachine, Terms};
+use rolecast_quorum::{LogIndex, SEATS_MAX, StateMachine, Term, Terms};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Format;
@@ -48,6 +48,11 @@ pub(crate) enum Body {
     Fetched {
         number: u64,
         part: Part,
+    },
+    /// The leader of this term, in the group with this nonce, stops. As with Raft's `TimeoutNow`, the receiver campaigns at once.
+    TakeOver {
+        nonce: u64,
+        term: Term,
     },
 }
 

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use rolecast_membership::RoleName;
+use rolecast_queue::{JobInfo, JobStatus};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ConsumerId, ConsumerSettings};
@@ -81,14 +82,16 @@ pub enum Query {
         /// Whether to change nothing.
         is_dry_run: bool,
     },
-    /// As `Store`, and each message removes the earlier ones with its key.
-    Replace {
+    /// As `Store`, for a batch with options, or one in which a message has a group.
+    StoreWith {
         /// See [`sender_id`](crate::sender_id).
         sender: u64,
         /// The number of the batch, in one sequence with those of `Store`.
         number: u64,
         /// See [`BatchBuilder`](crate::BatchBuilder).
         batch: Bytes,
+        /// What its messages do to earlier ones.
+        options: StoreOptions,
     },
     /// As `Subscribe`, with the start of a consumer that it creates.
     SubscribeFrom(ConsumerId, ConsumerSettings, Start),
@@ -100,16 +103,36 @@ pub enum Query {
     Limit(RoleName, Option<u64>),
     /// The next step of a [`Backup`](crate::Backup); the reply is [`Reply::Backup`].
     Backup(Bytes),
+    /// Where the job at a position is in its life; the reply is [`Reply::Job`], or [`Reply::Outcome`] if it has ended.
+    Job(RoleName, u64),
+    /// A consumer's messages that are running, retrying or scheduled; the reply is [`Reply::Jobs`].
+    Jobs(ConsumerId),
+}
+
+/// What the messages of a batch do to earlier ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreOptions {
+    /// Each removes the earlier ones with its key.
+    pub replaces: bool,
+    /// Each takes the place of the job with its id, unless that is running, done or dead.
+    pub reschedules: bool,
 }
 
 impl Query {
     /// Whether the keepers of release `59d13e95` know it.
     #[must_use]
     pub fn is_in_first_format(&self) -> bool {
-        use Query::{Backup, CheckIn, Limit, Replace, Rewind, SubscribeFrom};
+        use Query::{Backup, CheckIn, Job, Jobs, Limit, Rewind, StoreWith, SubscribeFrom};
         !matches!(
             self,
-            Replace { .. } | SubscribeFrom(..) | CheckIn(_) | Rewind(..) | Limit(..) | Backup(_)
+            StoreWith { .. }
+                | Job(..)
+                | Jobs(_)
+                | SubscribeFrom(..)
+                | CheckIn(_)
+                | Rewind(..)
+                | Limit(..)
+                | Backup(_)
         )
     }
 }
@@ -189,6 +212,10 @@ pub enum Reply {
     NoConsumer,
     /// A part of a [`Backup`](crate::Backup).
     Backup(Bytes),
+    /// A job that has not ended.
+    Job(JobStatus),
+    /// The first of the jobs that were asked for.
+    Jobs(Vec<JobInfo>),
 }
 
 /// What became of one message of a batch, or of several in a row.
@@ -323,6 +350,22 @@ pub struct ConsumerStatus {
     /// How many messages have expired while they waited for it. It travels in the supplement of the reply.
     #[serde(skip)]
     pub expired: u64,
+    /// What those that it has not finished are doing. It travels in the supplement too.
+    #[serde(skip)]
+    pub jobs: JobCounts,
+}
+
+/// How many of a consumer's unfinished messages are in each phase. The others wait.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobCounts {
+    /// Their delay is not over.
+    pub scheduled: u64,
+    /// Their back-off is not over.
+    pub retrying: u64,
+    /// Workers have them.
+    pub running: u64,
+    /// Of those that wait, the ones for which the leader is asking the queue's dispatcher.
+    pub offered: u64,
 }
 
 /// Messages that have expired before they were processed.

@@ -28,13 +28,13 @@ use serde::{Deserialize, Serialize};
 use self::consumer::{Consumer, RESERVED_MS};
 pub use self::repeats::{ID_WINDOW, IDS_MAX};
 use self::repeats::{KnownId, LastBatch, Repeats, SHARED};
-use self::role::{Earlier, End, Role, Table};
+use self::role::{Earlier, End, Removed, Role, Table};
 use self::slots::Slot;
 use crate::command::{
     self, Command, Conditions, ConsumerId, ConsumerSettings, Format, Next, Settled, Stamp,
 };
 use crate::message::{self, Item, Kind};
-use crate::query::{Expiry, Limit, Stored};
+use crate::query::{Expiry, Limit, Outcome, Stored};
 
 const ROLES_MAX: usize = 10_000;
 /// How long finished messages stay after a recovery, for the consumers that their workers create again.
@@ -104,6 +104,13 @@ pub(crate) enum Effect {
     Limit(Limit),
 }
 
+/// What the messages of a batch do to earlier ones.
+struct StoreMode {
+    earlier: Earlier,
+    /// Set if they reschedule the jobs with their ids, except those at these positions.
+    running: Option<Vec<u64>>,
+}
+
 /// How much a state holds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Size {
@@ -146,14 +153,19 @@ impl State {
     fn execute(&mut self, command: Command, body: &[u8], address: u64) -> Effect {
         Effect::Count(match command {
             Command::Store { sender, number } => {
-                let earlier = match self.format {
-                    Format::V1 => Earlier::Untracked,
-                    Format::V2 => Earlier::Tracked,
-                };
-                return self.store(sender, number, body, address, earlier);
+                return self.store(sender, number, body, address, &self.mode(false, None));
             }
             Command::Replace { sender, number } => {
-                return self.store(sender, number, body, address, Earlier::Removed);
+                return self.store(sender, number, body, address, &self.mode(true, None));
+            }
+            Command::Reschedule {
+                sender,
+                number,
+                replaces,
+                running,
+            } => {
+                let mode = self.mode(replaces, Some(running));
+                return self.store(sender, number, body, address, &mode);
             }
             Command::Subscribe(id, settings) => return self.configure(&id, settings, 0, false),
             Command::Configure {
@@ -163,10 +175,15 @@ impl State {
                 reserves_filter,
             } => return self.configure(&consumer, settings, first_position, reserves_filter),
             Command::Reserve(id, conditions) => return self.reserve(&id, conditions),
-            Command::Begin(id, positions) => self.change(&id.role, |role| {
-                positions.iter().for_each(|at| role.begin(&id.name, *at));
-                0
-            }),
+            Command::Begin(id, positions) => {
+                let now_ms = (self.format == Format::V2).then_some(self.head.stamp.now_ms);
+                self.change(&id.role, |role| {
+                    positions
+                        .iter()
+                        .for_each(|at| role.begin(&id.name, *at, now_ms));
+                    0
+                })
+            }
             Command::Settle(id, settled) => self.settle(&id, settled, body.len(), address),
             Command::Expire => return self.expire(),
             Command::Purge(role, ranges) => self.change(&role, |role| purge(role, &ranges)),
@@ -257,20 +274,29 @@ impl State {
         self.roles.get_mut(role).map_or(0, change)
     }
 
+    fn mode(&self, replaces: bool, running: Option<Vec<u64>>) -> StoreMode {
+        let earlier = match self.format {
+            _ if replaces => Earlier::Removed,
+            Format::V1 => Earlier::Untracked,
+            Format::V2 => Earlier::Tracked,
+        };
+        StoreMode { earlier, running }
+    }
+
     fn store(
         &mut self,
         sender: u64,
         number: u64,
         batch: &[u8],
         address: u64,
-        earlier: Earlier,
+        mode: &StoreMode,
     ) -> Effect {
         if let Some(repeated) = self.repeated(sender, number) {
             return repeated;
         }
         let mut outcomes = Vec::new();
         for item in message::items(batch) {
-            match (self.store_one(&item, address, earlier), outcomes.last_mut()) {
+            match (self.store_one(&item, address, mode), outcomes.last_mut()) {
                 (Stored::At(next), Some(Stored::At(run)))
                 | (Stored::Evicting(next), Some(Stored::Evicting(run)))
                     if run.end == next.start =>
@@ -307,11 +333,13 @@ impl State {
         self.repeats.position_of(&Repeats::hash(&item.role, id))
     }
 
-    fn store_one(&mut self, item: &Item<'_>, batch_address: u64, earlier: Earlier) -> Stored {
+    fn store_one(&mut self, item: &Item<'_>, batch_address: u64, mode: &StoreMode) -> Stored {
         let properties = &item.properties;
         let stored_ms = self.head.stamp.now_ms;
         let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
-        if let Some(position) = hash.and_then(|hash| self.repeats.position_of(&hash)) {
+        let first = hash.and_then(|hash| self.repeats.position_of(&hash));
+        if let Some(position) = first.filter(|first| !self.is_rescheduled(&item.role, *first, mode))
+        {
             return Stored::Duplicate(position);
         }
         let slot = Slot {
@@ -323,7 +351,7 @@ impl State {
             is_history: properties.kind == Kind::History,
         };
         let role = self.role_or_new(&item.role);
-        let position = match role.and_then(|role| role.store(properties, slot, earlier)) {
+        let position = match role.and_then(|role| role.store(properties, slot, mode.earlier)) {
             Ok(position) => position,
             Err(limit) => return Stored::Refused(limit),
         };
@@ -331,6 +359,10 @@ impl State {
         let Some(hash) = hash else {
             return Stored::At(positions);
         };
+        if let Some(first) = first {
+            self.change(&item.role, |role| role.cancel(first).into());
+            self.repeats.forget_id(Repeats::owner_of(&item.role), &hash);
+        }
         let id = KnownId {
             hash,
             position,
@@ -342,6 +374,26 @@ impl State {
             return Stored::Evicting(positions);
         }
         Stored::At(positions)
+    }
+
+    /// Whether a job gives way to a later one with its id.
+    fn is_rescheduled(&self, role: &RoleName, position: u64, mode: &StoreMode) -> bool {
+        let outcome = || {
+            self.roles
+                .get(role)
+                .map(|role| role.outcome(position, true))
+        };
+        mode.running.as_ref().is_some_and(|running| {
+            !running.contains(&position)
+                && !matches!(outcome(), Some(Outcome::Taken(_) | Outcome::Dead { .. }))
+        })
+    }
+
+    /// For a keeper that does not lead, and so schedules nothing.
+    pub(crate) fn forget_removed(&mut self) {
+        for role in self.roles.values_mut() {
+            role.removed = Removed::default();
+        }
     }
 
     /// At the limit, the roles that hold nothing make room. Their positions are not used again.
@@ -515,7 +567,7 @@ fn purge(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
         let messages = within(Table::Messages);
         let results = within(Table::Results);
         for position in messages {
-            count += u64::from(role.evict(position, End::Purged));
+            count += u64::from(role.cancel(position));
         }
         for position in results {
             role.results.remove(position);

@@ -4,14 +4,25 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::query::{Limit, Reply, Stored};
+use crate::query::{JobCounts, Limit, Reply, Stored};
 
 #[derive(Serialize, Deserialize)]
 enum Supplement {
     /// The true outcomes of a batch.
     Stored(Vec<Stored>),
-    /// For each role, its limit and the `expired` of each consumer.
-    Roles(Vec<(Option<u64>, Vec<u64>)>),
+    Roles(Vec<RoleDetails>),
+}
+
+#[derive(Serialize, Deserialize)]
+struct RoleDetails {
+    bytes_max: Option<u64>,
+    consumers: Vec<ConsumerDetails>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ConsumerDetails {
+    expired: u64,
+    jobs: JobCounts,
 }
 
 impl Reply {
@@ -30,8 +41,14 @@ impl Reply {
             }
             Reply::Roles(roles, _) => {
                 let details = roles.iter().map(|role| {
-                    let expired = role.consumers.iter().map(|consumer| consumer.expired);
-                    (role.bytes_max, expired.collect())
+                    let consumers = role.consumers.iter().map(|consumer| ConsumerDetails {
+                        expired: consumer.expired,
+                        jobs: consumer.jobs,
+                    });
+                    RoleDetails {
+                        bytes_max: role.bytes_max,
+                        consumers: consumers.collect(),
+                    }
                 });
                 postcard::to_stdvec(&(self, Supplement::Roles(details.collect())))
             }
@@ -47,10 +64,11 @@ impl Reply {
         match (&mut reply, postcard::from_bytes(rest)) {
             (_, Ok(Supplement::Stored(outcomes))) => reply = Reply::Stored(outcomes),
             (Reply::Roles(roles, _), Ok(Supplement::Roles(details))) => {
-                for (role, (bytes_max, expired)) in roles.iter_mut().zip(details) {
-                    role.bytes_max = bytes_max;
-                    for (consumer, expired) in role.consumers.iter_mut().zip(expired) {
-                        consumer.expired = expired;
+                for (role, details) in roles.iter_mut().zip(details) {
+                    role.bytes_max = details.bytes_max;
+                    for (consumer, details) in role.consumers.iter_mut().zip(details.consumers) {
+                        consumer.expired = details.expired;
+                        consumer.jobs = details.jobs;
                     }
                 }
             }

@@ -7,12 +7,14 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, Time};
 
 use crate::keys::KeyTable;
+use crate::life::truncate;
 use crate::messages::{
-    Demand, DispatchQuery, DispatchReply, Grants, HEADS_MAX, JobKey, LONG_POLL_TIMEOUT, QueueHead,
-    QueueStatus, ReportDetails, WorkerCounts, WorkerReport, WorkerStatus,
+    Demand, DispatchQuery, DispatchReply, Grants, HEADS_MAX, JobInfo, JobKey,
+    LISTED_ERROR_BYTES_MAX, LISTED_RETRIES_MAX, LONG_POLL_TIMEOUT, QueueHead, QueueStatus,
+    ReportDetails, WorkerCounts, WorkerReport, WorkerStatus,
 };
 use crate::rate::{RateLimiter, Throughput};
-use crate::retry::{ALTERNATIVES_MAX, FailedWorkers};
+use crate::retry::{ALTERNATIVES_MAX, Restriction};
 
 /// The longest failure reason that is kept, because every status answer includes it.
 const FAILURE_BYTES_MAX: usize = 1_024;
@@ -36,6 +38,8 @@ const TAKEOVER: Duration = Duration::from_millis(200);
 const IDLE_MAX: Duration = Duration::from_secs(5);
 /// How many departed workers a status still counts.
 const DEPARTED_MAX: usize = 256;
+/// The most jobs in back-off that are listed, for all clients together.
+const LISTED_MAX: usize = 1_000;
 
 /// The driver's id for a pending query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,8 +78,15 @@ pub struct Predecessors {
     pub had_dispatcher: bool,
 }
 
-/// The job that gets the next worker.
-enum Match {
+/// The job that gets the next worker, and that worker.
+struct Match {
+    urgency: Urgency,
+    job: MatchedJob,
+    worker: NodeId,
+    is_suspect: bool,
+}
+
+enum MatchedJob {
     /// The job at this index of a client's heads.
     Single {
         client: NodeId,
@@ -87,7 +98,7 @@ enum Match {
 #[derive(Debug, Default)]
 struct ClientEntry {
     /// The client's next jobs.
-    heads: VecDeque<(Urgency, FailedWorkers)>,
+    heads: VecDeque<(Urgency, Restriction)>,
     /// The query that waits for a free worker.
     pending_query: Option<QueryId>,
     queried_at: Time,
@@ -97,6 +108,9 @@ struct ClientEntry {
     unacked: VecDeque<(u64, usize)>,
     waiting: u64,
     retrying: u64,
+    /// The first of those, and when the client listed them.
+    retries: Vec<JobInfo>,
+    listed_at: Time,
     oldest: EnqueuedAt,
 }
 
@@ -114,6 +128,8 @@ struct WorkerEntry {
     granted_at: Time,
     /// The dispatcher's `grant_count` when this worker was last chosen.
     last_grant: u64,
+    /// When a suspect was granted that has not arrived. Only the worker's reports end this, since the suspect may have killed it.
+    suspect_granted_at: Option<Time>,
 }
 
 /// Orders the free workers: most free slots first, then least recently used.
@@ -127,6 +143,11 @@ struct WorkerRank {
 impl WorkerEntry {
     fn is_active(&self) -> bool {
         self.report.free > 0 || self.report.running > 0
+    }
+
+    fn takes_suspect(&self) -> bool {
+        let suspects = self.details.suspects;
+        suspects.is_none_or(|suspects| suspects.running == 0 && self.suspect_granted_at.is_none())
     }
 
     fn counts(&self, node: NodeId) -> WorkerCounts {
@@ -264,6 +285,11 @@ impl Dispatcher {
                 let status = self.status(now);
                 self.replies.push_back((id, DispatchReply::Status(status)));
             }
+            DispatchQuery::Retries => {
+                let retries = self.retries(now);
+                self.replies
+                    .push_back((id, DispatchReply::Retries(retries)));
+            }
         }
         self.assign_jobs(now);
     }
@@ -311,7 +337,10 @@ impl Dispatcher {
     /// Records a client's next jobs. Its query stays pending until a worker is free, or the long poll times out.
     fn on_demand(&mut self, now: Time, id: QueryId, from: NodeId, demand: Demand) {
         self.unmark_waiting(from);
-        for worker in &demand.returned {
+        for worker in &demand.returned_by_suspects {
+            self.update_worker(*worker, |worker| worker.suspect_granted_at = None);
+        }
+        for worker in demand.returned.iter().chain(&demand.returned_by_suspects) {
             let known = self.workers.get(worker);
             if known.is_some_and(|worker| worker.in_flight() > 0) {
                 self.rate_limiter.refund();
@@ -330,11 +359,29 @@ impl Dispatcher {
         let granted = client.unacked.iter().map(|(_, count)| count).sum();
         let mut avoids = demand.avoids.into_iter();
         let heads = demand.heads.into_iter().take(HEADS_MAX);
-        let heads = heads.map(|head| (urgency(now, head), avoids.next().unwrap_or_default()));
+        let heads = heads.zip(0..).map(|(head, index)| {
+            let restriction = Restriction {
+                failed_workers: avoids.next().unwrap_or_default(),
+                is_suspect: demand.suspects.binary_search(&index).is_ok(),
+                ..Restriction::default()
+            };
+            (urgency(now, head), restriction)
+        });
         client.heads = heads.skip(granted).collect();
         client.queried_at = now;
         client.waiting = demand.waiting;
         client.retrying = demand.retrying;
+        if let Some(retries) = demand
+            .retries
+            .or_else(|| (demand.retrying == 0).then(Vec::new))
+        {
+            client.retries = retries
+                .into_iter()
+                .take(LISTED_RETRIES_MAX)
+                .map(shortened)
+                .collect();
+            client.listed_at = now;
+        }
         client.oldest = EnqueuedAt::of_age(now, demand.oldest_ms);
         self.mark_waiting(from);
     }
@@ -366,6 +413,10 @@ impl Dispatcher {
             } else {
                 before = worker.report.done.saturating_add(worker.report.failed);
             }
+            let arrivals = |details: ReportDetails| details.suspects.map(|all| all.arrived);
+            let has_arrived = arrivals(details) != arrivals(worker.details);
+            (worker.suspect_granted_at)
+                .take_if(|at| has_arrived || now.since(*at) >= GRANT_TIMEOUT);
             let was_active = worker.is_active();
             worker.report = report;
             worker.details = details;
@@ -429,34 +480,39 @@ impl Dispatcher {
         workers.take(ALTERNATIVES_MAX).collect()
     }
 
-    /// The most urgent job for which a worker is free that it does not avoid, and that worker.
-    fn next_match(&self, alternatives: &[NodeId]) -> Option<(Urgency, Match, NodeId)> {
-        let worker_for = |failed_workers: &FailedWorkers| {
+    /// The most urgent job for which a worker is free that its restriction allows.
+    fn next_match(&self, alternatives: &[NodeId]) -> Option<Match> {
+        let worker_for = |restriction: &Restriction| {
             let mut free = self.free.iter().map(|rank| rank.node);
-            free.find(|worker| !failed_workers.avoids(*worker, alternatives))
+            free.find(|worker| {
+                !restriction.failed_workers.avoids(*worker, alternatives)
+                    && (!restriction.is_suspect || self.workers[worker].takes_suspect())
+            })
         };
         self.free.first()?;
-        let mut best = self
-            .keys
-            .heads()
-            .find_map(|(urgency, key, failed_workers)| {
-                let worker = worker_for(failed_workers)?;
-                Some((urgency, Match::Keyed(key.clone()), worker))
-            });
+        let mut best = self.keys.heads().find_map(|(urgency, key, restriction)| {
+            Some(Match {
+                worker: worker_for(restriction)?,
+                urgency,
+                job: MatchedJob::Keyed(key.clone()),
+                is_suspect: restriction.is_suspect,
+            })
+        });
         for &(first, client) in &self.waiting {
-            let limit = best.as_ref().map(|(urgency, ..)| *urgency);
+            let limit = best.as_ref().map(|best| best.urgency);
             let is_better = |urgency: Urgency| limit.is_none_or(|limit| urgency < limit);
             if !is_better(first) {
                 break;
             }
             let heads = self.clients.get(&client)?.heads.iter().enumerate();
             let mut heads = heads.take_while(|(_, (urgency, _))| is_better(*urgency));
-            let found = heads.find_map(|(index, (urgency, failed_workers))| {
-                Some((
-                    *urgency,
-                    Match::Single { client, index },
-                    worker_for(failed_workers)?,
-                ))
+            let found = heads.find_map(|(index, (urgency, restriction))| {
+                Some(Match {
+                    worker: worker_for(restriction)?,
+                    urgency: *urgency,
+                    job: MatchedJob::Single { client, index },
+                    is_suspect: restriction.is_suspect,
+                })
             });
             best = found.or(best);
         }
@@ -470,8 +526,14 @@ impl Dispatcher {
             return;
         }
         let alternatives = self.alternatives(now);
-        let mut granted: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
-        while let Some((urgency, job, worker)) = self.next_match(&alternatives) {
+        let mut granted: BTreeMap<NodeId, Grants> = BTreeMap::new();
+        while let Some(next) = self.next_match(&alternatives) {
+            let Match {
+                urgency,
+                job,
+                worker,
+                is_suspect,
+            } = next;
             let start = match self.renewing.first() {
                 Some((ahead, _)) if *ahead < urgency => self.next_start().max(self.renewed_by),
                 _ => self.next_start(),
@@ -481,10 +543,16 @@ impl Dispatcher {
                 break;
             }
             match job {
-                Match::Keyed(key) => self.replies.extend(self.keys.assign(now, key, worker)),
-                Match::Single { client, index } => {
+                MatchedJob::Keyed(key) => self.replies.extend(self.keys.assign(now, key, worker)),
+                MatchedJob::Single { client, index } => {
                     self.take_head(client, index);
-                    granted.entry(client).or_default().push(worker);
+                    let grants = granted.entry(client).or_default();
+                    let for_suspects = grants.for_suspects.get_or_insert_default();
+                    if is_suspect {
+                        for_suspects.push(worker);
+                    } else {
+                        grants.workers.push(worker);
+                    }
                 }
             }
             self.grant_count += 1;
@@ -495,23 +563,27 @@ impl Dispatcher {
                 }
                 worker.granted += 1;
                 worker.last_grant = last_grant;
+                if is_suspect {
+                    worker.suspect_granted_at = Some(now);
+                }
             });
             self.rate_limiter.take(now);
         }
-        for (node, workers) in granted {
+        for (node, grants) in granted {
             self.unmark_waiting(node);
             if let Some(client) = self.clients.get_mut(&node)
                 && let Some(id) = client.pending_query.take()
             {
                 client.number += 1;
-                client.unacked.push_back((client.number, workers.len()));
-                client.waiting = client.waiting.saturating_sub(workers.len() as u64);
+                let count = grants.workers.len() + grants.for_suspects.as_ref().map_or(0, Vec::len);
+                client.unacked.push_back((client.number, count));
+                client.waiting = client.waiting.saturating_sub(count as u64);
                 let number = client.number;
                 let grants = Grants {
                     number,
-                    workers,
                     reuse_ms: self.reuse_ms(now, node),
                     alternatives: alternatives.clone(),
+                    ..grants
                 };
                 self.replies.push_back((id, DispatchReply::Grants(grants)));
             }
@@ -574,6 +646,17 @@ impl Dispatcher {
         }
     }
 
+    fn retries(&self, now: Time) -> Vec<JobInfo> {
+        let retries = self.clients.values().flat_map(|client| {
+            client.retries.iter().cloned().map(|mut job| {
+                let age = now.since(client.listed_at);
+                job.status.due_in = job.status.due_in.map(|due_in| due_in.saturating_sub(age));
+                job
+            })
+        });
+        retries.take(LISTED_MAX).collect()
+    }
+
     fn status(&mut self, now: Time) -> QueueStatus {
         let waiting = self.clients.values().filter(|client| client.waiting > 0);
         let oldest = waiting.clone().map(|client| client.oldest);
@@ -607,6 +690,16 @@ fn urgency(now: Time, QueueHead { priority, age_ms }: QueueHead) -> Urgency {
         priority: Reverse(priority),
         since: EnqueuedAt::of_age(now, age_ms),
     }
+}
+
+/// A listed job whose texts are within their limits, whatever its client has sent.
+fn shortened(mut job: JobInfo) -> JobInfo {
+    for text in [&mut job.status.last_error, &mut job.ticket, &mut job.name] {
+        *text = text
+            .take()
+            .map(|text| truncate(text, LISTED_ERROR_BYTES_MAX).as_str().into());
+    }
+    job
 }
 
 /// The reply when no worker is free.

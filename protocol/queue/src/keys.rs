@@ -15,7 +15,7 @@ use crate::dispatcher::{EnqueuedAt, QueryId, Urgency};
 use crate::messages::{
     DispatchReply, HEADS_MAX, JobKey, LONG_POLL_TIMEOUT, Locate, Location, Released, RunId,
 };
-use crate::retry::FailedWorkers;
+use crate::retry::Restriction;
 
 /// How long to wait for a worker's list of keyed jobs.
 const REPORTED_WITHIN: Duration = Duration::from_secs(5);
@@ -70,7 +70,7 @@ impl Placement {
 struct UnplacedJob {
     /// `None` if all its clients only wait for others to begin it.
     urgency: Option<Urgency>,
-    avoids: FailedWorkers,
+    restriction: Restriction,
     queries: Vec<(QueryId, Time)>,
 }
 
@@ -113,6 +113,7 @@ impl KeyTable {
             excluded,
             asks_if_ended,
             avoids,
+            is_suspect,
             ..
         } = locate;
         if urgency.is_some() {
@@ -140,7 +141,8 @@ impl KeyTable {
         let waiting = self.waiting.entry(key.clone()).or_default();
         waiting.queries.push((id, now));
         if excluded.is_some() || !avoids.is_empty() || waiting.queries.len() == 1 {
-            waiting.avoids = avoids;
+            waiting.restriction.failed_workers = avoids;
+            waiting.restriction.is_suspect = is_suspect;
         }
         let before = waiting.urgency;
         waiting.urgency = before.into_iter().chain(urgency).min();
@@ -154,14 +156,15 @@ impl KeyTable {
     }
 
     /// The next jobs that want a worker, the most urgent one first.
-    pub(crate) fn heads(&self) -> impl Iterator<Item = (Urgency, &JobKey, &FailedWorkers)> {
+    pub(crate) fn heads(&self) -> impl Iterator<Item = (Urgency, &JobKey, &Restriction)> {
         let heads = if self.unreported.is_empty() {
             HEADS_MAX
         } else {
             0
         };
         let order = self.order.iter().take(heads);
-        order.filter_map(|(urgency, key)| Some((*urgency, key, &self.waiting.get(key)?.avoids)))
+        order
+            .filter_map(|(urgency, key)| Some((*urgency, key, &self.waiting.get(key)?.restriction)))
     }
 
     /// Starts a run at a worker; returns the replies to all pending queries for the job.

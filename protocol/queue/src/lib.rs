@@ -1,4 +1,6 @@
-//! The dispatcher of a job queue: a pure core without I/O, clock or randomness.
+//! The decisions of a job queue: a pure core without I/O, clock or randomness.
+//!
+//! The [`Life`] of a job decides what follows each of its attempts, and the [`Dispatcher`] where they run.
 //!
 //! One node is the **dispatcher** of a queue.
 //! Clients report their next jobs, and workers their free slots. The dispatcher replies with **grants**: a client that has one sends its most urgent job straight to that worker.
@@ -13,16 +15,22 @@
 pub mod canary;
 mod dispatcher;
 mod keys;
+mod life;
 mod messages;
 mod rate;
 mod retry;
 mod totals;
 
 pub use dispatcher::{Dispatcher, Predecessors, QueryId};
+pub use life::{
+    DEFAULT_ATTEMPTS, Decision, Failure, GRACE_PERIOD, JobPhase, JobStatus, Life, Outcome,
+    RetryPolicy, truncate,
+};
 pub use messages::{
-    Demand, DispatchQuery, DispatchReply, Grants, HEADS_MAX, JobKey, KEY_BYTES_MAX, KeyTooLong,
-    LONG_POLL_TIMEOUT, Locate, Location, QueueHead, QueueStatus, Released, ReportDetails, RunId,
+    AttemptId, Demand, DispatchQuery, DispatchReply, Fence, Grants, HEADS_MAX, JobInfo, JobKey,
+    KEY_BYTES_MAX, KeyTooLong, LISTED_ERROR_BYTES_MAX, LISTED_RETRIES_MAX, LONG_POLL_TIMEOUT,
+    Locate, Location, QueueHead, QueueStatus, Released, ReportDetails, RunId, Suspects,
     WorkerCounts, WorkerReport, WorkerStatus, or_default,
 };
-pub use retry::{BackOff, FailedWorkers};
+pub use retry::{BackOff, FailedWorkers, Restriction};
 pub use totals::Totals;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use rolecast_membership::NodeId;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::life::JobStatus;
 use crate::retry::FailedWorkers;
 
 /// Reads a field that a legacy peer leaves out.
@@ -27,6 +28,10 @@ where
 pub const HEADS_MAX: usize = 256;
 /// After this long a client is told that no worker was free, so that it notices a change of the dispatcher.
 pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most jobs in back-off that a client lists, and the length of each one's error.
+pub const LISTED_RETRIES_MAX: usize = 100;
+/// See [`LISTED_RETRIES_MAX`].
+pub const LISTED_ERROR_BYTES_MAX: usize = 256;
 
 /// The longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 256;
@@ -64,6 +69,42 @@ impl TryFrom<String> for JobKey {
 /// Identifies one run of a keyed job. Keys are reused, and a job starts over if its worker is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub u64);
+
+/// Identifies a leader of the keepers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fence {
+    /// A number for the store's era.
+    pub era: u64,
+    /// A number that is larger for each later leader in that era.
+    pub leader: u64,
+}
+
+/// Identifies one attempt of a kept message at one consumer, within an era.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AttemptId {
+    /// The message's position.
+    pub position: u64,
+    /// The number of the attempt, from 1.
+    pub number: u32,
+    /// When it began, by the store's clock. A consumer that is rewound counts its attempts from 1 again.
+    pub begun_ms: u64,
+}
+
+/// A job that is running, scheduled or retrying.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobInfo {
+    /// Where it is in its life.
+    pub status: JobStatus,
+    /// Its priority.
+    pub priority: u8,
+    /// The node that has submitted it.
+    pub origin: Option<NodeId>,
+    /// Its ticket, such as `resize@17`, if it is kept.
+    pub ticket: Option<String>,
+    /// The id that its sender has given it, if it is kept; or its key, if many clients send parts of it.
+    pub name: Option<String>,
+}
 
 /// A text is too long to be a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,6 +145,8 @@ pub enum DispatchQuery {
     ),
     /// Asks for the state of the queue.
     Status,
+    /// Asks for the jobs that pause between two attempts. A legacy dispatcher drops it.
+    Retries,
 }
 
 /// A client's request for workers.
@@ -125,6 +168,15 @@ pub struct Demand {
     /// How many jobs pause before their next attempt.
     #[serde(deserialize_with = "or_default")]
     pub retrying: u64,
+    /// The indexes of the heads that are [suspects](crate::Restriction::is_suspect), in order.
+    #[serde(deserialize_with = "or_default")]
+    pub suspects: Vec<u16>,
+    /// Workers that were granted for a suspect, of which the client had none left.
+    #[serde(deserialize_with = "or_default")]
+    pub returned_by_suspects: Vec<NodeId>,
+    /// The first of the jobs that pause; `None` if the client has listed them a moment ago.
+    #[serde(deserialize_with = "or_default")]
+    pub retries: Option<Vec<JobInfo>>,
 }
 
 /// One of the jobs at the front of a client's backlog.
@@ -150,6 +202,9 @@ pub struct Locate {
     /// The workers that the job avoids.
     #[serde(deserialize_with = "or_default")]
     pub avoids: FailedWorkers,
+    /// Whether the job is a [suspect](crate::Restriction::is_suspect).
+    #[serde(deserialize_with = "or_default")]
+    pub is_suspect: bool,
 }
 
 /// The state of a worker. It reports every change, and each report replaces the one before.
@@ -180,6 +235,18 @@ pub struct ReportDetails {
     pub incarnation: u64,
     /// The minimum time between the starts of two jobs of the queue, if this worker limits the rate.
     pub interval: Option<Duration>,
+    /// `None` from a legacy worker, which cannot tell suspects from other jobs.
+    #[serde(deserialize_with = "or_default")]
+    pub suspects: Option<Suspects>,
+}
+
+/// A worker's counts of the jobs that are [suspects](crate::Restriction::is_suspect).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Suspects {
+    /// How many have arrived since the worker started, including those that it refused.
+    pub arrived: u64,
+    /// How many it has.
+    pub running: u32,
 }
 
 /// A dispatcher's reply to a [`DispatchQuery`].
@@ -200,6 +267,8 @@ pub enum DispatchReply {
     Released(Released),
     /// The state of the queue.
     Status(QueueStatus),
+    /// The jobs that pause.
+    Retries(Vec<JobInfo>),
 }
 
 /// Where a keyed job is.
@@ -241,6 +310,9 @@ pub struct Grants {
     /// Enough of the workers that take jobs for [`FailedWorkers::avoids`]. A legacy dispatcher names none, so no worker is avoided.
     #[serde(deserialize_with = "or_default")]
     pub alternatives: Vec<NodeId>,
+    /// As `workers`, for [suspects](crate::Restriction::is_suspect); `None` from a legacy dispatcher, whose slots any job may take.
+    #[serde(deserialize_with = "or_default")]
+    pub for_suspects: Option<Vec<NodeId>>,
 }
 
 /// The state of a queue.

@@ -6,6 +6,10 @@ use std::time::Duration;
 use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::canary::{Canary, is_planted};
+
+/// How long a retry waits for a worker that has not failed it.
+const AVOIDS_FOR: Duration = Duration::from_secs(10);
 /// How many workers a job remembers.
 const FAILED_AT_MAX: usize = 8;
 /// This many workers always include one that a job does not avoid.
@@ -52,8 +56,31 @@ impl BackOff {
     }
 }
 
+/// The workers at which the next attempt of a job may run. The default allows all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Restriction {
+    /// The workers that it avoids.
+    pub failed_workers: FailedWorkers,
+    /// Whether it avoids them for as long as there is another one, because it is the last attempt.
+    pub is_last: bool,
+    /// Whether the last attempt's worker has died. The job may be the cause, so a worker runs one such job at a time.
+    pub is_suspect: bool,
+}
+
+impl Restriction {
+    /// The workers that a job avoids when it has waited this long for a slot.
+    #[must_use]
+    pub fn avoided_after(&self, waited: Duration) -> Option<&FailedWorkers> {
+        if is_planted(Canary::AnyWorkerRetries) {
+            return None;
+        }
+        let is_in_force = self.is_last || waited < AVOIDS_FOR;
+        Some(&self.failed_workers).filter(|workers| is_in_force && !workers.is_empty())
+    }
+}
+
 /// The last workers at which a job has failed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Vec<NodeId>")]
 pub struct FailedWorkers(Vec<NodeId>);
 

@@ -21,6 +21,7 @@ use super::electorate::ELECTORS;
 use super::process::Process;
 use super::run::operator::directory;
 use super::watch::Watch;
+use super::workforce::OnEnd;
 use crate::check::{Broken, Name};
 use crate::random::{Purpose, Stream};
 use crate::scenario::Scenario;
@@ -274,9 +275,13 @@ impl Store {
                 .node
                 .queue(JOBS)
                 .submit(payload.to_owned())
+                .priority(number as u8 % 3)
                 .keep(order.time_to_live);
             if let Some(id) = id {
                 job = job.id(id);
+            }
+            if let Some(group) = ledger::group_of(number) {
+                job = job.group(group.to_string());
             }
             let ticket = job.later().await?;
             let position = ticket
@@ -300,6 +305,9 @@ impl Store {
         let mut message = channel.multicast(payload.to_owned());
         if let Some(id) = id {
             message = message.id(id);
+        }
+        if let Some(group) = ledger::group_of(number) {
+            message = message.group(group.to_string());
         }
         let receipt = message.await?;
         self.check(member.name, |ledger| {
@@ -338,17 +346,21 @@ impl Store {
             sleep(Duration::from_millis(500)).await;
         };
         self.state().ledger.on_subscribed(role, consumer);
-        while let Some(job) = jobs.next().await {
+        loop {
+            let job = {
+                let _idle = self.idle(role, consumer, member.name);
+                jobs.next().await
+            };
+            let Some(job) = job else { return };
             let position = job.kept().expect("all jobs are kept").position;
             let run = ledger::Run {
                 role,
                 consumer,
-                is_in_order,
                 position,
                 attempt: job.attempt(),
             };
             self.check(member.name, |ledger| {
-                ledger.on_delivered(&run, job.payload())
+                ledger.on_delivered(&run, job.payload(), member.name.slot)
             });
             let number = ledger::number_in(job.payload()).unwrap_or(0);
             self.0.watch.line(format_args!(
@@ -357,7 +369,8 @@ impl Store {
             ));
             sleep(Duration::from_millis(number as u64 * 37 % 60)).await;
             let fails = number % 7 == 3 && job.attempt() == 1;
-            self.state().ledger.on_ended(&run, number, !fails);
+            let now = self.0.watch.now();
+            self.state().ledger.on_ended(&run, number, !fails, now);
             // An answer that is lost makes the message come again.
             let _ = if fails {
                 job.failed("the database is down").await
@@ -367,6 +380,23 @@ impl Store {
                 job.done(number.to_string()).await
             };
         }
+    }
+
+    /// Counts a worker as idle, until the result is dropped.
+    fn idle(&self, role: &'static str, consumer: &'static str, name: Name) -> impl Drop {
+        let worker = ledger::Worker {
+            role,
+            consumer,
+            slot: name.slot,
+        };
+        self.state()
+            .ledger
+            .idle_since
+            .insert(worker, self.0.watch.now());
+        let this = self.clone();
+        OnEnd(move || {
+            this.state().ledger.idle_since.remove(&worker);
+        })
     }
 
     /// Records something in the ledger, and reports the promise that it breaks.

@@ -1,7 +1,7 @@
 //! Programs that work for one queue and submit jobs to it, and the check of what becomes of each job.
 //!
 //! Whatever breaks, no attempt that a client awaits runs twice, no job has more attempts than its client allowed, no worker has more jobs than it takes, and no keyed job is complete with a part that was withdrawn.
-//! When all is healed, every job ends. Then a last round of jobs has to run exactly as their settings say.
+//! When all is healed, every job ends. Then a last round of jobs has to run exactly as their settings say, and no worker may be idle while one of them could start.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -34,6 +34,8 @@ const KEYED_EVERY: Duration = Duration::from_secs(5);
 const BUSY_FOR: Duration = Duration::from_secs(8);
 /// Every node has to see every worker for this long before the last round.
 const SETTLED: Duration = Duration::from_secs(6);
+/// In the last round, a job that could start does so within this time, if a worker is idle.
+const STARTS_WITHIN: Duration = Duration::from_secs(1);
 
 /// What a healthy worker does with a job, and how it is submitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +81,8 @@ struct State {
     parts: Vec<SentPart>,
     /// How many jobs the workers have said to be done.
     done: u64,
+    /// Since when each worker has had no job.
+    idle_since: BTreeMap<Slot, Time>,
     settled_since: Option<Time>,
     /// The number of the first job of the last round.
     last_round: Option<usize>,
@@ -94,6 +98,8 @@ struct Member {
 struct Submitted {
     kind: Kind,
     runs: Vec<Run>,
+    /// When its next attempt may start at the latest; `None` while one runs, and after the last one.
+    due: Option<Time>,
     /// Whether its client has an answer, or is gone.
     is_over: bool,
     /// Whether its client was told that no worker had begun with it.
@@ -114,8 +120,8 @@ struct SentPart {
     ended: Option<Time>,
 }
 
-/// Records that a client waits no longer, also if its process is killed.
-struct OnEnd<F: Fn()>(F);
+/// Records the end of something, also if its process is killed.
+pub(super) struct OnEnd<F: Fn()>(pub(super) F);
 
 impl<F: Fn()> Drop for OnEnd<F> {
     fn drop(&mut self) {
@@ -177,7 +183,9 @@ impl Workforce {
         // The node may have left already.
         let Ok(mut jobs) = worker.await else { return };
         let running = Arc::new(());
+        self.state().idle_since.insert(slot, self.0.watch.now());
         while let Some(job) = jobs.next().await {
+            self.state().idle_since.remove(&slot);
             if Arc::strong_count(&running) > AT_ONCE as usize {
                 self.complain(member.id, "a worker has more jobs than it takes".to_owned());
             }
@@ -188,7 +196,16 @@ impl Workforce {
                     Some(_) => this.merge(member.id, &job).await,
                     None => this.run(member.id, slot, &job).await,
                 };
+                // The worker's loop has the other reference.
+                if Arc::strong_count(&running) == 2 {
+                    this.state().idle_since.insert(slot, this.0.watch.now());
+                }
                 drop(running);
+                let is_retried = outcome.as_ref().is_err_and(|reason| *reason != REJECTED);
+                if is_retried && job.key().is_none() && job.attempt() < ATTEMPTS {
+                    this.state().jobs[number_in(job.payload())].due =
+                        Some(this.0.watch.now() + 4 * BACK_OFF);
+                }
                 this.state().done += u64::from(outcome.is_ok());
                 // Its client may have gone.
                 let _ = match outcome {
@@ -209,8 +226,10 @@ impl Workforce {
                 kind,
                 runs,
                 has_not_run,
+                due,
                 ..
             } = &mut state.jobs[number];
+            *due = None;
             // A worker that is cut off while it takes a detached job retries it, and so does the job's client.
             let is_repeated =
                 *kind != Kind::Detached && runs.iter().any(|run| run.attempt == attempt);
@@ -292,6 +311,7 @@ impl Workforce {
         state.jobs.push(Submitted {
             kind,
             runs: Vec::new(),
+            due: Some(self.0.watch.now()),
             is_over: false,
             has_not_run: false,
         });
@@ -367,6 +387,7 @@ impl Workforce {
             // They may never have founded a group.
             return None;
         }
+        self.check_liveness(&members, now);
         if now < self.0.busy_until || self.state().jobs.iter().any(|job| !job.is_over) {
             return Some("a job does not end");
         }
@@ -388,6 +409,28 @@ impl Workforce {
                 .for_each(|(member, kind)| self.submit(member, kind));
         }
         Some("the last round does not begin")
+    }
+
+    /// Complains if a job of the last round waits while a worker is idle that has not failed it.
+    fn check_liveness(&self, members: &BTreeMap<Slot, Member>, now: Time) {
+        let state = self.state();
+        let last_round = &state.jobs[state.last_round.unwrap_or(state.jobs.len())..];
+        for (slot, member) in members {
+            for job in last_round
+                .iter()
+                .filter(|job| job.runs.iter().all(|run| run.slot != *slot))
+            {
+                if let Some((due, idle_since)) = job.due.zip(state.idle_since.get(slot))
+                    && now > due.max(*idle_since) + STARTS_WITHIN
+                {
+                    let what = format!(
+                        "this worker is idle, and a {:?} job could start after {:?}",
+                        job.kind, job.runs
+                    );
+                    self.complain(member.id, what);
+                }
+            }
+        }
     }
 
     /// Whether every node sees every worker, and no job.

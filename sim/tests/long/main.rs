@@ -3,6 +3,7 @@
 mod canaries;
 mod electors;
 mod kept;
+mod kept_jobs;
 mod planted;
 mod queues;
 mod quic;

@@ -3,6 +3,7 @@
 mod figures;
 mod jobs;
 mod keyed;
+mod kinds;
 mod planted;
 mod retries;
 mod withdrawals;

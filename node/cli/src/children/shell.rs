@@ -33,12 +33,12 @@ pub(crate) struct Filter<'a> {
 }
 
 /// Gives a filter its input.
-pub(crate) trait Feed {
+pub(crate) trait InputSource {
     /// Writes the whole input, or says why it is not complete. Not cancel safe.
     fn feed(&mut self, input: &mut Input) -> impl Future<Output = Result<(), String>> + Send;
 }
 
-impl Feed for &[u8] {
+impl InputSource for &[u8] {
     async fn feed(&mut self, input: &mut Input) -> Result<(), String> {
         // A command need not read what it does not want.
         let _ = input.0.write_all(self).await;
@@ -71,7 +71,7 @@ impl Filter<'_> {
     /// Unless leftovers stay, no process of the command runs when this returns. Dropped before that, all of them are killed.
     pub(crate) async fn run(
         self,
-        feed: &mut impl Feed,
+        feed: &mut impl InputSource,
         cancelled: impl Future<Output = ()>,
     ) -> Result<Bytes, FilterError> {
         let words = ["sh", "-c", self.line].map(Into::into);

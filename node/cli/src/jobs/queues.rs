@@ -79,7 +79,7 @@ async fn look(node: &Node, name: Option<&str>) -> Result<Vec<QueueInfo>, Failure
         queues.retain(|queue| queue.name == name);
         if queues.is_empty() {
             return Err(Failure::failed(format!(
-                "the queue {name} has no worker and no waiting job; `rolecast work {} --with COMMAND` starts a worker, and `rolecast kept` lists the jobs on disk",
+                "the queue {name} has no worker and no waiting job; `rolecast work {} --with COMMAND` starts a worker",
                 human::shell_word(name)
             )));
         }
@@ -99,12 +99,19 @@ fn show(queues: &[QueueInfo], with_workers: bool, output: &Output) -> Result<(),
 
 fn render(queues: &[QueueInfo], with_workers: bool) -> String {
     if queues.is_empty() {
-        return format!(
-            "{DIM}no queue has a worker or a waiting job; `rolecast kept` lists the jobs on disk{DIM:#}\n"
-        );
+        return format!("{DIM}no queue has a worker or a waiting job{DIM:#}\n");
     }
     let heads = [
-        "queue", "workers", "waiting", "oldest", "retrying", "running", "done", "failed", "jobs/s",
+        "queue",
+        "workers",
+        "waiting",
+        "oldest",
+        "scheduled",
+        "retrying",
+        "running",
+        "done",
+        "failed",
+        "jobs/s",
     ];
     let mut table = Table::with_heads(heads);
     for queue in queues {
@@ -112,9 +119,10 @@ fn render(queues: &[QueueInfo], with_workers: bool) -> String {
         table.row(vec![
             Cell::styled(human::payload(queue.name.as_bytes()), NAME),
             number(queue.workers.len() as u64),
-            number(queue.waiting),
-            Cell::plain(show_duration(queue.oldest)).right(),
-            number(queue.retrying),
+            number(queue.all_waiting()),
+            Cell::plain(show_duration(oldest(queue))).right(),
+            number(queue.kept.map_or(0, |kept| kept.scheduled)),
+            number(queue.all_retrying()),
             number(queue.running),
             number(queue.done),
             number(queue.failed),
@@ -136,7 +144,14 @@ fn render(queues: &[QueueInfo], with_workers: bool) -> String {
     }
     for queue in queues {
         let name = human::text(&queue.name);
-        if queue.workers.is_empty() {
+        if let Some(kept) = queue.kept.filter(|kept| kept.dead > 0) {
+            let dead = human::count(kept.dead);
+            let _ = writeln!(
+                text,
+                "{BAD}{name}: dead letters: {dead}; `rolecast kept dead` lists them{BAD:#}"
+            );
+        }
+        if queue.workers.is_empty() && queue.all_waiting() + queue.all_retrying() > 0 {
             let _ = writeln!(
                 text,
                 "{BAD}{name}: jobs wait, and the queue has no worker{BAD:#}"
@@ -155,6 +170,12 @@ fn render(queues: &[QueueInfo], with_workers: bool) -> String {
     text
 }
 
+/// The age of a kept job includes its delay, so it counts only while kept jobs wait.
+fn oldest(queue: &QueueInfo) -> Duration {
+    let kept = queue.kept.filter(|kept| kept.waiting > 0);
+    queue.oldest.max(kept.unwrap_or_default().oldest)
+}
+
 /// The time between two looks.
 const REFRESH: Duration = Duration::from_secs(1);
 /// Clears the terminal and goes to its first line.
@@ -165,7 +186,9 @@ const EXAMPLES: &str = "Examples:
   rolecast queues
   # Watch one queue and each of its workers
   rolecast queues resize --watch
+  # List the jobs that are running, retrying or scheduled
+  rolecast jobs resize
   # Print the queues in which more than 100 jobs wait
-  rolecast queues --json | jq 'select(.waiting > 100) | .queue'
+  rolecast queues --json | jq 'select(.all_waiting > 100) | .queue'
 
 The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.";

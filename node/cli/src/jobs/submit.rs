@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use clap::Args;
 use rolecast::{
-    Bytes, ElectorInfo, ElectorState, JobError, JobResult, KeyedJob, Limits, Node, Submit,
+    Bytes, ElectorInfo, ElectorState, JobError, JobOptions, JobPhase, JobResult, KeepOptions,
+    KeyedJob, Limits, Node, Spelling, Submit,
 };
 use rolecast_gateway::describe::add_payload;
 use rolecast_usage::units::parse_back_off;
@@ -19,7 +20,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::jobs::replay::Replay;
-use crate::kept::{self, KeepOptions, find_keepers, not_stored, one_role};
+use crate::kept::{self, KeepArgs, find_keepers, not_stored, one_role};
 use crate::mesh::obstacles::refusal;
 use crate::mesh::session::{OnInterrupt, with_node};
 use crate::mesh::view::{View, find_mesh};
@@ -35,7 +36,7 @@ use crate::terminal::style::{DIM, NAME};
 
 /// What `rolecast submit` is told.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES, mut_arg("keep", |keep| keep.conflicts_with_all(["job", "deadline"])))]
+#[command(after_help = EXAMPLES)]
 pub(crate) struct SubmitArgs {
     /// The queue to submit the job to
     queue: String,
@@ -53,7 +54,7 @@ pub(crate) struct SubmitArgs {
     #[arg(long, value_name = "0-255", default_value_t = 0)]
     priority: u8,
     /// Give up if no worker has started the job within this time. Retries may start later
-    #[arg(long, value_name = "DURATION", conflicts_with = "job", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     deadline: Option<Duration>,
     /// Give up after this long, even if the job is running. A kept job continues, and the exit code is 75
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
@@ -71,10 +72,10 @@ pub(crate) struct SubmitArgs {
     #[arg(long, value_name = "KEY", requires = "parts")]
     job: Option<String>,
     /// Number of parts that make the job complete
-    #[arg(long, value_name = "N", requires = "job", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N")]
     parts: Option<u64>,
     /// The name of this part. A second part with the same name is skipped
-    #[arg(long, value_name = "NAME", requires = "job", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     part: Option<String>,
     /// How long to wait for a node to answer
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
@@ -82,7 +83,10 @@ pub(crate) struct SubmitArgs {
     #[command(flatten)]
     headers: HeaderOptions,
     #[command(flatten)]
-    kept: KeepOptions,
+    kept: KeepArgs,
+    /// Replace the job with the same --id, unless it is running, done or a dead letter
+    #[arg(long, help_heading = "Keeping on disk")]
+    reschedule: bool,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -92,8 +96,9 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
     let headers = args.headers.parse()?;
     if args.kept.keep.is_some() {
         one_role(&args.queue).map_err(Failure::usage)?;
-        args.kept.check()?;
     }
+    let options = args.options();
+    options.check(Spelling::Command).map_err(Failure::usage)?;
     let settings = args.node.settings(Part::Visitor("submit"), output)?;
     let seeds = settings.seeds.clone();
     with_node(
@@ -114,10 +119,9 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                     found = find_keepers(node, &seeds, args.wait) => found.map_err(not_stored)?,
                     () = interrupt.wait() => return Err(not_begun()),
                 }
-                let job = args.apply_to(node.queue(&args.queue).submit(job).headers(&headers));
+                let job = options.apply_to(node.queue(&args.queue).submit(job).headers(&headers));
                 return kept::submit(
-                    job.keep(time_to_live),
-                    &args.kept,
+                    job.keep(time_to_live).options(options.keep.clone()),
                     !args.no_wait,
                     args.timeout,
                     interrupt,
@@ -132,12 +136,17 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                 () = interrupt.wait() => return Err(not_begun()),
             }
             let queue = node.queue(&args.queue);
-            if let (Some(key), Some(parts)) = (&args.job, args.parts) {
-                let job = args.apply_to_keyed(queue.job(key).parts(parts).headers(&headers));
+            if let Some(job) = options.keyed_job(&queue) {
+                let job = job.headers(&headers);
                 let result = await_keyed(node, &args, job, &source, interrupt, output).await;
                 return show(&args, result, output);
             }
-            let submit = args.apply_to(queue.submit(job).headers(&headers));
+            let submit = options.apply_to(queue.submit(job).headers(&headers));
+            let submit = if args.no_wait {
+                submit.until_taken()
+            } else {
+                submit
+            };
             let result = await_result(submit, node, &args.queue, interrupt, output).await;
             show(&args, result, output)
         },
@@ -145,39 +154,21 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
 }
 
 impl SubmitArgs {
-    fn apply_to(&self, mut job: Submit) -> Submit {
-        if let Some(attempts) = self.attempts {
-            job = job.attempts(attempts);
+    fn options(&self) -> JobOptions {
+        JobOptions {
+            priority: self.priority,
+            attempts: self.attempts,
+            back_off: self.back_off.clone(),
+            deadline: self.deadline,
+            timeout: self.timeout,
+            key: self.job.clone(),
+            parts: self.parts,
+            part: self.part.clone(),
+            keep: KeepOptions {
+                reschedules: self.reschedule,
+                ..self.kept.options()
+            },
         }
-        if let Some(pauses) = self.back_off.clone() {
-            job = job.back_off(pauses);
-        }
-        if let Some(deadline) = self.deadline {
-            job = job.deadline(deadline);
-        }
-        if let Some(timeout) = self.timeout {
-            job = job.timeout(timeout);
-        }
-        if self.no_wait && self.kept.keep.is_none() {
-            job = job.until_taken();
-        }
-        job.priority(self.priority)
-    }
-
-    fn apply_to_keyed(&self, mut job: KeyedJob) -> KeyedJob {
-        if let Some(attempts) = self.attempts {
-            job = job.attempts(attempts);
-        }
-        if let Some(pauses) = self.back_off.clone() {
-            job = job.back_off(pauses);
-        }
-        if let Some(timeout) = self.timeout {
-            job = job.timeout(timeout);
-        }
-        if let Some(name) = &self.part {
-            job = job.part(name);
-        }
-        job.priority(self.priority)
     }
 }
 
@@ -294,7 +285,7 @@ async fn await_result(
             }
             why = &mut no_worker, if !is_told => {
                 is_told = true;
-                if ticket.status() == rolecast::TicketState::Waits && !is_retrying(node, queue).await {
+                if ticket.job_status().phase == JobPhase::Waiting {
                     let queue = (human::payload(queue.as_bytes()), human::shell_word(queue));
                     output.warn(why.unwrap_or_else(|| format!(
                         "the job waits until a worker of {} is free; to start a worker, run `rolecast work {} --with COMMAND`",
@@ -304,12 +295,6 @@ async fn await_result(
             }
         }
     }
-}
-
-/// Whether the queue has workers and jobs that pause, so that this one may not wait for a worker at all.
-async fn is_retrying(node: &Node, queue: &str) -> bool {
-    let mut queues = node.queues().await.into_iter();
-    queues.any(|info| info.name == queue && !info.workers.is_empty() && info.retrying > 0)
 }
 
 /// The obstacle that blocks every queue, if there is one: without a majority of the electors no node may hand out jobs.
@@ -386,6 +371,10 @@ const EXAMPLES: &str = "Examples:
   rolecast submit mail letter.txt --no-wait --attempts 5
   # Store the job on disk, and print a ticket for `rolecast result`
   rolecast submit resize photo.jpg --keep 1d --no-wait
+  # Run the jobs of each customer in order, and different customers side by side
+  rolecast submit bill invoice.json --keep 7d --group customer-17 --no-wait
+  # Send a reminder in an hour, in place of the one that is scheduled
+  rolecast submit mail reminder.txt --keep 1d --delay 1h --id cart-17 --reschedule --no-wait
   # Send one of four parts: one worker gets all, every client gets the result
   rolecast submit merge --job 2026-12-22 --parts 4 --part shop-17 sales.csv
 

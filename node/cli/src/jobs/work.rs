@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::children::job_log::JobLog;
-use crate::children::shell::{Feed, Filter, FilterError};
+use crate::children::shell::{Filter, FilterError, InputSource};
 use crate::kept::{ConsumerOptions, one_role};
 use crate::mesh::session::{OnInterrupt, with_node};
 use crate::settings::node_options::{NodeOptions, Part};
@@ -278,6 +278,10 @@ async fn run_job(
                 kept.as_ref().map(|kept| kept.position.to_string()),
             ),
             (
+                "ROLECAST_GROUP",
+                kept.as_ref().and_then(|kept| kept.group.clone()),
+            ),
+            (
                 "ROLECAST_MESSAGE_KEY",
                 kept.as_ref().and_then(|kept| kept.key.clone()),
             ),
@@ -343,7 +347,7 @@ struct JobInput<'a> {
     is_given_up: bool,
 }
 
-impl Feed for JobInput<'_> {
+impl InputSource for JobInput<'_> {
     async fn feed(&mut self, input: &mut Input) -> Result<(), String> {
         self.bytes = self.job.payload().len() as u64;
         (&self.job.payload()[..]).feed(input).await?;
@@ -402,6 +406,7 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
             "role": args.queue, "headers": describe::headers(&headers),
             "id": kept.as_ref().map(|kept| &kept.id), "position": kept.as_ref().map(|kept| kept.position),
             "message_key": kept.as_ref().and_then(|kept| kept.key.as_ref()),
+            "group": kept.as_ref().and_then(|kept| kept.group.as_ref()),
         }));
     }
     let time = human::time_of_day(human::unix_ms());
@@ -461,6 +466,7 @@ The parts of a job from `rolecast submit --job` arrive on stdin one after the ot
 
 The command's environment:
   ROLECAST_ATTEMPT      the number of the attempt, from 1
+  ROLECAST_GROUP        the group of a kept message
   ROLECAST_HEADER_*     each header: trace-id is ROLECAST_HEADER_TRACE_ID
   ROLECAST_JOB          the key of a job with several parts
   ROLECAST_MESSAGE_ID   the id of a kept message

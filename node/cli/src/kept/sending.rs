@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
-use rolecast::{Bytes, Headers, KEPT_BYTES_MAX, KeptError, KeptReceipt, Node, RoleName};
+use rolecast::{
+    Bytes, Headers, KEPT_BYTES_MAX, KeepOptions, KeptError, KeptReceipt, Node, RoleName, Spelling,
+};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -29,29 +31,32 @@ use crate::terminal::style::{GOOD, NAME};
 /// What messages and jobs on disk have in common.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Keeping on disk")]
-pub(crate) struct KeepOptions {
+pub(crate) struct KeepArgs {
     /// Store the message on disk until it is consumed, for at most this time to live, such as 7d. Needs a keeper: `rolecast dev`, or a node with --elector and --store
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) keep: Option<Duration>,
     /// Deduplicate by this id: repeats within 24 hours are stored only once
-    #[arg(long, value_name = "ID", requires = "keep", value_parser = parse_name)]
-    pub(super) id: Option<String>,
+    #[arg(long, value_name = "ID")]
+    id: Option<String>,
     /// The message's key. `rolecast kept last ROLE KEY` prints the newest message with a key
-    #[arg(long, value_name = "KEY", requires = "keep", value_parser = parse_name)]
-    pub(super) message_key: Option<String>,
+    #[arg(long, value_name = "KEY")]
+    message_key: Option<String>,
     /// Delete the earlier messages with the same --message-key, even if they are not consumed yet
-    #[arg(long, requires = "message_key")]
-    pub(super) replace: bool,
+    #[arg(long)]
+    replace: bool,
+    /// The message's group. Each consumer gets the messages of a group one at a time and in order, and different groups side by side
+    #[arg(long, value_name = "GROUP")]
+    group: Option<String>,
     /// Delay delivery by this long. The delay counts towards the time to live
-    #[arg(long, value_name = "DURATION", requires = "keep", value_parser = parse_duration)]
-    pub(super) delay: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    delay: Option<Duration>,
 }
 
 /// What `rolecast send` is told about kept messages.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct SendOptions {
     #[command(flatten)]
-    pub(crate) common: KeepOptions,
+    pub(crate) common: KeepArgs,
     /// Keep the message for its whole time to live, so that `rolecast kept read` finds it after it is consumed
     #[arg(long, requires = "keep")]
     history: bool,
@@ -87,15 +92,23 @@ struct Stored {
     receipts: Vec<KeptReceipt>,
 }
 
-impl KeepOptions {
-    pub(crate) fn check(&self) -> Result<(), Failure> {
-        if self.delay.is_some() && self.delay >= self.keep {
-            Err(Failure::usage(
-                "it would expire before it is due: --keep has to be longer than --delay",
-            ))
-        } else {
-            Ok(())
+impl KeepArgs {
+    pub(crate) fn options(&self) -> KeepOptions {
+        KeepOptions {
+            time_to_live: self.keep,
+            delay: self.delay,
+            id: self.id.clone(),
+            key: self.message_key.clone(),
+            group: self.group.clone(),
+            replaces: self.replace,
+            reschedules: false,
         }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        self.options()
+            .check(Spelling::Command)
+            .map_err(Failure::usage)
     }
 }
 
@@ -108,7 +121,6 @@ impl KeptSend {
         node: &NodeOptions,
         output: &Output,
     ) -> Result<(), Failure> {
-        self.options.common.check()?;
         let one = file.map(read_file).transpose()?.or(text.map(Bytes::from));
         if one.is_none()
             && self
@@ -163,21 +175,15 @@ impl KeptSend {
         let channel = if *history { channel.history() } else { channel };
         let begun = Cell::new(0);
         let unknown = Cell::new(0);
+        let options = common.options();
         let send = |payload| {
             begun.set(begun.get() + 1);
-            let mut send = channel.multicast(payload).headers(&self.headers);
+            let send = channel.multicast(payload).headers(&self.headers);
+            let mut send = send.options(options.clone());
             if let Some(id) = &common.id {
                 send = send.id(id_of_line(id, begun.get()));
             }
-            if let Some(key) = &common.message_key {
-                send = send.key(key);
-            }
-            if common.replace {
-                send = send.replace();
-            }
-            let send = send
-                .delay(common.delay.unwrap_or_default())
-                .timeout(self.timeout);
+            let send = send.timeout(self.timeout);
             let count =
                 |error: &KeptError| unknown.set(unknown.get() + u64::from(error.may_be_stored()));
             IntoFuture::into_future(send).inspect_err(count)
@@ -336,16 +342,6 @@ fn read_file(path: &Path) -> Result<Bytes, Failure> {
         )))
     } else {
         Ok(bytes.into())
-    }
-}
-
-fn parse_name(text: &str) -> Result<String, String> {
-    if (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control) {
-        Ok(text.to_owned())
-    } else {
-        Err(format!(
-            "an id or a key has 1 to {NAME_BYTES_MAX} bytes, and no control characters"
-        ))
     }
 }
 

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
-use rolecast::{JobResult, KeptError, KeptSubmit, KeptTicket};
-use rolecast_gateway::describe::add_payload;
+use rolecast::{JobResult, JobStatus, KeptError, KeptSubmit, KeptTicket};
+use rolecast_gateway::describe::{add_job_status, add_payload};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::joining::{failure, one_role, storing_problem, visit};
-use super::sending::KeepOptions;
 use crate::settings::node_options::NodeOptions;
-use crate::terminal::duration::parse_duration;
+use crate::terminal::duration::{parse_duration, show_duration};
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::interrupt::Interrupt;
@@ -46,14 +45,13 @@ pub(crate) fn run_result(args: &ResultArgs, output: &Output) -> Result<(), Failu
             Ok(None) if !args.no_wait => await_result(&ticket, args.timeout).await,
             known => known,
         };
-        show(&ticket, result, output)
+        show(&ticket, result, output).await
     })
 }
 
 /// Stores a job, and prints its ticket or, if it `waits`, its result.
 pub(crate) async fn submit(
     mut job: KeptSubmit,
-    options: &KeepOptions,
     waits: bool,
     patience: Option<Duration>,
     mut interrupt: Interrupt,
@@ -61,31 +59,37 @@ pub(crate) async fn submit(
 ) -> Result<(), Failure> {
     // The patience for a result may be hours, and an outage of the keepers is to be reported sooner.
     job = job.timeout(patience.map_or(STORED_WITHIN, |patience| patience.min(STORED_WITHIN)));
-    if let Some(id) = &options.id {
-        job = job.id(id);
-    }
-    if let Some(key) = &options.message_key {
-        job = job.key(key);
-    }
-    if options.replace {
-        job = job.replace();
-    }
     let stored = tokio::select! {
         biased;
-        stored = job.delay(options.delay.unwrap_or_default()).later() => stored,
+        stored = job.later() => stored,
         () = interrupt.grace() => return Err(Failure::failed("interrupted: the job may be stored")),
     };
     let ticket = stored.map_err(|error| Failure::failed(storing_problem(&error)))?;
+    let first = if ticket.is_duplicate() {
+        status_of(&ticket).await
+    } else {
+        None
+    };
     // Cron mails all output, and a cron job that every machine submits is mostly a duplicate.
     if ticket.is_duplicate() && (waits || output.is_terminal()) {
-        output.note("a job with this id was stored before, so no second job was added");
+        let state = first
+            .as_ref()
+            .map(|status| format!(", and is {}", in_words(status)));
+        output.note(format_args!(
+            "no second job was added: a job with this id was stored before{}",
+            state.unwrap_or_default()
+        ));
     }
     if !waits {
         return if output.is_json() {
-            output.object(&json!({
+            let mut object = json!({
                 "event": "ticket", "queue": queue_of(&ticket), "ticket": ticket.id(), "duplicate": ticket.is_duplicate(),
                 "evicted_id": ticket.has_evicted_id(),
-            }))
+            });
+            if let Some(status) = &first {
+                add_job_status(&mut object, status);
+            }
+            output.object(&object)
         } else {
             output.line(ticket.id())
         };
@@ -100,7 +104,7 @@ pub(crate) async fn submit(
     };
     tokio::select! {
         biased;
-        result = await_result(&ticket, patience) => show(&ticket, result, output),
+        result = await_result(&ticket, patience) => show(&ticket, result, output).await,
         () = interrupt.wait() => Err(Failure::failed(format!("interrupted, and the job goes on; {}", how_to_fetch(&ticket)))),
         never = told => never,
     }
@@ -115,18 +119,39 @@ async fn await_result(
     result.ok().transpose()
 }
 
-fn show(
+/// `None` if the keepers do not say.
+async fn status_of(ticket: &KeptTicket) -> Option<JobStatus> {
+    timeout(STATUS_WITHIN, ticket.job_status()).await.ok()?.ok()
+}
+
+/// Completes "the job is".
+fn in_words(status: &JobStatus) -> String {
+    let mut words = status.phase.to_string();
+    if let Some(due_in) = status.due_in {
+        words += &format!(", due in {}", show_duration(due_in));
+    }
+    if let Some(error) = &status.last_error {
+        words += &format!(" (last error: {})", human::payload(error.as_bytes()));
+    }
+    words
+}
+
+async fn show(
     ticket: &KeptTicket,
     result: Result<Option<JobResult>, KeptError>,
     output: &Output,
 ) -> Result<(), Failure> {
     let id = ticket.id();
     let queue = queue_of(ticket);
+    let status = match &result {
+        Ok(Some(_)) | Err(KeptError::Unavailable { .. } | KeptError::NoKeepers) => None,
+        _ => status_of(ticket).await,
+    };
     let (state, failure) = match result {
         Ok(Some(result)) if output.is_json() => {
             let mut object = json!({
                 "event": "result", "queue": queue, "ticket": id, "worker": result.worker.to_hex(),
-                "attempts": result.attempts,
+                "attempts": result.attempts, "phase": "done", "duplicate": result.is_duplicate,
             });
             add_payload(&mut object, &result.payload);
             return output.object(&object);
@@ -145,7 +170,11 @@ fn show(
         }
         Ok(None) => {
             let why = format!(
-                "the job is not finished, and goes on; {}",
+                "the job is not finished, and goes on{}; {}",
+                status
+                    .as_ref()
+                    .map(|status| format!(": it is {}", in_words(status)))
+                    .unwrap_or_default(),
                 how_to_fetch(ticket)
             );
             ("waiting", Failure::Coded(NOT_FINISHED, why))
@@ -159,10 +188,15 @@ fn show(
         }
     };
     if output.is_json() {
-        output.object(&json!({
+        let mut object = json!({
+            "duplicate": ticket.is_duplicate(),
             "event": "no-result", "queue": queue, "ticket": id, "state": state,
             "why": failure.to_string(), "may_have_run": true,
-        }))?;
+        });
+        if let Some(status) = &status {
+            add_job_status(&mut object, status);
+        }
+        output.object(&object)?;
     }
     Err(failure)
 }
@@ -201,6 +235,7 @@ fn parse_ticket(text: &str) -> Result<String, String> {
 const NOT_FINISHED: u8 = 75;
 /// As the default timeout of `rolecast send`.
 const STORED_WITHIN: Duration = Duration::from_secs(10);
+const STATUS_WITHIN: Duration = Duration::from_secs(2);
 /// People hear the ticket if the result takes longer than this.
 const TOLD_AFTER: Duration = Duration::from_secs(1);
 

@@ -158,6 +158,7 @@ pub(crate) fn run(args: SendArgs, output: &Output) -> Result<(), Failure> {
     };
     let address = Address::parse(&args.role, args.place)?;
     warn_of_foreign_wildcard(&args.role, output);
+    args.kept.common.check()?;
     if let Some(time_to_live) = args.kept.common.keep {
         let role = one_role(&args.role).map_err(Failure::usage)?;
         if !address.is_one_role() || address.has_preference() {

@@ -545,6 +545,36 @@ fn without_keepers_nothing_is_stored_and_the_error_says_what_to_do() {
 }
 
 #[test]
+fn a_queue_shows_its_kept_jobs_and_a_scheduled_one_is_moved() {
+    let store = Store::new();
+    let submit = "submit remind --text call --keep 1d --no-wait --id call-17";
+    let ticket = |line: &str| store.events(line, "ticket").remove(0);
+    let first = ticket(&format!("{submit} --delay 2h"));
+    let repeated = ticket(submit);
+    assert_eq!(repeated["ticket"], first["ticket"]);
+    assert_eq!(
+        [&repeated["duplicate"], &repeated["phase"]],
+        [&json!(true), &json!("scheduled")]
+    );
+    let queue = store.events("queues remind", "queue").remove(0);
+    assert_eq!([&queue["scheduled"], &queue["all_waiting"]], [1, 0]);
+
+    let moved = format!("{submit} --reschedule --group Zoë --back-off 1h..1h");
+    assert_eq!(ticket(&moved)["duplicate"], false);
+    let fail = "echo no line to $ROLECAST_GROUP >&2; exit 1";
+    let _worker = store.consume(&["work", "remind", "--with", fail]);
+    let job = eventually_some("the job has failed once", || {
+        let job = store.events("jobs remind", "job").pop()?;
+        (job["phase"] == "retrying").then_some(job)
+    });
+    assert_eq!(job["name"], "call-17");
+    let shown = format!("{:?}", store.ok("jobs remind", ""));
+    assert!(shown.contains("no line to Zoë"), "{shown}");
+    let replaced = format!("result {} --json", first["ticket"].as_str().unwrap());
+    assert_eq!(store.run(&replaced, "").objects()[0]["phase"], "cancelled");
+}
+
+#[test]
 fn flags_that_cannot_work_are_refused_before_anything_starts() {
     let place = Place::new();
     place.write("long", &"x".repeat((1 << 20) + 1));
@@ -571,9 +601,11 @@ fn flags_that_cannot_work_are_refused_before_anything_starts() {
         ("work a --with cat --attempts 2", "--kept"),
         (
             "submit a --keep 1h --job j --parts 1",
-            "cannot be used with",
+            "a keyed job cannot be kept",
         ),
         ("send a x --keep 1h --replace", "--message-key"),
+        ("send a x --group g", "--keep"),
+        ("submit a --keep 1h --reschedule", "--id"),
         ("listen a --new", "--kept"),
         ("listen a --kept --from 1 --new", "cannot be used with"),
         ("work a --with cat --kept --since yesterday", "such as 2h"),

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 
 pub(crate) use self::consumers::ConsumerTake;
 pub(crate) use self::resources::methods;
-pub(crate) use self::storing::KeepOptions;
+pub(crate) use self::storing::{keep_options, message_options};
 use crate::api::Api;
 
 /// How long a request waits for the keepers to answer at all: longer than they take to replace a leader.
@@ -79,11 +79,14 @@ impl Api {
 /// Names a kept message in the fields of a response.
 pub(crate) fn add_fields(fields: &mut HeaderMap, position: u64, id: &str, key: Option<&str>) {
     fields.insert("rolecast-position", position.into());
-    for (name, text) in [("rolecast-id", Some(id)), ("rolecast-key", key)] {
-        if let Some(text) = text {
-            let value =
-                HeaderValue::try_from(utf8_percent_encode(text, UNSAFE_IN_FIELD).to_string());
-            fields.insert(name, value.expect("it is printable ASCII"));
-        }
+    add_text_field(fields, "rolecast-id", Some(id));
+    add_text_field(fields, "rolecast-key", key);
+}
+
+/// Adds a field with any text, percent-encoded.
+pub(crate) fn add_text_field(fields: &mut HeaderMap, name: &'static str, text: Option<&str>) {
+    if let Some(text) = text {
+        let value = HeaderValue::try_from(utf8_percent_encode(text, UNSAFE_IN_FIELD).to_string());
+        fields.insert(name, value.expect("it is printable ASCII"));
     }
 }

@@ -31,7 +31,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const ID_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters of a message.
-pub(crate) const PARAMETERS: [&str; 12] = [
+pub(crate) const PARAMETERS: [&str; 13] = [
     "to",
     "timeout",
     "order",
@@ -41,6 +41,7 @@ pub(crate) const PARAMETERS: [&str; 12] = [
     "id",
     "key",
     "message_key",
+    "group",
     "replace",
     "delay",
     "history",

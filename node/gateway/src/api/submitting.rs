@@ -1,6 +1,5 @@
 //! The resources with which a client submits a job, or a part of a keyed one, and follows its ticket.
 
-use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
@@ -13,21 +12,24 @@ use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
-use rolecast::{Headers, KeyedJob, Queue, RoleName, Submit, TicketState};
+use rolecast::{
+    Headers, JobOptions, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Spelling, Submit,
+};
 use rolecast_usage::units::parse_back_off;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::api::kept::KeepOptions;
+use crate::api::kept::keep_options;
 use crate::api::{Api, WAIT_MAX, object, payload_response};
+use crate::describe;
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
 use crate::http::headers::from_fields;
 use crate::http::problem::{PART_NOT_KEPT, Problem};
 use crate::http::query::Query;
-use crate::jobs::tickets::{Outcome, PendingJob, TicketStatus, Tickets, compact};
+use crate::jobs::tickets::{JobHandle, Outcome, PendingJob, TicketStatus, Tickets, compact};
 
 /// A part up to this size is buffered, and sent again if its job starts over.
 const BUFFERED_PART_BYTES_MAX: usize = 1 << 20;
@@ -35,9 +37,10 @@ const BUFFERED_PART_BYTES_MAX: usize = 1 << 20;
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
+const DUPLICATE: HeaderName = HeaderName::from_static("rolecast-duplicate");
 
 /// The parameters of a submission.
-pub(crate) const PARAMETERS: [&str; 14] = [
+pub(crate) const PARAMETERS: [&str; 16] = [
     "priority",
     "attempts",
     "back_off",
@@ -50,16 +53,15 @@ pub(crate) const PARAMETERS: [&str; 14] = [
     "keep",
     "id",
     "message_key",
+    "group",
     "replace",
+    "reschedule",
     "delay",
 ];
 
-/// The parameters that all jobs have.
-pub(crate) struct JobOptions {
-    priority: Option<u8>,
-    attempts: Option<u32>,
-    back_off: Option<Range<Duration>>,
-    pub(crate) timeout: Option<Duration>,
+/// What a request says about its job.
+pub(crate) struct Submission {
+    pub(crate) options: JobOptions,
     /// After this long the client gets a ticket instead of the result.
     pub(crate) wait: Option<Duration>,
     headers: Headers,
@@ -73,25 +75,28 @@ impl Api {
         query: &Query,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
-        let options = JobOptions::parse(query, headers)?;
-        if let Some(keep) = KeepOptions::of_job(query, headers)? {
-            return Box::pin(self.keep_job(headers, &queue, &options, keep, body)).await;
+        let submission = Submission::parse(query, headers)?;
+        if let Some(time_to_live) = submission.options.keep.time_to_live {
+            return Box::pin(self.keep_job(headers, &queue, &submission, time_to_live, body)).await;
         }
         // A job with a ticket outlives an instance, so it waits at the node that keeps the ticket.
-        let node = options.wait.map_or(&self.node, |_| &self.ticket_node);
+        let node = submission.wait.map_or(&self.node, |_| &self.ticket_node);
         let queue = node.queue(queue.as_str());
-        let (job, _caller) = match keyed_job(&queue, query, &options)? {
+        let (job, _caller) = match submission.options.keyed_job(&queue) {
             Some(keyed) => {
-                let caller = self.admit_job(&options)?;
-                (self.send_part(keyed, body).await?, caller)
+                let caller = self.admit_job(&submission)?;
+                (
+                    self.send_part(keyed.headers(&submission.headers), body)
+                        .await?,
+                    caller,
+                )
             }
             None => {
-                let deadline = query.duration("deadline")?;
                 let (payload, permit) =
                     body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
-                let caller = self.admit_job(&options)?;
-                let submit = |payload| options.apply(queue.submit(payload), deadline);
-                if options.wait.is_none() {
+                let caller = self.admit_job(&submission)?;
+                let submit = |payload| submission.job(&queue, payload);
+                if submission.wait.is_none() {
                     return result(headers, submit(payload).await);
                 }
                 let later = timeout(ADMISSION_TIMEOUT, submit(compact(&payload)).later()).await;
@@ -103,11 +108,11 @@ impl Api {
                     ticket_for_task.result().await
                 };
                 let outcome = outcome.boxed();
-                let ticket = Some(ticket);
-                (PendingJob { outcome, ticket }, caller)
+                let handle = JobHandle::Plain(ticket);
+                (PendingJob { outcome, handle }, caller)
             }
         };
-        match options.wait {
+        match submission.wait {
             Some(wait) => self.issue_ticket(headers, job, wait).await,
             None => result(headers, job.outcome.await),
         }
@@ -123,18 +128,18 @@ impl Api {
         let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
         let _caller = (!wait.is_zero()).then(|| self.admit_caller()).transpose()?;
         match self.tickets.find(number, wait).await? {
-            TicketStatus::Ended(outcome) => result(headers, outcome),
-            TicketStatus::Unfinished(state) => Ok(accepted(number, state)),
+            TicketStatus::Ended(outcome, phase) => ended(headers, outcome, phase),
+            TicketStatus::Unfinished(status) => Ok(accepted(number, &status)),
         }
     }
 
     /// Refuses a job at a limit; the result counts its request as a caller.
-    fn admit_job(&self, options: &JobOptions) -> Result<impl Drop, Problem> {
+    fn admit_job(&self, submission: &Submission) -> Result<impl Drop, Problem> {
         let caller = self.admit_caller()?;
         if self.is_draining() {
             return Err(Problem::draining());
         }
-        if options.wait.is_some() {
+        if submission.wait.is_some() {
             self.tickets.admit()?;
         }
         Ok(caller)
@@ -142,6 +147,7 @@ impl Api {
 
     /// Reads a request's body as one part of a keyed job.
     async fn send_part(&self, job: KeyedJob, body: Incoming) -> Result<PendingJob, Problem> {
+        let handle = JobHandle::Keyed(Box::new(job.clone()));
         let length = body.size_hint().exact();
         let outcome = if length.is_some_and(|length| length <= BUFFERED_PART_BYTES_MAX as u64) {
             let (part, permit) =
@@ -173,8 +179,7 @@ impl Api {
                 _ = released => outcome,
             }
         };
-        let ticket = None;
-        Ok(PendingJob { outcome, ticket })
+        Ok(PendingJob { outcome, handle })
     }
 
     /// Answers with a job's result if that comes within `wait`, and with its ticket otherwise.
@@ -189,16 +194,16 @@ impl Api {
             tickets: &self.tickets,
             number: Some(number),
         };
-        let state = if wait.is_zero() {
-            TicketState::Waits
+        let status = if wait.is_zero() {
+            JobStatus::default()
         } else {
             match self.tickets.find(number, wait).await? {
-                TicketStatus::Ended(outcome) => return result(headers, outcome),
-                TicketStatus::Unfinished(state) => state,
+                TicketStatus::Ended(outcome, phase) => return ended(headers, outcome, phase),
+                TicketStatus::Unfinished(status) => status,
             }
         };
         unissued.number = None;
-        let mut response = accepted(number, state);
+        let mut response = accepted(number, &status);
         // It is relative, so that it also holds under a proxy's path.
         let location = HeaderValue::try_from(format!("../../tickets/{number}"));
         let location = location.expect("it is plain text");
@@ -221,55 +226,31 @@ impl Drop for Unissued<'_> {
     }
 }
 
-impl JobOptions {
+impl Submission {
     fn parse(query: &Query, fields: &HeaderMap) -> Result<Self, Problem> {
-        Ok(JobOptions {
-            priority: query.number("priority")?,
+        let options = JobOptions {
+            priority: query.number("priority")?.unwrap_or_default(),
             attempts: query.number("attempts")?,
             back_off: query.parsed("back_off", parse_back_off)?,
+            deadline: query.duration("deadline")?,
             timeout: query.duration("timeout")?,
+            key: query.text("key").map(str::to_owned),
+            parts: query.number("parts")?,
+            part: query.text("part").map(str::to_owned),
+            keep: keep_options(query, fields)?,
+        };
+        options.check(Spelling::Http).map_err(Problem::malformed)?;
+        Ok(Submission {
+            options,
             wait: query.duration("wait")?.map(|wait| wait.min(WAIT_MAX)),
             headers: from_fields(fields)?,
         })
     }
 
-    pub(crate) fn apply(&self, job: Submit, deadline: Option<Duration>) -> Submit {
-        let job = set(job.headers(&self.headers), self.priority, Submit::priority);
-        let job = set(job, self.attempts, Submit::attempts);
-        let job = set(job, self.back_off.clone(), Submit::back_off);
-        let job = set(job, self.timeout, Submit::timeout);
-        set(job, deadline, Submit::deadline)
+    pub(crate) fn job(&self, queue: &Queue, payload: Bytes) -> Submit {
+        self.options
+            .apply_to(queue.submit(payload).headers(&self.headers))
     }
-}
-
-/// The keyed job that a query names, if it names one.
-fn keyed_job(
-    queue: &Queue,
-    query: &Query,
-    options: &JobOptions,
-) -> Result<Option<KeyedJob>, Problem> {
-    let parts = query.number("parts")?;
-    let part = query.text("part");
-    let refusal = match query.text("key") {
-        None if parts.is_none() && part.is_none() => return Ok(None),
-        None => "only a keyed job has parts: add key=KEY",
-        Some("") => "key= is empty: all clients of a keyed job name the same key",
-        Some(_) if parts == Some(0) => "parts=0: a keyed job has at least one part",
-        Some(_) if query.text("deadline").is_some() => "a keyed job has no deadline: use timeout",
-        Some(key) => {
-            let job = set(
-                queue.job(key).headers(&options.headers),
-                parts,
-                KeyedJob::parts,
-            );
-            let job = set(job, part, |job, name| job.part(name));
-            let job = set(job, options.priority, KeyedJob::priority);
-            let job = set(job, options.attempts, KeyedJob::attempts);
-            let job = set(job, options.back_off.clone(), KeyedJob::back_off);
-            return Ok(Some(set(job, options.timeout, KeyedJob::timeout)));
-        }
-    };
-    Err(Problem::malformed(refusal))
 }
 
 /// Calls a builder's setter if there is a value.
@@ -286,22 +267,43 @@ pub(crate) fn set<Builder, T>(
 
 pub(crate) fn result(headers: &HeaderMap, outcome: Outcome) -> Result<Response<Body>, Problem> {
     let done = outcome?;
-    let details = json!({ "attempts": done.attempts });
+    let mut details = json!({ "attempts": done.attempts });
+    if done.is_duplicate {
+        details["duplicate"] = true.into();
+    }
     let mut response = payload_response(headers, done.payload, None, done.worker, details);
     let attempts = done.attempts.into();
     response.headers_mut().insert(ATTEMPTS, attempts);
+    if done.is_duplicate {
+        response
+            .headers_mut()
+            .insert(DUPLICATE, HeaderValue::from_static("true"));
+    }
     Ok(response)
 }
 
-fn accepted(number: u64, state: TicketState) -> Response<Body> {
-    let mut response = object(&match state {
-        TicketState::Waits => json!({ "ticket": number, "state": "waiting" }),
-        TicketState::Runs { worker, attempt } => json!({
-            "ticket": number, "state": "running", "node": worker.to_hex(), "attempt": attempt,
-        }),
-        // Its outcome is about to be stored.
-        _ => json!({ "ticket": number, "state": "running" }),
-    });
+fn ended(
+    headers: &HeaderMap,
+    outcome: Outcome,
+    phase: JobPhase,
+) -> Result<Response<Body>, Problem> {
+    result(headers, outcome).map_err(|problem| problem.with("phase", phase.as_str()))
+}
+
+/// A ticket with its job's phase. Its `state` tells only a job that runs from all others.
+pub(crate) fn ticket_state(ticket: impl Into<Value>, status: &JobStatus) -> Value {
+    let state = if status.phase == JobPhase::Running {
+        "running"
+    } else {
+        "waiting"
+    };
+    let mut described = json!({ "ticket": ticket.into(), "state": state });
+    describe::add_job_status(&mut described, status);
+    described
+}
+
+fn accepted(number: u64, status: &JobStatus) -> Response<Body> {
+    let mut response = object(&ticket_state(number, status));
     *response.status_mut() = StatusCode::ACCEPTED;
     response
 }

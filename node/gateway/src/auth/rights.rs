@@ -55,7 +55,9 @@ impl Token {
 fn need<'a>(method: &Method, path: &[&'a str]) -> Need<'a> {
     let is_post = method == Method::POST;
     match *path {
-        ["v1", "roles", role, "messages"] if !is_post => Need::Right(Right::Hold, role),
+        ["v1", "roles", role, "messages"] | ["v1", "queues", role, "jobs"] if !is_post => {
+            Need::Right(Right::Hold, role)
+        }
         ["v1", "roles", role, "messages" | "requests"] | ["v1", "queues", role, "jobs"] => {
             Need::Right(Right::Send, role)
         }

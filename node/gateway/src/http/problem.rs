@@ -6,8 +6,8 @@ use hyper::header::{
 };
 use hyper::{Response, StatusCode};
 use rolecast::{
-    JobError, KeptError, NotSent, OwnersError, RecoverError, Refusal, RegisterError, ReplyError,
-    SendError, Unknown,
+    JobError, JobPhase, KeptError, NotSent, OwnersError, RecoverError, Refusal, RegisterError,
+    ReplyError, SendError, Unknown,
 };
 use serde_json::{Value, json};
 
@@ -285,8 +285,12 @@ impl From<KeptError> for Problem {
             Problem::new(status, name, error.to_string()).may_have_arrived(error.may_be_stored());
         match error {
             KeptError::Dead { attempts, reason } => {
+                let problem = problem.with("phase", JobPhase::Failed.as_str());
                 problem.with("attempts", attempts).with("reason", reason)
             }
+            KeptError::Expired => problem.with("phase", JobPhase::Expired.as_str()),
+            KeptError::Purged => problem.with("phase", JobPhase::Cancelled.as_str()),
+            KeptError::ResultDropped => problem.with("phase", JobPhase::Done.as_str()),
             _ => problem,
         }
     }

@@ -21,6 +21,8 @@ pub(crate) struct Poller {
     pub(crate) offer: oneshot::Sender<Offer>,
     /// The least time between the starts of two jobs, if the worker limits the rate.
     pub(crate) interval: Option<Duration>,
+    /// Whether the worker can read the parts of a keyed job.
+    pub(crate) reads_parts: bool,
 }
 
 /// The lowest rate that a worker has asked for. It holds while such workers keep asking.
@@ -127,8 +129,18 @@ pub(crate) async fn serve(
 
 /// Hands a job to the first poller that is still waiting, or requeues it.
 fn hand_out(job: Job, jobs: &Arc<RunningJobs>, waiting: &mut VecDeque<Poller>) {
+    let is_keyed = job.key().is_some();
+    let can_take = |poller: &Poller| poller.reads_parts || !is_keyed;
+    if !waiting.iter().any(can_take) {
+        let reason = "its worker reads no parts: over HTTP, take jobs with parts=true; in Python, upgrade the client";
+        // Its clients may have gone.
+        tokio::spawn(async move { drop(job.failed(reason).await) });
+        return;
+    }
     let mut offer = Offer(Some((job, RunningGuard::new(jobs))));
-    while let Some(poller) = waiting.pop_front() {
+    while let Some(index) = waiting.iter().position(can_take)
+        && let Some(poller) = waiting.remove(index)
+    {
         match poller.offer.send(offer) {
             Ok(()) => return,
             Err(back) => offer = back,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::StatusCode;
-use rolecast::{JobError, JobResult, Ticket, TicketState};
+use rolecast::{JobError, JobPhase, JobResult, JobStatus, KeyedJob, Ticket};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -33,14 +33,26 @@ pub(crate) type Outcome = Result<JobResult, JobError>;
 pub(crate) struct PendingJob {
     /// Dropping it withdraws a keyed job's part.
     pub(crate) outcome: BoxFuture<'static, Outcome>,
-    /// Shows the progress of a job without a key, and cancels it.
-    pub(crate) ticket: Option<Ticket>,
+    pub(crate) handle: JobHandle,
+}
+
+/// Shows the progress of a job.
+pub(crate) enum JobHandle {
+    Plain(Ticket),
+    Keyed(Box<KeyedJob>),
+}
+
+/// A job that has ended.
+struct Ended {
+    /// `None` if its ticket was cancelled.
+    outcome: Option<Outcome>,
+    phase: JobPhase,
 }
 
 /// The result of looking up a ticket.
 pub(crate) enum TicketStatus {
-    Ended(Outcome),
-    Unfinished(TicketState),
+    Ended(Outcome, JobPhase),
+    Unfinished(JobStatus),
 }
 
 #[derive(Default)]
@@ -49,7 +61,7 @@ pub(crate) struct Tickets(Mutex<Table>);
 #[derive(Default)]
 struct Table {
     unfinished: BTreeMap<u64, Unfinished>,
-    outcomes: BTreeMap<u64, Outcome>,
+    outcomes: BTreeMap<u64, Ended>,
     /// The tickets of `outcomes`, and some that were deleted, in the order of their ends.
     ended: VecDeque<(Instant, u64)>,
     result_bytes: usize,
@@ -58,7 +70,7 @@ struct Table {
 
 /// Dropping it cancels the job.
 struct Unfinished {
-    ticket: Option<Ticket>,
+    handle: JobHandle,
     task: AbortHandle,
     /// Closes with this entry.
     waiters: watch::Sender<()>,
@@ -67,7 +79,7 @@ struct Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         self.task.abort();
-        if let Some(ticket) = &self.ticket {
+        if let JobHandle::Plain(ticket) = &self.handle {
             ticket.cancel();
         }
     }
@@ -107,7 +119,7 @@ impl Tickets {
             tickets.table().end(Instant::now(), number, outcome);
         });
         let unfinished = Unfinished {
-            ticket: job.ticket,
+            handle: job.handle,
             task: task.abort_handle(),
             waiters: watch::Sender::new(()),
         };
@@ -123,8 +135,11 @@ impl Tickets {
         }
         let table = self.table();
         match (table.unfinished.get(&number), table.outcomes.get(&number)) {
-            (Some(job), _) => Ok(TicketStatus::Unfinished(job.state())),
-            (None, Some(outcome)) => Ok(TicketStatus::Ended(outcome.clone())),
+            (Some(job), _) => Ok(TicketStatus::Unfinished(job.status())),
+            (None, Some(Ended { outcome, phase })) => match outcome {
+                Some(outcome) => Ok(TicketStatus::Ended(outcome.clone(), *phase)),
+                None => Err(gone().with("phase", phase.as_str())),
+            },
             (None, None) => Err(gone()),
         }
     }
@@ -132,11 +147,18 @@ impl Tickets {
     /// Cancels a ticket's job, or forgets its outcome.
     pub(crate) fn delete(&self, number: u64) -> Result<(), Problem> {
         let mut table = self.table();
-        if table.unfinished.remove(&number).is_some() || table.forget(number) {
-            Ok(())
+        if table.unfinished.remove(&number).is_some() {
+            let cancelled = Ended {
+                outcome: None,
+                phase: JobPhase::Cancelled,
+            };
+            table.remember(Instant::now(), number, cancelled);
+        } else if (table.outcomes.get(&number)).is_some_and(|ended| ended.outcome.is_some()) {
+            table.forget(number);
         } else {
-            Err(gone())
+            return Err(gone());
         }
+        Ok(())
     }
 
     pub(crate) fn unfinished(&self) -> usize {
@@ -156,8 +178,12 @@ impl Tickets {
         while left > 0 && began.elapsed() < DRAIN_TIMEOUT && progress_at.elapsed() < STALL_TIMEOUT {
             sleep(POLL_INTERVAL).await;
             let table = self.table();
-            let mut states = table.unfinished.values().map(Unfinished::state);
-            if table.unfinished.len() < left || states.any(|state| state != TicketState::Waits) {
+            let is_running = |job: &Unfinished| match &job.handle {
+                JobHandle::Plain(ticket) => ticket.job_status().phase == JobPhase::Running,
+                // Its other parts may never come.
+                JobHandle::Keyed(_) => false,
+            };
+            if table.unfinished.len() < left || table.unfinished.values().any(is_running) {
                 progress_at = Instant::now();
             }
             left = table.unfinished.len();
@@ -171,21 +197,45 @@ impl Tickets {
 }
 
 impl Unfinished {
-    fn state(&self) -> TicketState {
-        self.ticket.as_ref().map(Ticket::status).unwrap_or_default()
+    /// A job that has just ended counts as running until its outcome is stored.
+    fn status(&self) -> JobStatus {
+        let mut status = self.handle.status();
+        if status.phase.has_ended() {
+            status.phase = JobPhase::Running;
+        }
+        status
+    }
+}
+
+impl JobHandle {
+    fn status(&self) -> JobStatus {
+        match self {
+            JobHandle::Plain(ticket) => ticket.job_status(),
+            JobHandle::Keyed(job) => job.job_status(),
+        }
     }
 }
 
 impl Table {
     fn end(&mut self, now: Instant, number: u64, mut outcome: Outcome) {
-        if self.unfinished.remove(&number).is_none() {
+        let Some(job) = self.unfinished.remove(&number) else {
             return;
-        }
+        };
+        let phase = match (&outcome, job.handle.status().phase) {
+            (Ok(_), _) => JobPhase::Done,
+            (Err(_), JobPhase::Expired) => JobPhase::Expired,
+            (Err(_), _) => JobPhase::Failed,
+        };
         if let Ok(result) = &mut outcome {
             result.payload = compact(&result.payload);
         }
-        self.result_bytes += bytes_of(&outcome);
-        self.outcomes.insert(number, outcome);
+        let outcome = Some(outcome);
+        self.remember(now, number, Ended { outcome, phase });
+    }
+
+    fn remember(&mut self, now: Instant, number: u64, ended: Ended) {
+        self.result_bytes += bytes_of(&ended);
+        self.outcomes.insert(number, ended);
         self.ended.push_back((now, number));
         self.trim(now);
     }
@@ -201,18 +251,17 @@ impl Table {
         }
     }
 
-    fn forget(&mut self, number: u64) -> bool {
+    fn forget(&mut self, number: u64) {
         let outcome = self.outcomes.remove(&number);
         self.result_bytes -= outcome.as_ref().map_or(0, bytes_of);
-        outcome.is_some()
     }
 }
 
-fn bytes_of(outcome: &Outcome) -> usize {
-    match outcome {
-        Ok(result) => result.payload.len(),
-        Err(JobError::Failed { reason, .. }) => reason.len(),
-        Err(_) => 0,
+fn bytes_of(ended: &Ended) -> usize {
+    match &ended.outcome {
+        Some(Ok(result)) => result.payload.len(),
+        Some(Err(JobError::Failed { reason, .. })) => reason.len(),
+        Some(Err(_)) | None => 0,
     }
 }
 
@@ -238,6 +287,8 @@ mod tests {
 
     #[tokio::test]
     async fn outcomes_are_kept_for_an_hour_and_within_their_byte_limit() {
+        let node = rolecast::Node::builder().secret(rolecast::MeshSecret::generate());
+        let node = node.listen("127.0.0.1:0").start().await.unwrap();
         let tickets = Arc::new(Tickets::default());
         let end = async |reason_bytes| {
             let failed = JobError::Failed {
@@ -246,10 +297,13 @@ mod tests {
                 reason: "x".repeat(reason_bytes),
             };
             let outcome = async { Err(failed) }.boxed();
-            let ticket = None;
-            let number = tickets.insert(PendingJob { outcome, ticket });
+            let handle = JobHandle::Keyed(Box::new(node.queue("merge").job("today")));
+            let number = tickets.insert(PendingJob { outcome, handle });
             let found = tickets.find(number, RETENTION).await;
-            assert!(matches!(found, Ok(TicketStatus::Ended(Err(_)))));
+            assert!(matches!(
+                found,
+                Ok(TicketStatus::Ended(Err(_), JobPhase::Failed))
+            ));
             number
         };
         let is_kept = |number| tickets.table().outcomes.contains_key(&number);

@@ -16,14 +16,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Limits;
-use rolecast_queue::{DispatchQuery, DispatchReply, JobKey, Released, RunId};
+use rolecast_queue::{DispatchQuery, DispatchReply, JobKey, Outcome, Released, RunId};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep;
 
 use crate::jobs::dispatching::query_as_worker;
 use crate::jobs::packet::{
-    ChunkHeader, ChunkReply, HEADER_BYTES_MAX, JobReply, Join, PartName, UNCOUNTED, pack,
-    send_reply,
+    ChunkHeader, ChunkReply, HEADER_BYTES_MAX, JobReply, Join, PartName, reply_of, send_reply,
 };
 use crate::runtime::{encode, watch};
 use crate::{Channel, Responder};
@@ -87,10 +86,8 @@ struct AssemblyState {
 impl AssemblyState {
     /// The reply that tells the clients to resend their parts.
     fn again(&self) -> Bytes {
-        pack(
-            &JobReply::Again,
-            if self.is_complete { &[] } else { UNCOUNTED },
-        )
+        let is_counted = self.is_complete;
+        reply_of(&Outcome::Interrupted { is_counted })
     }
 }
 
@@ -530,7 +527,7 @@ impl Assembly {
     /// Marks the job as lost: another worker has it, or none does.
     pub(super) fn lose(&self) {
         self.is_lost.send_replace(true);
-        self.notify_clients(&JobReply::Again, &[]);
+        self.notify_clients(&Outcome::Returned);
         self.changed.notify_one();
     }
 
@@ -542,9 +539,9 @@ impl Assembly {
     }
 
     /// Ends the job if the dispatcher agrees, and tells the clients; returns whether it did.
-    pub(super) async fn end(&self, dispatcher: &Channel, end: &JobReply, result: &[u8]) -> bool {
-        let has_ended = *end != JobReply::Again;
-        if *end == JobReply::Done {
+    pub(super) async fn end(&self, dispatcher: &Channel, outcome: &Outcome) -> bool {
+        let has_ended = *outcome != Outcome::Returned;
+        if matches!(outcome, Outcome::Done(_)) {
             self.state().is_complete = true;
             self.confirm().await;
         }
@@ -556,9 +553,9 @@ impl Assembly {
             may_end = self.release(dispatcher, has_ended) => may_end,
         };
         if may_end {
-            self.notify_clients(end, result);
+            self.notify_clients(outcome);
         } else {
-            self.notify_clients(&JobReply::Again, &[]);
+            self.notify_clients(&Outcome::Returned);
         }
         may_end
     }
@@ -581,13 +578,13 @@ impl Assembly {
     }
 
     /// Sends the outcome to the clients. Those with parts that the program has not seen are told to resend.
-    fn notify_clients(&self, end: &JobReply, result: &[u8]) {
+    fn notify_clients(&self, outcome: &Outcome) {
         let mut state = self.state();
         state.is_ending = true;
         let again = state.again();
-        let end = match end {
-            JobReply::Again => again.clone(),
-            end => pack(end, result),
+        let end = match outcome {
+            Outcome::Returned => again.clone(),
+            outcome => reply_of(outcome),
         };
         let left = std::mem::take(&mut state.parts);
         let is_name_left = left.iter().any(|part| part.name.is_some());

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use crate::jobs::outcome::JobError;
+use crate::jobs::result::JobError;
 
 /// Where a part comes from.
 pub(super) enum PartSource<'a> {

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
-use rolecast_queue::RunId;
+use rolecast_queue::{Outcome, RunId};
 use tokio::time::sleep;
 
 use super::assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
 use crate::error::{NotSent, SendError};
+use crate::jobs::attempt::{is_dropped, wait_for_worker};
 use crate::jobs::packet::{
-    ChunkHeader, ChunkReply, JobReply, Join, PartName, REJECTED, UNCOUNTED, WorkerRequest, pack,
-    unpack,
+    ChunkHeader, ChunkReply, JobReply, Join, PartName, WorkerRequest, outcome_in, pack, unpack,
 };
-use crate::jobs::submit::{is_dropped, wait_for_worker};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, watch};
@@ -29,24 +28,6 @@ const WITHDRAWN_WITHIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The initial time between two attempts to reach a worker.
 const PAUSE: Duration = Duration::from_millis(5);
-
-/// How a keyed job has ended for a client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum RunOutcome {
-    Done(Bytes),
-    Failed {
-        reason: String,
-        is_rejected: bool,
-    },
-    /// The worker has lost the job, or has ended it without some of this client's parts.
-    Again {
-        is_counted: bool,
-    },
-    /// The job was about to end or had not begun, and this client has sent nothing.
-    TooLate,
-    /// The worker has gone, or the job has ended, while this client was unreachable.
-    Lost,
-}
 
 /// A client's upload to one run at one worker. Dropping it leaves the job.
 pub(super) struct Upload {
@@ -67,7 +48,7 @@ pub(super) struct Upload {
     has_sent: Arc<AtomicBool>,
     /// Whether the `Join` request is in flight, which has to precede the chunks.
     join_sent: watch::Receiver<bool>,
-    end: watch::Receiver<Option<RunOutcome>>,
+    end: watch::Receiver<Option<Outcome>>,
 }
 
 impl Upload {
@@ -124,16 +105,16 @@ impl Upload {
     }
 
     /// How the job has ended, if it has.
-    pub(super) fn ended(&self) -> Option<RunOutcome> {
+    pub(super) fn ended(&self) -> Option<Outcome> {
         match self.end.has_changed() {
             // Only a closed node reports no end.
-            Err(_) => Some(self.end.borrow().clone().unwrap_or(RunOutcome::Lost)),
+            Err(_) => Some(self.end.borrow().clone().unwrap_or(Outcome::Lost)),
             Ok(_) => self.end.borrow().clone(),
         }
     }
 
     /// Subscribes to the job's outcome.
-    pub(super) fn watch_end(&self) -> watch::Receiver<Option<RunOutcome>> {
+    pub(super) fn watch_end(&self) -> watch::Receiver<Option<Outcome>> {
         self.end.clone()
     }
 
@@ -273,7 +254,7 @@ async fn await_outcome(
     headers: Headers,
     has_sent: Arc<AtomicBool>,
     join_sender: watch::Sender<bool>,
-    end: watch::Sender<Option<RunOutcome>>,
+    end: watch::Sender<Option<Outcome>>,
 ) {
     let until_end = async {
         loop {
@@ -295,31 +276,20 @@ async fn await_outcome(
             };
             match reply {
                 Ok(reply) => match unpack::<JobReply>(&reply.payload) {
-                    Some((JobReply::Done, result)) => return RunOutcome::Done(result),
-                    Some((JobReply::Failed(reason), rest)) => {
-                        return RunOutcome::Failed {
-                            reason,
-                            is_rejected: rest == REJECTED,
-                        };
-                    }
                     Some((JobReply::Confirm, _)) => {
                         has_sent.store(true, Ordering::Relaxed);
                         continue;
                     }
+                    // The job is about to end.
                     Some((JobReply::Busy, _)) if has_sent.load(Ordering::Relaxed) => {}
                     Some((JobReply::Busy, _)) => {
                         sleep(PAUSE).await;
-                        return RunOutcome::TooLate;
+                        return Outcome::Returned;
                     }
-                    Some((JobReply::Over, _)) => return RunOutcome::Lost,
-                    other => {
-                        return RunOutcome::Again {
-                            is_counted: other.is_none_or(|(_, rest)| rest != UNCOUNTED),
-                        };
-                    }
+                    _ => return outcome_in(&reply.payload),
                 },
-                Err(SendError::NotSent(NotSent::Closed(_))) => return RunOutcome::Lost,
-                Err(_) if !wait_for_worker(&workers, worker).await => return RunOutcome::Lost,
+                Err(SendError::NotSent(NotSent::Closed(_))) => return Outcome::Lost,
+                Err(_) if !wait_for_worker(&workers, worker).await => return Outcome::Lost,
                 // The worker was unreachable for a moment.
                 Err(_) => {}
             }

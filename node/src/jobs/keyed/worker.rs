@@ -6,17 +6,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Limits;
-use rolecast_queue::{JobKey, RunId};
+use rolecast_queue::{JobKey, Outcome, RunId};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::assembly::{Assembly, ChunkSizer, RECONNECT_TIMEOUT, SubmissionId};
 use crate::Responder;
-use crate::jobs::job::{Content, JobOutcome};
+use crate::jobs::job::Content;
 use crate::jobs::packet::{
     ChunkHeader, ChunkReply, JobHeader, JobReply, Join, PartName, send_reply,
 };
-use crate::jobs::worker::{ReadyJob, WorkerState};
+use crate::jobs::worker::{Client, ReadyJob, WorkerState};
 use crate::runtime::encode;
 
 /// How many ended keyed jobs are remembered, because requests of clients may still be in flight to them.
@@ -114,8 +114,8 @@ impl WorkerState {
                 reserves_slot: false,
             };
             self.admit(
-                ReadyJob::Keyed {
-                    assembly,
+                ReadyJob {
+                    client: Client::Keyed(assembly),
                     header,
                     content,
                     from,
@@ -157,9 +157,7 @@ impl WorkerState {
     pub(in crate::jobs) fn requeue_keyed(self: &Arc<Self>, assembly: Arc<Assembly>) {
         let worker = Arc::clone(self);
         self.core.spawn(async move {
-            assembly
-                .end(&worker.dispatcher, &JobReply::Again, &[])
-                .await;
+            assembly.end(&worker.dispatcher, &Outcome::Returned).await;
             worker.forget(&assembly);
         });
     }
@@ -168,18 +166,17 @@ impl WorkerState {
     pub(in crate::jobs) fn end_keyed(
         self: &Arc<Self>,
         assembly: Arc<Assembly>,
-        outcome: JobOutcome,
+        outcome: Outcome,
     ) -> oneshot::Receiver<bool> {
         let (told, hears) = oneshot::channel();
         let worker = Arc::clone(self);
         self.core.spawn(async move {
-            let (end, result) = outcome.as_reply();
-            let has_ended = assembly.end(&worker.dispatcher, &end, result).await;
+            let has_ended = assembly.end(&worker.dispatcher, &outcome).await;
             worker.forget(&assembly);
             let outcome = if has_ended {
                 outcome
             } else {
-                JobOutcome::Failed("its clients have gone, or send their parts again".to_owned())
+                Outcome::Failed("its clients have gone, or send their parts again".to_owned())
             };
             worker.record_outcome(&outcome, false);
             // The program may have dropped the receiver.

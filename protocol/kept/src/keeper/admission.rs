@@ -12,7 +12,7 @@ use rolecast_membership::NodeId;
 use rolecast_quorum::LogIndex;
 
 use super::QueryId;
-use super::leading::{Lead, Proposal};
+use super::leading::{Leader, LeaderState, Proposal};
 use crate::command::{Command, Conditions, ConsumerId, ConsumerSettings, Format, is_same_filter};
 use crate::query::{CheckIn, Limit, Reply, Start};
 use crate::state::Hold;
@@ -82,7 +82,18 @@ impl Roster {
     }
 }
 
-impl Lead<'_> {
+impl LeaderState {
+    /// The nodes that have a worker for a consumer.
+    pub(super) fn workers_of(&self, consumer: &ConsumerId) -> Vec<NodeId> {
+        let nodes = self
+            .rosters
+            .get(consumer)
+            .and_then(|roster| roster.nodes.as_ref());
+        nodes.into_iter().flatten().copied().collect()
+    }
+}
+
+impl Leader<'_> {
     /// A number that changes with every recovery.
     pub(super) fn era(&self) -> u64 {
         let group = self.store.membership().map_or(0, |own| own.group.nonce);
@@ -90,13 +101,13 @@ impl Lead<'_> {
     }
 
     pub(super) fn set_workers(&mut self, consumer: &ConsumerId, nodes: BTreeSet<NodeId>) {
-        let roster = self.leading.rosters.entry(consumer.clone()).or_default();
+        let roster = self.state.rosters.entry(consumer.clone()).or_default();
         roster.nodes = Some(nodes);
     }
 
     pub(super) fn forget_old_visits(&mut self) {
         let now_ms = self.now_ms();
-        self.leading.rosters.retain(|consumer, roster| {
+        self.state.rosters.retain(|consumer, roster| {
             (roster.visits).retain(|_, visit| visit.at_ms + REMEMBERED_MS > now_ms);
             !roster.visits.is_empty() || self.store.state.consumer(consumer).is_some()
         });
@@ -115,7 +126,7 @@ impl Lead<'_> {
             return self.change(&Command::Subscribe(consumer, settings), proposal);
         }
         let current = self.current_filter(&consumer);
-        let roster = self.leading.rosters.get_mut(&consumer);
+        let roster = self.state.rosters.get_mut(&consumer);
         let mut is_in_use = false;
         if let (Some(roster), Some(current), Some(new)) = (roster, current, &settings.conditions)
             && !is_same_filter(&current, new)
@@ -142,7 +153,7 @@ impl Lead<'_> {
     }
 
     fn proposed_filter(&self, consumer: &ConsumerId) -> Option<&Conditions> {
-        let (index, conditions) = self.leading.rosters.get(consumer)?.proposed.as_ref()?;
+        let (index, conditions) = self.state.rosters.get(consumer)?.proposed.as_ref()?;
         (*index > self.store.marks().commit_index).then_some(conditions)
     }
 
@@ -161,7 +172,7 @@ impl Lead<'_> {
         let wanted = query.settings.conditions.as_deref();
         let other_filter =
             current.filter(|own| wanted.is_some_and(|new| !is_same_filter(own, new)));
-        let roster = self.leading.rosters.get(&query.consumer);
+        let roster = self.state.rosters.get(&query.consumer);
         let is_overridden = other_filter.is_some() && roster.is_some_and(|own| own.is_overridden);
         let is_entering = is_new || is_overridden;
         let mut visit = Visit {
@@ -174,7 +185,7 @@ impl Lead<'_> {
             },
         };
         let roster = self
-            .leading
+            .state
             .rosters
             .entry(query.consumer.clone())
             .or_default();
@@ -219,7 +230,8 @@ impl Lead<'_> {
             (former.as_ref()).is_some_and(|former| !former.is_empty() || query.is_waiting);
         let conditions = settings.conditions.clone();
         let conditions = conditions.or_else(|| self.current_filter(&consumer));
-        let proposal = self.configuration(id, &consumer, &settings, Reply::Admitted(self.era()));
+        let mut proposal =
+            self.configuration(id, &consumer, &settings, Reply::Admitted(self.era()));
         let mut command = Command::Configure {
             consumer: consumer.clone(),
             settings,
@@ -233,10 +245,13 @@ impl Lead<'_> {
                 return Ok(Some(refusal));
             }
             command = Command::Rewind(consumer.clone(), era.first_position);
+            if let Proposal::Configure { is_changed, .. } = &mut proposal {
+                *is_changed = true;
+            }
         }
         let refusal = self.change(&command, proposal)?;
         if refusal.is_none() {
-            let roster = self.leading.rosters.entry(consumer).or_default();
+            let roster = self.state.rosters.entry(consumer).or_default();
             roster.proposed = Some((self.replica.last_index(), conditions.unwrap_or_default()));
             roster.is_overridden &= former.is_none();
         }
@@ -282,10 +297,13 @@ impl Lead<'_> {
     ) -> Proposal {
         let before = self.store.state.consumer(consumer);
         let before = before.map(|(_, consumer)| &consumer.settings);
+        // Settings that wait for their commit may differ, though the committed ones do not.
+        let follows_another = self.state.is_configuring(consumer);
         Proposal::Configure {
             id,
             consumer: consumer.clone(),
-            is_changed: before.is_some_and(|own| own.updated(settings.clone()) != *own),
+            is_changed: follows_another
+                || before.is_some_and(|own| own.updated(settings.clone()) != *own),
             reply,
         }
     }

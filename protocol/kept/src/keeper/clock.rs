@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 
-use super::leading::Lead;
+use super::leading::Leader;
 use crate::command::Stamp;
 
 /// How old a peer's report may be when it is read, after a slow network and a stalled disk.
@@ -45,11 +45,11 @@ impl Clock {
     }
 }
 
-impl Lead<'_> {
+impl Leader<'_> {
     pub(super) fn start_clock(&mut self) {
         let last = self.store.state.head.stamp;
         let passed_ms = self.wall_ms().start.saturating_sub(last.wall_ms);
-        self.leading.clock = Some(Clock {
+        self.state.clock = Some(Clock {
             origin: self.now.time,
             origin_ms: last.now_ms.saturating_add(passed_ms),
             last,
@@ -58,7 +58,7 @@ impl Lead<'_> {
 
     /// The store's time.
     pub(super) fn now_ms(&self) -> u64 {
-        self.leading.clock.map_or(0, |clock| {
+        self.state.clock.map_or(0, |clock| {
             let served_ms = self.now.time.since(clock.origin).as_millis() as u64;
             clock.origin_ms.saturating_add(served_ms)
         })
@@ -67,13 +67,13 @@ impl Lead<'_> {
     /// The stamp for the next entry.
     pub(super) fn stamp(&self) -> Stamp {
         let believed_ms = self
-            .leading
+            .state
             .clock
             .map_or(0, |clock| clock.last.believed_wall_ms());
         let wall = self.wall_ms();
         let is_doubtful = wall.start.saturating_add(TOLERANCE_MS) < wall.end.max(believed_ms);
         Stamp {
-            leader: self.leading.id,
+            leader: self.state.id,
             now_ms: self.now_ms(),
             wall_ms: if is_doubtful {
                 believed_ms | Stamp::DOUBTFUL
@@ -85,7 +85,7 @@ impl Lead<'_> {
 
     /// Whether the next leader would draw a wrong conclusion from the last entry.
     pub(super) fn needs_stamp(&self) -> bool {
-        let Some(Clock { last, .. }) = self.leading.clock else {
+        let Some(Clock { last, .. }) = self.state.clock else {
             return false;
         };
         if self.store.state.roles.is_empty() {

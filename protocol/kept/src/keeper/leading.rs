@@ -16,14 +16,14 @@ use siphasher::sip::SipHasher13;
 
 use super::admission::Roster;
 use super::clock::Clock;
-use super::feed::{Feed, Fetched};
 use super::reading::Reads;
+use super::scheduler::{Fetched, Scheduler, Stage};
 use super::transfer::missing_after;
-use super::{Config, Now, Output, QueryId, store_log};
-use crate::command::{self, Command, ConsumerId, Format, filter_of};
+use super::{Config, Now, Order, Output, QueryId, store_log};
+use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Format, filter_of};
 use crate::message;
 use crate::peer::{Peers, Relay, Report};
-use crate::query::{Query, Recovery, Reply, Start, Trouble};
+use crate::query::{Query, Recovery, Reply, Start, StoreOptions, Trouble};
 use crate::state::role::Table;
 use crate::state::{Effect, Hold, REMOVED_MAX, SlotId};
 use crate::store::{INDEX_BYTES, Store};
@@ -32,7 +32,7 @@ use crate::store::{INDEX_BYTES, Store};
 const PURGE_READ_BYTES: usize = 4 << 20;
 
 /// The state that only a leader has.
-pub(super) struct Leading {
+pub(super) struct LeaderState {
     pub(super) term: Term,
     /// What it stamps its entries with.
     pub(super) id: u32,
@@ -49,11 +49,11 @@ pub(super) struct Leading {
     is_tidying: bool,
     /// Whether it has refused a batch for lack of room since the last tick.
     pub(super) has_refused: bool,
-    /// The roles whose feeds and waiting queries have to be looked at.
+    /// The roles whose schedulers and waiting queries have to be looked at.
     pub(super) changed: BTreeSet<RoleName>,
     /// When a message is due next, in the store's time.
     pub(super) due_ms: Option<u64>,
-    pub(super) feeds: BTreeMap<ConsumerId, Feed>,
+    pub(super) schedulers: BTreeMap<ConsumerId, Scheduler>,
     pub(super) rosters: BTreeMap<ConsumerId, Roster>,
     pub(super) reads: Reads,
 }
@@ -63,17 +63,22 @@ pub(super) enum Proposal {
     Store {
         id: QueryId,
         roles: BTreeSet<RoleName>,
-        replaces: bool,
     },
-    /// A change after which the role's feeds start over. A purge has the positions that are left.
-    Change(QueryId, RoleName, Option<Range<u64>>),
+    /// A change that makes messages pending, so that the role's schedulers start over.
+    Change(QueryId, RoleName),
+    Purge {
+        id: QueryId,
+        role: RoleName,
+        /// The positions that are left to look at.
+        left: Range<u64>,
+    },
     Configure {
         id: QueryId,
         consumer: ConsumerId,
         is_changed: bool,
         reply: Reply,
     },
-    /// A change that concerns no feed.
+    /// A change that concerns no scheduler.
     Reply(QueryId, Reply),
     Forget(QueryId, ConsumerId),
     GiveUp(QueryId, RoleName, Recovery),
@@ -91,12 +96,12 @@ struct Batch {
     sender: u64,
     number: u64,
     bytes: Bytes,
-    replaces: bool,
+    options: StoreOptions,
 }
 
 /// A leader, with the parts of its keeper that it works on.
-pub(super) struct Lead<'a> {
-    pub(super) leading: &'a mut Leading,
+pub(super) struct Leader<'a> {
+    pub(super) state: &'a mut LeaderState,
     pub(super) replica: &'a mut Replica<Relay>,
     pub(super) store: &'a mut Store,
     pub(super) peers: &'a Peers,
@@ -107,9 +112,9 @@ pub(super) struct Lead<'a> {
     pub(super) is_repair_exhausted: bool,
 }
 
-impl Leading {
+impl LeaderState {
     pub(super) fn new(term: Term, id: u32, last_index: LogIndex) -> Self {
-        Leading {
+        LeaderState {
             term,
             id,
             ready_at: last_index,
@@ -121,7 +126,7 @@ impl Leading {
             has_refused: false,
             changed: BTreeSet::new(),
             due_ms: None,
-            feeds: BTreeMap::new(),
+            schedulers: BTreeMap::new(),
             rosters: BTreeMap::new(),
             reads: Reads::default(),
         }
@@ -139,11 +144,20 @@ impl Leading {
         Some(clock.time_of(self.due_ms?))
     }
 
+    /// Whether a change of a consumer's settings waits for its commit.
+    pub(super) fn is_configuring(&self, id: &ConsumerId) -> bool {
+        let mut proposals = self.proposals.values();
+        proposals.any(|proposal| {
+            matches!(proposal, Proposal::Configure { consumer, is_changed: true, .. } if consumer == id)
+        })
+    }
+
     /// Ends all that this leader has begun.
     pub(super) fn resign(self, outputs: &mut VecDeque<Output>) {
         for proposal in self.proposals.into_values() {
             if let Proposal::Store { id, .. }
             | Proposal::Change(id, ..)
+            | Proposal::Purge { id, .. }
             | Proposal::Configure { id, .. }
             | Proposal::Reply(id, _)
             | Proposal::Renew(id, _)
@@ -155,11 +169,12 @@ impl Leading {
         }
         let unavailable = |id| Output::Reply(id, Reply::Unavailable(Trouble::Electing));
         outputs.extend(self.reads.into_ids().map(unavailable));
-        outputs.extend(self.feeds.into_keys().map(Output::Retire));
+        let retire = |id| Output::Consumer(id, Order::Retire);
+        outputs.extend(self.schedulers.into_keys().map(retire));
     }
 }
 
-impl Lead<'_> {
+impl Leader<'_> {
     pub(super) fn handle_query(
         mut self,
         id: QueryId,
@@ -167,8 +182,11 @@ impl Lead<'_> {
         may: &May,
         query: Query,
     ) -> io::Result<()> {
-        let change = |role: &RoleName| Proposal::Change(id, role.clone(), None);
-        let replaces = matches!(query, Query::Replace { .. });
+        let change = |role: &RoleName| Proposal::Change(id, role.clone());
+        let options = match query {
+            Query::StoreWith { options, .. } => options,
+            _ => StoreOptions::default(),
+        };
         let reply = match query {
             _ if self.store.state.format == Format::V1 && !query.is_in_first_format() => {
                 Some(Reply::NeedsUpgrade)
@@ -178,16 +196,17 @@ impl Lead<'_> {
                 number,
                 batch: bytes,
             }
-            | Query::Replace {
+            | Query::StoreWith {
                 sender,
                 number,
                 batch: bytes,
+                ..
             } => {
                 let batch = Batch {
                     sender,
                     number,
                     bytes,
-                    replaces,
+                    options,
                 };
                 self.store_batch(id, from, &batch)?
             }
@@ -225,7 +244,7 @@ impl Lead<'_> {
                 conditions,
             } => self.purge(id, role, positions, older_ms, &conditions)?,
             Query::Recover { is_dry_run } => self.recover(id, is_dry_run)?,
-            read => self.leading.reads.add(id, may, read),
+            read => self.state.reads.add(id, may, read),
         };
         self.outputs
             .extend(reply.map(|reply| Output::Reply(id, reply)));
@@ -257,30 +276,52 @@ impl Lead<'_> {
             roles.insert(item.role);
         }
         if !self.have_peers_room(cost) || !self.store.admit(cost)? {
-            self.leading.has_refused = true;
+            self.state.has_refused = true;
             let items = message::items(&batch.bytes);
             let known: Vec<_> = items
                 .map(|item| self.store.state.position_of(&item))
                 .collect();
-            return Ok(Some(if known.iter().any(Option::is_some) {
-                Reply::FullWithRepeats(known)
-            } else {
-                Reply::Full
-            }));
+            return Ok(Some(
+                if !batch.options.reschedules && known.iter().any(Option::is_some) {
+                    Reply::FullWithRepeats(known)
+                } else {
+                    Reply::Full
+                },
+            ));
         }
-        let replaces = batch.replaces;
-        let command = if replaces {
+        let StoreOptions {
+            replaces,
+            reschedules,
+        } = batch.options;
+        let command = if reschedules {
+            Command::Reschedule {
+                sender,
+                number,
+                replaces,
+                running: self.running_among(&batch.bytes),
+            }
+        } else if replaces {
             Command::Replace { sender, number }
         } else {
             Command::Store { sender, number }
         };
-        let proposal = Proposal::Store {
-            id,
-            roles,
-            replaces,
-        };
+        let proposal = Proposal::Store { id, roles };
         let is_taken = self.propose(&command, &batch.bytes, proposal)?;
         Ok((!is_taken).then_some(Reply::Unavailable(Trouble::Busy)))
+    }
+
+    /// The positions of the jobs with the ids in a batch that a worker has, or may have.
+    fn running_among(&self, batch: &[u8]) -> Vec<u64> {
+        let running = message::items(batch).filter_map(|item| {
+            let position = self.store.state.position_of(&item)?;
+            let consumer = ConsumerId {
+                role: item.role,
+                name: DEFAULT_CONSUMER.to_owned(),
+            };
+            let stage = self.state.schedulers.get(&consumer)?.stage_of(position)?;
+            (stage.is_running() || matches!(stage, Stage::InDoubt(_))).then_some(position)
+        });
+        running.collect()
     }
 
     /// The name under which a sender's batches are counted. It depends on the node that the query came from, so no node can use up another one's numbers.
@@ -316,7 +357,7 @@ impl Lead<'_> {
             return Ok(Some(Reply::NoConsumer));
         }
         let position = self.position_of(&consumer.role, start);
-        let proposal = Proposal::Change(id, consumer.role.clone(), None);
+        let proposal = Proposal::Change(id, consumer.role.clone());
         self.change(&Command::Rewind(consumer, position), proposal)
     }
 
@@ -391,7 +432,11 @@ impl Lead<'_> {
                 break;
             }
         }
-        let proposal = Proposal::Change(id, name.clone(), Some(left));
+        let proposal = Proposal::Purge {
+            id,
+            role: name.clone(),
+            left,
+        };
         self.change(&Command::Purge(name, ranges), proposal)
     }
 
@@ -453,13 +498,13 @@ impl Lead<'_> {
         let is_taken = self.store.make_room(entry.len() as u64)?
             && self.replica.append([Entry::Command(entry)]) == 1;
         if is_taken {
-            if let Some(clock) = &mut self.leading.clock {
+            if let Some(clock) = &mut self.state.clock {
                 clock.on_proposed(stamp);
             }
-            self.leading
+            self.state
                 .proposals
                 .insert(self.replica.last_index(), proposal);
-            self.leading
+            self.state
                 .applied
                 .extend(store_log(self.replica, self.store));
         }
@@ -467,24 +512,30 @@ impl Lead<'_> {
     }
 
     pub(super) fn tick(&mut self) -> io::Result<()> {
-        if !self.leading.is_ready() {
+        if !self.state.is_ready() {
             return Ok(());
         }
         let roles = self.store.state.roles.keys();
-        self.leading.changed.extend(roles.cloned());
+        self.state.changed.extend(roles.cloned());
         self.retire_orphans();
+        if cfg!(debug_assertions) {
+            self.state
+                .schedulers
+                .values()
+                .for_each(Scheduler::assert_invariants);
+        }
         self.forget_old_visits();
         if self.store.state.format < self.peers.common_format(self.config.seats) {
-            self.leading.is_upgrading = self.propose(&Command::Upgrade, &[], Proposal::Upgrade)?;
+            self.state.is_upgrading = self.propose(&Command::Upgrade, &[], Proposal::Upgrade)?;
         }
         self.tidy()?;
-        self.leading.has_refused = false;
+        self.state.has_refused = false;
         Ok(())
     }
 
     /// Proposes the next entry that the passing of time calls for.
     fn tidy(&mut self) -> io::Result<()> {
-        if self.leading.is_tidying {
+        if self.state.is_tidying {
             return Ok(());
         }
         let now_ms = self.now_ms();
@@ -502,37 +553,37 @@ impl Lead<'_> {
         } else {
             return Ok(());
         };
-        self.leading.is_tidying = self.propose(&command, &[], Proposal::Tidy)?;
+        self.state.is_tidying = self.propose(&command, &[], Proposal::Tidy)?;
         Ok(())
     }
 
     /// Whether sends fail, or soon would, while finished messages are held.
     fn is_hold_in_the_way(&self) -> bool {
-        self.leading.has_refused || self.store.room_bytes() < 2 * self.store.segment_bytes()
+        self.state.has_refused || self.store.room_bytes() < 2 * self.store.segment_bytes()
     }
 
-    /// Finishes what was committed, and lets the feeds and the queries go on.
+    /// Finishes what was committed, and lets the schedulers and the queries go on.
     pub(super) fn advance(&mut self) -> io::Result<()> {
-        let applied = std::mem::take(&mut self.leading.applied);
-        if self.leading.clock.is_none() {
-            if self.store.marks().commit_index < self.leading.ready_at {
+        let applied = std::mem::take(&mut self.state.applied);
+        if self.state.clock.is_none() {
+            if self.store.marks().commit_index < self.state.ready_at {
                 return Ok(());
             }
             self.start_clock();
             self.tick()?;
         }
         for (index, effect) in applied {
-            if let Some(proposal) = self.leading.proposals.remove(&index) {
+            if let Some(proposal) = self.state.proposals.remove(&index) {
                 self.on_committed(index, proposal, effect)?;
             }
         }
         let now_ms = self.now_ms();
-        if self.leading.due_ms.take_if(|due| *due <= now_ms).is_some() {
-            let roles = self.leading.feeds.keys().map(|id| id.role.clone());
-            self.leading.changed.extend(roles);
+        if self.state.due_ms.take_if(|due| *due <= now_ms).is_some() {
+            let roles = self.state.schedulers.keys().map(|id| id.role.clone());
+            self.state.changed.extend(roles);
         }
-        for role in std::mem::take(&mut self.leading.changed) {
-            self.feed(&role)?;
+        for role in std::mem::take(&mut self.state.changed) {
+            self.schedule(&role)?;
             self.answer_waiting(&role);
         }
         self.answer_reads();
@@ -546,29 +597,23 @@ impl Lead<'_> {
         effect: Effect,
     ) -> io::Result<()> {
         let (id, reply) = match (proposal, effect) {
-            (
-                Proposal::Store {
-                    id,
-                    roles,
-                    replaces,
-                },
-                effect,
-            ) => {
-                for role in roles.iter().filter(|_| replaces) {
-                    self.recall(Some(role));
-                }
-                self.leading.changed.extend(roles);
+            (Proposal::Store { id, roles }, effect) => {
+                self.state.changed.extend(roles);
                 (id, reply_to(effect))
             }
             (Proposal::Configure { id, .. } | Proposal::Reply(id, _), Effect::Limit(limit)) => {
                 (id, Reply::Limit(limit))
             }
             (Proposal::Reply(id, reply), _) => (id, reply),
-            (Proposal::Change(id, role, left), effect) => {
+            (Proposal::Change(id, role), effect) => {
                 self.start_over(&role);
-                match (left, effect) {
-                    (Some(left), Effect::Count(count)) => (id, Reply::Purged(count, left)),
-                    (_, effect) => (id, reply_to(effect)),
+                (id, reply_to(effect))
+            }
+            (Proposal::Purge { id, role, left }, effect) => {
+                self.state.changed.insert(role);
+                match effect {
+                    Effect::Count(count) => (id, Reply::Purged(count, left)),
+                    effect => (id, reply_to(effect)),
                 }
             }
             (
@@ -582,46 +627,45 @@ impl Lead<'_> {
             ) => {
                 if is_changed {
                     self.recall_all(&consumer);
+                    self.start_over(&consumer.role);
                 }
-                self.start_over(&consumer.role);
+                self.state.changed.insert(consumer.role);
                 (id, reply)
             }
             (Proposal::Forget(id, consumer), effect) => {
-                // A later entry may have created it again, and then it gets a fresh feed.
-                if self.leading.feeds.remove(&consumer).is_some() {
-                    self.outputs.push_back(Output::Retire(consumer.clone()));
-                }
-                self.start_over(&consumer.role);
+                // A later entry may have created it again, and then it gets a fresh scheduler.
+                self.retire(&consumer);
+                self.state.changed.insert(consumer.role);
                 (id, reply_to(effect))
             }
             (Proposal::GiveUp(id, role, recovery), _) => {
-                self.start_over(&role);
+                self.state.changed.insert(role);
                 (id, Reply::Recovery(recovery))
             }
             (Proposal::Renew(id, recovery), _) => {
                 // Workers may refuse what has the fence of the era before.
-                for consumer in Vec::from_iter(self.leading.feeds.keys().cloned()) {
+                for consumer in Vec::from_iter(self.state.schedulers.keys().cloned()) {
                     self.recall_all(&consumer);
                 }
                 (id, Reply::Recovery(recovery))
             }
             (Proposal::Upgrade, _) => {
-                self.leading.is_upgrading = false;
+                self.state.is_upgrading = false;
                 return Ok(());
             }
             (Proposal::Preliminary, _) => return Ok(()),
             (Proposal::Tidy, effect) => return self.on_tidied(effect),
             (Proposal::Begin(consumer, _) | Proposal::Settle(consumer, _), _)
-                if !self
-                    .leading
-                    .feeds
+                if self
+                    .state
+                    .schedulers
                     .get(&consumer)
-                    .is_some_and(|feed| feed.has_proposed(index)) =>
+                    .is_none_or(|own| index <= own.created_at) =>
             {
                 return Ok(());
             }
             (Proposal::Begin(consumer, fetched), _) => {
-                self.on_begun(consumer, fetched);
+                self.on_begun(&consumer, fetched);
                 return Ok(());
             }
             (Proposal::Settle(consumer, positions), _) => {
@@ -634,10 +678,9 @@ impl Lead<'_> {
     }
 
     fn on_tidied(&mut self, effect: Effect) -> io::Result<()> {
-        self.leading.is_tidying = false;
+        self.state.is_tidying = false;
         let roles = self.store.state.roles.keys();
-        self.leading.changed.extend(roles.cloned());
-        self.recall(None);
+        self.state.changed.extend(roles.cloned());
         let Effect::Expired(count, expiries) = effect else {
             return Ok(());
         };

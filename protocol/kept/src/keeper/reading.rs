@@ -6,9 +6,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use rolecast_membership::{May, RoleName};
+use rolecast_queue::{JobInfo, JobStatus};
 
-use super::leading::{Lead, message_id};
+use super::leading::{Leader, message_id};
+use super::scheduler::{Scheduler, Turn};
 use super::{Output, QueryId};
+use crate::command::{ConsumerId, DEFAULT_CONSUMER};
 use crate::query::{DeadLetter, Found, Outcome, Page, Query, Reply, RoleStatus, Trouble};
 use crate::state::SlotId;
 use crate::state::role::{Role, Table};
@@ -67,18 +70,18 @@ impl Reads {
     }
 }
 
-impl Lead<'_> {
+impl Leader<'_> {
     pub(super) fn answer_reads(&mut self) {
-        let reads = &mut self.leading.reads;
+        let reads = &mut self.state.reads;
         if !reads.fresh.is_empty()
             && let Some(round) = self.replica.confirm()
         {
             let fresh = reads.fresh.drain(..);
             reads.unconfirmed.extend(fresh.map(|read| (round, read)));
         }
-        while let Some((round, _)) = self.leading.reads.unconfirmed.front()
+        while let Some((round, _)) = self.state.reads.unconfirmed.front()
             && *round <= self.replica.confirmed()
-            && let Some((_, read)) = self.leading.reads.unconfirmed.pop_front()
+            && let Some((_, read)) = self.state.reads.unconfirmed.pop_front()
         {
             let id = read.id;
             let reply = self.answer(read);
@@ -89,8 +92,8 @@ impl Lead<'_> {
 
     /// Answers the queries for a role's outcomes that are known, or have waited long enough.
     pub(super) fn answer_waiting(&mut self, role: &RoleName) {
-        let waiting = self.leading.reads.waiting.remove(role).unwrap_or_default();
-        self.leading.reads.waiting_count -= waiting.len();
+        let waiting = self.state.reads.waiting.remove(role).unwrap_or_default();
+        self.state.reads.waiting_count -= waiting.len();
         for waiter in waiting {
             let id = waiter.id;
             let reply = self.outcome(role, waiter);
@@ -136,8 +139,64 @@ impl Lead<'_> {
                 return self.outcome(&role, waiter);
             }
             Query::Roles { only, after } => self.roles(&may, only, after),
+            Query::Job(role, position) => return self.job(id, role, position),
+            Query::Jobs(consumer) => Reply::Jobs(self.jobs(&consumer)),
             _ => Reply::Refused,
         })
+    }
+
+    fn job(&mut self, id: QueryId, role: RoleName, position: u64) -> Option<Reply> {
+        let waiter = Waiter {
+            id,
+            position,
+            is_job: true,
+            until_ms: 0,
+        };
+        let reply = self.outcome(&role, waiter)?;
+        if reply != Reply::Outcome(Outcome::Waiting) {
+            return Some(reply);
+        }
+        let name = DEFAULT_CONSUMER.to_owned();
+        let status = self.status_of(&ConsumerId { role, name }, position);
+        Some(Reply::Job(status.unwrap_or_default()))
+    }
+
+    /// `None` unless the message is pending at this consumer.
+    fn status_of(&self, id: &ConsumerId, position: u64) -> Option<JobStatus> {
+        let (_, consumer) = self.store.state.consumer(id)?;
+        let scheduler = self.state.schedulers.get(id)?;
+        let now_ms = self.now_ms();
+        let status = || scheduler.status(Turn { id, now_ms }, &self.store.state, position);
+        consumer.pending.contains(position).then(status)
+    }
+
+    /// Only the first jobs of a long list have their sender and their id, which take a read from disk.
+    fn jobs(&mut self, id: &ConsumerId) -> Vec<JobInfo> {
+        let scheduler = self.state.schedulers.get(id);
+        let listed = scheduler.into_iter().flat_map(Scheduler::listed);
+        let mut jobs = Vec::new();
+        let mut read_bytes = 0;
+        for position in Vec::from_iter(listed.take(PAGE_ITEMS)) {
+            let Some(status) = self.status_of(id, position) else {
+                continue;
+            };
+            let mut job = JobInfo::default();
+            job.status = status;
+            job.priority = self
+                .role(&id.role)
+                .map_or(0, |role| role.tags(position).priority);
+            job.ticket = Some(format!("{}@{position}", id.role));
+            if read_bytes < 8 * PAGE_BYTES
+                && let Ok(message) = self.store.read(&message_id(&id.role, position))
+            {
+                let properties = message.properties();
+                read_bytes += message.as_bytes().len();
+                job.origin = Some(properties.origin);
+                job.name = (!properties.id.is_empty()).then(|| properties.id.to_owned());
+            }
+            jobs.push(job);
+        }
+        jobs
     }
 
     fn role(&self, name: &RoleName) -> Option<&Role> {
@@ -215,7 +274,7 @@ impl Lead<'_> {
         let has_result = role.is_some_and(|role| role.results.get(waiter.position).is_some());
         Some(Reply::Outcome(match outcome {
             Outcome::Waiting if self.now_ms() < waiter.until_ms => {
-                let reads = &mut self.leading.reads;
+                let reads = &mut self.state.reads;
                 if reads.waiting_count >= WAITING_MAX {
                     return Some(Reply::Unavailable(Trouble::Busy));
                 }
@@ -248,6 +307,15 @@ impl Lead<'_> {
         let now_ms = self.now_ms();
         let page = roles.by_ref().take(PAGE_ROLES).map(|(name, role)| {
             let (waiting, first) = role.waiting();
+            let mut consumers = role.consumer_statuses(now_ms);
+            for consumer in &mut consumers {
+                let id = ConsumerId {
+                    role: name.clone(),
+                    name: consumer.name.clone(),
+                };
+                let scheduler = self.state.schedulers.get(&id);
+                consumer.jobs = scheduler.map(Scheduler::counts).unwrap_or_default();
+            }
             RoleStatus {
                 role: name.clone(),
                 messages: role.messages.count(),
@@ -257,7 +325,7 @@ impl Lead<'_> {
                 oldest_ms: role.age_ms(first, now_ms),
                 next_position: role.next_position,
                 keys: role.key_count(),
-                consumers: role.consumer_statuses(now_ms),
+                consumers,
             }
         });
         let page = page.collect();

@@ -16,7 +16,7 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
     let may_send = |role: &RoleName| is_plain(role) && may.send_to(role);
     match query {
         Query::Status | Query::Roles { .. } => true,
-        Query::Store { batch, .. } | Query::Replace { batch, .. } => {
+        Query::Store { batch, .. } | Query::StoreWith { batch, .. } => {
             let mut checked = None;
             is_valid_batch(batch, from, |role| {
                 let name = DEFAULT_CONSUMER;
@@ -48,7 +48,8 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
         }
         Query::Last(role, key) => may_hold(role) && key.len() <= message::NAME_BYTES_MAX,
         Query::Read(role, _) | Query::Dead(role, _) => may_hold(role),
-        Query::Outcome { role, .. } => may_send(role),
+        Query::Outcome { role, .. } | Query::Job(role, _) => may_send(role),
+        Query::Jobs(id) => may_hold(&id.role),
         Query::Limit(role, _) => may.is_all() && is_plain(role),
         Query::Recover { .. } | Query::Backup(_) => may.is_all(),
     }

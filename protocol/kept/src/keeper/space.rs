@@ -4,10 +4,10 @@
 //! A keeper at its limit stops the sends, since all keepers hold the same messages.
 //! A full disk is a failure of one machine: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
 
-use super::leading::Lead;
+use super::leading::Leader;
 use super::{Keeper, Phase};
 use crate::message::{BatchBuilder, PAYLOAD_BYTES_MAX};
-use crate::peer::Peers;
+use crate::peer::{Peer, Peers};
 use crate::store::Store;
 
 /// Set in `log_bytes_max` if the disk is the bound. A leader of release `59d13e95` reads it as plenty of room.
@@ -40,6 +40,12 @@ impl Keeper {
         }
     }
 
+    /// Whether a peer votes, and has room for any batch.
+    pub(super) fn could_lead(&self, peer: &Peer) -> bool {
+        let needed = self.store.log_bytes().saturating_add(LEADER_ROOM_BYTES);
+        peer.log_bytes_max != NOT_VOTING && peer.log_bytes_max & !BOUND_BY_DISK >= needed
+    }
+
     /// Whether its disk is nearly full, and a majority without it has clearly more room.
     pub(super) fn should_leave_the_lead(&self) -> bool {
         let own = self.store.room_bytes();
@@ -55,7 +61,7 @@ impl Keeper {
     }
 }
 
-impl Lead<'_> {
+impl Leader<'_> {
     /// Whether the other keepers let the log grow by this much.
     pub(super) fn have_peers_room(&self, bytes: u64) -> bool {
         let until = self.store.log_bytes().saturating_add(bytes);

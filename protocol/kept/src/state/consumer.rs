@@ -10,6 +10,8 @@ use crate::command::{Conditions, ConsumerSettings, filter_of, is_same_filter};
 
 /// The memory for the reasons of one consumer's dead letters. Beyond it, a dead letter has [`NO_REASON`].
 const REASON_BYTES_MAX: u64 = 16 << 20;
+/// The same for the reasons of messages that are retried.
+const SETBACK_BYTES_MAX: u64 = 4 << 20;
 pub(crate) const NO_REASON: &str = "(no space for the reason)";
 /// How long a filter stays in reserve, unless its worker renews that.
 pub(crate) const RESERVED_MS: u64 = 5 * 60 * 1_000;
@@ -27,6 +29,9 @@ pub(crate) struct Consumer {
     pub(crate) pending: Ranges,
     /// Those of them that have had an attempt.
     pub(crate) progress: BTreeMap<u64, Progress>,
+    /// Those of them that have failed. Empty in format 1.
+    pub(crate) setbacks: BTreeMap<u64, Setback>,
+    setback_bytes: u64,
     pub(crate) dead: BTreeMap<u64, Dead>,
     /// How many messages have expired while they were pending.
     pub(super) expired: u64,
@@ -46,7 +51,15 @@ pub(crate) struct Progress {
     pub(crate) attempts: u32,
     /// How many attempts have failed. One that a change of leaders has cut off does not count.
     pub(crate) failures: u32,
+    /// When the next attempt is due; in format 2, while an attempt has not ended, when that began.
     pub(crate) due_ms: u64,
+}
+
+/// The last failure of a message that is retried.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Setback {
+    pub(crate) reason: Box<str>,
+    pub(crate) is_suspect: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +117,22 @@ impl Consumer {
         }
     }
 
+    pub(super) fn add_setback(&mut self, position: u64, setback: Setback) {
+        self.remove_setback(position);
+        self.setback_bytes += setback.reason.len() as u64;
+        self.setbacks.insert(position, setback);
+    }
+
+    pub(super) fn remove_setback(&mut self, position: u64) {
+        if let Some(setback) = self.setbacks.remove(&position) {
+            self.setback_bytes -= setback.reason.len() as u64;
+        }
+    }
+
+    pub(super) fn has_room_for_setbacks(&self) -> bool {
+        self.setback_bytes < SETBACK_BYTES_MAX
+    }
+
     pub(super) fn bury(&mut self, position: u64, dead: Dead) {
         self.unbury(position);
         self.reason_bytes += dead.reason.len() as u64;
@@ -135,12 +164,17 @@ impl Consumer {
     pub(super) fn forget_progress(&mut self, pending: Ranges) {
         self.pending = pending;
         self.progress.clear();
+        self.setbacks.clear();
+        self.setback_bytes = 0;
         self.dead.clear();
         self.reason_bytes = 0;
     }
 
     pub(super) fn checkpoint_bytes(&self) -> u64 {
-        let entries = self.progress.len() + self.dead.len() + self.pending.ranges().len();
+        let entries = self.progress.len()
+            + self.setbacks.len()
+            + self.dead.len()
+            + self.pending.ranges().len();
         let reserved = self
             .reserved
             .iter()
@@ -149,6 +183,6 @@ impl Consumer {
         let filters: usize = conditions
             .map(|(name, value)| name.len() + value.len() + 16)
             .sum();
-        512 + (20 * entries + filters) as u64 + self.reason_bytes
+        512 + (20 * entries + filters) as u64 + self.reason_bytes + self.setback_bytes
     }
 }

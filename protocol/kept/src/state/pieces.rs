@@ -8,9 +8,9 @@ use std::sync::Arc;
 use rolecast_membership::RoleName;
 use serde::{Deserialize, Serialize};
 
-use super::consumer::{Consumer, Dead, Progress};
+use super::consumer::{Consumer, Dead, Progress, Setback};
 use super::repeats::{KnownId, LastBatch, SHARED};
-use super::role::{Ends, Role, Table};
+use super::role::{Ends, Role, Table, Tags};
 use super::slots::{MISSING, Slot};
 use super::{Era, Head, State};
 use crate::command::{Conditions, ConsumerId, ConsumerSettings, Format};
@@ -52,6 +52,8 @@ enum Part {
         expired: u64,
         reserved: Vec<(Conditions, u64)>,
     },
+    Tags(RoleName, Vec<(u64, Tags)>),
+    Setbacks(ConsumerId, Vec<(u64, Setback)>),
 }
 
 /// A slot, as the difference to the one before it, which makes its numbers short.
@@ -154,6 +156,13 @@ impl State {
                 ranges.into_iter().for_each(|one| pending.insert_all(one));
             }
             Part::Progress(id, progress) => self.consumer_or_new(id).progress.extend(progress),
+            Part::Tags(name, tags) => self.roles.entry(name).or_default().tags.extend(tags),
+            Part::Setbacks(id, all) => {
+                let consumer = self.consumer_or_new(id);
+                for (position, setback) in all {
+                    consumer.add_setback(position, setback);
+                }
+            }
             Part::Dead(id, all) => {
                 let consumer = self.consumer_or_new(id);
                 all.into_iter()
@@ -192,6 +201,7 @@ impl State {
         for role in self.roles.values_mut() {
             let pending = role.positions_from(0);
             role.keys.retain(|position| pending.contains(position));
+            role.tags.retain(|position, _| pending.contains(*position));
             for consumer in role.consumers.values_mut() {
                 consumer.forget_progress(pending.clone());
             }
@@ -223,6 +233,7 @@ fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Itera
     let keys = (names().zip(lists(role.keys.newest))).map(|(name, list)| Part::Keys(name, list));
     let earlier = names().zip(lists(role.keys.earlier));
     let keys = keys.chain(earlier.map(|(name, list)| Part::EarlierKeys(name, list)));
+    let tags = (names().zip(lists(role.tags))).map(|(name, list)| Part::Tags(name, list));
     let consumers = role.consumers.into_iter();
     let consumers = consumers.flat_map(move |(own, consumer)| {
         let role = name.clone();
@@ -230,7 +241,7 @@ fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Itera
         parts_of_consumer(ConsumerId { role, name }, consumer)
     });
     let head = [head].into_iter().chain(details);
-    head.chain(slots).chain(keys).chain(consumers)
+    head.chain(slots).chain(keys).chain(tags).chain(consumers)
 }
 
 fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item = Part> {
@@ -239,6 +250,7 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
     let pending = (ids().zip(lists(pending))).map(|(id, list)| Part::Pending(id, list));
     let progress = (ids().zip(lists(consumer.progress))).map(|(id, list)| Part::Progress(id, list));
     let dead = (ids().zip(lists(consumer.dead))).map(|(id, list)| Part::Dead(id, list));
+    let setbacks = (ids().zip(lists(consumer.setbacks))).map(|(id, list)| Part::Setbacks(id, list));
     let has_details =
         consumer.first_position > 0 || consumer.expired > 0 || !consumer.reserved.is_empty();
     let reserved = consumer.reserved.into_iter();
@@ -252,6 +264,7 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
     head.chain(details)
         .chain(pending)
         .chain(progress)
+        .chain(setbacks)
         .chain(dead)
 }
 

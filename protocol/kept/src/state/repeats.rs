@@ -88,8 +88,18 @@ impl Repeats {
         }
         let larger = self.by_count.last().filter(|(most, _)| *most > count);
         let loser = larger.map_or(owner, |(_, other)| *other);
-        self.forget_oldest_id(loser);
+        self.forget_id_at(loser, 0);
         loser == owner
+    }
+
+    /// Forgets an id of this owner, or one from format 1.
+    pub(super) fn forget_id(&mut self, owner: u64, hash: &IdHash) {
+        for owner in [owner, SHARED] {
+            let ids = self.ids.get(&owner);
+            if let Some(index) = ids.and_then(|ids| ids.iter().rposition(|id| id.hash == *hash)) {
+                return self.forget_id_at(owner, index);
+            }
+        }
     }
 
     pub(super) fn add_batch(&mut self, batch: LastBatch) {
@@ -111,7 +121,7 @@ impl Repeats {
         while let Some(&(stored_ms, owner)) = self.by_age.first()
             && is_over(stored_ms, window_ms)
         {
-            self.forget_oldest_id(owner);
+            self.forget_id_at(owner, 0);
         }
         while let Some((&(stored_ms, sender), _)) = self.senders.first_key_value()
             && is_over(stored_ms, SENDER_WINDOW_MS)
@@ -125,12 +135,12 @@ impl Repeats {
         (ids + 24 * self.batches.len() + 20 * self.outcomes) as u64
     }
 
-    fn forget_oldest_id(&mut self, owner: u64) {
+    fn forget_id_at(&mut self, owner: u64, index: usize) {
         let ids = self.ids.get_mut(&owner).expect("only owners are listed");
         self.by_count.remove(&(ids.len(), owner));
-        let oldest = ids.pop_front().expect("an owner has an id");
-        self.by_age.remove(&(oldest.stored_ms, owner));
-        self.positions.remove(&oldest.hash);
+        self.by_age.remove(&(ids[0].stored_ms, owner));
+        let forgotten = ids.remove(index).expect("the owner has this id");
+        self.positions.remove(&forgotten.hash);
         self.id_count -= 1;
         let Some(next) = ids.front() else {
             self.ids.remove(&owner);

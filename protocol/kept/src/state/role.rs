@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::consumer::{Consumer, Dead, Progress};
+use super::consumer::{Consumer, Dead, NO_REASON, Setback};
 use super::keys::{self, Keys};
 use super::ranges::Ranges;
 use super::slots::{Slot, Slots};
 use crate::command::{ConsumerSettings, DEFAULT_CONSUMER, Next};
 use crate::message::{Kind, Properties};
-use crate::query::{ConsumerStatus, Limit, Outcome};
+use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome};
 
 const CONSUMERS_MAX: usize = 64;
 /// How many ranges of unfinished messages are remembered after they have gone.
@@ -37,6 +37,26 @@ pub(crate) struct Role {
     pub(crate) bytes_max: Option<u64>,
     /// Whether finished messages stay, for the consumers that a restore may have forgotten.
     pub(super) is_holding: bool,
+    /// The tags of the messages that have any. Empty in format 1.
+    pub(super) tags: BTreeMap<u64, Tags>,
+    /// It is no part of the replicated state.
+    pub(crate) removed: Removed,
+}
+
+/// What decides when a message is delivered, besides its position and its delay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tags {
+    pub(crate) priority: u8,
+    /// The hash of its group. Two groups with one hash are served as one.
+    pub(crate) group: Option<u64>,
+}
+
+/// The unfinished messages that have gone since the leader last looked.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Removed {
+    pub(crate) all: Ranges,
+    /// Those that a worker should stop working on.
+    pub(crate) cancelled: Ranges,
 }
 
 /// What a message does to the earlier ones with its key.
@@ -139,6 +159,13 @@ impl Role {
         let position = self.next_position;
         self.next_position = position.saturating_add(1);
         self.messages.insert(position, slot);
+        let tags = Tags {
+            priority: properties.job_options().map_or(0, |job| job.priority),
+            group: properties.group().map(keys::hash),
+        };
+        if earlier != Earlier::Untracked && tags != Tags::default() {
+            self.tags.insert(position, tags);
+        }
         let is_pending = self.offer(position, properties);
         if let Some(key) = key
             && let Some(superseded) = self.keys.set_newest(key.into(), position)
@@ -180,6 +207,10 @@ impl Role {
             }
         }
         is_pending
+    }
+
+    pub(crate) fn tags(&self, position: u64) -> Tags {
+        self.tags.get(&position).copied().unwrap_or_default()
     }
 
     pub(crate) fn last(&self, key: &str) -> Option<u64> {
@@ -267,12 +298,14 @@ impl Role {
         true
     }
 
-    pub(super) fn begin(&mut self, name: &str, position: u64) {
+    /// Counts an attempt. Format 1 does not record its time.
+    pub(super) fn begin(&mut self, name: &str, position: u64, now_ms: Option<u64>) {
         if let Some(consumer) = self.consumers.get_mut(name)
             && consumer.pending.contains(position)
         {
             let progress = consumer.progress.entry(position).or_default();
             progress.attempts = progress.attempts.saturating_add(1);
+            progress.due_ms = now_ms.unwrap_or(progress.due_ms);
         }
     }
 
@@ -286,6 +319,7 @@ impl Role {
         match next {
             Next::Done { result_bytes } => {
                 consumer.pending.remove(position);
+                consumer.remove_setback(position);
                 if let Some(job) = self.messages.get(position).filter(|_| result_bytes > 0) {
                     let address = result;
                     let bytes = result_bytes;
@@ -300,17 +334,26 @@ impl Role {
             }
             Next::Dead { reason } => {
                 consumer.pending.remove(position);
+                consumer.remove_setback(position);
                 let reason = consumer.fitting_reason(&reason).into();
                 let attempts = progress.attempts;
                 return consumer.bury(position, Dead { attempts, reason });
             }
-            Next::Retry { pause_ms } => {
+            Next::Retry { pause_ms } | Next::Failed { pause_ms, .. } => {
                 progress.failures = progress.failures.saturating_add(1);
                 progress.due_ms = now.saturating_add(pause_ms);
+                if let Next::Failed {
+                    reason, is_suspect, ..
+                } = next
+                {
+                    let has_room = consumer.has_room_for_setbacks();
+                    let reason = if has_room { &reason } else { NO_REASON }.into();
+                    consumer.add_setback(position, Setback { reason, is_suspect });
+                }
             }
             Next::Returned => progress.attempts = progress.attempts.saturating_sub(1),
         }
-        if progress != Progress::default() {
+        if progress.attempts > 0 || progress.failures > 0 {
             consumer.progress.insert(position, progress);
         }
     }
@@ -349,7 +392,17 @@ impl Role {
         if !is_held {
             self.messages.remove(position);
             self.keys.remove(position);
+            self.tags.remove(&position);
         }
+    }
+
+    /// Removes a message, and tells a worker that has it to stop; returns whether there was one.
+    pub(super) fn cancel(&mut self, position: u64) -> bool {
+        let was_stored = self.evict(position, End::Purged);
+        if self.removed.all.contains(position) {
+            self.removed.cancelled.insert(position);
+        }
+        was_stored
     }
 
     /// Removes a message, whatever holds it; returns whether there was one.
@@ -358,14 +411,17 @@ impl Role {
             return false;
         }
         self.keys.remove(position);
+        self.tags.remove(&position);
         let mut was_unfinished = position < self.first_claimed();
         for consumer in self.consumers.values_mut() {
             consumer.progress.remove(&position);
+            consumer.remove_setback(position);
             was_unfinished |= consumer.pending.remove(position);
             was_unfinished |= consumer.unbury(position).is_some();
         }
         if was_unfinished {
             self.ends.add(position..position.saturating_add(1), end);
+            self.removed.all.insert(position);
         }
         true
     }
@@ -477,6 +533,7 @@ impl Role {
             expired: consumer.expired,
             oldest_ms: self.age_ms(consumer.pending.first_from(0), now_ms),
             settings: consumer.settings.clone(),
+            jobs: JobCounts::default(),
         };
         self.consumers.iter().map(status).collect()
     }
@@ -484,7 +541,7 @@ impl Role {
     /// About how much of a checkpoint it takes, rather more than less.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let slots = self.messages.count() + self.results.count();
-        let entries = slots + self.ends.ranges.len() as u64;
+        let entries = slots + (self.ends.ranges.len() + self.tags.len()) as u64;
         let consumers: u64 = self
             .consumers
             .values()

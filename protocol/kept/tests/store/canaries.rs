@@ -4,8 +4,8 @@ use std::panic::catch_unwind;
 
 use rolecast_kept::canary::{Canary, plant};
 
-use crate::directed;
 use crate::world::World;
+use crate::{directed, scheduling};
 
 const SEEDS: u64 = 100;
 
@@ -14,6 +14,7 @@ fn the_bugs_of_keepers_are_found() {
     for canary in Canary::ALL {
         let run: fn(u64) = match canary {
             Canary::AnswersBeforeSync => directed::power_cut_after_an_answer,
+            Canary::ForgetsRunningAttempts => scheduling::adoption,
             Canary::DirectoryNotSynced => |seed| drop(World::new(1, seed).run()),
         };
         plant(Some(canary));

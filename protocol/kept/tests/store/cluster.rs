@@ -9,10 +9,11 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
-    Attempted, Config, ConsumerId, Delivery, Envelope, Expiry, Keeper, KeeperStatus, Now,
-    OpenError, Output, Query, QueryId, Reply, Trouble,
+    AttemptEvent, Config, ConsumerId, Envelope, Expiry, Keeper, KeeperStatus, Now, OpenError,
+    Order, Output, Query, QueryId, Reply, Trouble,
 };
 use rolecast_membership::{Due, May, NodeId, Schedule, Time};
+use rolecast_queue::AttemptId;
 
 /// The node from which queries come, unless a test chooses another.
 pub(crate) const CLIENT: NodeId = NodeId::from_bytes([7; 32]);
@@ -73,8 +74,8 @@ pub(crate) enum Input {
     Message(Envelope),
     Query(QueryId, NodeId, Query),
     Workers(ConsumerId, BTreeSet<NodeId>),
-    Want(ConsumerId, usize),
-    Settle(ConsumerId, Attempted),
+    Window(ConsumerId, usize),
+    Attempt(ConsumerId, AttemptId, AttemptEvent),
 }
 
 /// What clients and workers see.
@@ -82,10 +83,7 @@ pub(crate) enum Input {
 pub(crate) enum Event {
     /// `None` if the keeper has stopped, or was not running.
     Reply(QueryId, Option<Reply>),
-    Feed(usize, ConsumerId),
-    Deliver(usize, ConsumerId, Vec<Delivery>),
-    Recall(usize, ConsumerId, u64),
-    Retire(usize, ConsumerId),
+    Order(usize, ConsumerId, Order),
     Expired(Expiry),
     Stopped(usize),
 }
@@ -263,8 +261,10 @@ impl Cluster {
                     keeper.handle_query(now, id, from, &May::ALL, query)?;
                 }
                 Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
-                Input::Want(consumer, count) => keeper.want(&consumer, count),
-                Input::Settle(consumer, attempted) => keeper.settle(&consumer, attempted),
+                Input::Window(consumer, count) => keeper.set_window(&consumer, count),
+                Input::Attempt(consumer, attempt, event) => {
+                    keeper.handle_attempt_events(&consumer, vec![(attempt, event)]);
+                }
             }
         }
         own.flush_ms = Some(self.now_ms + self.rng.random_range(1..4));
@@ -283,10 +283,7 @@ impl Cluster {
                     assert!(is_first, "{id:?} has a second reply: {reply:?}");
                     Event::Reply(id, Some(reply))
                 }
-                Output::Feed(consumer) => Event::Feed(node, consumer),
-                Output::Deliver(consumer, all) => Event::Deliver(node, consumer, all),
-                Output::Recall(consumer, position) => Event::Recall(node, consumer, position),
-                Output::Retire(consumer) => Event::Retire(node, consumer),
+                Output::Consumer(consumer, order) => Event::Order(node, consumer, order),
                 Output::Expired(expiry) => Event::Expired(expiry),
             };
             self.events.push_back(event);

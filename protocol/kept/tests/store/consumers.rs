@@ -2,7 +2,7 @@
 
 use rolecast_kept::{
     CheckIn, ConsumerId, ConsumerSettings, Expiry, Kind, Limit, Message, Outcome, Properties,
-    Query, Reply, Start, Verdict,
+    Query, Reply, Start,
 };
 use rolecast_membership::NodeId;
 use rolecast_protocol::Headers;
@@ -82,7 +82,7 @@ impl Cluster {
 
     fn finished_positions(&mut self, id: &ConsumerId, count: usize) -> Vec<u64> {
         let finished = (0..count).flat_map(|_| self.finish(id, 1));
-        finished.map(|delivery| delivery.position).collect()
+        finished.map(|delivery| delivery.attempt.position).collect()
     }
 }
 
@@ -138,7 +138,11 @@ fn a_consumer_is_rewound_among_the_stored_messages() {
     let messages = [HISTORY, HISTORY, PLAIN, PLAIN].map(|kind| Message::new(&kind, b""));
     cluster.store_all("a", &messages);
     cluster.finish(&billing(), 3);
-    cluster.work(&billing(), 1, &Verdict::Rejected("no".to_owned()));
+    cluster.work(
+        &billing(),
+        1,
+        &rolecast_queue::Outcome::Rejected("no".to_owned()),
+    );
     assert_eq!(cluster.ask(rewind), Reply::Count(2));
     assert_eq!(cluster.finished_positions(&billing(), 2), [2, 4]);
     assert_eq!(cluster.consumer_of("a").dead, 0);
@@ -197,7 +201,7 @@ fn a_worker_with_another_filter_waits_and_loses_nothing() {
         assert!(!eu.check_in(&mut cluster));
         assert_eq!(cluster.payloads("a"), ["eu"]);
 
-        cluster.give(cluster.leader().unwrap(), Input::Want(billing(), 1));
+        cluster.give(cluster.leader().unwrap(), Input::Window(billing(), 1));
         cluster.run_for(302_000);
         assert!(cluster.payloads("a").is_empty());
     }
@@ -227,9 +231,9 @@ fn a_mistaken_filter_does_not_discard_the_backlog_of_a_stopped_worker() {
     cluster.show_workers(&[]);
     cluster.run_for(20_000);
     assert!(Worker::new(2, Some("EU")).check_in(&mut cluster));
-    cluster.give(0, Input::Want(billing(), 1));
+    cluster.give(0, Input::Window(billing(), 1));
     cluster.run_for(2_000);
-    cluster.give(0, Input::Want(billing(), 0));
+    cluster.give(0, Input::Window(billing(), 0));
     assert!(Worker::new(3, Some("eu")).check_in(&mut cluster));
     assert_eq!(cluster.finished_positions(&billing(), 1), [1]);
 }
@@ -299,13 +303,13 @@ fn a_running_worker_brings_its_consumer_back_after_a_restore_only() {
     worker.query.start = Start::New;
     assert!(worker.check_in(&mut cluster));
     let lost = cluster.store("a", b"after the copy");
-    let former_era = cluster.finish(&other, 1)[0].fence.0;
+    let former_era = cluster.finish(&other, 1)[0].fence.era;
 
     cluster.replace_disk(0, copy);
     cluster.ask(Query::Recover { is_dry_run: false });
     let position = cluster.store("a", b"after the restore");
     assert!(position > lost);
-    assert_ne!(cluster.finish(&other, 1)[0].fence.0, former_era);
+    assert_ne!(cluster.finish(&other, 1)[0].fence.era, former_era);
     cluster.restart_all();
     assert!(worker.check_in(&mut cluster));
     assert_eq!(cluster.finished_positions(&billing(), 1), [position]);

@@ -77,7 +77,10 @@ fn a_store_of_version_1_opens_whole() {
             Reply::Stored(vec![Stored::Duplicate(1)])
         );
         let next = &cluster.take(&consumer(name, "default"), 1)[0];
-        assert_eq!((next.position, next.attempt, next.is_last), (5, 2, true));
+        assert_eq!(
+            (next.attempt.position, next.attempt.number, next.is_last),
+            (5, 2, true)
+        );
         assert_eq!(cluster.store(name, b"new"), 6);
     }
 }

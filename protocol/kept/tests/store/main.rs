@@ -9,6 +9,7 @@
 //! | `plain.rs` | a store's life without faults |
 //! | `limits.rs` | tables and roles that fill up, and values that are replaced |
 //! | `consumers.rs` | where a consumer starts, what it misses, and workers with different filters |
+//! | `scheduling.rs` | priorities, groups, and attempts that outlive their leader |
 //! | `scarcity.rs` | reads that fail for a while, and disks that are full |
 //! | `clocks.rs` | wall clocks that are wrong, and are corrected |
 //! | `world.rs`, `world/` | random clients and faults, and the ledger that checks what clients see |
@@ -29,6 +30,7 @@ mod limits;
 mod plain;
 mod recovery;
 mod scarcity;
+mod scheduling;
 mod script;
 mod world;
 

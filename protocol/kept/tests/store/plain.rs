@@ -18,7 +18,7 @@ fn messages_are_stored_delivered_and_survive_a_power_cut() {
         }
         cluster.subscribe(&billing);
         assert_eq!(cluster.finish(&billing, 1)[0].message.payload(), "one");
-        assert_eq!(cluster.take(&billing, 1)[0].attempt, 1);
+        assert_eq!(cluster.take(&billing, 1)[0].attempt.number, 1);
 
         cluster.cut_all_power();
         cluster.start_all();
@@ -26,9 +26,10 @@ fn messages_are_stored_delivered_and_survive_a_power_cut() {
         let rest = cluster.finish(&billing, 2);
         let attempts: Vec<_> = rest
             .iter()
-            .map(|delivery| (delivery.position, delivery.attempt))
+            .map(|delivery| (delivery.attempt.position, delivery.attempt.number))
             .collect();
-        assert_eq!(attempts, [(2, 2), (3, 1)]);
+        // A worker might still have the message that was running, so that waits for the grace period.
+        assert_eq!(attempts, [(3, 1), (2, 2)]);
         assert_eq!(cluster.roles()[0].messages, 0);
         cluster.await_health();
     }

@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::{
-    Attempted, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found, Kind,
-    Message, Properties, Query, Reply, RoleStatus, Stored, Trouble, Verdict,
+    AttemptEvent, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found,
+    Kind, Message, Order, Properties, Query, Reply, RoleStatus, StoreOptions, Stored, Trouble,
 };
 use rolecast_membership::RoleName;
+use rolecast_queue::Outcome;
 
 use crate::cluster::{CLIENT, Cluster, Event, Input};
 
@@ -47,10 +48,14 @@ pub(crate) fn replace_query(sender: u64, name: &str, messages: &[Message]) -> Qu
     let Query::Store { number, batch, .. } = store_query(sender, name, messages) else {
         unreachable!("it makes no other query");
     };
-    Query::Replace {
+    Query::StoreWith {
         sender,
         number,
         batch,
+        options: StoreOptions {
+            replaces: true,
+            reschedules: false,
+        },
     }
 }
 
@@ -265,33 +270,33 @@ impl Cluster {
     pub(crate) fn take(&mut self, id: &ConsumerId, count: usize) -> Vec<Delivery> {
         let leader = self.await_leader();
         let mut taken = Vec::new();
-        self.give(leader, Input::Want(id.clone(), count));
+        self.give(leader, Input::Window(id.clone(), count));
         while taken.len() < count {
             self.events.clear();
             self.await_that("a delivery", |cluster| !cluster.events.is_empty());
             for event in self.events.drain(..) {
-                if let Event::Deliver(_, _, all) = event {
+                if let Event::Order(_, _, Order::Deliver(all)) = event {
                     taken.extend(all);
                 }
             }
         }
-        self.give(leader, Input::Want(id.clone(), 0));
+        self.give(leader, Input::Window(id.clone(), 0));
         taken
     }
 
     /// Takes so many messages, and ends their attempts.
     #[track_caller]
-    pub(crate) fn work(&mut self, id: &ConsumerId, count: usize, end: &Verdict) -> Vec<Delivery> {
+    pub(crate) fn work(&mut self, id: &ConsumerId, count: usize, end: &Outcome) -> Vec<Delivery> {
         let taken = self.take(id, count);
         let leader = self.await_leader();
         let before = self.status(leader).map(|status| status.commit_index);
         for delivery in &taken {
-            let attempted = Attempted {
-                position: delivery.position,
-                attempt: delivery.attempt,
-                verdict: end.clone(),
-            };
-            self.give(leader, Input::Settle(id.clone(), attempted));
+            for event in [
+                AttemptEvent::Assigned(CLIENT),
+                AttemptEvent::Ended(end.clone()),
+            ] {
+                self.give(leader, Input::Attempt(id.clone(), delivery.attempt, event));
+            }
         }
         self.await_that("the commit of the ends", |cluster| {
             cluster.status(leader).map(|status| status.commit_index) > before
@@ -301,6 +306,6 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn finish(&mut self, id: &ConsumerId, count: usize) -> Vec<Delivery> {
-        self.work(id, count, &Verdict::Done(CLIENT, Bytes::new()))
+        self.work(id, count, &Outcome::Done(Bytes::new()))
     }
 }

@@ -200,10 +200,7 @@ impl World {
         while let Some(event) = self.cluster.events.pop_front() {
             match event {
                 Event::Reply(id, reply) => self.on_reply(id, reply),
-                Event::Feed(node, consumer) => self.on_feed(node, consumer),
-                Event::Deliver(node, consumer, all) => self.on_deliveries(node, &consumer, all),
-                Event::Recall(node, consumer, at) => self.on_recall(node, consumer, at),
-                Event::Retire(node, consumer) => self.feeds.retire(node, consumer),
+                Event::Order(node, consumer, order) => self.on_order(node, &consumer, order),
                 Event::Expired(_) => {}
                 Event::Stopped(node) => self.feeds.retire_all(node),
             }

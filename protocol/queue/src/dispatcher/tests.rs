@@ -1,7 +1,8 @@
 //! The dispatcher's replies to scripted queries.
 
 use super::*;
-use crate::messages::{Locate, Location, Released, RunId};
+use crate::messages::{Locate, Location, Released, RunId, Suspects};
+use crate::retry::FailedWorkers;
 
 const NOW: Time = Time::from_millis(100_000);
 
@@ -186,6 +187,7 @@ fn locate(text: &str, excluded: Option<RunId>) -> DispatchQuery {
         excluded,
         asks_if_ended: true,
         avoids: FailedWorkers::default(),
+        is_suspect: false,
     })
 }
 
@@ -325,4 +327,55 @@ fn workers_are_reused_while_no_other_client_waits() {
     assert_eq!(keyed(d, 2, demand(&[(0, 0), (0, 0)])).len(), 1);
     assert_eq!(keyed(d, 3, demand(&[(0, 0)])), []);
     assert!(!reuse(keyed(d, 100, report(1, 2))), "the other job waits");
+}
+
+#[test]
+fn a_worker_gets_the_next_suspect_only_when_it_says_that_it_has_none() {
+    let mut dispatcher = Dispatcher::new();
+    let mut granted_after = |now, from, query| {
+        dispatcher.handle_timeout(now);
+        dispatcher.handle_query(now, QueryId(0), node(from), query);
+        let replies = std::iter::from_fn(|| dispatcher.poll_reply());
+        let granted = replies.filter_map(|(_, reply)| match reply {
+            DispatchReply::Grants(grants) => grants.for_suspects,
+            _ => None,
+        });
+        granted.flatten().count()
+    };
+    let suspect = || {
+        let head = QueueHead {
+            priority: 0,
+            age_ms: 0,
+        };
+        DispatchQuery::Demand(Demand {
+            heads: vec![head],
+            suspects: vec![0],
+            ..Demand::default()
+        })
+    };
+    let report = |arrived, running| {
+        let report = WorkerReport {
+            free: 4,
+            arrived,
+            ..WorkerReport::default()
+        };
+        let suspects = Some(Suspects { arrived, running });
+        DispatchQuery::Report(
+            report,
+            ReportDetails {
+                suspects,
+                ..ReportDetails::default()
+            },
+        )
+    };
+    granted_after(NOW, 100, report(0, 0));
+    assert_eq!(granted_after(NOW, 1, suspect()), 1);
+    let later = NOW + 2 * GRANT_TIMEOUT;
+    assert_eq!(
+        granted_after(later, 2, suspect()),
+        0,
+        "the first one may have killed it"
+    );
+    assert_eq!(granted_after(later, 100, report(1, 1)), 0);
+    assert_eq!(granted_after(later, 100, report(1, 0)), 1);
 }

@@ -318,14 +318,16 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Without faults, everything is stored and finished soon, and an in-order consumer runs one message at a time.
+    /// Without faults, everything is stored and finished soon, a group or an in-order consumer runs one message at a time, and no worker is idle while a message could start.
     async fn work_calmly(&mut self, store: &Store) -> Result<(), Violation> {
         sleep(Duration::from_secs(6)).await;
         store.state().ledger.is_calm = true;
         let first = store.state().ledger.count();
-        store.order(ORDERS, 100, 6);
-        store.order(JOBS, 100, 4);
+        store.order(ORDERS, 100, 12);
+        store.order(JOBS, 100, 12);
         self.await_store(DRAINS_WITHIN, async || {
+            let now = self.network.now();
+            store.check(Name::default(), |ledger| ledger.check_liveness(first, now));
             let ledger = &store.state().ledger;
             if !ledger.are_confirmed_from(first) {
                 return Err("a calm store does not confirm a message".to_owned());

@@ -127,10 +127,14 @@ impl Store {
                 let number = stream.magnitude(1, 200);
                 let batch = batch.finish();
                 if stream.percent(30) {
-                    Query::Replace {
+                    Query::StoreWith {
                         sender,
                         number,
                         batch,
+                        options: rolecast_kept::StoreOptions {
+                            replaces: true,
+                            reschedules: number.is_multiple_of(2),
+                        },
                     }
                 } else {
                     Query::Store {

@@ -11,6 +11,10 @@ use rolecast_membership::Time;
 
 use super::VAULT;
 use crate::check::Name;
+use crate::scenario::plan::Slot;
+
+/// In a calm mesh, a message that could start does so within this time, if a worker is idle.
+const STARTS_WITHIN: Duration = Duration::from_secs(3);
 
 /// What a sender asks for.
 #[derive(Clone, Copy, Debug)]
@@ -26,9 +30,24 @@ pub(in crate::quic) struct Order {
 pub(super) struct Run {
     pub(super) role: &'static str,
     pub(super) consumer: &'static str,
-    pub(super) is_in_order: bool,
     pub(super) position: u64,
     pub(super) attempt: u32,
+}
+
+/// A worker of one consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Worker {
+    pub(super) role: &'static str,
+    pub(super) consumer: &'static str,
+    pub(super) slot: Slot,
+}
+
+/// The messages of one consumer that run one at a time: a group, or all if the consumer is in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Chain {
+    role: &'static str,
+    consumer: &'static str,
+    group: Option<usize>,
 }
 
 #[derive(Default)]
@@ -41,10 +60,13 @@ pub(in crate::quic) struct Ledger {
     forgotten: BTreeSet<(&'static str, &'static str)>,
     /// How far the clocks have jumped, in all.
     jumps: Duration,
-    /// Whether no fault can explain why an in-order consumer runs two messages.
+    /// Whether no fault can explain why two messages of a chain run at once, or why one waits.
     pub(in crate::quic) is_calm: bool,
-    /// The position that the in-order consumer has begun since it was calm, and has not ended.
-    running: Option<u64>,
+    /// The position that each chain has begun since it was calm, and has not ended.
+    running: BTreeMap<Chain, u64>,
+    /// When each chain last ended an attempt.
+    ended_at: BTreeMap<Chain, Time>,
+    pub(super) idle_since: BTreeMap<Worker, Time>,
 }
 
 #[derive(Debug)]
@@ -61,6 +83,8 @@ struct Sent {
     owed_to: BTreeSet<&'static str>,
     /// The last attempt with which each consumer has finished it.
     finished: BTreeMap<&'static str, u32>,
+    /// The workers that have begun it.
+    begun_by: BTreeSet<Worker>,
     /// Whether the store knew all of those consumers. Otherwise it may count as taken before one of them has it.
     is_owed_knowingly: bool,
     /// Whether its sender was told that all consumers have finished it.
@@ -98,6 +122,7 @@ impl Ledger {
             is_confirmed: false,
             owed_to: consumers.map(|(_, consumer)| *consumer).collect(),
             finished: BTreeMap::new(),
+            begun_by: BTreeSet::new(),
             is_owed_knowingly: self.forgotten.iter().all(|(role, _)| *role != order.role),
             is_taken: false,
             may_repeat: false,
@@ -187,10 +212,20 @@ impl Ledger {
         self.place(number, position).map(|()| number)
     }
 
-    pub(super) fn on_delivered(&mut self, run: &Run, bytes: &[u8]) -> Result<(), String> {
+    pub(super) fn on_delivered(
+        &mut self,
+        run: &Run,
+        bytes: &[u8],
+        slot: Slot,
+    ) -> Result<(), String> {
         let number = self.on_seen(run.role, run.position, bytes)?;
         self.forgotten.remove(&(run.role, run.consumer));
-        let sent = &self.messages[number];
+        let sent = &mut self.messages[number];
+        sent.begun_by.insert(Worker {
+            role: run.role,
+            consumer: run.consumer,
+            slot,
+        });
         // The attempt of a former leader may arrive late.
         let is_later = (sent.finished.get(run.consumer)).is_some_and(|last| run.attempt > *last);
         if sent.is_taken && is_later && !sent.may_repeat && sent.owed_to.contains(run.consumer) {
@@ -198,34 +233,70 @@ impl Ledger {
                 "message {number} is offered again after its ack was committed: {run:?}"
             ));
         }
-        if !run.is_in_order {
+        let Some(chain) = Chain::of(run.role, run.consumer, number) else {
             return Ok(());
-        }
+        };
         if self.is_calm
-            && let Some(other) = self.running.replace(run.position)
+            && let Some(other) = self.running.insert(chain, run.position)
         {
             return Err(format!(
-                "an in-order consumer runs {other} and {} at once",
+                "{chain:?} runs {other} and {} at once",
                 run.position
             ));
         }
-        let skipped = self.messages.iter().position(|earlier| {
-            let is_earlier = earlier
-                .position
-                .is_some_and(|position| position < run.position);
-            is_earlier && earlier.must_stay() && earlier.is_open_for(run.consumer)
-        });
-        match skipped {
-            Some(skipped) => Err(format!(
-                "an in-order consumer has skipped message {skipped}: {run:?}"
-            )),
+        match self.first_open_before(chain, run.position) {
+            Some(skipped) => Err(format!("{chain:?} has skipped message {skipped}: {run:?}")),
             None => Ok(()),
         }
     }
 
-    pub(super) fn on_ended(&mut self, run: &Run, number: usize, is_finished: bool) {
-        self.running
-            .take_if(|position| run.is_in_order && *position == run.position);
+    fn first_open_before(&self, chain: Chain, position: u64) -> Option<usize> {
+        let mut messages = self.messages.iter().enumerate();
+        messages.position(|(number, earlier)| {
+            Chain::of(earlier.order.role, chain.consumer, number) == Some(chain)
+                && earlier.position.is_some_and(|earlier| earlier < position)
+                && earlier.must_stay()
+                && earlier.is_open_for(chain.consumer)
+        })
+    }
+
+    /// Checks that no message from this number on could start at a worker that is idle.
+    pub(in crate::quic) fn check_liveness(&self, first: usize, now: Time) -> Result<(), String> {
+        for (worker, idle_since) in &self.idle_since {
+            for (number, sent) in self.messages.iter().enumerate().skip(first) {
+                let is_own = |other: &Worker| other.consumer == worker.consumer;
+                // A retry may wait for another worker, and is checked by the time that the drain takes.
+                let waits = sent.order.role == worker.role
+                    && sent.is_open_for(worker.consumer)
+                    && !sent.begun_by.iter().any(is_own);
+                let Some(position) = sent.position.filter(|_| waits) else {
+                    continue;
+                };
+                let chain = Chain::of(worker.role, worker.consumer, number);
+                if chain.is_some_and(|chain| self.first_open_before(chain, position).is_some()) {
+                    continue;
+                }
+                let freed_at = chain.and_then(|chain| self.ended_at.get(&chain).copied());
+                let since = sent
+                    .sent_at
+                    .max(*idle_since)
+                    .max(freed_at.unwrap_or(Time::ZERO));
+                if now.since(since) > STARTS_WITHIN {
+                    return Err(format!(
+                        "{worker:?} is idle, and message {number} could start: {sent:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_ended(&mut self, run: &Run, number: usize, is_finished: bool, now: Time) {
+        if let Some(chain) = Chain::of(run.role, run.consumer, number) {
+            self.running
+                .retain(|own, position| *own != chain || *position != run.position);
+            self.ended_at.insert(chain, now);
+        }
         if let Some(sent) = self.messages.get_mut(number).filter(|_| is_finished) {
             let last = sent.finished.entry(run.consumer).or_default();
             *last = run.attempt.max(*last);
@@ -324,6 +395,19 @@ impl Ledger {
     }
 }
 
+impl Chain {
+    /// `None` if the message waits for no other one.
+    fn of(role: &'static str, consumer: &'static str, number: usize) -> Option<Self> {
+        let is_in_order = consumer == super::AUDIT;
+        let group = group_of(number).filter(|_| !is_in_order);
+        (is_in_order || group.is_some()).then_some(Chain {
+            role,
+            consumer,
+            group,
+        })
+    }
+}
+
 impl Sent {
     /// Whether only its consumers may make it go.
     fn must_stay(&self) -> bool {
@@ -347,4 +431,9 @@ pub(super) fn number_in(payload: &[u8]) -> Option<usize> {
 /// Whether workers make this message a dead letter.
 pub(super) fn is_rejected(number: usize) -> bool {
     number % 23 == 5
+}
+
+/// Half of the messages have one of two groups.
+pub(super) fn group_of(number: usize) -> Option<usize> {
+    Some(number % 4).filter(|group| *group < 2)
 }

@@ -203,3 +203,63 @@ fn a_job_goes_on_elsewhere_as_soon_as_its_worker_is_declared_failed() {
         ));
     });
 }
+
+#[test]
+fn a_second_worker_on_one_node_is_refused_in_the_words_of_its_program() {
+    check(|sim| async move {
+        let nodes = sim.start(1).await;
+        let _jobs = nodes[0].worker("resize").await.unwrap();
+        let error = nodes[0].worker("resize").await.unwrap_err().to_string();
+        assert!(
+            error.contains("already has a worker for the queue resize"),
+            "{error}"
+        );
+    });
+}
+
+/// A client that is held up sends jobs to a worker that has left meanwhile.
+#[test]
+fn a_worker_that_drains_loses_no_job() {
+    check(|sim| async move {
+        let client = sim.start(1).await.remove(0);
+        let mut worker = sim.start(1).await.remove(0);
+        let mut tickets = Vec::new();
+        for round in 0..30 {
+            sim.meet([&client, &worker]).await;
+            let mut jobs = worker.worker("resize").at_once(4).await.unwrap();
+            sim.spawn(1, async move {
+                while let Some(job) = jobs.next().await {
+                    job.done("small").await.unwrap();
+                }
+            });
+            sim.sleep(secs(2)).await;
+            for _ in 0..20 {
+                let job = client.queue("resize").submit("a photo").attempts(1);
+                tickets.push(job.later().await.unwrap());
+            }
+            let late = sim.slow(std::time::Duration::from_millis(round * 10));
+            sim.sleep(std::time::Duration::from_micros(sim.below(3_000) as u64))
+                .await;
+            let is_stalled = round % 2 == 0;
+            if is_stalled {
+                sim.pause(0);
+            }
+            worker.shutdown().await;
+            if is_stalled {
+                sim.resume(0);
+            }
+            sim.mend(late);
+            sim.sleep(secs(1)).await;
+            worker = sim.restart(1).await;
+        }
+        let mut jobs = worker.worker("resize").await.unwrap();
+        tokio::spawn(async move {
+            while let Some(job) = jobs.next().await {
+                job.done("small").await.unwrap();
+            }
+        });
+        for ticket in tickets {
+            ticket.result().await.unwrap();
+        }
+    });
+}

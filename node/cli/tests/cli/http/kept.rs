@@ -350,7 +350,7 @@ fn any_node_knows_the_ticket_of_a_kept_job() {
     assert_eq!(photo, repeated);
     assert_eq!(
         keeper.json(&photo),
-        json!({ "ticket": "a/b@1", "state": "waiting" })
+        json!({ "ticket": "a/b@1", "state": "waiting", "phase": "waiting" })
     );
     assert_eq!(keeper.get(&film, &["-X", "DELETE"]).status, 204);
     other.get(&film, &[]).is_problem(404, "gone", true);

@@ -7,105 +7,71 @@ use hyper::header::{HeaderMap, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rolecast::{
-    DEFAULT_TIMEOUT, Headers, KEPT_BYTES_MAX, KeptError, KeptMulticast, KeptSubmit, KeptTicket,
-    RoleName,
+    DEFAULT_TIMEOUT, Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeepOptions, KeptError,
+    KeptTicket, RoleName, Spelling,
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::PATIENCE;
-use crate::api::submitting::{JobOptions, result, set};
+use crate::api::submitting::{Submission, result, ticket_state};
 use crate::api::{Api, WAIT_MAX, no_content, object};
+use crate::describe;
 use crate::http::body::{self, Body};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
-/// The parameters that kept messages and kept jobs have.
-pub(crate) struct KeepOptions {
-    time_to_live: Duration,
-    delay: Duration,
-    id: Option<String>,
-    key: Option<String>,
-    /// Whether it removes the earlier messages with its key.
-    replaces: bool,
+/// The parameters that kept messages and kept jobs have, unchecked. Clients add `Idempotency-Key` unasked, so that counts only with `keep`.
+pub(crate) fn keep_options(query: &Query, fields: &HeaderMap) -> Result<KeepOptions, Problem> {
+    let time_to_live = query.duration("keep")?;
+    let mut id = query.text("id").map(str::to_owned);
+    for field in fields
+        .get_all(IDEMPOTENCY_KEY)
+        .iter()
+        .filter(|_| time_to_live.is_some())
+    {
+        let text = str::from_utf8(field.as_bytes())
+            .map_err(|_| Problem::malformed("the value of Idempotency-Key is not UTF-8"))?;
+        // The IETF's draft puts it in quotes, and most clients do not.
+        let quoted = text
+            .strip_prefix('"')
+            .and_then(|rest| rest.strip_suffix('"'));
+        id = either(id, quoted.or(Some(text)), "id and Idempotency-Key")?;
+    }
+    Ok(KeepOptions {
+        time_to_live,
+        delay: query.duration("delay")?,
+        id,
+        key: query.text("message_key").map(str::to_owned),
+        group: query.text("group").map(str::to_owned),
+        replaces: query.flag("replace")?,
+        reschedules: query.flag("reschedule")?,
+    })
 }
 
-impl KeepOptions {
-    /// `None` without `keep`.
-    pub(crate) fn of_message(query: &Query, fields: &HeaderMap) -> Result<Option<Self>, Problem> {
-        let own = ["id", "key", "message_key", "replace", "delay", "history"];
-        let Some(mut options) = Self::parse(query, fields, &own)? else {
-            return Ok(None);
-        };
-        if query.text("to").is_some_and(|to| to != "all") || query.text("order").is_some() {
-            return Err(Problem::malformed(
-                "a kept message goes to every consumer, in the order stored: leave out `to` and `order`",
-            ));
-        }
-        options.key = either(options.key, query.text("key"), "key and message_key")?;
-        options.check_replace()?;
-        Ok(Some(options))
+/// The checked options of a message; `None` without `keep`.
+pub(crate) fn message_options(
+    query: &Query,
+    fields: &HeaderMap,
+) -> Result<Option<KeepOptions>, Problem> {
+    let mut options = keep_options(query, fields)?;
+    let is_kept = options.time_to_live.is_some();
+    if let Some(name) = query.first_of(&["key", "history"]).filter(|_| !is_kept) {
+        return Err(Problem::malformed(format!(
+            "{name} is for kept messages: add a time to live, such as keep=7d"
+        )));
     }
-
-    /// `None` without `keep`.
-    pub(crate) fn of_job(query: &Query, fields: &HeaderMap) -> Result<Option<Self>, Problem> {
-        let options = Self::parse(query, fields, &["id", "message_key", "replace", "delay"])?;
-        let Some(options) = options else {
-            return Ok(None);
-        };
-        let refusal = match query.first_of(&["key", "parts", "part", "deadline"]) {
-            None => return options.check_replace().map(|()| Some(options)),
-            Some("deadline") => "a kept job has no deadline: `keep` says how long it waits",
-            Some(_) => {
-                "a keyed job cannot be kept: leave out `key`, `parts` and `part`; the key of a kept job is `message_key`"
-            }
-        };
-        Err(Problem::malformed(refusal))
+    if is_kept && (query.text("to").is_some_and(|to| to != "all") || query.text("order").is_some())
+    {
+        return Err(Problem::malformed(
+            "a kept message goes to every consumer, in the order stored: leave out `to` and `order`",
+        ));
     }
-
-    fn check_replace(&self) -> Result<(), Problem> {
-        if self.replaces && self.key.is_none() {
-            return Err(Problem::malformed(
-                "replace removes the earlier messages with the same key: add message_key=KEY",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Refuses the parameters in `own` if there is no `keep`. Clients add `Idempotency-Key` unasked, so that is not refused.
-    fn parse(
-        query: &Query,
-        fields: &HeaderMap,
-        own: &[&'static str],
-    ) -> Result<Option<Self>, Problem> {
-        let Some(time_to_live) = query.duration("keep")? else {
-            return match query.first_of(own) {
-                None => Ok(None),
-                Some(name) => Err(Problem::malformed(format!(
-                    "{name} is for kept messages: add a time to live, such as keep=7d"
-                ))),
-            };
-        };
-        let mut id = query.text("id").map(str::to_owned);
-        for field in fields.get_all(IDEMPOTENCY_KEY) {
-            let text = str::from_utf8(field.as_bytes())
-                .map_err(|_| Problem::malformed("the value of Idempotency-Key is not UTF-8"))?;
-            // The IETF's draft puts it in quotes, and most clients do not.
-            let quoted = text
-                .strip_prefix('"')
-                .and_then(|rest| rest.strip_suffix('"'));
-            id = either(id, quoted.or(Some(text)), "id and Idempotency-Key")?;
-        }
-        Ok(Some(KeepOptions {
-            time_to_live,
-            delay: query.duration("delay")?.unwrap_or_default(),
-            id,
-            key: query.text("message_key").map(str::to_owned),
-            replaces: query.flag("replace")?,
-        }))
-    }
+    options.key = either(options.key, query.text("key"), "key and message_key")?;
+    options.check(Spelling::Http).map_err(Problem::malformed)?;
+    Ok(is_kept.then_some(options))
 }
 
 impl Api {
@@ -127,22 +93,21 @@ impl Api {
         let left = || limit.saturating_sub(began.elapsed());
         self.reach_keepers(&self.node.kept(role.as_str()), limit)
             .await?;
-        let channel = self.node.channel(role.as_str()).keep(options.time_to_live);
+        let channel = self
+            .node
+            .channel(role.as_str())
+            .keep(options.time_to_live.unwrap_or_default());
         let channel = if is_history {
             channel.history()
         } else {
             channel
         };
         let message = channel.multicast(payload).headers(headers);
-        let message = set(message, options.id.as_deref(), KeptMulticast::id);
-        let mut message = set(message, options.key, KeptMulticast::key);
-        if options.replaces {
-            message = message.replace();
-        }
-        let receipt = message.delay(options.delay).timeout(left()).await?;
+        let id = options.id.clone();
+        let receipt = message.options(options).timeout(left()).await?;
         drop(permit);
         let position = receipt.position();
-        let id = options.id.unwrap_or_else(|| format!("{role}@{position}"));
+        let id = id.unwrap_or_else(|| format!("{role}@{position}"));
         let mut stored =
             json!({ "id": id, "position": position, "duplicate": receipt.is_duplicate() });
         if receipt.has_evicted_id() {
@@ -176,46 +141,51 @@ impl Api {
         &self,
         fields: &HeaderMap,
         queue: &RoleName,
-        job_options: &JobOptions,
-        options: KeepOptions,
+        submission: &Submission,
+        time_to_live: Duration,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         let (payload, permit) = body::read(body, KEPT_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
         let began = Instant::now();
-        let limit = job_options.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let options = &submission.options;
+        let limit = options.timeout.unwrap_or(DEFAULT_TIMEOUT);
         self.reach_keepers(&self.node.kept(queue.as_str()), limit)
             .await?;
-        let job = job_options.apply(self.node.queue(queue.as_str()).submit(payload), None);
-        let job = job.keep(options.time_to_live).delay(options.delay);
-        let mut job = set(
-            set(job, options.id, KeptSubmit::id),
-            options.key,
-            KeptSubmit::key,
-        );
-        if options.replaces {
-            job = job.replace();
-        }
+        let job = submission.job(&self.node.queue(queue.as_str()), payload);
+        let job = job.keep(time_to_live).options(options.keep.clone());
         let ticket = job
             .timeout(limit.saturating_sub(began.elapsed()))
             .later()
             .await?;
         drop(permit);
-        let left = (job_options.timeout).map(|limit| limit.saturating_sub(began.elapsed()));
-        let wait = job_options.wait.or(left).unwrap_or(Duration::MAX);
+        let left = (options.timeout).map(|limit| limit.saturating_sub(began.elapsed()));
+        let wait = submission.wait.or(left).unwrap_or(Duration::MAX);
         if let Some(ended) = result_within(fields, &ticket, wait).await {
-            return ended
-                .map_err(|problem| problem.may_have_arrived(true).with("ticket", ticket.id()));
+            return ended.map_err(|problem| of_stored_job(problem, &ticket));
         }
-        if job_options.wait.is_none() {
+        if submission.wait.is_none() {
             let detail = format!(
                 "the job is stored and has not ended in time; it goes on, and has the ticket {}",
                 ticket.id()
             );
             let problem = Problem::new(StatusCode::GATEWAY_TIMEOUT, "no-answer", detail);
-            return Err(problem.may_have_arrived(true).with("ticket", ticket.id()));
+            return Err(of_stored_job(problem, &ticket));
         }
-        let mut state = json!({ "ticket": ticket.id(), "state": "waiting", "duplicate": ticket.is_duplicate() });
+        let mut state = json!({ "ticket": ticket.id(), "state": "waiting" });
+        if ticket.is_duplicate() || !wait.is_zero() {
+            // The job is stored, so the answer is its ticket in any case.
+            if let Ok(Ok(status)) = timeout(PATIENCE, ticket.job_status()).await {
+                state = ticket_state(ticket.id(), &status);
+            }
+        } else {
+            let due_in = options.keep.delay.filter(|delay| !delay.is_zero());
+            let mut status =
+                JobStatus::of(due_in.map_or(JobPhase::Waiting, |_| JobPhase::Scheduled));
+            status.due_in = due_in;
+            describe::add_job_status(&mut state, &status);
+        }
+        state["duplicate"] = ticket.is_duplicate().into();
         if ticket.has_evicted_id() {
             state["evicted_id"] = true.into();
         }
@@ -243,8 +213,16 @@ impl Api {
         if let Some(done) = self.ask_keepers(PATIENCE, ticket.try_result()).await? {
             return result(fields, Ok(done));
         }
-        let ended = result_within(fields, &ticket, wait).await;
-        ended.unwrap_or_else(|| Ok(accepted(&json!({ "ticket": id, "state": "waiting" }))))
+        if let Some(ended) = result_within(fields, &ticket, wait).await {
+            return ended;
+        }
+        let status = self.ask_keepers(PATIENCE, ticket.job_status()).await?;
+        if status.phase.has_ended()
+            && let Some(done) = self.ask_keepers(PATIENCE, ticket.try_result()).await?
+        {
+            return result(fields, Ok(done));
+        }
+        Ok(accepted(&ticket_state(id, &status)))
     }
 
     /// Removes a kept job, or its result.
@@ -273,6 +251,11 @@ async fn result_within(
         Ok(done) => result(fields, Ok(done)),
         Err(error) => Err(error.into()),
     })
+}
+
+fn of_stored_job(problem: Problem, ticket: &KeptTicket) -> Problem {
+    let problem = problem.may_have_arrived(true).with("ticket", ticket.id());
+    problem.with("duplicate", ticket.is_duplicate())
 }
 
 fn accepted(state: &Value) -> Response<Body> {

@@ -9,9 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_kept::{
     ConsumerId, ConsumerSettings, DeadLetter, Delivery, Found, Kind, Message, Outcome, Page, Query,
-    Reply, Verdict,
+    Reply,
 };
 use rolecast_queue::BackOff;
+
+use rolecast_queue::Outcome as Ended;
 
 use crate::script::consumer;
 
@@ -214,8 +216,8 @@ impl Ledger {
         delivery: &Delivery,
         now_ms: u64,
     ) {
-        let position = delivery.position;
-        let attempt = delivery.attempt;
+        let position = delivery.attempt.position;
+        let attempt = delivery.attempt.number;
         let serial = self.see(to.role, position, &delivery.message);
         let sent = &self.sent[serial];
         assert!(
@@ -254,16 +256,16 @@ impl Ledger {
         work.attempts.insert(attempt, feed);
     }
 
-    pub(super) fn on_verdict(&mut self, of: Subscription, delivery: &Delivery, verdict: &Verdict) {
-        let serial = self.roles[of.role].serials[&delivery.position];
+    pub(super) fn on_ended(&mut self, of: Subscription, delivery: &Delivery, outcome: &Ended) {
+        let serial = self.roles[of.role].serials[&delivery.attempt.position];
         let Some(work) = self.sent[serial].work.get_mut(of.name) else {
             return;
         };
-        match verdict {
-            Verdict::Done(..) => drop(work.done.insert(delivery.attempt)),
-            Verdict::Returned => drop(work.attempts.remove(&delivery.attempt)),
-            Verdict::Failed(_) | Verdict::Lost(_) if !delivery.is_last => {}
-            _ => drop(work.fatal.insert(delivery.attempt)),
+        match outcome {
+            Ended::Done(..) => drop(work.done.insert(delivery.attempt.number)),
+            Ended::Returned => drop(work.attempts.remove(&delivery.attempt.number)),
+            Ended::Failed(_) | Ended::Lost if !delivery.is_last => {}
+            _ => drop(work.fatal.insert(delivery.attempt.number)),
         }
     }
 

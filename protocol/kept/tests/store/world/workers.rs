@@ -1,8 +1,9 @@
-//! The drivers' feeds and their workers, which finish, fail, reject and return messages.
+//! The drivers' tasks for consumers, and their workers, which finish, fail, reject and return messages, and mostly outlive a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rolecast_kept::{Attempted, ConsumerId, Delivery, Verdict};
+use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
+use rolecast_queue::{AttemptId, Outcome};
 
 use super::ledger::{Subscription, result_of};
 use super::{Timer, World};
@@ -10,13 +11,17 @@ use crate::cluster::{CLIENT, Input};
 
 /// The feeds that keepers have announced, by node and consumer.
 #[derive(Default)]
-pub(super) struct Feeds(BTreeMap<(usize, ConsumerId), Feed>);
+pub(super) struct Feeds {
+    open: BTreeMap<(usize, ConsumerId), Feed>,
+    /// The attempts whose leaders have gone.
+    orphans: BTreeMap<(ConsumerId, AttemptId), Delivery>,
+}
 
 #[derive(Default)]
 struct Feed {
     serial: u64,
     /// The attempts that workers have, by position.
-    held: BTreeMap<u64, u32>,
+    held: BTreeMap<u64, Delivery>,
     done: BTreeSet<u64>,
 }
 
@@ -28,103 +33,146 @@ pub(super) struct Attempt {
 }
 
 impl Feeds {
-    pub(super) fn retire(&mut self, node: usize, consumer: ConsumerId) {
-        let feed = self.0.remove(&(node, consumer));
-        assert!(feed.is_some(), "a feed is retired that was not announced");
+    fn retire(&mut self, node: usize, consumer: &ConsumerId) {
+        let feed = self.open.remove(&(node, consumer.clone()));
+        let feed = feed.expect("only a feed that was announced is retired");
+        for delivery in feed.held.into_values() {
+            self.orphans
+                .insert((consumer.clone(), delivery.attempt), delivery);
+        }
     }
 
     pub(super) fn retire_all(&mut self, node: usize) {
-        self.0.retain(|(of, _), _| *of != node);
+        let own = self.open.keys().filter(|(of, _)| *of == node);
+        for (_, consumer) in Vec::from_iter(own.cloned()) {
+            self.retire(node, &consumer);
+        }
     }
 }
 
 impl World {
-    pub(super) fn on_feed(&mut self, node: usize, consumer: ConsumerId) {
+    pub(super) fn on_order(&mut self, node: usize, consumer: &ConsumerId, order: Order) {
+        match order {
+            Order::Serve(_) => self.on_serve(node, consumer),
+            Order::Deliver(all) => self.on_deliveries(node, consumer, all),
+            Order::Follow(attempt, _) => {
+                self.count("adopted attempts");
+                let delivery = self.feeds.orphans[&(consumer.clone(), attempt)].clone();
+                self.hold(node, consumer, delivery);
+            }
+            Order::Recall(position) => self.on_recall(node, consumer, position),
+            // The worker goes on, as it may.
+            Order::Cancel(..) => {}
+            Order::Retire => self.feeds.retire(node, consumer),
+        }
+    }
+
+    fn on_serve(&mut self, node: usize, consumer: &ConsumerId) {
         self.feeds_opened += 1;
         let feed = Feed {
             serial: self.feeds_opened,
             ..Feed::default()
         };
-        let before = self.feeds.0.insert((node, consumer.clone()), feed);
+        let before = self.feeds.open.insert((node, consumer.clone()), feed);
         assert!(before.is_none(), "{consumer:?} is announced twice");
         let count = 1 << self.below(5);
-        self.cluster.give(node, Input::Want(consumer, count));
-    }
-
-    pub(super) fn on_deliveries(&mut self, node: usize, id: &ConsumerId, all: Vec<Delivery>) {
-        let subscription = Subscription::of(id);
-        for delivery in all {
-            let feed = self.feeds.0.get_mut(&(node, id.clone()));
-            let feed = feed.expect("only a feed that was announced delivers");
-            let position = delivery.position;
-            let serial = feed.serial;
-            let was_held = feed.held.insert(position, delivery.attempt).is_some();
-            assert!(!was_held, "{id:?} gets {position}, which it has");
-            assert!(
-                !subscription.is_steady || !feed.done.contains(&position),
-                "{id:?} gets {position}, which it has finished"
-            );
-            assert!(
-                !subscription.is_in_order || feed.held.len() == 1,
-                "{id:?} has two messages at once"
-            );
-            self.ledger
-                .on_delivery(subscription, serial, &delivery, self.cluster.now_ms);
-            if delivery.attempt > 1 {
-                self.count("later attempts");
+        self.cluster
+            .give(node, Input::Window(consumer.clone(), count));
+        let orphans = self.feeds.orphans.keys().filter(|(of, _)| of == consumer);
+        for (_, attempt) in Vec::from_iter(orphans.cloned()) {
+            if self.below(8) > 0 {
+                let found = AttemptEvent::Found {
+                    worker: CLIENT,
+                    is_running: true,
+                };
+                self.cluster
+                    .give(node, Input::Attempt(consumer.clone(), attempt, found));
             }
-            let ms = if self.is_draining || self.below(20) > 0 {
-                self.below(20)
-            } else {
-                self.below(3_000)
-            };
-            let attempt = Attempt {
-                node,
-                consumer: id.clone(),
-                feed: serial,
-                delivery,
-            };
-            self.after(ms, Timer::Work(attempt));
         }
     }
 
+    fn on_deliveries(&mut self, node: usize, id: &ConsumerId, all: Vec<Delivery>) {
+        for delivery in all {
+            let attempt = delivery.attempt;
+            let serial = self.hold(node, id, delivery.clone());
+            self.ledger
+                .on_delivery(Subscription::of(id), serial, &delivery, self.cluster.now_ms);
+            if attempt.number > 1 {
+                self.count("later attempts");
+            }
+            let assigned = AttemptEvent::Assigned(CLIENT);
+            self.cluster
+                .give(node, Input::Attempt(id.clone(), attempt, assigned));
+        }
+    }
+
+    /// Lets a worker have an attempt for a while; returns the number of its feed.
+    fn hold(&mut self, node: usize, id: &ConsumerId, delivery: Delivery) -> u64 {
+        let subscription = Subscription::of(id);
+        let feed = self.feeds.open.get_mut(&(node, id.clone()));
+        let feed = feed.expect("only a feed that was announced delivers");
+        let position = delivery.attempt.position;
+        let serial = feed.serial;
+        let was_held = feed.held.insert(position, delivery.clone()).is_some();
+        assert!(!was_held, "{id:?} gets {position}, which it has");
+        assert!(
+            !subscription.is_steady || !feed.done.contains(&position),
+            "{id:?} gets {position}, which it has finished"
+        );
+        assert!(
+            !subscription.is_in_order || feed.held.len() == 1,
+            "{id:?} has two messages at once"
+        );
+        let ms = if self.is_draining || self.below(20) > 0 {
+            self.below(20)
+        } else {
+            self.below(3_000)
+        };
+        let attempt = Attempt {
+            node,
+            consumer: id.clone(),
+            feed: serial,
+            delivery,
+        };
+        self.after(ms, Timer::Work(attempt));
+        serial
+    }
+
     /// The worker keeps the message, as it may.
-    pub(super) fn on_recall(&mut self, node: usize, consumer: ConsumerId, position: u64) {
-        let subscription = Subscription::of(&consumer);
-        assert!(self.feeds.0.contains_key(&(node, consumer)));
+    fn on_recall(&mut self, node: usize, consumer: &ConsumerId, position: u64) {
+        assert!(self.feeds.open.contains_key(&(node, consumer.clone())));
         self.ledger
-            .on_recall(subscription, position, self.cluster.now_ms);
+            .on_recall(Subscription::of(consumer), position, self.cluster.now_ms);
         self.count("recalls");
     }
 
     pub(super) fn end_attempt(&mut self, ended: Attempt) {
-        let position = ended.delivery.position;
         let attempt = ended.delivery.attempt;
+        let position = attempt.position;
         let reason = || "no".repeat(1 + position as usize % 40);
-        let verdict = match self.below(24) {
-            _ if self.is_draining => Verdict::Done(CLIENT, result_of(position, attempt)),
-            0..4 => Verdict::Failed(reason()),
-            4 => Verdict::Lost(reason()),
-            5 => Verdict::Rejected(reason()),
-            6 => Verdict::Returned,
-            _ => Verdict::Done(CLIENT, result_of(position, attempt)),
+        let outcome = match self.below(24) {
+            _ if self.is_draining => Outcome::Done(result_of(position, attempt.number)),
+            0..4 => Outcome::Failed(reason()),
+            4 => Outcome::Lost,
+            5 => Outcome::Rejected(reason()),
+            6 => Outcome::Returned,
+            _ => Outcome::Done(result_of(position, attempt.number)),
         };
-        let feed = self.feeds.0.get_mut(&(ended.node, ended.consumer.clone()));
+        let feed = self
+            .feeds
+            .open
+            .get_mut(&(ended.node, ended.consumer.clone()));
         let Some(feed) = feed.filter(|feed| feed.serial == ended.feed) else {
             return;
         };
         feed.held.remove(&position);
-        if matches!(verdict, Verdict::Done(..)) {
+        if matches!(outcome, Outcome::Done(_)) {
             feed.done.insert(position);
         }
         self.ledger
-            .on_verdict(Subscription::of(&ended.consumer), &ended.delivery, &verdict);
-        let attempted = Attempted {
-            position,
-            attempt,
-            verdict,
-        };
+            .on_ended(Subscription::of(&ended.consumer), &ended.delivery, &outcome);
+        let event = AttemptEvent::Ended(outcome);
         self.cluster
-            .give(ended.node, Input::Settle(ended.consumer, attempted));
+            .give(ended.node, Input::Attempt(ended.consumer, attempt, event));
     }
 }

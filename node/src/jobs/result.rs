@@ -4,6 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
+use rolecast_queue::{Failure, JobPhase, Life};
 use thiserror::Error;
 
 use crate::error::NotSent;
@@ -18,6 +19,19 @@ pub struct JobResult {
     pub worker: NodeId,
     /// How many attempts it took.
     pub attempts: u32,
+    /// Whether this submission was a [duplicate](crate::KeptTicket::is_duplicate), so that the result is the first job's.
+    pub is_duplicate: bool,
+}
+
+impl JobResult {
+    pub(crate) fn new(payload: Bytes, worker: NodeId, attempts: u32) -> Self {
+        JobResult {
+            payload,
+            worker,
+            attempts,
+            is_duplicate: false,
+        }
+    }
 }
 
 /// Why a job has no result.
@@ -125,28 +139,53 @@ impl JobError {
         }
     }
 
-    /// The error of a job that timed out after this failure; `during` is the attempt that was running, if any.
-    pub(super) fn at_timeout(mut self, during: Option<u32>) -> Self {
-        let JobError::Failed { reason, .. } = &mut self else {
-            return JobError::TooLate { may_have_run: true };
-        };
-        reason.push_str(&match during {
-            Some(attempt) => format!("; the job timed out during attempt {attempt}"),
-            None => "; the job timed out before the next attempt".to_owned(),
-        });
-        self
+    /// The phase in which a job has ended with this error, as far as the error tells.
+    pub(super) fn phase(&self) -> JobPhase {
+        match self {
+            JobError::TooLate { .. } | JobError::NoWorker => JobPhase::Expired,
+            JobError::Cancelled { .. } => JobPhase::Cancelled,
+            _ => JobPhase::Failed,
+        }
     }
 
-    /// Sets the number of attempts.
-    pub(super) fn after(mut self, count: u32) -> Self {
-        if let JobError::Failed { attempts, .. } | JobError::WorkerLost { attempts, .. } = &mut self
-        {
-            *attempts = count;
+    /// The error of a job that was given up.
+    pub(super) fn after_last_attempt(life: &Life) -> Self {
+        JobError::of(life.last_failure().expect("an attempt has failed"))
+    }
+
+    /// Ends a job whose time is over. The error has the last reason that a worker has given.
+    pub(super) fn time_out(life: &mut Life) -> Self {
+        let during = life.on_timeout();
+        let may_have_run = life.may_have_run();
+        let last = life.last_explained_failure();
+        let mut error = last.map_or(JobError::TooLate { may_have_run }, JobError::of);
+        if let JobError::Failed { reason, .. } = &mut error {
+            reason.push_str(&match during {
+                Some(attempt) => format!("; the job timed out during attempt {attempt}"),
+                None => "; the job timed out before the next attempt".to_owned(),
+            });
         }
-        if let JobError::TooLate { may_have_run } = &mut self {
-            *may_have_run |= count > 1;
+        error
+    }
+
+    /// Ends a job that was cancelled.
+    pub(super) fn cancel(life: &mut Life) -> Self {
+        life.on_cancelled();
+        let may_have_run = life.may_have_run();
+        JobError::Cancelled { may_have_run }
+    }
+
+    pub(super) fn of(failure: &Failure) -> Self {
+        let worker = failure.worker;
+        let attempts = failure.attempt;
+        match failure.reason.clone() {
+            Some(reason) => JobError::Failed {
+                worker,
+                attempts,
+                reason,
+            },
+            None => JobError::WorkerLost { worker, attempts },
         }
-        self
     }
 }
 

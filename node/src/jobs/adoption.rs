@@ -1,0 +1,305 @@
+//! The kept attempts of one worker, which outlive the leader that has sent them.
+//!
+//! The end of a leader's request does not cancel such an attempt. It goes on for the [`GRACE_PERIOD`], within which the next leader asks for it and follows it.
+//! The worker also remembers its last outcomes, since a leader may fail between a reply and the commit of that.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::RoleName;
+use rolecast_queue::{AttemptId, Fence, GRACE_PERIOD, Outcome};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep_until};
+
+use super::packet::{FoundAttempt, reply_of};
+use crate::Responder;
+use crate::error::ReplyError;
+use crate::node::layer::Core;
+use crate::runtime::watch;
+
+/// How long an outcome is remembered: a leader may have failed well before the worker notices.
+const REMEMBERED_FOR: Duration = GRACE_PERIOD.saturating_mul(3);
+/// How many outcomes are remembered, and their size: twice what a leader's window takes.
+const ENDED_MAX: usize = 16_384;
+const ENDED_BYTES_MAX: usize = 64 << 20;
+/// How many cancellations are remembered for attempts that have not arrived.
+const EARLY_CANCELS_MAX: usize = 1_024;
+const INTERRUPTED: Outcome = Outcome::Interrupted { is_counted: false };
+
+/// Where a job lies on disk; see [`Job::kept`](super::Job::kept).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeptJob {
+    /// The role that it was sent to.
+    pub role: RoleName,
+    /// Its position among that role's messages.
+    pub position: u64,
+    /// The sender's id for it, or else `ROLE@POSITION`. It is the same on every attempt.
+    pub id: String,
+    /// Its key, if it has one.
+    pub key: Option<String>,
+    /// Its [group](crate::KeptMulticast::group), if it has one.
+    // It travels in the marks, which a legacy worker does not get.
+    #[serde(skip)]
+    pub group: Option<String>,
+}
+
+pub(super) struct KeptAttempts {
+    table: Mutex<Table>,
+    /// Signalled when an attempt is followed or cancelled.
+    changed: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// The latest leader that the worker has heard from.
+    leader: Fence,
+    running: BTreeMap<AttemptId, Running>,
+    /// The oldest one first.
+    ended: VecDeque<Ended>,
+    ended_bytes: usize,
+    early_cancels: VecDeque<AttemptId>,
+}
+
+struct Running {
+    era: u64,
+    /// The request of the leader that follows it.
+    responder: Responder,
+    /// Since when that request is known to be over.
+    orphaned_at: Option<Instant>,
+    is_cancelled: bool,
+}
+
+struct Ended {
+    id: AttemptId,
+    era: u64,
+    at: Instant,
+    reply: Bytes,
+    /// Whether a leader has asked for the outcome since then.
+    is_followed: bool,
+}
+
+/// The outcome of an attempt on its way to the leader.
+pub(super) struct Unsent {
+    id: AttemptId,
+    running: Running,
+    reply: Bytes,
+}
+
+impl KeptAttempts {
+    pub(super) fn new() -> Self {
+        KeptAttempts {
+            table: Mutex::default(),
+            changed: watch::Sender::new(()),
+        }
+    }
+
+    /// Records that a leader was heard. Returns false for a former one, whose successor may have finished its messages long ago.
+    pub(super) fn follow_leader(&self, fence: Fence) -> bool {
+        let mut table = self.table();
+        let is_former = fence.era == table.leader.era && fence.leader < table.leader.leader;
+        if !is_former {
+            table.leader = fence;
+        }
+        !is_former
+    }
+
+    /// Takes an attempt of the latest leader; returns the responder if it must not begin.
+    pub(super) fn begin(&self, id: AttemptId, responder: Responder) -> Result<(), Responder> {
+        let mut table = self.table();
+        if table.running.contains_key(&id) || table.early_cancels.contains(&id) {
+            return Err(responder);
+        }
+        let running = Running {
+            era: table.leader.era,
+            responder,
+            orphaned_at: None,
+            is_cancelled: false,
+        };
+        table.running.insert(id, running);
+        Ok(())
+    }
+
+    /// The attempts of the latest leader's era.
+    pub(super) fn census(&self) -> Vec<FoundAttempt> {
+        let table = self.table();
+        let era = table.leader.era;
+        let running = table
+            .running
+            .iter()
+            .filter(|(_, running)| running.era == era);
+        let running = running.map(|(id, _)| FoundAttempt {
+            id: *id,
+            is_running: true,
+        });
+        let ended = table.ended.iter().filter(|ended| ended.era == era);
+        let ended = ended.map(|ended| FoundAttempt {
+            id: ended.id,
+            is_running: false,
+        });
+        running.chain(ended).collect()
+    }
+
+    /// Sends the outcome of an attempt to another leader, at once or when there is one.
+    pub(super) fn follow(&self, id: AttemptId, responder: Responder) {
+        let mut table = self.table();
+        if let Some(running) = table.running.get_mut(&id) {
+            running.orphaned_at = None;
+            let former = std::mem::replace(&mut running.responder, responder);
+            // The former leader has mostly gone.
+            let _ = former.send_reply(reply_of(&INTERRUPTED));
+        } else {
+            let ended = table.ended.iter_mut().rfind(|ended| ended.id == id);
+            let reply = ended.map(|ended| {
+                ended.is_followed = true;
+                ended.reply.clone()
+            });
+            // A leader that has gone leaves the attempt to the next one.
+            let _ = responder.send_reply(reply.unwrap_or_else(|| reply_of(&INTERRUPTED)));
+        }
+        drop(table);
+        self.changed.send_replace(());
+    }
+
+    pub(super) fn cancel(&self, id: AttemptId) {
+        let mut table = self.table();
+        if let Some(running) = table.running.get_mut(&id) {
+            running.is_cancelled = true;
+        } else {
+            table.early_cancels.push_front(id);
+            table.early_cancels.truncate(EARLY_CANCELS_MAX);
+        }
+        drop(table);
+        self.changed.send_replace(());
+    }
+
+    /// Resolves when an attempt is cancelled, or has had no leader for the grace period. Cancel safe.
+    pub(super) async fn cancelled(&self, core: &Core, id: AttemptId) {
+        let mut changes = self.changed.subscribe();
+        loop {
+            changes.mark_unchanged();
+            let (orphaned_at, request_ended) = match self.table().running.get(&id) {
+                Some(running) if !running.is_cancelled => {
+                    let is_followed = running.orphaned_at.is_none();
+                    let request_ended = is_followed.then(|| running.responder.on_cancel());
+                    (running.orphaned_at, request_ended.flatten())
+                }
+                _ => return,
+            };
+            let next = async {
+                match (orphaned_at, request_ended) {
+                    (Some(at), _) => grace_over(core, at).await,
+                    (None, Some(request_ended)) => drop(request_ended.await),
+                    // The node is closed.
+                    (None, None) => {}
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                () = next => {
+                    if let Some(running) = self.table().running.get_mut(&id) {
+                        running.is_cancelled |= orphaned_at.is_some();
+                        running.orphaned_at.get_or_insert_with(Instant::now);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Ends an attempt. A program that was told to stop has not failed.
+    pub(super) fn end(&self, id: AttemptId, outcome: &Outcome) -> Unsent {
+        let mut table = self.table();
+        let running = table.running.remove(&id).expect("an attempt ends once");
+        let reply = match outcome {
+            Outcome::Done(_) | Outcome::Returned => reply_of(outcome),
+            _ if running.is_cancelled => reply_of(&INTERRUPTED),
+            _ => reply_of(outcome),
+        };
+        // The leader sends an attempt that was returned to another worker.
+        if *outcome != Outcome::Returned {
+            let at = Instant::now();
+            table.ended_bytes += reply.len();
+            table.ended.push_back(Ended {
+                id,
+                era: running.era,
+                at,
+                reply: reply.clone(),
+                is_followed: false,
+            });
+            table.forget_old(at);
+        }
+        Unsent { id, running, reply }
+    }
+
+    /// Sends an outcome. If its leader has gone, waits for the next one to ask.
+    pub(super) async fn deliver(&self, core: &Core, unsent: Unsent) -> Result<(), ReplyError> {
+        let Unsent { id, running, reply } = unsent;
+        match running.responder.reply(reply).await {
+            _ if running.is_cancelled => return Err(ReplyError::Gone),
+            Err(ReplyError::Gone) => {}
+            sent => return sent,
+        }
+        let mut changes = self.changed.subscribe();
+        let orphaned_at = running.orphaned_at.unwrap_or_else(Instant::now);
+        loop {
+            changes.mark_unchanged();
+            let is_followed = |ended: &Ended| ended.id == id && ended.is_followed;
+            if self.table().ended.iter().rev().any(is_followed) {
+                return Ok(());
+            }
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                () = grace_over(core, orphaned_at) => return Err(ReplyError::Gone),
+            }
+        }
+    }
+
+    pub(super) fn forget_old(&self, now: Instant) {
+        self.table().forget_old(now);
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        // A panic while the lock is held leaves lists that are still well-formed.
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    fn forget_old(&mut self, now: Instant) {
+        while let Some(oldest) = self.ended.front()
+            && (oldest.at + REMEMBERED_FOR <= now
+                || self.ended.len() > ENDED_MAX
+                || self.ended_bytes > ENDED_BYTES_MAX)
+        {
+            self.ended_bytes -= oldest.reply.len();
+            self.ended.pop_front();
+        }
+        if self.ended.is_empty() {
+            self.ended.shrink_to_fit();
+        }
+    }
+}
+
+impl Unsent {
+    /// As [`KeptAttempts::deliver`], without waiting.
+    pub(super) fn send(self) {
+        // If the leader has gone, the next one asks.
+        let _ = self.running.responder.send_reply(self.reply);
+    }
+}
+
+/// Resolves when no leader will ask any more. A node that is stopping takes no requests.
+async fn grace_over(core: &Core, orphaned_at: Instant) {
+    let mut stopping = core.watch_stopping();
+    let mut closed = core.watch_closed();
+    tokio::select! {
+        biased;
+        _ = stopping.wait_for(|stopping| *stopping) => {}
+        _ = closed.wait_for(|closed| *closed) => {}
+        () = sleep_until(orphaned_at + GRACE_PERIOD) => {}
+    }
+}

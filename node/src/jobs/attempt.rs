@@ -1,0 +1,240 @@
+//! One attempt at one worker: the request that carries it, and the [`Outcome`] that its reply stands for.
+//!
+//! Plain, detached and kept jobs all travel this way.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::NodeId;
+use rolecast_protocol::Refusal;
+use rolecast_queue::{AttemptId, Fence, Outcome};
+use tokio::time::Instant;
+
+use super::adoption::KeptJob;
+use super::backlog::{Backlog, Slot};
+use super::packet::{FoundAttempt, JobHeader, Marks, Retries, WorkerRequest, outcome_in, pack};
+use crate::error::{NotSent, SendError};
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::runtime::{decode, encode};
+use crate::{Channel, Headers, HolderChange};
+
+/// A granted worker that does not appear in this node's view within this time has gone.
+const SEEN_WITHIN: Duration = Duration::from_millis(500);
+/// The pause after a worker refuses a detached job, which it does while its node has no capacity for retries.
+const REFUSED_PAUSE: Duration = Duration::from_millis(10);
+/// The timeout of a leader's short requests to a worker.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
+/// The failure reason of a job that the program dropped.
+pub(super) const DROPPED: &str = "the worker's program dropped the job without a result";
+
+/// One attempt of a job, with the slot that it has.
+pub(crate) struct Attempt<'a> {
+    pub(crate) core: &'a Core,
+    pub(crate) backlog: &'a Backlog,
+    pub(crate) slot: Slot,
+    /// Its number, from 1.
+    pub(crate) number: u32,
+    pub(crate) priority: u8,
+    pub(crate) is_suspect: bool,
+    pub(crate) holder: Holder<'a>,
+    pub(crate) payload: &'a [u8],
+    /// The program's headers, which travel as those of the request.
+    pub(crate) headers: &'a Headers,
+    /// When it is cancelled, and counts as interrupted.
+    pub(crate) end_by: Instant,
+}
+
+/// Who holds a job's life while the attempt runs.
+pub(crate) enum Holder<'a> {
+    /// This client, which waits for the result.
+    Client,
+    /// None: the attempt counts as done when the worker has taken it, and is the last one.
+    Nobody,
+    /// As `Nobody`, and the worker is responsible for further attempts.
+    Worker(Box<Retries>),
+    /// The keepers, whose leader is this node.
+    Keepers {
+        origin: NodeId,
+        job: &'a KeptJob,
+        attempt: AttemptId,
+        fence: Fence,
+        /// Whether the slot may go to the next message without a grant.
+        may_reuse_slot: bool,
+    },
+}
+
+impl Attempt<'_> {
+    /// Sends the job to the worker, and waits for the outcome. Dropped before it resolved, the request is cancelled.
+    pub(crate) async fn run(self) -> Outcome {
+        let may_reuse_slot = match self.holder {
+            Holder::Client => true,
+            Holder::Keepers { may_reuse_slot, .. } => may_reuse_slot,
+            Holder::Nobody | Holder::Worker(_) => false,
+        };
+        let header = JobHeader {
+            attempt: self.number,
+            priority: self.priority,
+            is_awaited: matches!(self.holder, Holder::Client | Holder::Keepers { .. }),
+            is_granted: self.slot.is_granted,
+            reserves_slot: may_reuse_slot && self.slot.may_be_used_again(),
+        };
+        let outcome = outcome_of(self.send(header).await);
+        match outcome {
+            Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
+            Outcome::Returned if matches!(self.holder, Holder::Worker(_)) => {
+                self.core.pause(REFUSED_PAUSE).await;
+            }
+            _ => {}
+        }
+        outcome
+    }
+
+    /// Sends the job in the latest form that the worker knows.
+    async fn send(&self, header: JobHeader) -> Result<Bytes, SendError> {
+        let worker = self.slot.worker;
+        let mut marks = Marks {
+            is_suspect: self.is_suspect,
+            ..Marks::default()
+        };
+        let request = match &self.holder {
+            Holder::Client | Holder::Nobody => WorkerRequest::Job(header),
+            Holder::Worker(retries) => WorkerRequest::Detached(header, retries.clone()),
+            Holder::Keepers {
+                origin,
+                job,
+                attempt,
+                fence,
+                ..
+            } => {
+                marks.attempt = Some(*attempt);
+                marks.group.clone_from(&job.group);
+                WorkerRequest::Kept(header, *origin, Box::new(KeptJob::clone(job)), *fence)
+            }
+        };
+        if marks != Marks::default() && !self.backlog.is_legacy(worker) {
+            let marked = pack(&(WorkerRequest::Marked(marks), &request), self.payload);
+            let reply = self.request(marked).await;
+            if !reply.as_ref().is_err_and(is_dropped) {
+                return reply;
+            }
+            self.backlog.note_legacy(worker);
+        }
+        let reply = self.request(pack(&request, self.payload)).await;
+        if matches!(request, WorkerRequest::Job(_)) || !reply.as_ref().is_err_and(is_dropped) {
+            return reply;
+        }
+        if matches!(self.holder, Holder::Worker(_)) {
+            tracing::warn!(%worker, "the worker is too old to retry a job that its client does not wait for");
+        }
+        self.request(pack(&WorkerRequest::Job(header), self.payload))
+            .await
+    }
+
+    /// Sends one request, which the worker handles in `WorkerState::receive`.
+    async fn request(&self, job: Bytes) -> Result<Bytes, SendError> {
+        let workers = super::workers_channel(self.core, &self.backlog.queue);
+        let request = || {
+            workers
+                .request(job.clone())
+                .headers(self.headers)
+                .to(self.slot.worker)
+                .timeout(self.end_by.saturating_duration_since(Instant::now()))
+        };
+        let mut reply = request().await;
+        if let Err(SendError::NotSent(NotSent::NoHolder { .. })) = reply {
+            wait_for_worker(&workers, self.slot.worker).await;
+            reply = request().await;
+        }
+        reply.map(|reply| reply.payload)
+    }
+}
+
+/// What a leader of the keepers asks of one worker about attempts that it has already.
+#[derive(Clone)]
+pub(crate) struct KeptWorker {
+    pub(crate) workers: Channel,
+    pub(crate) node: NodeId,
+    pub(crate) fence: Fence,
+}
+
+impl KeptWorker {
+    /// The attempts that it has, or has had lately; `None` if it does not answer. A legacy worker has none that outlive their leader.
+    pub(crate) async fn census(&self) -> Option<Vec<FoundAttempt>> {
+        match self
+            .ask(&WorkerRequest::Census(self.fence), ANSWERED_WITHIN)
+            .await
+        {
+            Ok(reply) => Some(decode(&reply).unwrap_or_default()),
+            Err(error) => is_dropped(&error).then(Vec::new),
+        }
+    }
+
+    /// Waits for the outcome of an attempt.
+    pub(crate) async fn follow(&self, attempt: AttemptId) -> Outcome {
+        match self
+            .ask(&WorkerRequest::Follow(self.fence, attempt), Duration::MAX)
+            .await
+        {
+            // The attempt has begun, whatever becomes of this request.
+            Err(error) if !error.may_have_arrived() => Outcome::Lost,
+            reply => outcome_of(reply),
+        }
+    }
+
+    /// Tells it to stop an attempt. A worker that cannot be reached stops by itself, or is told after the next census.
+    pub(crate) async fn cancel(&self, attempt: AttemptId) {
+        drop(
+            self.ask(&WorkerRequest::Cancel(self.fence, attempt), ANSWERED_WITHIN)
+                .await,
+        );
+    }
+
+    async fn ask(&self, request: &WorkerRequest, timeout: Duration) -> Result<Bytes, SendError> {
+        let request = self.workers.request(encode(request)).to(self.node);
+        Ok(request.timeout(timeout).await?.payload)
+    }
+}
+
+fn outcome_of(reply: Result<Bytes, SendError>) -> Outcome {
+    match reply {
+        Ok(reply) => outcome_in(&reply),
+        Err(error) if !error.may_have_arrived() => Outcome::Returned,
+        Err(error) if is_dropped(&error) => Outcome::Failed(DROPPED.to_owned()),
+        Err(error) if error.is_timeout() => Outcome::Interrupted { is_counted: false },
+        Err(_) => Outcome::Lost,
+    }
+}
+
+/// Whether the worker has dropped a request unanswered.
+pub(super) fn is_dropped(error: &SendError) -> bool {
+    matches!(
+        error,
+        SendError::Refused {
+            reason: Refusal::Dropped,
+            ..
+        }
+    )
+}
+
+/// Waits briefly for a worker to appear in this node's view, which may lag behind the dispatcher's. Returns whether it did.
+pub(super) async fn wait_for_worker(workers: &Channel, worker: NodeId) -> bool {
+    let appears = async {
+        let mut changes = workers.holder_changes().ok()?;
+        while changes.next().await? != HolderChange::Came(worker) {}
+        Some(())
+    };
+    let seen = workers
+        .core()
+        .timeout_at(deadline_in(SEEN_WITHIN), appears)
+        .await;
+    seen.flatten().is_some()
+}
+
+/// The jitter of a back-off. It derives from the node's id, so that simulations are repeatable.
+pub(super) fn jitter(core: &Core) -> u16 {
+    let mix = |seed: u64, byte: &u8| seed.rotate_left(8) ^ u64::from(*byte);
+    let seed = core.id().as_bytes().iter().fold(core.unique_number(), mix);
+    // Fibonacci hashing spreads consecutive numbers evenly.
+    (seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16
+}

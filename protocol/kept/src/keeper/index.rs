@@ -1,0 +1,278 @@
+//! Which of a consumer's pending messages could start, and what the others wait for.
+//!
+//! The leader derives this from the state, so it is neither replicated nor stored.
+//! A message that it has filed is in one place:
+//!
+//! - **queued** behind another message of its group;
+//! - **paused** until its delay or its back-off is over;
+//! - **ready**, in the lane of its priority and its restriction;
+//! - or **selected**: the scheduler has it, and it holds up its group.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use rolecast_queue::{JobPhase, Restriction};
+
+use crate::state::consumer::Consumer;
+use crate::state::ranges::Ranges;
+use crate::state::role::Role;
+
+/// How many messages one turn files.
+const TURN_MESSAGES: usize = 32_768;
+
+/// Messages that the same workers may take, and that are equally urgent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Lane {
+    pub(super) restriction: Restriction,
+    pub(super) priority: Reverse<u8>,
+}
+
+/// What the state, and the leader's memory, say about a consumer's messages.
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub(super) role: &'a Role,
+    pub(super) consumer: &'a Consumer,
+    /// The restrictions of the messages that have failed under this leader.
+    pub(super) restrictions: &'a BTreeMap<u64, Restriction>,
+    pub(super) now_ms: u64,
+}
+
+/// Why a message is not due, and until when.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pause {
+    pub(super) phase: JobPhase,
+    pub(super) until_ms: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Index {
+    /// Every pending message below this position was filed.
+    cursor: u64,
+    ready: BTreeMap<Lane, Ranges>,
+    paused: BTreeMap<u64, Pause>,
+    /// The positions in `paused`, after the end of each one's pause.
+    by_due_time: BTreeSet<(u64, u64)>,
+    paused_counts: BTreeMap<JobPhase, u64>,
+    /// The group of each message that has one.
+    groups: BTreeMap<u64, u64>,
+    /// The groups, each with the position of the message that holds it up.
+    heads: BTreeSet<(u64, u64)>,
+    /// The same for the messages behind those.
+    queued: BTreeSet<(u64, u64)>,
+}
+
+impl Facts<'_> {
+    pub(super) fn is_in_order(&self) -> bool {
+        self.consumer.settings.is_in_order == Some(true)
+    }
+
+    /// Whether the message is pending, and has not expired.
+    pub(super) fn is_open(&self, position: u64) -> bool {
+        let slot = self.role.messages.get(position);
+        self.consumer.pending.contains(position)
+            && slot.is_some_and(|slot| slot.expires_ms > self.now_ms)
+    }
+
+    /// To an in-order consumer, groups make no difference.
+    pub(super) fn group(&self, position: u64) -> Option<u64> {
+        self.role
+            .tags(position)
+            .group
+            .filter(|_| !self.is_in_order())
+    }
+
+    pub(super) fn lane(&self, position: u64) -> Lane {
+        let restriction = self.restrictions.get(&position).cloned();
+        let setback = self.consumer.setbacks.get(&position);
+        Lane {
+            restriction: restriction.unwrap_or_else(|| Restriction {
+                is_suspect: setback.is_some_and(|setback| setback.is_suspect),
+                ..Restriction::default()
+            }),
+            priority: Reverse(self.role.tags(position).priority),
+        }
+    }
+
+    /// `None` if the message is due.
+    pub(super) fn pause(&self, position: u64) -> Option<Pause> {
+        let pause = match self.consumer.progress.get(&position) {
+            Some(progress) => Pause {
+                phase: JobPhase::Retrying,
+                until_ms: progress.due_ms,
+            },
+            None => Pause {
+                phase: JobPhase::Scheduled,
+                until_ms: self.role.messages.get(position)?.due_ms,
+            },
+        };
+        (pause.until_ms > self.now_ms).then_some(pause)
+    }
+}
+
+impl Index {
+    /// Files the messages that have come, and those whose pause is over. Returns false if there is more of that to do.
+    pub(super) fn catch_up(&mut self, facts: Facts<'_>, is_selected: impl Fn(u64) -> bool) -> bool {
+        for _ in 0..TURN_MESSAGES {
+            if let Some(&(due_ms, position)) = self.by_due_time.first()
+                && due_ms <= facts.now_ms
+            {
+                self.unpause(position);
+                self.place(facts, position);
+            } else if let Some(position) = facts.consumer.pending.first_from(self.cursor) {
+                self.cursor = position + 1;
+                if !is_selected(position) {
+                    self.file(facts, position);
+                }
+            } else {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The lanes that have messages. Of those with one restriction, the most urgent one comes first.
+    pub(super) fn lanes(&self) -> Vec<Lane> {
+        self.ready.keys().cloned().collect()
+    }
+
+    /// Takes the oldest message of a lane. It goes on holding up its group, until it is removed or put back.
+    pub(super) fn take_from(&mut self, lane: &Lane) -> Option<u64> {
+        let ready = self.ready.get_mut(lane)?;
+        let position = ready.first_from(0)?;
+        ready.remove(position);
+        if ready.count() == 0 {
+            self.ready.remove(lane);
+        }
+        Some(position)
+    }
+
+    /// As [`take_from`](Self::take_from), for one message; returns whether it was ready.
+    pub(super) fn take(&mut self, position: u64) -> bool {
+        let mut was_ready = false;
+        self.ready.retain(|_, ready| {
+            was_ready |= ready.remove(position);
+            ready.count() > 0
+        });
+        was_ready
+    }
+
+    /// Lets a message hold up its group that was selected before this index was made.
+    pub(super) fn hold_group(&mut self, facts: Facts<'_>, position: u64) {
+        if let Some(group) = facts.group(position) {
+            self.groups.insert(position, group);
+            self.heads.insert((group, position));
+        }
+    }
+
+    /// Pauses a message that was taken.
+    pub(super) fn pause(&mut self, position: u64, pause: Pause) {
+        let before = self.paused.insert(position, pause);
+        assert!(before.is_none(), "a message is in one place");
+        self.by_due_time.insert((pause.until_ms, position));
+        *self.paused_counts.entry(pause.phase).or_default() += 1;
+    }
+
+    /// Ends the selection of a message. It is filed again if it is still pending, and its group goes on.
+    pub(super) fn put_back(&mut self, facts: Facts<'_>, position: u64) {
+        let group = self.leave_group(position);
+        if position < self.cursor && facts.consumer.pending.contains(position) {
+            self.file(facts, position);
+        }
+        self.advance_group(facts, group);
+    }
+
+    /// Forgets a message that was taken, and lets its group go on.
+    pub(super) fn forget_taken(&mut self, facts: Facts<'_>, position: u64) {
+        let group = self.leave_group(position);
+        self.advance_group(facts, group);
+    }
+
+    /// Forgets a message, wherever it is.
+    pub(super) fn remove(&mut self, facts: Facts<'_>, position: u64) {
+        self.take(position);
+        self.unpause(position);
+        self.forget_taken(facts, position);
+    }
+
+    /// When the next pause is over.
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        self.by_due_time.first().map(|(due_ms, _)| *due_ms)
+    }
+
+    pub(super) fn count_paused(&self, phase: JobPhase) -> u64 {
+        self.paused_counts.get(&phase).copied().unwrap_or(0)
+    }
+
+    /// The positions of the messages that are paused in this phase, the next one first.
+    pub(super) fn paused_in(&self, phase: JobPhase) -> impl Iterator<Item = u64> {
+        let positions = self.by_due_time.iter().map(|(_, position)| *position);
+        let positions = positions.filter(move |position| self.paused[position].phase == phase);
+        positions.take(self.count_paused(phase) as usize)
+    }
+
+    /// Panics if a message waits for nothing.
+    pub(super) fn assert_invariants(&self) {
+        assert_eq!(self.paused.len(), self.by_due_time.len());
+        assert_eq!(self.groups.len(), self.heads.len() + self.queued.len());
+        assert!(self.ready.values().all(|ready| ready.count() > 0));
+        if let Some(&(group, _)) = self.queued.first() {
+            assert!(self.has_head(group), "a group waits for no message");
+        }
+    }
+
+    fn file(&mut self, facts: Facts<'_>, position: u64) {
+        let Some(group) = facts.group(position) else {
+            return self.place(facts, position);
+        };
+        self.groups.insert(position, group);
+        self.queued.insert((group, position));
+        self.advance_group(facts, Some(group));
+    }
+
+    /// Pauses a message that waits for no other one, or makes it ready.
+    fn place(&mut self, facts: Facts<'_>, position: u64) {
+        match facts.pause(position) {
+            Some(pause) => self.pause(position, pause),
+            None => self
+                .ready
+                .entry(facts.lane(position))
+                .or_default()
+                .insert(position),
+        }
+    }
+
+    fn unpause(&mut self, position: u64) {
+        if let Some(pause) = self.paused.remove(&position) {
+            self.by_due_time.remove(&(pause.until_ms, position));
+            *self.paused_counts.entry(pause.phase).or_default() -= 1;
+        }
+    }
+
+    /// Returns the group that the message had.
+    fn leave_group(&mut self, position: u64) -> Option<u64> {
+        let group = self.groups.remove(&position)?;
+        self.heads.remove(&(group, position));
+        self.queued.remove(&(group, position));
+        Some(group)
+    }
+
+    /// Makes the oldest message of a group its head, unless it has one.
+    fn advance_group(&mut self, facts: Facts<'_>, group: Option<u64>) {
+        let Some(group) = group.filter(|group| !self.has_head(*group)) else {
+            return;
+        };
+        if let Some(&next) = self.queued.range((group, 0)..=(group, u64::MAX)).next() {
+            self.queued.remove(&next);
+            self.heads.insert(next);
+            let (_, position) = next;
+            self.place(facts, position);
+        }
+    }
+
+    fn has_head(&self, group: u64) -> bool {
+        self.heads
+            .range((group, 0)..=(group, u64::MAX))
+            .next()
+            .is_some()
+    }
+}

@@ -1,0 +1,551 @@
+//! The leader's state for one consumer: which messages get an attempt next, and what becomes of those attempts.
+//!
+//! The scheduler selects from the messages that could start (`index.rs`), as many as its window takes.
+//! Each lane has a window of its own, which also counts the more urgent lanes with the same restriction.
+//! So a message that waits for a particular worker keeps no other one out, and an urgent one always gets in.
+//!
+//! **A new leader doubts** every attempt that the log has begun and not ended, since a worker may be running it.
+//! It adopts those that workers report, and begins the others again after the [`GRACE_PERIOD`].
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rolecast_membership::NodeId;
+use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction};
+
+use super::index::{Facts, Index, Lane, Pause};
+use super::leading::message_id;
+use crate::canary::planted;
+use crate::command::{Conditions, ConsumerId, Next, Settled};
+use crate::message::{JobOptions, Message};
+use crate::query::JobCounts;
+use crate::state::State;
+use crate::state::consumer::Progress;
+use crate::state::role::Removed;
+use crate::store::Store;
+
+/// The size at which a window takes no more messages.
+const WINDOW_BYTES: usize = 32 << 20;
+/// The same for all windows of a consumer together. The last part of that is for messages that any worker may take.
+const ALL_WINDOWS_BYTES: usize = 4 * WINDOW_BYTES;
+/// How many messages one turn selects for one consumer, and how many bytes it reads or writes.
+pub(super) const TURN_MESSAGES: usize = 4_096;
+pub(super) const TURN_BYTES: usize = 1 << 20;
+/// The pause before an unreadable message is read again.
+const UNREADABLE_PAUSE_MS: u64 = 500;
+/// How many messages remember the workers that have failed them.
+const RESTRICTIONS_MAX: usize = 16_384;
+
+#[derive(Default)]
+pub(super) struct Scheduler {
+    /// The last index of the log when it was created. Earlier entries are those of a forgotten consumer with the same name.
+    pub(super) created_at: u64,
+    /// How many messages a window takes; 0 while there is no worker.
+    pub(super) window: usize,
+    index: Index,
+    selected: BTreeMap<u64, Selected>,
+    loads: BTreeMap<Lane, Load>,
+    /// The size of the messages in all windows.
+    bytes: usize,
+    restrictions: BTreeMap<u64, Restriction>,
+    /// When the attempts that are in doubt are given up.
+    doubts_until_ms: Option<u64>,
+    /// The filters in reserve, as of the last selection.
+    reserved: BTreeSet<Conditions>,
+    /// The position after the last message that waits for one of them. An in-order consumer looks no further back.
+    reserved_until: u64,
+    /// The ends that are not proposed yet.
+    pub(super) ends: Vec<End>,
+    /// The size of their results and reasons.
+    pub(super) end_bytes: usize,
+}
+
+/// A message between its selection and the commit of its end.
+pub(super) struct Selected {
+    pub(super) stage: Stage,
+    /// The lane in whose window it counts, if it does.
+    pub(super) lane: Option<Lane>,
+    pub(super) bytes: usize,
+    pub(super) job: Option<JobOptions>,
+    /// Whether it was cancelled, so that a worker that gets it has to stop.
+    pub(super) is_cancelled: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// A former leader has begun this attempt, and no worker has reported it.
+    InDoubt(AttemptId),
+    /// The consumer's filter leaves it out, and its end waits for the commit.
+    Skipped,
+    /// The beginning of its attempt waits for the commit.
+    Beginning,
+    /// The driver looks for a worker.
+    Offered(AttemptId),
+    Running(AttemptId, NodeId),
+    /// The end of its attempt waits for the commit.
+    Ending {
+        worker: Option<NodeId>,
+    },
+}
+
+/// The end of an attempt, with the result that is stored.
+pub(super) struct End {
+    pub(super) settled: Settled,
+    pub(super) result: Option<Message>,
+}
+
+/// A message that was read for an attempt.
+pub(super) struct Fetched {
+    pub(super) position: u64,
+    pub(super) message: Message,
+}
+
+/// What one turn has selected.
+#[derive(Default)]
+pub(super) struct Selection {
+    pub(super) fetched: Vec<Fetched>,
+    /// Whether another turn may select more at once.
+    pub(super) is_unfinished: bool,
+    count: usize,
+    bytes: usize,
+}
+
+/// What one lane has in its window.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Load {
+    count: usize,
+    bytes: usize,
+}
+
+/// A consumer that exists, at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct Turn<'a> {
+    pub(super) id: &'a ConsumerId,
+    pub(super) now_ms: u64,
+}
+
+impl Turn<'_> {
+    fn facts<'a>(
+        self,
+        state: &'a State,
+        restrictions: &'a BTreeMap<u64, Restriction>,
+    ) -> Facts<'a> {
+        let (role, consumer) = state.consumer(self.id).expect("the consumer exists");
+        Facts {
+            role,
+            consumer,
+            restrictions,
+            now_ms: self.now_ms,
+        }
+    }
+}
+
+impl Scheduler {
+    pub(super) fn new(turn: Turn<'_>, state: &State, created_at: u64) -> Self {
+        let mut scheduler = Scheduler {
+            created_at,
+            ..Scheduler::default()
+        };
+        if planted!(ForgetsRunningAttempts) {
+            return scheduler;
+        }
+        let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        for (&position, progress) in &consumer.progress {
+            if progress.may_be_running(turn.now_ms) {
+                let selected = Selected::new(Stage::InDoubt(progress.attempt_at(position)));
+                scheduler.selected.insert(position, selected);
+                scheduler.doubts_until_ms = Some(turn.now_ms + GRACE_PERIOD.as_millis() as u64);
+            }
+        }
+        scheduler.start_over(turn, state);
+        scheduler
+    }
+
+    /// Files all messages again, after some have become pending or the consumer's settings have changed.
+    pub(super) fn start_over(&mut self, turn: Turn<'_>, state: &State) {
+        let facts = turn.facts(state, &self.restrictions);
+        self.index = Index::default();
+        self.reserved_until = 0;
+        for (&position, selected) in &self.selected {
+            if selected.stage != Stage::Skipped {
+                self.index.hold_group(facts, position);
+            }
+        }
+    }
+
+    /// Reads the messages that get an attempt next. Those that the filter leaves out are ended at once.
+    pub(super) fn select(
+        &mut self,
+        turn: Turn<'_>,
+        store: &mut Store,
+        may_begin: bool,
+    ) -> Selection {
+        self.follow_reserve(turn, &store.state);
+        if self
+            .doubts_until_ms
+            .take_if(|until_ms| *until_ms <= turn.now_ms)
+            .is_some()
+        {
+            for position in self.positions_where(|stage| matches!(stage, Stage::InDoubt(_))) {
+                self.release(turn, &store.state, position);
+            }
+        }
+        let facts = turn.facts(&store.state, &self.restrictions);
+        let is_in_order = facts.is_in_order();
+        let is_selected = |position| self.selected.contains_key(&position);
+        let mut selection = Selection {
+            is_unfinished: !self.index.catch_up(facts, is_selected),
+            ..Selection::default()
+        };
+        if selection.is_unfinished || !may_begin || self.window == 0 {
+            return selection;
+        }
+        if is_in_order {
+            self.select_in_order(turn, store, &mut selection);
+            return selection;
+        }
+        let mut has_selected = true;
+        // A message that is skipped lets the next one of its group into a lane.
+        while std::mem::take(&mut has_selected) {
+            for lane in self.index.lanes() {
+                while !selection.is_unfinished
+                    && self.has_room_in(&lane)
+                    && let Some(position) = self.index.take_from(&lane)
+                {
+                    self.fetch(turn, store, position, &mut selection);
+                    has_selected = true;
+                }
+            }
+        }
+        selection
+    }
+
+    pub(super) fn get_mut(&mut self, position: u64) -> Option<&mut Selected> {
+        self.selected.get_mut(&position)
+    }
+
+    pub(super) fn stage_of(&self, position: u64) -> Option<Stage> {
+        Some(self.selected.get(&position)?.stage)
+    }
+
+    pub(super) fn positions_where(&self, is_wanted: impl Fn(Stage) -> bool) -> Vec<u64> {
+        let selected = self.selected.iter();
+        let wanted = selected.filter(|(_, selected)| is_wanted(selected.stage));
+        wanted.map(|(position, _)| *position).collect()
+    }
+
+    /// Takes a message into its lane's window.
+    pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched, stage: Stage) {
+        let lane = turn.facts(state, &self.restrictions).lane(fetched.position);
+        let bytes = fetched.message.as_bytes().len();
+        let load = self.loads.entry(lane.clone()).or_default();
+        load.count += 1;
+        load.bytes += bytes;
+        self.bytes += bytes;
+        let selected = Selected {
+            lane: Some(lane),
+            bytes,
+            job: fetched.message.job_options(),
+            ..Selected::new(stage)
+        };
+        let before = self.selected.insert(fetched.position, selected);
+        assert!(
+            before.is_none_or(|before| before.lane.is_none()),
+            "a message has one attempt at a time"
+        );
+    }
+
+    /// Ends the selection of a message, which waits again if it is still pending.
+    pub(super) fn release(&mut self, turn: Turn<'_>, state: &State, position: u64) {
+        let Some(selected) = self.selected.remove(&position) else {
+            return;
+        };
+        if let Some(lane) = &selected.lane {
+            let load = self.loads.get_mut(lane).expect("its lane counts it");
+            load.count -= 1;
+            load.bytes -= selected.bytes;
+            self.bytes -= selected.bytes;
+            if load.count == 0 {
+                self.loads.remove(lane);
+            }
+        }
+        if !turn.facts(state, &self.restrictions).is_open(position) {
+            self.restrictions.remove(&position);
+        }
+        self.index
+            .put_back(turn.facts(state, &self.restrictions), position);
+    }
+
+    /// Records where the next attempt of a message may run.
+    pub(super) fn restrict(&mut self, position: u64, restriction: Restriction) {
+        self.restrictions.insert(position, restriction);
+        if self.restrictions.len() > RESTRICTIONS_MAX {
+            self.restrictions.pop_first();
+        }
+    }
+
+    /// Forgets messages that have gone. Returns those whose attempts are under way, and stay selected until they end.
+    pub(super) fn on_removed(
+        &mut self,
+        turn: Turn<'_>,
+        state: &State,
+        removed: &Removed,
+    ) -> Vec<u64> {
+        let mut under_way = Vec::new();
+        for position in removed.all.ranges().flatten() {
+            self.restrictions.remove(&position);
+            match self.selected.get_mut(&position) {
+                None => self
+                    .index
+                    .remove(turn.facts(state, &self.restrictions), position),
+                Some(selected) if matches!(selected.stage, Stage::InDoubt(_)) => {
+                    self.release(turn, state, position);
+                }
+                Some(selected) => {
+                    selected.is_cancelled = removed.cancelled.contains(position);
+                    under_way.push(position);
+                }
+            }
+        }
+        under_way
+    }
+
+    /// When another turn may select more, without any other event.
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        let times = [self.index.due_ms(), self.doubts_until_ms];
+        times
+            .into_iter()
+            .flatten()
+            .min()
+            .filter(|_| self.window > 0)
+    }
+
+    /// The status of a message that is pending.
+    pub(super) fn status(&self, turn: Turn<'_>, state: &State, position: u64) -> JobStatus {
+        let facts = turn.facts(state, &self.restrictions);
+        let progress = facts.consumer.progress.get(&position);
+        let setback = facts.consumer.setbacks.get(&position);
+        let mut status = JobStatus::default();
+        status.attempt = progress.map_or(0, |progress| progress.attempts);
+        status.last_error = setback.map(|setback| setback.reason.to_string());
+        match (self.stage_of(position), facts.pause(position)) {
+            (
+                Some(
+                    Stage::Running(_, worker)
+                    | Stage::Ending {
+                        worker: Some(worker),
+                    },
+                ),
+                _,
+            ) => {
+                status.phase = JobPhase::Running;
+                status.worker = Some(worker);
+            }
+            // The log counts an attempt before a worker is free for it.
+            (Some(Stage::Offered(_) | Stage::Ending { .. }), _) => {
+                status.attempt = status.attempt.saturating_sub(1);
+            }
+            (_, Some(pause)) => {
+                status.phase = pause.phase;
+                status.due_in = Some(Duration::from_millis(pause.until_ms - turn.now_ms));
+            }
+            (_, None) => {}
+        }
+        status
+    }
+
+    /// The messages that are running, retrying or scheduled, in this order.
+    pub(super) fn listed(&self) -> impl Iterator<Item = u64> {
+        let running = self.positions_where(Stage::is_running).into_iter();
+        running
+            .chain(self.index.paused_in(JobPhase::Retrying))
+            .chain(self.index.paused_in(JobPhase::Scheduled))
+    }
+
+    pub(super) fn counts(&self) -> JobCounts {
+        let stages = self.selected.values().map(|selected| selected.stage);
+        let count = |is_counted: fn(Stage) -> bool| {
+            stages.clone().filter(|stage| is_counted(*stage)).count() as u64
+        };
+        JobCounts {
+            scheduled: self.index.count_paused(JobPhase::Scheduled),
+            retrying: self.index.count_paused(JobPhase::Retrying),
+            running: count(Stage::is_running),
+            offered: count(|stage| matches!(stage, Stage::Offered(_))),
+        }
+    }
+
+    /// Panics if the windows do not count exactly what is selected.
+    pub(super) fn assert_invariants(&self) {
+        let mut loads: BTreeMap<Lane, Load> = BTreeMap::new();
+        for selected in self.selected.values() {
+            let is_outside = matches!(selected.stage, Stage::InDoubt(_) | Stage::Skipped);
+            assert_eq!(is_outside, selected.lane.is_none());
+            if let Some(lane) = &selected.lane {
+                let load = loads.entry(lane.clone()).or_default();
+                load.count += 1;
+                load.bytes += selected.bytes;
+            }
+        }
+        assert_eq!(loads, self.loads);
+        assert_eq!(self.bytes, loads.values().map(|load| load.bytes).sum());
+        self.index.assert_invariants();
+    }
+
+    /// Files all messages again if a filter has left the reserve.
+    fn follow_reserve(&mut self, turn: Turn<'_>, state: &State) {
+        let reserved = turn
+            .facts(state, &self.restrictions)
+            .consumer
+            .reserved
+            .iter();
+        let reserved = reserved.map(|one| one.conditions.clone()).collect();
+        if !std::mem::replace(&mut self.reserved, reserved).is_subset(&self.reserved) {
+            self.start_over(turn, state);
+        }
+    }
+
+    fn has_room_in(&self, lane: &Lane) -> bool {
+        let most_urgent = Lane {
+            priority: Reverse(u8::MAX),
+            ..lane.clone()
+        };
+        let mut count = 0;
+        let mut bytes = 0;
+        for (_, load) in self.loads.range(&most_urgent..=lane) {
+            count += load.count;
+            bytes += load.bytes;
+        }
+        let is_restricted = lane.restriction != Restriction::default();
+        let bytes_max = ALL_WINDOWS_BYTES - usize::from(is_restricted) * WINDOW_BYTES;
+        count < self.window && bytes < WINDOW_BYTES && self.bytes < bytes_max
+    }
+
+    /// Selects the oldest message, if no other one has an attempt.
+    fn select_in_order(&mut self, turn: Turn<'_>, store: &mut Store, selection: &mut Selection) {
+        if self
+            .selected
+            .values()
+            .any(|selected| selected.stage != Stage::Skipped)
+        {
+            return;
+        }
+        let mut from = self.reserved_until;
+        while !selection.is_unfinished && selection.fetched.is_empty() {
+            // The end of a skipped message may take long to commit, and all later ones would be read meanwhile.
+            if self.selected.len() >= TURN_MESSAGES {
+                return;
+            }
+            let facts = turn.facts(&store.state, &self.restrictions);
+            let Some(position) = facts.consumer.pending.first_from(from) else {
+                return;
+            };
+            from = position + 1;
+            if self.selected.contains_key(&position) {
+                continue;
+            }
+            // A message that has expired is removed with the next tick.
+            if !facts.is_open(position) || !self.index.take(position) {
+                return;
+            }
+            if !self.fetch(turn, store, position, selection) {
+                return;
+            }
+        }
+    }
+
+    /// Reads a message that was taken from the index, and selects or skips it. Returns false if it is unreadable.
+    fn fetch(
+        &mut self,
+        turn: Turn<'_>,
+        store: &mut Store,
+        position: u64,
+        selection: &mut Selection,
+    ) -> bool {
+        selection.count += 1;
+        selection.is_unfinished = selection.count >= TURN_MESSAGES;
+        let facts = turn.facts(&store.state, &self.restrictions);
+        if !facts.is_open(position) {
+            self.index.forget_taken(facts, position);
+            return true;
+        }
+        let Ok(message) = store.read(&message_id(&turn.id.role, position)) else {
+            let pause = Pause {
+                phase: JobPhase::Waiting,
+                until_ms: turn.now_ms + UNREADABLE_PAUSE_MS,
+            };
+            self.index.pause(position, pause);
+            return false;
+        };
+        selection.bytes += message.as_bytes().len();
+        selection.is_unfinished |= selection.bytes >= TURN_BYTES;
+        let facts = turn.facts(&store.state, &self.restrictions);
+        let filter = &facts.consumer.filter;
+        if filter.is_empty() || filter.accepts(&message.headers()) {
+            let fetched = Fetched { position, message };
+            self.admit(turn, &store.state, &fetched, Stage::Beginning);
+            selection.fetched.push(fetched);
+            return true;
+        }
+        self.index.forget_taken(facts, position);
+        if facts.consumer.reserves(&message.headers()) {
+            self.reserved_until = self.reserved_until.max(position + 1);
+        } else {
+            self.selected
+                .insert(position, Selected::new(Stage::Skipped));
+            let next = Next::Done { result_bytes: 0 };
+            self.ends.push(End {
+                settled: Settled { position, next },
+                result: None,
+            });
+        }
+        true
+    }
+}
+
+impl Selected {
+    fn new(stage: Stage) -> Self {
+        Selected {
+            stage,
+            lane: None,
+            bytes: 0,
+            job: None,
+            is_cancelled: false,
+        }
+    }
+}
+
+impl Stage {
+    /// Whether a worker has the message, as far as the log will show.
+    pub(super) fn is_running(self) -> bool {
+        matches!(self, Stage::Running(..) | Stage::Ending { worker: Some(_) })
+    }
+}
+
+impl End {
+    /// What it adds to the log, apart from a few bytes.
+    pub(super) fn bytes(&self) -> usize {
+        match (&self.settled.next, &self.result) {
+            (_, Some(result)) => result.as_bytes().len(),
+            (Next::Dead { reason } | Next::Failed { reason, .. }, None) => reason.len(),
+            _ => 0,
+        }
+    }
+}
+
+impl Progress {
+    /// Whether the last attempt may have no end in the log. It also holds for a message that an earlier attempt without an end has left waiting.
+    fn may_be_running(&self, now_ms: u64) -> bool {
+        self.attempts > self.failures && self.due_ms <= now_ms
+    }
+
+    /// The last attempt, while it has not ended.
+    pub(super) fn attempt_at(&self, position: u64) -> AttemptId {
+        AttemptId {
+            position,
+            number: self.attempts,
+            begun_ms: self.due_ms,
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Which message is next: priorities, groups, and attempts that outlive their leader.
+
+use rand::RngExt as _;
+use rolecast_kept::{
+    AttemptEvent, ConsumerId, Delivery, JobOptions, Kind, Message, Order, Properties, Query, Reply,
+};
+use rolecast_queue::{GRACE_PERIOD, JobPhase, Outcome};
+
+use crate::cluster::{CLIENT, Cluster, Event, Input};
+use crate::script::{PLAIN, consumer, role};
+
+const BYTES_MAX: u64 = 8 << 20;
+
+fn jobs() -> ConsumerId {
+    consumer("jobs", "default")
+}
+
+fn job(priority: u8, group: Option<&str>) -> Message {
+    let headers = group.map(|group| format!("rolecast-group:{group}\n"));
+    let properties = Properties {
+        kind: Kind::Job(JobOptions {
+            priority,
+            ..JobOptions::default()
+        }),
+        headers: headers.as_deref().unwrap_or_default(),
+        ..PLAIN
+    };
+    Message::new(&properties, b"job")
+}
+
+fn positions(deliveries: &[Delivery]) -> Vec<u64> {
+    deliveries
+        .iter()
+        .map(|delivery| delivery.attempt.position)
+        .collect()
+}
+
+impl Cluster {
+    /// What the leader delivers within this time, with a window of 100.
+    fn delivered_within(&mut self, ms: u64) -> Vec<Delivery> {
+        let leader = self.await_leader();
+        self.give(leader, Input::Window(jobs(), 100));
+        self.run_for(ms);
+        let deliveries = self.events.drain(..).filter_map(|event| match event {
+            Event::Order(_, _, Order::Deliver(all)) => Some(all),
+            _ => None,
+        });
+        deliveries.flatten().collect()
+    }
+
+    fn report(&mut self, delivery: &Delivery, event: AttemptEvent) {
+        let leader = self.await_leader();
+        self.give(leader, Input::Attempt(jobs(), delivery.attempt, event));
+    }
+
+    fn end(&mut self, delivery: &Delivery, outcome: Outcome) {
+        self.report(delivery, AttemptEvent::Assigned(CLIENT));
+        self.report(delivery, AttemptEvent::Ended(outcome));
+    }
+}
+
+#[test]
+fn priorities_groups_and_errors_outlast_a_checkpoint() {
+    let mut cluster = Cluster::founded(1, 256 << 10, 1);
+    cluster.store_all(
+        "jobs",
+        &[
+            job(0, Some("a")),
+            job(0, None),
+            job(9, Some("a")),
+            job(5, None),
+        ],
+    );
+    let first = cluster.work(&jobs(), 1, &Outcome::Failed("no stock".to_owned()));
+    assert_eq!(
+        positions(&first),
+        [4],
+        "the most urgent one is behind another of its group"
+    );
+    cluster.churn();
+    cluster.restart_all();
+    cluster.await_leader();
+    let Reply::Job(status) = cluster.ask(Query::Job(role("jobs"), 4)) else {
+        panic!("the job has ended");
+    };
+    assert_eq!(status.last_error.as_deref(), Some("no stock"));
+    let all = cluster.delivered_within(2 * GRACE_PERIOD.as_millis() as u64);
+    let mut all = positions(&all);
+    all.sort_unstable();
+    assert_eq!(all, [1, 2, 4]);
+}
+
+#[test]
+fn a_group_goes_on_when_its_head_is_done_dead_cancelled_or_expired() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let delayed = |delay_ms, ttl_ms| {
+        let first = job(0, Some("a"));
+        Message::new(
+            &Properties {
+                delay_ms,
+                ttl_ms,
+                ..first.properties()
+            },
+            b"job",
+        )
+    };
+    let next = || job(0, Some("a"));
+    cluster.store_all(
+        "jobs",
+        &[
+            next(),
+            next(),
+            delayed(60_000, 90_000),
+            delayed(90_000, 9_000),
+            next(),
+        ],
+    );
+    for (position, outcome) in [
+        (1, Outcome::Done("".into())),
+        (2, Outcome::Rejected("no".into())),
+    ] {
+        let delivered = cluster.delivered_within(1_000);
+        assert_eq!(positions(&delivered), [position]);
+        cluster.end(&delivered[0], outcome);
+    }
+    assert!(cluster.delivered_within(1_000).is_empty());
+    let status = cluster.ask(Query::Job(role("jobs"), 3));
+    assert!(matches!(status, Reply::Job(status) if status.phase == JobPhase::Scheduled));
+    cluster.ask(Query::Purge {
+        role: role("jobs"),
+        positions: 3..4,
+        older_ms: 0,
+        conditions: Vec::new(),
+    });
+    assert!(cluster.delivered_within(1_000).is_empty());
+    assert_eq!(positions(&cluster.delivered_within(9_000)), [5]);
+}
+
+#[test]
+fn a_new_leader_adopts_a_running_attempt_and_begins_the_others_after_the_grace_period() {
+    adoption(1);
+}
+
+pub(crate) fn adoption(seed: u64) {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, seed);
+    cluster.run_for(1_000);
+    cluster.store_all(
+        "jobs",
+        &[
+            job(0, Some("a")),
+            job(0, Some("b")),
+            job(0, Some("a")),
+            job(0, Some("b")),
+        ],
+    );
+    let running = cluster.delivered_within(1_000);
+    assert_eq!(positions(&running), [1, 2]);
+    let leader = cluster.await_leader();
+    cluster.kill(leader);
+    let grace_ms = GRACE_PERIOD.as_millis() as u64;
+    let found_after_ms = cluster.rng.random_range(100..grace_ms - 2_000);
+    assert_eq!(positions(&cluster.delivered_within(found_after_ms)), []);
+    cluster.report(
+        &running[0],
+        AttemptEvent::Found {
+            worker: CLIENT,
+            is_running: true,
+        },
+    );
+    cluster.report(&running[0], AttemptEvent::Ended(Outcome::Done("".into())));
+    assert_eq!(positions(&cluster.delivered_within(1_000)), [3]);
+    let again = cluster.delivered_within(grace_ms);
+    assert_eq!((positions(&again), again[0].attempt.number), (vec![2], 2));
+    cluster.report(
+        &running[1],
+        AttemptEvent::Found {
+            worker: CLIENT,
+            is_running: true,
+        },
+    );
+    cluster.run_for(100);
+    let is_cancelled = |event: &Event| matches!(event, Event::Order(_, _, Order::Cancel(attempt, _)) if *attempt == running[1].attempt);
+    assert!(
+        cluster.events.iter().any(is_cancelled),
+        "a worker that comes too late is stopped"
+    );
+}

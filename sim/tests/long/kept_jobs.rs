@@ -1,0 +1,303 @@
+//! Kept jobs on whole nodes: changes of the leader, priorities, groups, rescheduling, and the view of their queue.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rolecast::{JobPhase, KeptError, KeptSubmit, Node, NodeBuilder, ReplyError};
+use rolecast_sim::{Check, Sim, secs};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{check, effort};
+
+const MS: Duration = Duration::from_millis(1);
+
+async fn keeper(builder: NodeBuilder, place: usize, seats: usize) -> Node {
+    let builder = builder.elector(place as u8 + 1, seats as u8).store("store");
+    let builder = builder.state_dir(format!("state-{place}"));
+    builder.start().await.unwrap()
+}
+
+/// The keepers, and two more nodes.
+async fn start(sim: &Sim, seats: usize) -> Vec<Node> {
+    let mut nodes = Vec::new();
+    for place in 0..seats {
+        nodes.push(keeper(sim.builder(), place, seats).await);
+    }
+    nodes.extend(sim.start(2).await);
+    sim.meet(&nodes).await;
+    await_leader(sim, &nodes[..seats]).await;
+    nodes
+}
+
+/// Waits until all keepers work, and returns the leader's place.
+async fn await_leader(sim: &Sim, keepers: &[Node]) -> usize {
+    let leader = || {
+        keepers
+            .iter()
+            .position(|node| node.own_keeper().unwrap().is_leader)
+    };
+    let works = |node: &Node| node.own_keeper().unwrap().trouble.is_none();
+    sim.until(secs(60), async || {
+        keepers.iter().all(works) && leader().is_some()
+    })
+    .await;
+    sim.sleep(secs(1)).await;
+    leader().unwrap()
+}
+
+fn job(client: &Node, payload: impl ToString) -> KeptSubmit {
+    client
+        .queue("jobs")
+        .submit(payload.to_string())
+        .attempts(1)
+        .keep(secs(3_600))
+}
+
+/// How a leader goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    Shutdown,
+    Crash,
+    Stall,
+}
+
+#[test]
+fn running_jobs_outlive_their_leader_and_none_runs_twice() {
+    for (end, seats) in [
+        (End::Shutdown, 3),
+        (End::Crash, 3),
+        (End::Stall, 3),
+        (End::Shutdown, 1),
+        (End::Crash, 1),
+    ] {
+        Check::new().seeds(0..effort(1, 32)).run(|sim| async move {
+            let mut nodes = start(&sim, seats).await;
+            let client = nodes[seats].clone();
+            let runs = Arc::new(Mutex::new(Vec::new()));
+            for node in &nodes[seats..] {
+                tokio::spawn(work(node.clone(), runs.clone()));
+            }
+            let long = job(&client, 20_000).group("a").later().await.unwrap();
+            let next = job(&client, 1).group("a").later().await.unwrap();
+            let sender = tokio::spawn(send_steadily(client.clone()));
+            sim.sleep(secs(1) + MS * sim.below(50) as u32).await;
+            let leader = await_leader(&sim, &nodes[..seats]).await;
+            match end {
+                End::Shutdown => drop(nodes[leader].shutdown().await),
+                End::Crash => sim.crash(leader),
+                End::Stall => sim.pause(leader),
+            }
+            sim.sleep(secs(3)).await;
+            if end == End::Stall {
+                sim.resume(leader);
+            } else {
+                nodes[leader] = keeper(sim.builder_at(leader), leader, seats).await;
+            }
+            let long = timeout(secs(60), long.result()).await.unwrap();
+            assert_eq!(long.unwrap().attempts, 1, "{end:?}");
+            timeout(secs(10), next.result()).await.unwrap().unwrap();
+            let (sent, pause) = sender.await.unwrap();
+            assert!(
+                (end, seats) != (End::Shutdown, 3) || pause <= 300 * MS,
+                "sends pause for {pause:?}"
+            );
+            sim.until(secs(30), async || runs.lock().unwrap().len() >= sent + 2)
+                .await;
+            sim.sleep(secs(15)).await;
+            let runs = runs.lock().unwrap();
+            let by_position = BTreeMap::from_iter(runs.iter().copied());
+            assert_eq!(
+                (by_position.len(), runs.len()),
+                (sent + 2, sent + 2),
+                "{end:?}"
+            );
+            assert!(
+                by_position[&2] - by_position[&1] >= secs(20),
+                "the group is out of order"
+            );
+        });
+    }
+}
+
+/// Takes as many milliseconds for each job as that says, and records when each position began.
+async fn work(node: Node, runs: Arc<Mutex<Vec<(u64, Instant)>>>) {
+    let mut jobs = node.worker("jobs").at_once(4).await.unwrap();
+    while let Some(job) = jobs.next().await {
+        runs.lock()
+            .unwrap()
+            .push((job.kept().unwrap().position, Instant::now()));
+        tokio::spawn(async move {
+            let ms: u32 = str::from_utf8(job.payload()).unwrap().parse().unwrap();
+            assert!(
+                timeout(MS * ms, job.cancelled()).await.is_err(),
+                "it is cancelled"
+            );
+            job.done("").await.unwrap();
+        });
+    }
+}
+
+/// Returns how many jobs it has stored, and the longest time that one took.
+async fn send_steadily(client: Node) -> (usize, Duration) {
+    let mut longest = Duration::ZERO;
+    for number in 0..300 {
+        let began = Instant::now();
+        job(&client, number % 30)
+            .timeout(secs(60))
+            .later()
+            .await
+            .unwrap();
+        longest = longest.max(began.elapsed());
+        sleep(10 * MS).await;
+    }
+    (300, longest)
+}
+
+#[test]
+fn a_worker_that_reaches_no_leader_stops_after_the_grace_period() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        let mut jobs = nodes[1].worker("jobs").await.unwrap();
+        let ticket = job(&nodes[2], "payout").later().await.unwrap();
+        let first = jobs.next().await.unwrap();
+        let stopped_at = sim.now();
+        tokio::join!(nodes[0].shutdown(), first.cancelled());
+        assert_eq!((sim.now() - stopped_at).as_secs(), 10);
+        assert_eq!(first.failed("it was killed").await, Err(ReplyError::Gone));
+        let _keeper = keeper(sim.builder_at(0), 0, 1).await;
+        jobs.next().await.unwrap().done("paid").await.unwrap();
+        assert_eq!(
+            ticket.result().await.unwrap().attempts,
+            2,
+            "the first one has not failed"
+        );
+    });
+}
+
+#[test]
+fn priorities_hold_over_the_whole_backlog() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        let submit = async |priority: u8| {
+            let job = nodes[1].queue("jobs").submit("job").priority(priority);
+            job.keep(secs(3_600)).later().await.unwrap();
+        };
+        for number in 0..101 {
+            submit(if number == 94 { 9 } else { number % 2 }).await;
+        }
+        let mut jobs = nodes[2].worker("jobs").await.unwrap();
+        let mut priorities = Vec::new();
+        for number in 0..102 {
+            let job = jobs.next().await.unwrap();
+            priorities.push(job.priority());
+            if number == 10 {
+                submit(5).await;
+            }
+            sim.sleep(100 * MS).await;
+            job.done("").await.unwrap();
+        }
+        assert_eq!(
+            priorities,
+            [vec![9], vec![1; 10], vec![5], vec![1; 40], vec![0; 50]].concat()
+        );
+    });
+}
+
+#[test]
+fn groups_run_side_by_side_and_a_failing_one_holds_up_only_itself() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        let orders = nodes[1].channel("orders").keep(secs(3_600));
+        for group in [["stuck"; 50].as_slice(), &["a", "b", "a", "b"]].concat() {
+            orders
+                .multicast("order")
+                .header("region", "eu")
+                .group(group)
+                .await
+                .unwrap();
+        }
+        let worker = nodes[2].worker("orders").kept_as("billing").at_once(8);
+        let mut jobs = worker.back_off(secs(600)..secs(600)).await.unwrap();
+        for expected in [
+            &[(1, "stuck"), (51, "a"), (52, "b")][..],
+            &[(53, "a"), (54, "b")],
+            &[],
+        ] {
+            let mut running = Vec::new();
+            while let Ok(job) = timeout(secs(2), jobs.next()).await {
+                running.push(job.unwrap());
+            }
+            let kept = running.iter().map(|job| job.kept().unwrap());
+            let seen = kept.map(|kept| (kept.position, kept.group.as_deref().unwrap()));
+            assert_eq!(Vec::from_iter(seen), expected);
+            for job in running {
+                assert!(job.headers().iter().eq([("region", "eu")]));
+                if job.kept().unwrap().position == 1 {
+                    job.failed("no stock").await.unwrap();
+                } else {
+                    job.done("").await.unwrap();
+                }
+            }
+        }
+        assert_eq!(
+            nodes[1]
+                .kept("orders")
+                .info()
+                .await
+                .unwrap()
+                .unwrap()
+                .messages,
+            50
+        );
+    });
+}
+
+#[test]
+fn a_job_is_rescheduled_unless_it_is_running_or_has_run() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        let reminder = |delay| job(&nodes[1], "reminder").id("cart-17").delay(secs(delay));
+        let first = reminder(600).later().await.unwrap();
+        let duplicate = reminder(5).later().await.unwrap();
+        let status = duplicate.job_status().await.unwrap();
+        assert!(
+            duplicate.is_duplicate() && status.phase == JobPhase::Scheduled,
+            "{status:?}"
+        );
+        let kept = nodes[2].queues().await[0].kept.unwrap();
+        assert_eq!((kept.scheduled, kept.waiting), (1, 0));
+
+        let second = reminder(300).reschedule().later().await.unwrap();
+        assert!(!second.is_duplicate());
+        assert_eq!(first.job_status().await.unwrap().phase, JobPhase::Cancelled);
+        assert!(second.cancel().await.unwrap());
+        assert!(reminder(5).later().await.unwrap().is_duplicate());
+        reminder(0).reschedule().later().await.unwrap();
+
+        // The leader has fetched it ahead, and no worker has it.
+        let mut jobs = nodes[2].worker("jobs").await.unwrap();
+        sim.sleep(secs(2)).await;
+        assert_eq!(nodes[2].queues().await[0].all_waiting(), 1);
+        let last = reminder(1).reschedule().later().await.unwrap();
+        let running = jobs.next().await.unwrap();
+        assert_eq!(
+            format!("jobs@{}", running.kept().unwrap().position),
+            last.id()
+        );
+        sim.sleep(10 * MS).await;
+        assert!(
+            reminder(0)
+                .reschedule()
+                .later()
+                .await
+                .unwrap()
+                .is_duplicate()
+        );
+        running.done("sent").await.unwrap();
+        last.result().await.unwrap();
+        assert!(reminder(0).reschedule().await.unwrap().is_duplicate);
+        let without_id = job(&nodes[1], "reminder").reschedule().later().await;
+        assert!(matches!(without_id, Err(KeptError::Invalid { .. })));
+    });
+}
