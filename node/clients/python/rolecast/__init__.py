@@ -26,10 +26,11 @@ from .events import (
     Unread,
 )
 from .headers import Headers
+from .jobs import Part
 from .kept import DeadLetter, Kept, KeptMessage
 from .listening import Events, Messages, Ownership
 from .mesh import Mesh, Ticket
-from .operations import NoReply, Reply, Result, Sent
+from .operations import JobStatus, NoReply, Reply, Result, Sent
 from .payload import Payload
 from .working import Job
 
@@ -43,6 +44,7 @@ __all__ = [
     "Holding",
     "Job",
     "JobFailed",
+    "JobStatus",
     "Kept",
     "KeptMessage",
     "Lagged",
@@ -58,6 +60,7 @@ __all__ = [
     "NotSent",
     "Owner",
     "Ownership",
+    "Part",
     "Payload",
     "Reply",
     "Result",

@@ -28,6 +28,12 @@ class RolecastError(Exception):
     status: int | None
     """The status of the node's answer, or None if there was none."""
 
+    phase: str | None = None
+    """If it is the end of a job with a ticket: `failed`, `cancelled`, `expired` or `done`."""
+
+    is_duplicate: bool = False
+    """If it is the end of a kept job: whether that is an earlier job with the same `id`."""
+
     def __init__(self, detail: str, *, type: str = "unknown", status: int | None = None) -> None:
         super().__init__(detail)
         self.detail = detail
@@ -94,13 +100,14 @@ def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
         detail += "; here: Mesh(..., token=...)"
     kind = MayHaveArrived if problem.get("may_have_arrived", status >= 500) else NotSent
     name = str(problem.get("type", "unknown")).removeprefix(_TYPE_PREFIX)
-    if name != "failed":
-        return kind(detail, type=name, status=status)
-    failure = JobFailed(detail, type=name, status=status)
-    failure.reason = str(problem.get("reason", detail))
-    failure.attempts = problem.get("attempts") or 0
-    failure.node = problem.get("node") or ""
-    return failure
+    error = (JobFailed if name == "failed" else kind)(detail, type=name, status=status)
+    error.phase = problem.get("phase")
+    error.is_duplicate = problem.get("duplicate", False)
+    if isinstance(error, JobFailed):
+        error.reason = str(problem.get("reason", detail))
+        error.attempts = problem.get("attempts") or 0
+        error.node = problem.get("node") or ""
+    return error
 
 
 def reason_of(error: BaseException) -> str:

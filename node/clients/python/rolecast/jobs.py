@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Literal, TypeAlias, TypedDict
 from urllib.parse import unquote
@@ -13,7 +13,7 @@ from urllib.parse import unquote
 from . import operations
 from .caller import Caller
 from .calls import Answer, Call, Query, Seconds, Steps, range_of, segment, since_of
-from .errors import RolecastError
+from .errors import MayHaveArrived, RolecastError
 from .headers import Headers, conditions_of, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of
 from .retry import Retry
@@ -26,6 +26,13 @@ Returned: TypeAlias = Payload | dict[str, Any] | list[Any] | None
 LEAVE_WITHIN_S = 1.0
 """A worker that stops does not wait longer for its node."""
 
+WATCHED_AFTER_S = 0.05
+"""A job that takes longer is watched, so that it learns at once when it is cancelled."""
+
+# A worker that is draining gives a keyed job back if no part comes for this long.
+_PART_WITHIN_S = 5.0
+# The sender of a streamed part may pause for 30 s.
+_PART_SILENT_S = 35.0
 # Of so many chances to say in time that somebody works on a job, one is enough.
 _HEARTBEATS = 3
 _TELL_WITHIN_S = 30.0
@@ -70,6 +77,7 @@ class WorkerConfig:
         start = self.consumer.get("start")
         query: Query = {
             "wait": wait,
+            "parts": True,
             "alive": float(self.alive),
             "time_limit": self.time_limit,
             "rate": self.rate,
@@ -86,11 +94,25 @@ class WorkerConfig:
         return Call("POST", path, query, accept=accept, timeout=wait, patience=0)
 
 
+@dataclass(frozen=True)
+class Part(Readable):
+    """One part of a job that many clients fill together."""
+
+    payload: bytes
+    name: str | None
+    """The name that its client has given it."""
+    node: str
+    """The node of that client."""
+
+
 class BaseJob(Readable):
     """A job, which is this program's until it says `done` or `failed`."""
 
     payload: bytes
-    """What is to be done."""
+    """What is to be done. A job with a `job_key` has parts instead."""
+
+    job_key: str | None
+    """Of a job that many clients fill together: its key."""
 
     headers: Headers
     """The headers with which it was submitted."""
@@ -107,24 +129,57 @@ class BaseJob(Readable):
     key: str | None
     """Of a kept message: its key."""
 
+    group: str | None
+    """Of a kept message or job: its group."""
+
     is_lost: bool
-    """Whether it is of no use to go on: its client has gone, or another worker has the job."""
+    """Whether it is of no use to go on: it was cancelled, its client has gone, or another worker has the job."""
 
     def __init__(self, queue: str, answer: Answer) -> None:
         self.queue = queue
-        self.payload = answer.body
+        self.job_key = unquote(answer.headers.get("rolecast-job-key", "")) or None
+        if self.job_key is None:
+            self.payload = answer.body
         self.headers = from_fields(answer.headers)
         self.attempt = int(answer.headers.get("rolecast-attempt", "1"))
         position = answer.headers.get("rolecast-position")
         self.position = None if position is None else int(position)
         self.id = unquote(answer.headers.get("rolecast-id", "")) or None
         self.key = unquote(answer.headers.get("rolecast-key", "")) or None
+        self.group = unquote(answer.headers.get("rolecast-group", "")) or None
         self.is_lost = False
         self.has_ended = False
         self._path = f"/v1/jobs/{answer.headers['rolecast-job']}"
+        self._parts_read = 0
+        self._is_draining: Callable[[], bool] = lambda: False
 
     def __repr__(self) -> str:
-        return f"Job(queue={self.queue!r}, attempt={self.attempt}, payload={self.payload[:50]!r})"
+        what = f"job_key={self.job_key!r}" if self.job_key else f"payload={self.payload[:50]!r}"
+        return f"Job(queue={self.queue!r}, attempt={self.attempt}, {what})"
+
+    def _next_part(self) -> Steps[Part | None]:
+        """Wait for the next part; None if all have been read."""
+        path = f"{self._path}/parts/{self._parts_read + 1}"
+        query: Query = {"wait": _PART_WITHIN_S}
+        while self.job_key is not None:
+            was_draining = self._is_draining()
+            try:
+                answer = yield Call("GET", path, query, timeout=_PART_SILENT_S, patience=0)
+            except RolecastError as error:
+                self.is_lost |= error.type == "gone"
+                raise
+            if answer.status == 204:
+                break
+            if answer.status != 202:
+                self._parts_read += 1
+                name = unquote(answer.headers.get("rolecast-part", "")) or None
+                return Part(answer.body, name, answer.headers.get("rolecast-node", ""))
+            if was_draining:
+                yield from self._leave("back")
+                self.is_lost = True
+                detail = "this worker stops, and leaves the job to another one"
+                raise MayHaveArrived(detail, type="gone")
+        return None
 
     def _end(self, how: str, body: Body, timeout: float = _TELL_WITHIN_S) -> Steps[bool]:
         if self.has_ended:
@@ -182,15 +237,19 @@ class BaseJob(Readable):
         except RolecastError as error:
             logger.warning("the node could not be told %r of a job: %s", how, error)
 
-    def _heartbeat(self) -> Steps[None]:
+    def _heartbeat(self, wait: float | None) -> Steps[bool]:
+        """Say that the job goes on, and wait to hear that it is lost. Say whether that worked."""
         if self.has_ended or self.is_lost:
-            return
+            return False
         try:
-            yield Call("POST", f"{self._path}/alive", timeout=_TELL_WITHIN_S, patience=0)
+            path = f"{self._path}/alive"
+            yield Call("POST", path, {"wait": wait}, timeout=_TELL_WITHIN_S, patience=0)
         except RolecastError as error:
             if not error.is_temporary and not self.has_ended:
                 self.is_lost = True
                 logger.warning("a job of %s is lost: %s", self.queue, error)
+            return False
+        return True
 
 
 class BaseWorker:
@@ -203,6 +262,7 @@ class BaseWorker:
         """The job in hand."""
         self.blocking = blocking
         self._take = config.take()
+        self._is_node_legacy = False
         self._is_first_answer = True
         self._is_standby = False
         self._retry = Retry(f"the worker of {config.queue}", blocking.endpoint.worker_patience)
@@ -215,6 +275,25 @@ class BaseWorker:
         """Give the job in hand back to its queue, which counts as no attempt."""
         if (job := self.job) is not None:
             self.blocking.run(job._leave("back"))
+
+    def _poll_call(self) -> Call:
+        """Describe the call that waits for a job. A node of release `59d13e95` hands out no parts."""
+        if not self._is_node_legacy:
+            return self._take
+        return replace(self._take, query={**self._take.query, "parts": None})
+
+    def _begin(self, job: BaseJob) -> None:
+        job._is_draining = lambda: self.is_draining
+        self.job = job
+
+    def _heartbeat(self, job: BaseJob) -> Steps[float]:
+        """Send a heartbeat, and give the pause before the next one."""
+        interval = self.config.heartbeat_s
+        if self._is_node_legacy:
+            yield from job._heartbeat(None)
+            return interval
+        has_waited = yield from job._heartbeat(min(interval, operations.POLL_S))
+        return 0.0 if has_waited else min(interval, 2 * WATCHED_AFTER_S)
 
     def _has_job(self, answer: Answer) -> bool:
         """Say whether the answer to a poll is a job."""
@@ -245,7 +324,11 @@ class BaseWorker:
 
     def _pause_after(self, error: RolecastError) -> float:
         """Say how long to wait after a poll that failed; a job in it goes back to the queue."""
-        return 0.0 if self.is_draining else self._retry.pause_for_node(error)
+        # After any other error, the node may come back with another release.
+        self._is_node_legacy = 'no parameter "parts"' in error.detail
+        return (
+            0.0 if self.is_draining or self._is_node_legacy else self._retry.pause_for_node(error)
+        )
 
 
 class Workers:

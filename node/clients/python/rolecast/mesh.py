@@ -16,6 +16,7 @@ from .operations import (
     BaseTicket,
     JobOptions,
     JobState,
+    JobStatus,
     KeepOptions,
     NoReply,
     Reply,
@@ -48,6 +49,10 @@ class Ticket(BaseTicket):
     def state(self) -> JobState:
         """Say whether the job is `waiting`, `running`, `done` or `failed`."""
         return self._caller.run(self._state())
+
+    def status(self) -> JobStatus:
+        """Say where the job is in its life, in more detail than `state`, with its last error."""
+        return self._caller.run(self._status())
 
     def cancel(self) -> bool:
         """Cancel the job and forget the ticket; say whether the node still knew it."""
@@ -101,6 +106,7 @@ class Mesh(BaseMesh):
           `ack=True` then waits for that. These need it:
         - `id`: a message with the same id is stored once, so a call that fails can be repeated.
         - `key`: `kept(role).last(key)` gives the newest message with it.
+        - `group`: each consumer gets the messages of a group one at a time, and in order.
         - `replace=True`: remove the earlier messages with the same `key`, as in a key-value store.
         - `delay`: how long after it is stored it is first delivered.
         - `history=True`: it stays for all of `keep`, to be read again.
@@ -259,7 +265,9 @@ class Mesh(BaseMesh):
         - `timeout`: after how many seconds it has to be done.
         - `key`, `parts`, `part`: the payload is one of so many parts of the job with this key, and
           has this name. It is posted again if the job starts over, unless it is a pipe.
-        - `keep`, `id`, `delay`: as for `send`. The job waits on disk, and any node knows its ticket.
+        - `keep`, `id`, `group`, `delay`: as for `send`. The job waits on disk, and any node knows its
+          ticket.
+        - `reschedule=True`: replace the job with the same `id`, unless it is running, done or dead.
         - `message_key`, `replace`: with `keep`, as `key` and `replace` for `send`.
 
         `NotSent` says that no worker began with it, and `MayHaveArrived` that one may have.
@@ -268,7 +276,7 @@ class Mesh(BaseMesh):
         job = Submission.of(queue, payload, options)
         if wait:
             return self._blocking.run(job.result())
-        return self.ticket(self._blocking.run(job.ticket(self._endpoint)))
+        return self._blocking.run(job.ticket(self._endpoint, self.ticket))
 
     def ticket(self, id: int | str) -> Ticket:
         """Give the ticket with this id: one of this node, or of a kept job. The node is not asked."""
@@ -348,6 +356,10 @@ class Mesh(BaseMesh):
     def queues(self) -> list[dict[str, Any]]:
         """List the queues, each as from `rolecast queues --json`."""
         return self._list("queues")
+
+    def jobs(self, queue: str) -> list[dict[str, Any]]:
+        """List a queue's running, retrying and scheduled jobs, as from `rolecast jobs --json`."""
+        return self._blocking.run(operations.jobs_of(self._endpoint, queue))
 
     def electors(self) -> list[dict[str, Any]]:
         """List who decides about unique roles, each as from `rolecast electors --json`."""

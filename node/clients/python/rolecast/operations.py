@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Any, Literal, TypeAlias, TypedDict, cast
+from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, cast
 from urllib.parse import quote
 
 from .calls import NO_OUTCOME, Answer, Call, Endpoint, Query, Seconds, Steps, range_of, segment
-from .errors import MayHaveArrived, NotSent, RolecastError
+from .errors import JobFailed, MayHaveArrived, NotSent, RolecastError
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
 from .wildcards import warn_of_foreign_wildcard
@@ -19,6 +19,10 @@ from .wildcards import warn_of_foreign_wildcard
 logger = logging.getLogger("rolecast")
 
 JobState: TypeAlias = Literal["waiting", "running", "done", "failed"]
+JobPhase: TypeAlias = Literal[
+    "scheduled", "waiting", "running", "retrying", "done", "failed", "cancelled", "expired"
+]
+TicketT = TypeVar("TicketT", bound="BaseTicket")
 
 POLL_S = 20.0
 """How long one request waits for a job or a result: less than proxies allow by default."""
@@ -100,6 +104,23 @@ class Result(Readable):
     """Who did it."""
     attempts: int
     """How many attempts it took."""
+    is_duplicate: bool = False
+    """With `keep` and `id`: whether it is the result of an earlier job with that id."""
+
+
+@dataclass(frozen=True)
+class JobStatus:
+    """Where a job is in its life."""
+
+    phase: JobPhase
+    attempt: int = 0
+    """The attempt that is running, or else the last one; 0 before the first."""
+    node: str | None = None
+    """The worker that runs it, or that has done it."""
+    due_in: float | None = None
+    """How many seconds are left of its delay or its back-off."""
+    last_error: str | None = None
+    """Why its last failed attempt has failed."""
 
 
 class KeepOptions(TypedDict, total=False):
@@ -108,6 +129,7 @@ class KeepOptions(TypedDict, total=False):
     keep: Seconds | None
     id: str | None
     key: str | None
+    group: str | None
     replace: bool
     delay: Seconds | None
     history: bool
@@ -129,7 +151,9 @@ class JobOptions(TypedDict, total=False):
     keep: Seconds | None
     id: str | None
     message_key: str | None
+    group: str | None
     replace: bool
+    reschedule: bool
     delay: Seconds | None
 
 
@@ -152,6 +176,8 @@ class Submission:
     delay: Seconds | None = None
     message_key: str | None = None
     replace: bool = False
+    group: str | None = None
+    reschedule: bool = False
 
     @classmethod
     def of(cls, queue: str, payload: Payload | None, options: JobOptions) -> Submission:
@@ -165,9 +191,13 @@ class Submission:
         """Submit the job, and wait for its result."""
         return _result_of((yield from self._post(None)))
 
-    def ticket(self, endpoint: Endpoint) -> Steps[int | str]:
-        """Leave the job at the node, or with the keepers, and give the id of its ticket."""
-        ticket: int | str = endpoint.parse((yield from self._post(0)))["ticket"]
+    def ticket(self, endpoint: Endpoint, make: Callable[[int | str], TicketT]) -> Steps[TicketT]:
+        """Leave the job at the node, or with the keepers, and give its ticket."""
+        said = endpoint.parse((yield from self._post(0)))
+        ticket = make(said["ticket"])
+        ticket.is_duplicate = said.get("duplicate", False)
+        if ticket.is_duplicate and "phase" in said:
+            ticket.duplicate_of = _status_of(said)
         return ticket
 
     def _post(self, wait: int | None) -> Steps[Answer]:
@@ -200,6 +230,8 @@ class Submission:
             "delay": self.delay,
             "message_key": self.message_key,
             "replace": self.replace or None,
+            "group": self.group,
+            "reschedule": self.reschedule or None,
         }
         limits = [limit for limit in (self.deadline, self.timeout) if limit is not None]
         return Call(
@@ -218,6 +250,10 @@ class BaseTicket:
     def __init__(self, endpoint: Endpoint, id: int | str) -> None:
         self.id: int | str = int(id) if str(id).isdecimal() else id
         """With this, `Mesh.ticket` finds the job: a number at the same node, a kept job's text at any."""
+        self.is_duplicate = False
+        """Whether `Mesh.submit` found a kept job with the same `id`, whose ticket this is."""
+        self.duplicate_of: JobStatus | None = None
+        """If so: how far that job had come."""
         self._endpoint = endpoint
         self._path = f"/v1/tickets/{quote(str(self.id), safe='')}"
 
@@ -248,6 +284,21 @@ class BaseTicket:
             return "done"
         return "running" if self._endpoint.parse(answer)["state"] == "running" else "waiting"
 
+    def _status(self) -> Steps[JobStatus]:
+        try:
+            answer = yield from self._get(0.0)
+        except RolecastError as error:
+            if isinstance(error, JobFailed):
+                phase = cast(JobPhase, error.phase or "failed")
+                return JobStatus(phase, error.attempts, last_error=error.reason)
+            if error.phase is None:
+                raise
+            return JobStatus(cast(JobPhase, error.phase))
+        if answer.status == 202:
+            return _status_of(self._endpoint.parse(answer))
+        result = _result_of(answer)
+        return JobStatus("done", result.attempts, result.node)
+
     def _cancel(self) -> Steps[bool]:
         try:
             yield Call("DELETE", self._path, timeout=self._endpoint.timeout, is_repeatable=True)
@@ -265,7 +316,9 @@ class BaseTicket:
         except RolecastError as error:
             if error.type == "gone":
                 # The job may have run before the node forgot it.
-                raise MayHaveArrived(error.detail, type="gone", status=error.status) from None
+                gone = MayHaveArrived(error.detail, type="gone", status=error.status)
+                gone.phase = error.phase
+                raise gone from None
             raise
 
 
@@ -396,6 +449,11 @@ def list_of(endpoint: Endpoint, what: str) -> Steps[list[dict[str, Any]]]:
     return list((yield from look_at(endpoint, what))[what])
 
 
+def jobs_of(endpoint: Endpoint, queue: str) -> Steps[list[dict[str, Any]]]:
+    """Get the jobs of a queue that are running, retrying or scheduled."""
+    return list((yield from look_at(endpoint, f"queues/{segment(queue)}/jobs"))["jobs"])
+
+
 def recover_electors(endpoint: Endpoint) -> Steps[list[int]]:
     """Found a group of electors, and give their seats."""
     answer = yield Call("POST", "/v1/electors/recover", timeout=_RECOVERED_WITHIN_S)
@@ -412,4 +470,16 @@ def revoke(endpoint: Endpoint, credential_id: str) -> Steps[list[str]]:
 
 def _result_of(answer: Answer) -> Result:
     attempts = int(answer.headers.get("rolecast-attempts", "1"))
-    return Result(answer.body, answer.headers.get("rolecast-node", ""), attempts)
+    is_duplicate = "rolecast-duplicate" in answer.headers
+    return Result(answer.body, answer.headers.get("rolecast-node", ""), attempts, is_duplicate)
+
+
+def _status_of(said: Mapping[str, Any]) -> JobStatus:
+    due_in_ms = said.get("due_in_ms")
+    return JobStatus(
+        phase=said.get("phase", said["state"]),
+        attempt=said.get("attempt", 0),
+        node=said.get("node"),
+        due_in=None if due_in_ms is None else due_in_ms / 1_000,
+        last_error=said.get("last_error"),
+    )

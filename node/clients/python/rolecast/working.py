@@ -6,8 +6,9 @@ import _thread
 import inspect
 import socket
 import threading
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import ExitStack, closing
+from functools import cached_property
 from typing import Any, TypeAlias
 
 from .caller import Caller
@@ -15,7 +16,16 @@ from .calls import Answer
 from .connection import Interrupt
 from .draining import drained_on_sigterm
 from .errors import RolecastError
-from .jobs import LEAVE_WITHIN_S, BaseJob, BaseWorker, Returned, WorkerConfig, Workers
+from .jobs import (
+    LEAVE_WITHIN_S,
+    WATCHED_AFTER_S,
+    BaseJob,
+    BaseWorker,
+    Part,
+    Returned,
+    WorkerConfig,
+    Workers,
+)
 from .payload import NO_JSON, Payload, body_of
 
 
@@ -25,6 +35,20 @@ class Job(BaseJob):
     def __init__(self, caller: Caller, queue: str, answer: Answer) -> None:
         super().__init__(queue, answer)
         self._caller = caller
+
+    @cached_property
+    def payload(self) -> bytes:  # type: ignore[override]
+        """What is to be done. Of a job with a `job_key`: all its parts, one after the other."""
+        return b"".join(part.payload for part in self.parts())
+
+    def parts(self) -> Iterator[Part]:
+        """Give the parts of a job with a `job_key`, each as soon as it has arrived.
+
+        It ends only when the job is complete. If the job starts over instead, or a part is cut
+        short, it raises `RolecastError`.
+        """
+        while part := self._caller.run(self._next_part()):
+            yield part
 
     def done(self, result: Payload | None = None, *, json: Any = NO_JSON) -> bool:
         """End it with its result; say whether the node took that.
@@ -55,6 +79,7 @@ class Worker(BaseWorker):
         self._poll = Interrupt()
         self._is_woken = threading.Event()
         self._is_over = threading.Event()
+        self._has_news = threading.Event()
 
     def jobs(self) -> Generator[Job, None, None]:
         """Give jobs, one after the other, for as long as they are wanted."""
@@ -71,6 +96,7 @@ class Worker(BaseWorker):
         finally:
             self._workers.running.discard(self)
             self._is_over.set()
+            self._has_news.set()
 
     def run(self, function: Handler) -> None:
         """Do jobs with a function, whose exceptions are failures."""
@@ -102,21 +128,26 @@ class Worker(BaseWorker):
     def _next_job(self) -> Job | None:
         while not self.is_draining:
             try:
-                answer = self.blocking.call(self._take, interrupt=self._poll)
+                answer = self.blocking.call(self._poll_call(), interrupt=self._poll)
             except RolecastError as error:
                 self._is_woken.wait(self._pause_after(error))
                 continue
             if self._has_job(answer):
-                self.job = job = Job(self.blocking, self.config.queue, answer)
+                self._begin(job := Job(self.blocking, self.config.queue, answer))
+                self._has_news.set()
                 if not self.is_draining:
                     return job
                 self.give_back()
         return None
 
     def _send_heartbeats(self) -> None:
-        while not self._is_over.wait(self.config.heartbeat_s):
-            if (job := self.job) is not None:
-                self.blocking.run(job._heartbeat())
+        while self._has_news.wait():
+            self._has_news.clear()
+            job, pause = self.job, min(WATCHED_AFTER_S, self.config.heartbeat_s)
+            while not self._is_over.wait(pause) and job is not None and job is self.job:
+                pause = self.blocking.run(self._heartbeat(job))
+            if self._is_over.is_set():
+                return
 
 
 class _Coroutines:

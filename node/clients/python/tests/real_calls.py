@@ -232,5 +232,5 @@ class AioCalls(Calls):
         self.assertGreater(on_loop(main), 0)
 
     def is_gone(self, job):
-        Mesh(self.node.url)._blocking.run(job._heartbeat())
+        Mesh(self.node.url)._blocking.run(job._heartbeat(None))
         return job.is_lost

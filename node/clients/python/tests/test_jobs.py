@@ -64,7 +64,9 @@ class Jobs(NodeCase):
         self.assertEqual(self.ended(1, "done"), [b"small"])
         self.assertEqual(self.ended(2, "failed"), [b"no photo"])
         self.assertIn(b"neither a result nor a reason", self.ended(3, "failed")[0])
-        self.assertEqual(self.node.of(TAKE)[0].query, {"wait": "20.000", "alive": "60.000"})
+        self.assertEqual(
+            self.node.of(TAKE)[0].query, {"wait": "20.000", "parts": "true", "alive": "60.000"}
+        )
 
     def test_a_function_does_them_and_its_exceptions_are_failures(self):
         self.node.on(TAKE, job(1), job(2), job(3), job(4), problem(401, "unauthorized"))

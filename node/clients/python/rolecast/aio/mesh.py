@@ -19,6 +19,7 @@ from ..operations import (
     BaseTicket,
     JobOptions,
     JobState,
+    JobStatus,
     KeepOptions,
     NoReply,
     Reply,
@@ -50,6 +51,10 @@ class Ticket(BaseTicket):
     async def state(self) -> JobState:
         """Say whether the job is `waiting`, `running`, `done` or `failed`."""
         return await self._caller.run(self._state())
+
+    async def status(self) -> JobStatus:
+        """Say where the job is in its life, in more detail than `state`, with its last error."""
+        return await self._caller.run(self._status())
 
     async def cancel(self) -> bool:
         """Cancel the job and forget the ticket; say whether the node still knew it."""
@@ -211,7 +216,7 @@ class Mesh(BaseMesh):
         job = Submission.of(queue, payload, options)
         if wait:
             return await self._caller.run(job.result())
-        return self.ticket(await self._caller.run(job.ticket(self._endpoint)))
+        return await self._caller.run(job.ticket(self._endpoint, self.ticket))
 
     def ticket(self, id: int | str) -> Ticket:
         """Give the ticket with this id: one of this node, or of a kept job. The node is not asked."""
@@ -281,6 +286,10 @@ class Mesh(BaseMesh):
     async def queues(self) -> list[dict[str, Any]]:
         """List the queues."""
         return await self._list("queues")
+
+    async def jobs(self, queue: str) -> list[dict[str, Any]]:
+        """List a queue's running, retrying and scheduled jobs."""
+        return await self._caller.run(operations.jobs_of(self._endpoint, queue))
 
     async def electors(self) -> list[dict[str, Any]]:
         """List who decides about unique roles."""

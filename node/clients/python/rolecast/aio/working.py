@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeAlias, TypeVar
 
 from .. import caller as blocking_caller
@@ -14,7 +14,16 @@ from .. import working as blocking_working
 from ..calls import Answer
 from ..draining import drained_on_sigterm
 from ..errors import RolecastError
-from ..jobs import LEAVE_WITHIN_S, BaseJob, BaseWorker, Returned, WorkerConfig, Workers
+from ..jobs import (
+    LEAVE_WITHIN_S,
+    WATCHED_AFTER_S,
+    BaseJob,
+    BaseWorker,
+    Part,
+    Returned,
+    WorkerConfig,
+    Workers,
+)
 from ..payload import NO_JSON, Payload, body_of
 from .caller import Caller, Withdrawal
 from .threads import Background, call_soon
@@ -28,6 +37,16 @@ class Job(BaseJob):
     def __init__(self, caller: Caller, queue: str, answer: Answer) -> None:
         super().__init__(queue, answer)
         self._caller = caller
+
+    @cached_property
+    def payload(self) -> bytes:  # type: ignore[override]
+        """What is to be done. A job with a `job_key` has `parts` instead."""
+        raise ValueError("many clients fill this job: read it with `async for part in job.parts()`")
+
+    async def parts(self) -> AsyncIterator[Part]:
+        """Give the parts of a job with a `job_key`, as `rolecast.Job.parts` does."""
+        while part := await self._caller.run(self._next_part()):
+            yield part
 
     async def done(self, result: Payload | None = None, *, json: Any = NO_JSON) -> bool:
         """End it with its result; say whether the node took that, as `rolecast.Job.done` does."""
@@ -91,12 +110,14 @@ class Worker(BaseWorker):
 
     async def _jobs(self, make: Callable[[str, Answer], J]) -> AsyncGenerator[J, None]:
         self._woken = woken = asyncio.get_running_loop().create_future()
-        heartbeats = asyncio.create_task(self._send_heartbeats())
+        has_job = asyncio.Event()
+        heartbeats = asyncio.create_task(self._send_heartbeats(has_job))
         self._workers.add(self)
         try:
             with drained_on_sigterm(self):
                 while answer := await self._next_answer(woken):
-                    self.job = job = make(self.config.queue, answer)
+                    self._begin(job := make(self.config.queue, answer))
+                    has_job.set()
                     try:
                         yield job
                     finally:
@@ -108,7 +129,9 @@ class Worker(BaseWorker):
 
     async def _next_answer(self, woken: asyncio.Future[None]) -> Answer | None:
         while not self.is_draining:
-            poll = asyncio.create_task(self._caller.call(self._take, withdrawal=self._withdrawal))
+            poll = asyncio.create_task(
+                self._caller.call(self._poll_call(), withdrawal=self._withdrawal)
+            )
             try:
                 either: list[asyncio.Future[Any]] = [poll, woken]
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -137,11 +160,13 @@ class Worker(BaseWorker):
         if "rolecast-job" in poll.result().headers:
             await self._caller.run(BaseJob(self.config.queue, poll.result())._leave("back"))
 
-    async def _send_heartbeats(self) -> None:
-        while True:
-            await asyncio.sleep(self.config.heartbeat_s)
-            if self.job is not None:
-                await self._caller.run(self.job._heartbeat())
+    async def _send_heartbeats(self, has_job: asyncio.Event) -> None:
+        while await has_job.wait():
+            has_job.clear()
+            job = self.job
+            await asyncio.sleep(min(WATCHED_AFTER_S, self.config.heartbeat_s))
+            while job is not None and job is self.job:
+                await asyncio.sleep(await self._caller.run(self._heartbeat(job)))
 
 
 async def run_all(workers: list[Worker], function: Handler) -> None:
