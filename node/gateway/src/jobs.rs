@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hyper::StatusCode;
 use rolecast::{Job, Node, ReplyError, RoleName};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use self::parts::PartReader;
@@ -27,6 +27,8 @@ const JOBS_MAX: usize = 4_096;
 /// The shortest wait for a job, which also applies without `wait`.
 pub(crate) const WAIT_MIN: Duration = Duration::from_millis(200);
 
+/// How long a worker has to end a kept job that was cancelled.
+const WINDS_UP_WITHIN: Duration = Duration::from_secs(10);
 /// Avoids a busy loop while the node is leaving and ends each of its workers at once.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -64,6 +66,8 @@ struct TakenJob {
     /// The channel to the task that supervises it, which closes when the job is over.
     updates: mpsc::Sender<JobUpdate>,
     parts: Arc<PartReader>,
+    /// Signalled when its worker ends it, even if that is too late.
+    ended: Arc<Notify>,
 }
 
 /// A message to the task that supervises a job.
@@ -178,17 +182,27 @@ impl Jobs {
         let number = next_id();
         let described = describe(number, offer.job());
         let (updates, update_rx) = mpsc::channel(4);
+        let ended = Arc::new(Notify::new());
         let taken = TakenJob {
             updates: updates.clone(),
+            ended: Arc::clone(&ended),
             parts: Arc::new(PartReader::new(offer.job())),
         };
         self.taken().insert(number, taken);
         let jobs = Arc::clone(self);
         tokio::spawn(async move {
             let (job, _busy) = offer.accept();
-            supervise(job, options, update_rx, jobs.is_abandoned.subscribe()).await;
-            jobs.taken().remove(&number);
+            let cancelled = supervise(job, options, update_rx, jobs.is_abandoned.subscribe()).await;
             drop((permit, unfinished, presence));
+            if let Some(job) = cancelled {
+                // The next message of a group must not start while the worker is still at this one.
+                if job.kept().is_some() {
+                    let within = options.heartbeat_timeout.min(WINDS_UP_WITHIN);
+                    drop(timeout(within, ended.notified()).await);
+                }
+                job.give_back();
+            }
+            jobs.taken().remove(&number);
         });
         let handoff = Handoff {
             updates,
@@ -241,7 +255,8 @@ impl Jobs {
             None => worker.await?,
         };
         let (pollers, poller_rx) = mpsc::channel(JOBS_MAX);
-        tokio::spawn(serve(worker, interval, poller_rx));
+        let is_draining = self.is_draining.subscribe();
+        tokio::spawn(serve(worker, interval, poller_rx, is_draining));
         queues.insert(queue.clone(), pollers.clone());
         Ok(pollers)
     }
@@ -249,6 +264,7 @@ impl Jobs {
     /// Ends a job; resolves when its client has been told.
     pub(crate) async fn end(&self, number: u64, end: EndJob) -> Result<(), Problem> {
         let (outcome_tx, outcome_rx) = oneshot::channel();
+        self.find(number)?.ended.notify_one();
         self.send_update(number, JobUpdate::Ended(end, outcome_tx))
             .await?;
         outcome_rx.await.map_err(|_| gone())?.map_err(Problem::from)
@@ -288,13 +304,13 @@ fn gone() -> Problem {
     Problem::new(StatusCode::NOT_FOUND, "gone", detail)
 }
 
-/// Holds a job until its worker ends it, misses a heartbeat or exceeds the time limit, or its client cancels it.
+/// Holds a job until its worker ends it, misses a heartbeat or exceeds the time limit. Returns the job if it is cancelled instead.
 async fn supervise(
     job: Job,
     options: TakeOptions,
     mut update_rx: mpsc::Receiver<JobUpdate>,
     mut is_abandoned: watch::Receiver<bool>,
-) {
+) -> Option<Job> {
     let heartbeat_timeout = options.heartbeat_timeout;
     let limit = options.time_limit.unwrap_or(Duration::MAX);
     let mut overdue = std::pin::pin!(sleep(limit));
@@ -303,28 +319,31 @@ async fn supervise(
             biased;
             () = &mut overdue => {
                 let _ = job.failed(format!("the time limit of {limit:?} was exceeded")).await;
-                return;
+                return None;
             }
             update = update_rx.recv() => update.unwrap_or(JobUpdate::Requeue),
-            () = job.cancelled() => JobUpdate::Requeue,
+            () = job.cancelled() => return Some(job),
             () = async { drop(is_abandoned.wait_for(|is| *is).await) } => {
                 let _ = job.crashed("its worker's program has ended").await;
-                return;
+                return None;
             }
             () = sleep(heartbeat_timeout) => {
                 let reason = format!("its worker was silent for {} s", heartbeat_timeout.as_secs_f64());
                 let _ = job.crashed(reason).await;
-                return;
+                return None;
             }
         };
         match update {
             JobUpdate::Heartbeat => {}
-            JobUpdate::Requeue => return job.give_back(),
+            JobUpdate::Requeue => {
+                job.give_back();
+                return None;
+            }
             JobUpdate::Ended(end, outcome_tx) => {
                 let outcome = end(job).await;
                 // The worker may have disconnected.
                 let _ = outcome_tx.send(outcome);
-                return;
+                return None;
             }
         }
     }

@@ -13,7 +13,7 @@ use rolecast_queue::{AttemptId, Fence, GRACE_PERIOD, Outcome};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 
-use super::packet::{FoundAttempt, reply_of};
+use super::packet::{FoundAttempt, JobReply, pack, reply_of};
 use crate::Responder;
 use crate::error::ReplyError;
 use crate::node::layer::Core;
@@ -235,11 +235,28 @@ impl KeptAttempts {
     }
 
     /// Sends an outcome. If its leader has gone, waits for the next one to ask.
-    pub(super) async fn deliver(&self, core: &Core, unsent: Unsent) -> Result<(), ReplyError> {
-        let Unsent { id, running, reply } = unsent;
+    ///
+    /// A worker that `is_leaving` cannot remember the outcome for a later leader, so it also waits until this one confirms it.
+    pub(super) async fn deliver(
+        &self,
+        core: &Core,
+        unsent: Unsent,
+        is_leaving: bool,
+    ) -> Result<(), ReplyError> {
+        let Unsent {
+            id,
+            running,
+            mut reply,
+        } = unsent;
+        // A node that is stopping takes no requests.
+        let awaits_confirmation = is_leaving && !*core.watch_stopping().borrow();
+        if awaits_confirmation {
+            reply = pack(&JobReply::Leaving, &reply);
+        }
         match running.responder.reply(reply).await {
             _ if running.is_cancelled => return Err(ReplyError::Gone),
             Err(ReplyError::Gone) => {}
+            Ok(()) if awaits_confirmation => {}
             sent => return sent,
         }
         let mut changes = self.changed.subscribe();

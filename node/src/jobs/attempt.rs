@@ -12,7 +12,9 @@ use tokio::time::Instant;
 
 use super::adoption::KeptJob;
 use super::backlog::{Backlog, Slot};
-use super::packet::{FoundAttempt, JobHeader, Marks, Retries, WorkerRequest, outcome_in, pack};
+use super::packet::{
+    FoundAttempt, JobHeader, JobReply, Marks, Retries, WorkerRequest, outcome_in, pack, unpack,
+};
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -79,7 +81,18 @@ impl Attempt<'_> {
             is_granted: self.slot.is_granted,
             reserves_slot: may_reuse_slot && self.slot.may_be_used_again(),
         };
-        let outcome = outcome_of(self.send(header).await);
+        let mut reply = self.send(header).await;
+        if let Holder::Keepers { attempt, fence, .. } = self.holder
+            && strip_leaving(&mut reply)
+        {
+            let worker = KeptWorker {
+                workers: super::workers_channel(self.core, &self.backlog.queue),
+                node: self.slot.worker,
+                fence,
+            };
+            worker.confirm(attempt);
+        }
+        let outcome = outcome_of(reply);
         match outcome {
             Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
             Outcome::Returned if matches!(self.holder, Holder::Worker(_)) => {
@@ -172,14 +185,25 @@ impl KeptWorker {
 
     /// Waits for the outcome of an attempt.
     pub(crate) async fn follow(&self, attempt: AttemptId) -> Outcome {
-        match self
-            .ask(&WorkerRequest::Follow(self.fence, attempt), Duration::MAX)
-            .await
-        {
+        let request = WorkerRequest::Follow(self.fence, attempt);
+        let mut reply = self.ask(&request, Duration::MAX).await;
+        if strip_leaving(&mut reply) {
+            self.clone().confirm(attempt);
+        }
+        match reply {
             // The attempt has begun, whatever becomes of this request.
             Err(error) if !error.may_have_arrived() => Outcome::Lost,
             reply => outcome_of(reply),
         }
+    }
+
+    /// Tells a worker that is about to leave that the outcome of an attempt has arrived.
+    fn confirm(self, attempt: AttemptId) {
+        self.workers.core().spawn(async move {
+            let request = WorkerRequest::Follow(self.fence, attempt);
+            // A worker that hears nothing leaves after the grace period.
+            let _ = self.ask(&request, ANSWERED_WITHIN).await;
+        });
     }
 
     /// Tells it to stop an attempt. A worker that cannot be reached stops by itself, or is told after the next census.
@@ -194,6 +218,15 @@ impl KeptWorker {
         let request = self.workers.request(encode(request)).to(self.node);
         Ok(request.timeout(timeout).await?.payload)
     }
+}
+
+/// Removes [`JobReply::Leaving`] from the front of a reply; returns whether it was there.
+fn strip_leaving(reply: &mut Result<Bytes, SendError>) -> bool {
+    let Some((JobReply::Leaving, rest)) = reply.as_ref().ok().and_then(unpack) else {
+        return false;
+    };
+    *reply = Ok(rest);
+    true
 }
 
 fn outcome_of(reply: Result<Bytes, SendError>) -> Outcome {

@@ -379,7 +379,8 @@ async fn deliver(
         ReplyTo::Keepers(id) => {
             worker.record_outcome(&outcome, reserves_slot);
             let unsent = worker.kept.end(id, &outcome);
-            worker.kept.deliver(&worker.core, unsent).await
+            let is_leaving = *worker.is_stopped.borrow() && outcome != Outcome::Returned;
+            worker.kept.deliver(&worker.core, unsent, is_leaving).await
         }
         other => {
             deliver_now(worker, other, outcome);

@@ -140,6 +140,8 @@ pub(super) enum JobReply {
     Over,
     /// The keyed job is nearly complete. The client confirms its [conditional](Join::is_conditional) parts by joining again.
     Confirm,
+    /// Precedes the reply for a kept attempt. Its worker is about to leave, and stays until a leader [follows](WorkerRequest::Follow) the attempt.
+    Leaving,
 }
 
 /// A client's request to join a keyed job. It stays pending until the job ends.
@@ -242,7 +244,9 @@ pub(super) fn outcome_in(reply: &Bytes) -> Outcome {
             is_counted: rest != UNCOUNTED,
         },
         Some((JobReply::Busy | JobReply::Confirm, _)) => Outcome::Returned,
-        None => Outcome::Failed("the worker's answer is malformed".to_owned()),
+        Some((JobReply::Leaving, _)) | None => {
+            Outcome::Failed("the worker's answer is malformed".to_owned())
+        }
     }
 }
 

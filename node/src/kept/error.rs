@@ -66,11 +66,11 @@ pub enum KeptError {
         /// Why no answer came.
         reason: String,
     },
-    /// The message's time to live ended before it was taken.
-    #[error("it expired before it was taken")]
+    /// The message's time to live ended before it was finished.
+    #[error("it expired before it was finished")]
     Expired,
-    /// The message was purged or [replaced](crate::KeptMulticast::replace) before it was taken.
-    #[error("it was purged before it was taken")]
+    /// The message was purged or [replaced](crate::KeptMulticast::replace) before it was finished.
+    #[error("it was cancelled, purged or replaced before it was finished")]
     Purged,
     /// A consumer has given the message up, and it is a dead letter.
     #[error("it is a dead letter after attempt {attempts}: {reason}")]

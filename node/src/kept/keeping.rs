@@ -10,7 +10,7 @@ use rolecast_kept::{ConsumerId, Order, Reply, Trouble};
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::delivering;
 use super::thread::{self, Event, Input, Inputs, OpenStore, send_reply};
@@ -30,6 +30,8 @@ const ITEMS_MAX: usize = 256;
 /// How long a shutdown waits for the disk, and then for its last packets.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 const SENT_WITHIN: Duration = Duration::from_millis(200);
+/// For this long, each of those packets waits until the earlier ones have arrived.
+const ORDERED_FOR: Duration = Duration::from_millis(50);
 
 /// Runs a keeper until its node stops.
 pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
@@ -186,29 +188,28 @@ impl KeeperTask {
         self.orders.clear();
         while self.delivery_tasks.join_next().await.is_some() {}
         self.inputs.send(Input::Stop);
+        let ordered_until = Instant::now() + ORDERED_FOR;
         let closed = async {
-            loop {
-                tokio::select! {
-                    biased;
-                    arrived = self.in_flight.next() => self.on_arrived(arrived),
-                    event = self.events.recv() => match event {
-                        Some(Event::Packet(seat, packet)) => self.send(seat, packet),
-                        Some(_) => {}
-                        None => return,
-                    },
+            while let Some(event) = self.events.recv().await {
+                if let Event::Packet(seat, packet) = event {
+                    // The successor campaigns at once, and a follower that still lacks the last entries then would have to fetch them.
+                    let _ = timeout_at(ordered_until, self.all_arrived()).await;
+                    self.send(seat, packet);
                 }
             }
         };
         // A disk that hangs does not hold the shutdown up.
         let _ = timeout(CLOSES_WITHIN, closed).await;
-        let sent = async {
-            while self.in_flight_bytes.iter().any(|bytes| *bytes > 0) {
-                let arrived = self.in_flight.next().await;
-                self.on_arrived(arrived);
-            }
-        };
         // Neither does a keeper that cannot be reached.
-        let _ = timeout(SENT_WITHIN, sent).await;
+        let _ = timeout(SENT_WITHIN, self.all_arrived()).await;
+    }
+
+    /// Sends the packets that are in flight, and waits for them. Cancel safe.
+    async fn all_arrived(&mut self) {
+        while self.in_flight_bytes.iter().any(|bytes| *bytes > 0) {
+            let arrived = self.in_flight.next().await;
+            self.on_arrived(arrived);
+        }
     }
 
     /// Packets to these seats, with these costs, are not in flight any more.

@@ -176,6 +176,30 @@ fn a_worker_that_reaches_no_leader_stops_after_the_grace_period() {
 }
 
 #[test]
+fn a_worker_that_drains_stays_until_a_leader_has_its_result() {
+    check(|sim| async move {
+        let nodes = start(&sim, 3).await;
+        let worker = &nodes[3];
+        let client = &nodes[4];
+        for does_crash in [false, true] {
+            let mut jobs = worker.worker("jobs").await.unwrap();
+            let ticket = job(client, "payout").later().await.unwrap();
+            let payout = jobs.next().await.unwrap();
+            jobs.stop();
+            if does_crash {
+                sim.crash(await_leader(&sim, &nodes[..3]).await);
+            }
+            let ended_at = sim.now();
+            payout.done("paid").await.unwrap();
+            assert!(does_crash || sim.now() - ended_at < secs(1));
+            drop(jobs);
+            let result = timeout(secs(30), ticket.result()).await.unwrap();
+            assert_eq!(result.unwrap().attempts, 1);
+        }
+    });
+}
+
+#[test]
 fn priorities_hold_over_the_whole_backlog() {
     check(|sim| async move {
         let nodes = start(&sim, 1).await;

@@ -123,6 +123,7 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                 return kept::submit(
                     job.keep(time_to_live).options(options.keep.clone()),
                     !args.no_wait,
+                    options.keep.reschedules,
                     args.timeout,
                     interrupt,
                     output,

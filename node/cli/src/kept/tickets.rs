@@ -53,6 +53,7 @@ pub(crate) fn run_result(args: &ResultArgs, output: &Output) -> Result<(), Failu
 pub(crate) async fn submit(
     mut job: KeptSubmit,
     waits: bool,
+    reschedules: bool,
     patience: Option<Duration>,
     mut interrupt: Interrupt,
     output: &Output,
@@ -71,7 +72,7 @@ pub(crate) async fn submit(
         None
     };
     // Cron mails all output, and a cron job that every machine submits is mostly a duplicate.
-    if ticket.is_duplicate() && (waits || output.is_terminal()) {
+    if ticket.is_duplicate() && (waits || reschedules || output.is_terminal()) {
         let state = first
             .as_ref()
             .map(|status| format!(", and is {}", in_words(status)));

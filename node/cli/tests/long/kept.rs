@@ -572,6 +572,15 @@ fn a_queue_shows_its_kept_jobs_and_a_scheduled_one_is_moved() {
     assert!(shown.contains("no line to Zoë"), "{shown}");
     let replaced = format!("result {} --json", first["ticket"].as_str().unwrap());
     assert_eq!(store.run(&replaced, "").objects()[0]["phase"], "cancelled");
+
+    let _echo = store.consume(&["work", "echo", "--with", "cat"]);
+    let done = "submit echo --text call --keep 1d --id call-18";
+    store.ok(done, "");
+    let refused = store.ok(&format!("{done} --reschedule --no-wait"), "");
+    assert!(
+        format!("{refused:?}").contains("and is done"),
+        "{refused:?}"
+    );
 }
 
 #[test]

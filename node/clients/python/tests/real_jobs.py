@@ -51,6 +51,21 @@ class Lives(RealCase):
             ticket.cancel()
             eventually(lambda job=job: job.is_lost, within=5)
 
+    def test_the_successor_of_a_cancelled_job_waits_until_its_worker_has_ended_it(self):
+        options = {"keep": "1h", "group": "a", "wait": False}
+        first, _ = (self.mesh.submit(self.name, text, **options) for text in ["first", "second"])
+        job = next(self.jobs())
+        other = self.jobs()
+        taking = in_thread(lambda: (next(other).text, time.monotonic()))
+        first.cancel()
+        eventually(lambda: job.is_lost)
+        time.sleep(0.5)
+        ended_at = time.monotonic()
+        self.assertFalse(job.failed("it was cancelled"))
+        text, taken_at = taking()
+        self.assertEqual(text, "second")
+        self.assertTrue(0 < taken_at - ended_at < 5)
+
     def test_a_scheduled_job_is_counted_apart_repeated_and_moved(self):
         options = {"keep": "1d", "id": ODD}
         first = self.mesh.submit(self.name, "later", delay="2h", wait=False, **options)

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rolecast::{Job, Worker};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 /// How long this node remains a worker of a queue after the last poll.
@@ -94,6 +94,7 @@ pub(crate) async fn serve(
     mut worker: Worker,
     interval: Option<Duration>,
     mut pollers: mpsc::Receiver<Poller>,
+    mut is_draining: watch::Receiver<bool>,
 ) {
     let jobs = Arc::new(RunningJobs::default());
     let mut waiting: VecDeque<Poller> = VecDeque::new();
@@ -107,6 +108,7 @@ pub(crate) async fn serve(
         let is_idle = waiting.is_empty() && running == 0;
         tokio::select! {
             biased;
+            () = async { drop(is_draining.wait_for(|is| *is).await) } => return,
             poller = pollers.recv() => match poller {
                 Some(poller) => {
                     rate.record(poller.interval);
