@@ -140,7 +140,8 @@ class _Sigterm:
         """Count a signal, and drain the workers; say whether it is the second."""
         workers = list(self._workers)
         self._signals += bool(workers)
-        is_second = self._signals > 1
+        # A third one must not cut the second short, which is giving the jobs back.
+        is_second = self._signals == 2
         for worker in workers:
             worker.drain()
         return is_second

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 import traceback
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -151,6 +152,7 @@ class BaseJob(Readable):
         self.has_ended = False
         self._path = f"/v1/jobs/{answer.headers['rolecast-job']}"
         self._parts_read = 0
+        self._heard_at = time.monotonic()
         self._is_draining: Callable[[], bool] = lambda: False
 
     def __repr__(self) -> str:
@@ -249,7 +251,14 @@ class BaseJob(Readable):
                 self.is_lost = True
                 logger.warning("a job of %s is lost: %s", self.queue, error)
             return False
+        self._heard_at = time.monotonic()
         return True
+
+    def _give_up_after(self, silence: float) -> None:
+        """Count it as lost if its node has not answered for this long."""
+        if time.monotonic() - self._heard_at >= silence and not (self.has_ended or self.is_lost):
+            self.is_lost = True
+            logger.warning("a job of %s is lost: its node does not answer", self.queue)
 
 
 class BaseWorker:
@@ -289,11 +298,12 @@ class BaseWorker:
     def _heartbeat(self, job: BaseJob) -> Steps[float]:
         """Send a heartbeat, and give the pause before the next one."""
         interval = self.config.heartbeat_s
-        if self._is_node_legacy:
-            yield from job._heartbeat(None)
+        wait = None if self._is_node_legacy else min(interval, operations.POLL_S)
+        is_heard = yield from job._heartbeat(wait)
+        job._give_up_after(self.config.alive)
+        if wait is None:
             return interval
-        has_waited = yield from job._heartbeat(min(interval, operations.POLL_S))
-        return 0.0 if has_waited else min(interval, 2 * WATCHED_AFTER_S)
+        return 0.0 if is_heard else min(interval, 2 * WATCHED_AFTER_S)
 
     def _has_job(self, answer: Answer) -> bool:
         """Say whether the answer to a poll is a job."""

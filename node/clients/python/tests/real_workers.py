@@ -91,6 +91,17 @@ class Workers(RealCase):
         parent.signal(signal.SIGKILL)
         eventually(lambda: not is_connected(), 5)
 
+    def test_a_job_is_lost_when_its_node_has_been_gone_for_its_time_without_heartbeats(self):
+        node = self.lab.node().start()
+        mesh = self.connect(node.url)
+        mesh.submit(self.name, "a", wait=False)
+        jobs = mesh.work(self.name, alive=1)
+        self.addCleanup(jobs.aclose if self.is_aio else jobs.close)
+        job = next(jobs)
+        node.stop(signal.SIGKILL)
+        self.assertFalse(job.is_lost)
+        eventually(lambda: job.is_lost, 5)
+
     def test_a_worker_and_a_listener_wait_for_their_node_from_the_start(self):
         node = self.lab.node()
         listen = "threading.Thread(target=lambda: [m.reply('here') for m in "
