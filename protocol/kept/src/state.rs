@@ -366,7 +366,10 @@ impl State {
         let id = KnownId {
             hash,
             position,
-            stored_ms,
+            since_ms: match self.format {
+                Format::V1 => stored_ms,
+                Format::V2 => slot.due_ms,
+            },
         };
         if self.format == Format::V1 {
             self.repeats.add_id(SHARED, id);

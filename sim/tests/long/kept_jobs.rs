@@ -325,3 +325,22 @@ fn a_job_is_rescheduled_unless_it_is_running_or_has_run() {
         assert!(matches!(without_id, Err(KeptError::Invalid { .. })));
     });
 }
+
+#[test]
+fn a_job_that_is_rescheduled_as_it_becomes_due_runs_once() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        let runs = Arc::new(Mutex::new(Vec::new()));
+        tokio::spawn(work(nodes[2].clone(), runs.clone()));
+        job(&nodes[1], 0).await.unwrap();
+        for number in 0..40 {
+            let reminder = || job(&nodes[1], 0).id(number.to_string());
+            let began = sim.now();
+            reminder().later().await.unwrap();
+            // Storing takes about as long as the steps between the commit and the worker.
+            sim.sleep((sim.now() - began) * number / 10).await;
+            reminder().reschedule().await.unwrap();
+            assert_eq!(runs.lock().unwrap().len(), number as usize + 2);
+        }
+    });
+}

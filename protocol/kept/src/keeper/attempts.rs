@@ -122,7 +122,12 @@ impl Leader<'_> {
                     fence,
                 });
             }
+            let positions = deliveries.iter().map(|one| one.attempt.position);
+            let withheld = Vec::from_iter(positions.filter(|at| scheduler.is_withheld(turn, *at)));
             leader.order(id, Order::Deliver(deliveries));
+            for position in withheld {
+                leader.order(id, Order::Recall(position));
+            }
         });
     }
 
@@ -167,6 +172,19 @@ impl Leader<'_> {
                 leader.order(id, Order::Recall(position));
             }
         });
+    }
+
+    /// Begins no attempt of a message for a moment, and recalls one that no worker has. Returns false while there is such an attempt.
+    pub(super) fn withhold(&mut self, id: &ConsumerId, position: u64) -> bool {
+        let stage = self.with_scheduler(id, |_, turn, scheduler| {
+            scheduler.withhold(turn, position);
+            scheduler.stage_of(position)
+        });
+        let stage = stage.flatten();
+        if matches!(stage, Some(Stage::Offered(_))) {
+            self.order(id, Order::Recall(position));
+        }
+        !matches!(stage, Some(Stage::Beginning | Stage::Offered(_)))
     }
 
     /// Cancels the attempts of a consumer that was forgotten, and ends its scheduler.

@@ -293,6 +293,9 @@ impl Leader<'_> {
             replaces,
             reschedules,
         } = batch.options;
+        if reschedules && !self.withhold_among(&batch.bytes) {
+            return Ok(Some(Reply::Unavailable(Trouble::Busy)));
+        }
         let command = if reschedules {
             Command::Reschedule {
                 sender,
@@ -310,14 +313,30 @@ impl Leader<'_> {
         Ok((!is_taken).then_some(Reply::Unavailable(Trouble::Busy)))
     }
 
-    /// The positions of the jobs with the ids in a batch that a worker has, or may have.
-    fn running_among(&self, batch: &[u8]) -> Vec<u64> {
-        let running = message::items(batch).filter_map(|item| {
+    /// The jobs with the ids in a batch, each as its consumer and its position.
+    fn jobs_among(&self, batch: &[u8]) -> impl Iterator<Item = (ConsumerId, u64)> {
+        message::items(batch).filter_map(|item| {
             let position = self.store.state.position_of(&item)?;
             let consumer = ConsumerId {
                 role: item.role,
                 name: DEFAULT_CONSUMER.to_owned(),
             };
+            Some((consumer, position))
+        })
+    }
+
+    /// Keeps those jobs from the workers for a moment. Returns false while it is open whether a worker gets one; the sender then tries again.
+    fn withhold_among(&mut self, batch: &[u8]) -> bool {
+        let mut is_certain = true;
+        for (consumer, position) in Vec::from_iter(self.jobs_among(batch)) {
+            is_certain &= self.withhold(&consumer, position);
+        }
+        is_certain
+    }
+
+    /// The positions of those jobs that a worker has, or may have.
+    fn running_among(&self, batch: &[u8]) -> Vec<u64> {
+        let running = self.jobs_among(batch).filter_map(|(consumer, position)| {
             let stage = self.state.schedulers.get(&consumer)?.stage_of(position)?;
             (stage.is_running() || matches!(stage, Stage::InDoubt(_))).then_some(position)
         });

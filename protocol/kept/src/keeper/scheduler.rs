@@ -32,8 +32,10 @@ const ALL_WINDOWS_BYTES: usize = 4 * WINDOW_BYTES;
 /// How many messages one turn selects for one consumer, and how many bytes it reads or writes.
 pub(super) const TURN_MESSAGES: usize = 4_096;
 pub(super) const TURN_BYTES: usize = 1 << 20;
-/// The pause before an unreadable message is read again.
-const UNREADABLE_PAUSE_MS: u64 = 500;
+/// The pause before an unreadable or withheld message is read again.
+const READ_PAUSE_MS: u64 = 500;
+/// How long a job that is about to be rescheduled gets no attempt.
+const WITHHELD_MS: u64 = 1_000;
 /// How many messages remember the workers that have failed them.
 const RESTRICTIONS_MAX: usize = 16_384;
 
@@ -49,6 +51,8 @@ pub(super) struct Scheduler {
     /// The size of the messages in all windows.
     bytes: usize,
     restrictions: BTreeMap<u64, Restriction>,
+    /// The messages that get no attempt for now, each with the end of that.
+    withheld: BTreeMap<u64, u64>,
     /// When the attempts that are in doubt are given up.
     doubts_until_ms: Option<u64>,
     /// The filters in reserve, as of the last selection.
@@ -182,6 +186,7 @@ impl Scheduler {
         may_begin: bool,
     ) -> Selection {
         self.follow_reserve(turn, &store.state);
+        self.withheld.retain(|_, until_ms| *until_ms > turn.now_ms);
         if self
             .doubts_until_ms
             .take_if(|until_ms| *until_ms <= turn.now_ms)
@@ -277,6 +282,15 @@ impl Scheduler {
             .put_back(turn.facts(state, &self.restrictions), position);
     }
 
+    pub(super) fn withhold(&mut self, turn: Turn<'_>, position: u64) {
+        self.withheld.insert(position, turn.now_ms + WITHHELD_MS);
+    }
+
+    pub(super) fn is_withheld(&self, turn: Turn<'_>, position: u64) -> bool {
+        let until_ms = self.withheld.get(&position);
+        until_ms.is_some_and(|until_ms| *until_ms > turn.now_ms)
+    }
+
     /// Records where the next attempt of a message may run.
     pub(super) fn restrict(&mut self, position: u64, restriction: Restriction) {
         self.restrictions.insert(position, restriction);
@@ -295,6 +309,7 @@ impl Scheduler {
         let mut under_way = Vec::new();
         for position in removed.all.ranges().flatten() {
             self.restrictions.remove(&position);
+            self.withheld.remove(&position);
             match self.selected.get_mut(&position) {
                 None => self
                     .index
@@ -455,7 +470,7 @@ impl Scheduler {
         }
     }
 
-    /// Reads a message that was taken from the index, and selects or skips it. Returns false if it is unreadable.
+    /// Reads a message that was taken from the index, and selects or skips it. Returns false if it is withheld or unreadable.
     fn fetch(
         &mut self,
         turn: Turn<'_>,
@@ -470,10 +485,12 @@ impl Scheduler {
             self.index.forget_taken(facts, position);
             return true;
         }
-        let Ok(message) = store.read(&message_id(&turn.id.role, position)) else {
+        let is_wanted = !self.is_withheld(turn, position);
+        let read = is_wanted.then(|| store.read(&message_id(&turn.id.role, position)));
+        let Some(Ok(message)) = read else {
             let pause = Pause {
                 phase: JobPhase::Waiting,
-                until_ms: turn.now_ms + UNREADABLE_PAUSE_MS,
+                until_ms: turn.now_ms + READ_PAUSE_MS,
             };
             self.index.pause(position, pause);
             return false;

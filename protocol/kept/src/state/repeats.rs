@@ -28,7 +28,8 @@ pub(super) type IdHash = [u8; 16];
 pub(super) struct KnownId {
     pub(super) hash: IdHash,
     pub(super) position: u64,
-    pub(super) stored_ms: u64,
+    /// When its [`ID_WINDOW`] begins: when its message is due, or in format 1 when that was stored.
+    pub(super) since_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,11 +76,20 @@ impl Repeats {
     pub(super) fn add_id(&mut self, owner: u64, id: KnownId) -> bool {
         self.positions.insert(id.hash, id.position);
         let ids = self.ids.entry(owner).or_default();
-        if ids.is_empty() {
-            self.by_age.insert((id.stored_ms, owner));
-        }
         self.by_count.remove(&(ids.len(), owner));
-        ids.push_back(id);
+        let index = match ids.back() {
+            Some(last) if last.since_ms > id.since_ms && owner != SHARED => {
+                ids.partition_point(|other| other.since_ms <= id.since_ms)
+            }
+            _ => ids.len(),
+        };
+        if index == 0 {
+            if let Some(first) = ids.front() {
+                self.by_age.remove(&(first.since_ms, owner));
+            }
+            self.by_age.insert((id.since_ms, owner));
+        }
+        ids.insert(index, id);
         let count = ids.len();
         self.by_count.insert((count, owner));
         self.id_count += 1;
@@ -118,8 +128,8 @@ impl Repeats {
     pub(super) fn forget_old(&mut self, now_ms: u64) {
         let is_over = |since: u64, window: u64| now_ms.saturating_sub(since) >= window;
         let window_ms = ID_WINDOW.as_millis() as u64;
-        while let Some(&(stored_ms, owner)) = self.by_age.first()
-            && is_over(stored_ms, window_ms)
+        while let Some(&(since_ms, owner)) = self.by_age.first()
+            && is_over(since_ms, window_ms)
         {
             self.forget_id_at(owner, 0);
         }
@@ -138,7 +148,7 @@ impl Repeats {
     fn forget_id_at(&mut self, owner: u64, index: usize) {
         let ids = self.ids.get_mut(&owner).expect("only owners are listed");
         self.by_count.remove(&(ids.len(), owner));
-        self.by_age.remove(&(ids[0].stored_ms, owner));
+        self.by_age.remove(&(ids[0].since_ms, owner));
         let forgotten = ids.remove(index).expect("the owner has this id");
         self.positions.remove(&forgotten.hash);
         self.id_count -= 1;
@@ -146,7 +156,7 @@ impl Repeats {
             self.ids.remove(&owner);
             return;
         };
-        self.by_age.insert((next.stored_ms, owner));
+        self.by_age.insert((next.since_ms, owner));
         self.by_count.insert((ids.len(), owner));
         if ids.len() < ids.capacity() / 4 {
             ids.shrink_to(2 * ids.len());

@@ -16,7 +16,7 @@ impl Cluster {
     }
 
     /// Leaves the keepers off for a while.
-    fn rest_for(&mut self, ms: u64) {
+    pub(crate) fn rest_for(&mut self, ms: u64) {
         self.cut_all_power();
         self.run_for(ms);
         self.start_all();

@@ -22,6 +22,8 @@ fn messages_are_stored_delivered_and_survive_a_power_cut() {
 
         cluster.cut_all_power();
         cluster.start_all();
+        // The first leader may be replaced at once.
+        cluster.run_for(3_000);
         assert_eq!(cluster.payloads("a"), ["two", "three"]);
         let rest = cluster.finish(&billing, 2);
         let attempts: Vec<_> = rest

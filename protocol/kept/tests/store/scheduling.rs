@@ -3,6 +3,7 @@
 use rand::RngExt as _;
 use rolecast_kept::{
     AttemptEvent, ConsumerId, Delivery, JobOptions, Kind, Message, Order, Properties, Query, Reply,
+    Stored,
 };
 use rolecast_queue::{GRACE_PERIOD, JobPhase, Outcome};
 
@@ -184,4 +185,29 @@ pub(crate) fn adoption(seed: u64) {
         cluster.events.iter().any(is_cancelled),
         "a worker that comes too late is stopped"
     );
+}
+
+#[test]
+fn the_id_of_a_delayed_message_is_remembered_until_a_day_after_it_is_due() {
+    const HOUR_MS: u64 = 3_600_000;
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let store = |cluster: &mut Cluster, id, delay_ms| {
+        let properties = Properties {
+            id,
+            delay_ms,
+            ..PLAIN
+        };
+        match cluster.try_store("jobs", &[Message::new(&properties, b"job")]) {
+            Reply::Stored(outcomes) => matches!(outcomes[..], [Stored::At(_)]),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert!(store(&mut cluster, "later", 72 * HOUR_MS));
+    assert!(store(&mut cluster, "now", 0));
+    for (hours, is_later_new) in [(25, false), (70, false), (25, true)] {
+        cluster.rest_for(hours * HOUR_MS);
+        cluster.run_for(1_000);
+        assert!(store(&mut cluster, "now", 0));
+        assert_eq!(store(&mut cluster, "later", 0), is_later_new);
+    }
 }
