@@ -101,8 +101,24 @@ pub(crate) async fn serve(
     let mut idle_at = Instant::now() + IDLE_TIMEOUT;
     let until = Instant::now() + RATE_TTL;
     let mut rate = Rate { interval, until };
+    // Until when a worker that reads parts is expected back.
+    let mut reader_until = None;
+    // Keyed jobs stay here for such a worker, since their clients would have to send them again.
+    let mut unclaimed: Vec<Job> = Vec::new();
     loop {
         waiting.retain(|poller| !poller.offer.is_closed());
+        if waiting.iter().any(|poller| poller.reads_parts) {
+            reader_until = Some(Instant::now() + IDLE_TIMEOUT);
+        }
+        let is_busy = jobs.count.load(Ordering::Relaxed) > 0;
+        let has_reader = reader_until.is_some_and(|until| is_busy || Instant::now() < until);
+        for job in std::mem::take(&mut unclaimed) {
+            match hand_out(job, &jobs, &mut waiting) {
+                Some(job) if has_reader => unclaimed.push(job),
+                Some(job) => fail_unread(job),
+                None => {}
+            }
+        }
         let running = jobs.count.load(Ordering::Relaxed);
         worker.at_once(running + waiting.len() as u32);
         let is_idle = waiting.is_empty() && running == 0;
@@ -119,7 +135,7 @@ pub(crate) async fn serve(
                 None => return,
             },
             job = worker.next(), if !waiting.is_empty() => match job {
-                Some(job) => hand_out(job, &jobs, &mut waiting),
+                Some(job) => unclaimed.push(job),
                 None => return,
             },
             () = first_gone(&mut waiting), if !waiting.is_empty() => {}
@@ -129,25 +145,29 @@ pub(crate) async fn serve(
     }
 }
 
-/// Hands a job to the first poller that is still waiting, or requeues it.
-fn hand_out(job: Job, jobs: &Arc<RunningJobs>, waiting: &mut VecDeque<Poller>) {
+/// Hands a job to the first poller that is still waiting, or requeues it. Returns a keyed job that none of them can read.
+fn hand_out(job: Job, jobs: &Arc<RunningJobs>, waiting: &mut VecDeque<Poller>) -> Option<Job> {
     let is_keyed = job.key().is_some();
     let can_take = |poller: &Poller| poller.reads_parts || !is_keyed;
-    if !waiting.iter().any(can_take) {
-        let reason = "its worker reads no parts: over HTTP, take jobs with parts=true; in Python, upgrade the client";
-        // Its clients may have gone.
-        tokio::spawn(async move { drop(job.failed(reason).await) });
-        return;
+    if is_keyed && !waiting.iter().any(can_take) {
+        return Some(job);
     }
     let mut offer = Offer(Some((job, RunningGuard::new(jobs))));
     while let Some(index) = waiting.iter().position(can_take)
         && let Some(poller) = waiting.remove(index)
     {
         match poller.offer.send(offer) {
-            Ok(()) => return,
+            Ok(()) => break,
             Err(back) => offer = back,
         }
     }
+    None
+}
+
+fn fail_unread(job: Job) {
+    let reason = "its worker reads no parts: over HTTP, take jobs with parts=true; in Python, upgrade the client";
+    // Its clients may have gone.
+    tokio::spawn(async move { drop(job.failed(reason).await) });
 }
 
 /// Resolves when the first poller has gone.
@@ -163,6 +183,45 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_keyed_job_waits_for_a_busy_worker_that_reads_parts() {
+        let node = Node::builder().secret(MeshSecret::generate());
+        let node = node.listen("127.0.0.1:0").start().await.unwrap();
+        let (pollers, polls) = mpsc::channel(8);
+        let (_drain, is_draining) = watch::channel(false);
+        let worker = node.worker("merge").await.unwrap();
+        tokio::spawn(serve(worker, None, polls, is_draining));
+        let poll = |reads_parts| {
+            let (offer, offered) = oneshot::channel();
+            let poller = Poller {
+                offer,
+                interval: None,
+                reads_parts,
+            };
+            assert!(pollers.try_send(poller).is_ok());
+            offered
+        };
+        let first = poll(true);
+        let _plain = node.queue("merge").submit("plain").later().await.unwrap();
+        let _busy = first.await.unwrap().accept();
+        let _older_worker = poll(false);
+        let queue = node.queue("merge");
+        let keyed = tokio::spawn(async move {
+            let job = queue.job("day").parts(1).attempts(1);
+            job.send("part").await?;
+            job.result().await
+        });
+        let is_held = async || node.queue("merge").jobs().await.unwrap().len() == 2;
+        let held = async { while !is_held().await && !keyed.is_finished() {} };
+        timeout(Duration::from_secs(10), held).await.unwrap();
+        assert!(!keyed.is_finished(), "it has failed");
+        let offer = timeout(Duration::from_secs(10), poll(true)).await;
+        let (job, _running) = offer.unwrap().unwrap().accept();
+        let part = job.parts().next().await.unwrap().into_bytes().await;
+        job.done(part.unwrap()).await.unwrap();
+        assert_eq!(keyed.await.unwrap().unwrap().attempts, 1);
+    }
 
     #[tokio::test]
     async fn an_offer_that_reaches_no_worker_goes_back() {
