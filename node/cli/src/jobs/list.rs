@@ -17,6 +17,9 @@ use crate::terminal::output::Output;
 use crate::terminal::style::{BAD, DIM, NAME};
 use crate::terminal::table::{Cell, Table};
 
+/// The most kept jobs that the keepers list.
+const LISTED_MAX: usize = 1_000;
+
 /// What `rolecast jobs` is told.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -47,6 +50,12 @@ pub(crate) fn run(args: &JobsArgs, output: &Output) -> Result<(), Failure> {
             }
             let jobs = node.queue(&args.queue).jobs().await;
             let jobs = jobs.map_err(|error| Failure::failed(error.to_string()))?;
+            let kept = jobs.iter().filter(|job| job.ticket.is_some());
+            if kept.count() >= LISTED_MAX {
+                output.note(
+                    "the list may have left out further jobs: `rolecast queues` counts them all",
+                );
+            }
             if !output.is_json() {
                 return output.text(&render(&args.queue, &jobs));
             }
