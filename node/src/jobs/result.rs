@@ -79,7 +79,7 @@ pub enum JobError {
         /// How many attempts there were.
         attempts: u32,
     },
-    /// The keyed job starts over, because its worker has gone or ended it without some of this client's parts. Send all parts again.
+    /// The keyed job starts over, because its worker has gone or finished it without some of this client's parts. Send all parts again.
     ///
     /// [`KeyedJob::submit_all`](crate::KeyedJob::submit_all) does so automatically.
     #[error(

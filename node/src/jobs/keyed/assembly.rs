@@ -577,7 +577,9 @@ impl Assembly {
         }
     }
 
-    /// Sends the outcome to the clients. Those with parts that the program has not seen are told to resend.
+    /// Sends the outcome to the clients. Those with parts that the program has not seen are told to resend, unless the job has failed.
+    ///
+    /// Resending costs no attempt, so a program that fails before it reads would get the job again at once, and for ever.
     fn notify_clients(&self, outcome: &Outcome) {
         let mut state = self.state();
         state.is_ending = true;
@@ -586,6 +588,10 @@ impl Assembly {
             Outcome::Returned => again.clone(),
             outcome => reply_of(outcome),
         };
+        let has_failed = matches!(
+            outcome,
+            Outcome::Failed(_) | Outcome::Rejected(_) | Outcome::Crashed(_)
+        );
         let left = std::mem::take(&mut state.parts);
         let is_name_left = left.iter().any(|part| part.name.is_some());
         let left: BTreeSet<SubmissionId> = left.iter().map(|part| part.submission).collect();
@@ -596,7 +602,7 @@ impl Assembly {
                 let is_left =
                     left.contains(submission) || is_name_left && participant.has_duplicate;
                 Some((
-                    if is_left { &again } else { &end },
+                    if is_left && !has_failed { &again } else { &end },
                     participant.responder.take()?,
                 ))
             })

@@ -233,3 +233,29 @@ fn a_key_names_the_next_job_once_one_has_ended() {
         }
     });
 }
+
+#[test]
+fn a_job_that_fails_before_its_parts_are_read_uses_up_its_attempts() {
+    check(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        let mut jobs = nodes[0].worker("merge").await.unwrap();
+        let clock = sim.clone();
+        tokio::spawn(async move {
+            while let Some(job) = jobs.next().await {
+                clock.sleep(secs(1)).await;
+                job.failed("the database is down").await.unwrap();
+            }
+        });
+        let send = |client: usize| {
+            let job = nodes[1 + client].queue("merge").job("today").parts(2);
+            let job = job.attempts(3).timeout(secs(60));
+            async move { job.submit_all(|| parts_of(client, 1)).await }
+        };
+        let (one, other) = tokio::join!(send(0), send(1));
+        for end in [one, other] {
+            let has_failed = matches!(end, Err(JobError::Failed { attempts: 3, .. }));
+            assert!(has_failed, "{end:?}");
+        }
+    });
+}
