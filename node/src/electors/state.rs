@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rolecast_membership::{Profile, RoleName};
+use rolecast_membership::{INTERNAL_PREFIX, Profile, RoleName};
 use rolecast_quorum::Timing;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -127,7 +127,9 @@ impl Consensus for Electors {
         role: &'a RoleName,
         deadline: Instant,
     ) -> BoxFuture<'a, bool> {
-        let may_have_owner = *self.seats.borrow() != 0 && seat_of(role).is_none();
+        // The library's own roles are never unique, so keepers and workers do not wait for an election of the electors.
+        let may_have_owner =
+            *self.seats.borrow() != 0 && !role.as_str().starts_with(INTERNAL_PREFIX);
         Box::pin(async move { may_have_owner && wait_for_owner(core, role, deadline).await })
     }
 

@@ -3,7 +3,6 @@
 //! A node that knows no leader asks all seats for their status, which changes nothing. Only a seat that says it leads gets the query.
 //! So while the keepers are down, a message is known not to be stored.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
@@ -266,17 +265,13 @@ const SILENT: &str = "no keeper answers";
 /// Asks all seats; returns the leader's, or the most telling reason why there is none.
 async fn search(core: &Core) -> Result<u8, KeptError> {
     let (mut probes, mut left) = probe_all(core).await?;
-    let mut troubles = BTreeMap::new();
+    let mut troubles = Vec::new();
     while left > 0 {
-        for Probe { seat, node, status } in probes.next().await {
-            left -= usize::from(!troubles.contains_key(&seat));
+        for Probe { seat, status, .. } in probes.next().await {
+            left -= 1;
             match status {
                 Some(status) if status.is_leader => return Ok(seat),
-                Some(status) => {
-                    troubles.insert(seat, status.trouble.unwrap_or(Trouble::Electing));
-                    // It may be elected while the former leader is still being waited for.
-                    probes.push(probe(core.clone(), seat, node, PAUSE));
-                }
+                Some(status) => troubles.push(status.trouble.unwrap_or(Trouble::Electing)),
                 None => {}
             }
         }
@@ -287,21 +282,8 @@ async fn search(core: &Core) -> Result<u8, KeptError> {
         Trouble::Absent(_) | Trouble::NoMajority => 2,
         _ => 1,
     };
-    let worst = troubles.into_values().max_by_key(urgency);
+    let worst = troubles.into_iter().max_by_key(urgency);
     Err(worst.map_or_else(|| KeptError::unavailable(SILENT), KeptError::unavailable))
-}
-
-/// Asks one keeper for its status, after a pause.
-async fn probe(core: Core, seat: u8, node: NodeId, pause: Duration) -> Probe {
-    if !pause.is_zero() {
-        core.pause(pause).await;
-    }
-    let within = deadline_in(STATUS_WITHIN + core.electors().timing.slack);
-    let status = match ask(&core, seat, encode(&Query::Status), within).await {
-        Ok(Reply::Status(status)) => Some(status),
-        _ => None,
-    };
-    Probe { seat, node, status }
 }
 
 /// Asks every seat that is taken for its status; returns the answers to come, and their number.
@@ -311,11 +293,18 @@ pub(super) async fn probe_all(core: &Core) -> Result<(FutureSet<Probe>, usize), 
     for seat in 1..=SEATS_MAX {
         let holders = keeper_channel(core, seat).holders().await;
         let holders = holders.map_err(|_| NotSent::Closed(core.closed_reason()))?;
-        let Some(&node) = holders.first() else {
+        let (Some(&node), core) = (holders.first(), core.clone()) else {
             continue;
         };
         count += 1;
-        probes.push(probe(core.clone(), seat, node, Duration::ZERO));
+        probes.push(async move {
+            let within = deadline_in(STATUS_WITHIN + core.electors().timing.slack);
+            let status = match ask(&core, seat, encode(&Query::Status), within).await {
+                Ok(Reply::Status(status)) => Some(status),
+                _ => None,
+            };
+            Probe { seat, node, status }
+        });
     }
     match count {
         0 if core.is_joining() => Err(KeptError::unavailable(

@@ -10,7 +10,7 @@ use rolecast_kept::{ConsumerId, Order, Reply, Trouble};
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use super::delivering;
 use super::thread::{self, Event, Input, Inputs, OpenStore, send_reply};
@@ -30,8 +30,6 @@ const ITEMS_MAX: usize = 256;
 /// How long a shutdown waits for the disk, and then for its last packets.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 const SENT_WITHIN: Duration = Duration::from_millis(200);
-/// For this long, each of those packets waits until the earlier ones have arrived.
-const ORDERED_FOR: Duration = Duration::from_millis(50);
 
 /// Runs a keeper until its node stops.
 pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
@@ -188,12 +186,9 @@ impl KeeperTask {
         self.orders.clear();
         while self.delivery_tasks.join_next().await.is_some() {}
         self.inputs.send(Input::Stop);
-        let ordered_until = Instant::now() + ORDERED_FOR;
         let closed = async {
             while let Some(event) = self.events.recv().await {
                 if let Event::Packet(seat, packet) = event {
-                    // The successor campaigns at once, and a follower that still lacks the last entries then would have to fetch them.
-                    let _ = timeout_at(ordered_until, self.all_arrived()).await;
                     self.send(seat, packet);
                 }
             }
