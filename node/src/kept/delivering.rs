@@ -48,6 +48,8 @@ struct DeliveryTask {
     events: mpsc::UnboundedReceiver<(AttemptId, AttemptEvent)>,
     /// Dropping one recalls the message at that position, unless a worker has it.
     recalls: BTreeMap<u64, oneshot::Sender<()>>,
+    /// Lets the recorded attempt at that position go to its worker.
+    clearances: BTreeMap<u64, oneshot::Sender<()>>,
     ended: Ended,
     window: usize,
     /// Orders the messages in the queue's backlog.
@@ -114,6 +116,7 @@ pub(super) async fn run(
         attempts: JoinSet::new(),
         events,
         recalls: BTreeMap::new(),
+        clearances: BTreeMap::new(),
         ended: Ended {
             current: 0,
             before: 0,
@@ -155,6 +158,12 @@ impl DeliveryTask {
         match order {
             Order::Deliver(all) => all.into_iter().for_each(|delivery| self.offer(delivery)),
             Order::Recall(position) => drop(self.recalls.remove(&position)),
+            Order::Proceed(position) => {
+                if let Some(clearance) = self.clearances.remove(&position) {
+                    // The attempt may have been recalled.
+                    let _ = clearance.send(());
+                }
+            }
             Order::Follow(attempt, worker) => {
                 let worker = self.worker(worker);
                 let context = Arc::clone(&self.context);
@@ -278,11 +287,16 @@ impl DeliveryTask {
         };
         let (recall, recalled) = oneshot::channel();
         self.recalls.insert(position, recall);
+        let cleared = offer.delivery.is_recorded.then(|| {
+            let (clearance, cleared) = oneshot::channel();
+            self.clearances.insert(position, clearance);
+            cleared
+        });
         // Tasks start in any order, so the message takes its place before its task does.
         let queued = offer.enqueue(&self.context.backlog);
         let context = Arc::clone(&self.context);
         self.attempts.spawn(async move {
-            let outcome = offer.run(&context, queued, recalled).await;
+            let outcome = offer.run(&context, queued, recalled, cleared).await;
             context.report(offer.delivery.attempt, AttemptEvent::Ended(outcome));
         });
     }
@@ -294,6 +308,7 @@ impl DeliveryTask {
         for (attempt, event) in &all {
             if matches!(event, AttemptEvent::Ended(_)) {
                 self.recalls.remove(&attempt.position);
+                self.clearances.remove(&attempt.position);
                 self.ended.current += 1;
             }
         }
@@ -320,12 +335,13 @@ impl Offer {
         )
     }
 
-    /// Sends the message to one free worker after another, until one has begun it or it is recalled.
+    /// Sends the message to one free worker after another, until one has begun it or it is recalled. A recorded attempt has only one worker.
     async fn run(
         &self,
         context: &AttemptContext,
         mut queued: QueuedJob,
         mut recalled: oneshot::Receiver<()>,
+        mut cleared: Option<oneshot::Receiver<()>>,
     ) -> Outcome {
         let AttemptContext { core, backlog, .. } = context;
         let Delivery {
@@ -353,6 +369,17 @@ impl Offer {
             let may_reuse_slot = context.running.load(Ordering::Relaxed) > 0;
             let running = Running::begin(&context.running);
             context.report(*attempt, AttemptEvent::Assigned(slot.worker));
+            if let Some(cleared) = &mut cleared {
+                let is_cleared = tokio::select! {
+                    biased;
+                    _ = &mut recalled => false,
+                    cleared = cleared => cleared.is_ok(),
+                };
+                if !is_cleared {
+                    backlog.offer(*slot);
+                    return Outcome::Returned;
+                }
+            }
             let outcome = Attempt {
                 core,
                 backlog,
@@ -374,7 +401,7 @@ impl Offer {
             .run()
             .await;
             drop(running);
-            if outcome != Outcome::Returned {
+            if outcome != Outcome::Returned || cleared.is_some() {
                 return outcome;
             }
             context.report(*attempt, AttemptEvent::Unassigned);

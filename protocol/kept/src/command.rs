@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use rolecast_membership::{CONSUMER_PREFIX, DISPATCHER_PREFIX, RoleName};
+use rolecast_membership::{CONSUMER_PREFIX, DISPATCHER_PREFIX, NodeId, RoleName};
 use rolecast_protocol::Filter;
 use rolecast_queue::BackOff;
 use serde::{Deserialize, Serialize};
@@ -184,6 +184,8 @@ pub(crate) enum Command {
         /// The positions of the jobs that the leader knows to be running.
         running: Vec<u64>,
     },
+    /// Records the workers of attempts, before they get them.
+    Assign(ConsumerId, Vec<(u64, NodeId)>),
 }
 
 impl Command {

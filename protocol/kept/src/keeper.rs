@@ -103,6 +103,8 @@ pub enum Order {
     Serve(Fence),
     /// Offer these messages to its workers.
     Deliver(Vec<Delivery>),
+    /// Send the [recorded](Delivery::is_recorded) attempt of the message at this position to its worker.
+    Proceed(u64),
     /// Wait for the outcome of an attempt that a former leader has sent to this worker.
     Follow(AttemptId, NodeId),
     /// Return the message at this position, unless a worker has it.

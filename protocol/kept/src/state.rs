@@ -184,6 +184,10 @@ impl State {
                     0
                 })
             }
+            Command::Assign(id, workers) => self.change(&id.role, |role| {
+                role.assign(&id.name, workers);
+                0
+            }),
             Command::Settle(id, settled) => self.settle(&id, settled, body.len(), address),
             Command::Expire => return self.expire(),
             Command::Purge(role, ranges) => self.change(&role, |role| purge(role, &ranges)),

@@ -154,6 +154,20 @@ async fn send_steadily(client: Node) -> (usize, Duration) {
     (300, longest)
 }
 
+/// The keeper that stops may have led the electors too.
+#[test]
+fn a_query_for_an_empty_seat_does_not_wait_for_the_electors() {
+    check(|sim| async move {
+        let nodes = start(&sim, 3).await;
+        sim.pause(0);
+        sim.pause(1);
+        let began = sim.now();
+        let seat = nodes[3].channel("rolecast:keeper:7");
+        assert!(!seat.request("").await.unwrap_err().may_have_arrived());
+        assert!(sim.now() - began < 10 * MS);
+    });
+}
+
 #[test]
 fn a_worker_that_reaches_no_leader_stops_after_the_grace_period() {
     check(|sim| async move {
@@ -196,6 +210,63 @@ fn a_worker_that_drains_stays_until_a_leader_has_its_result() {
             let result = timeout(secs(30), ticket.result()).await.unwrap();
             assert_eq!(result.unwrap().attempts, 1);
         }
+    });
+}
+
+#[test]
+fn a_job_that_kills_its_worker_and_the_leader_uses_up_its_attempts_and_takes_no_others_along() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        let submit = async |payload: &'static str| {
+            let job = nodes[1].queue("jobs").submit(payload).attempts(2);
+            job.keep(secs(3_600)).later().await.unwrap()
+        };
+        let poison = submit("poison").await;
+        let others = [submit("harmless").await, submit("harmless").await];
+        let mut node = nodes[0].clone();
+        let mut crashes = 0;
+        loop {
+            let mut jobs = node.worker("jobs").at_once(4).await.unwrap();
+            let mut is_poisoned = false;
+            while !is_poisoned && let Ok(job) = timeout(secs(40), jobs.next()).await {
+                let job = job.unwrap();
+                is_poisoned = job.payload() == "poison";
+                sim.sleep(100 * MS).await;
+                if is_poisoned {
+                    sim.crash(0);
+                } else {
+                    job.done("").await.unwrap();
+                }
+            }
+            if !is_poisoned {
+                break;
+            }
+            crashes += 1;
+            assert!(crashes <= 3, "only the first crash is free");
+            node = keeper(sim.builder_at(0), 0, 1).await;
+        }
+        assert_eq!(poison.job_status().await.unwrap().phase, JobPhase::Failed);
+        for ticket in others {
+            ticket.result().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_job_that_expires_while_it_runs_is_running_until_its_worker_has_finished() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        let mut jobs = nodes[2].worker("jobs").await.unwrap();
+        let queue = nodes[1].queue("jobs");
+        let ticket = queue.submit("job").keep(secs(5)).later().await.unwrap();
+        let job = jobs.next().await.unwrap();
+        sim.sleep(secs(10)).await;
+        let status = ticket.job_status().await.unwrap();
+        assert_eq!((status.phase, status.attempt), (JobPhase::Running, 1));
+        assert_eq!(queue.jobs().await.unwrap().len(), 1);
+        job.done("").await.unwrap();
+        sim.sleep(secs(1)).await;
+        assert_eq!(ticket.job_status().await.unwrap().phase, JobPhase::Expired);
     });
 }
 

@@ -2,6 +2,9 @@
 //!
 //! It commits that an attempt begins before a worker sees the message, so the numbers of attempts rise across any crash.
 //! The driver finds a worker, as a client of the consumer's queue, and reports the outcome. The message's [`Life`] decides what follows, and the leader commits that.
+//!
+//! A message may kill a process that is both its worker and the leader, and then nobody reports an outcome.
+//! So once an attempt has had no end, the leader also commits the worker of each later one, and its successor counts that worker as lost.
 
 use std::io;
 
@@ -30,6 +33,8 @@ pub struct Delivery {
     pub attempt: AttemptId,
     /// Whether a failure makes it a dead letter.
     pub is_last: bool,
+    /// Whether its worker has to be in the log first. The driver reports [`AttemptEvent::Assigned`] once, and waits for [`Order::Proceed`].
+    pub is_recorded: bool,
     /// The workers that may take it.
     pub restriction: Restriction,
     /// How long it has left to live.
@@ -83,6 +88,10 @@ impl Leader<'_> {
                 for position in scheduler.on_removed(turn, &leader.store.state, &removed) {
                     leader.withdraw(&id, scheduler, position);
                 }
+                for position in scheduler.end_grace_period(turn) {
+                    leader.give_up_doubt(turn, scheduler, position);
+                }
+                leader.propose_assignments(&id, scheduler)?;
                 leader.propose_attempts(turn, scheduler)?;
                 leader.propose_ends(&id, scheduler)
             })
@@ -113,8 +122,11 @@ impl Leader<'_> {
                 let attempt = progress.attempt_at(position);
                 let policy = policy_of(role, consumer, position, selected.job);
                 selected.stage = Stage::Offered(attempt);
+                selected.is_recorded = state.format == Format::V2
+                    && progress.attempts > progress.failures.saturating_add(1);
                 deliveries.push(Delivery {
                     attempt,
+                    is_recorded: selected.is_recorded,
                     is_last: progress.failures.saturating_add(1) >= policy.attempts,
                     restriction: selected.lane.clone().unwrap_or_default().restriction,
                     left_ms: slot.expires_ms.saturating_sub(turn.now_ms),
@@ -127,6 +139,18 @@ impl Leader<'_> {
             leader.order(id, Order::Deliver(deliveries));
             for position in withheld {
                 leader.order(id, Order::Recall(position));
+            }
+        });
+    }
+
+    /// Lets the driver send the attempts whose workers are committed.
+    pub(super) fn on_recorded(&mut self, id: &ConsumerId, attempts: &[AttemptId]) {
+        self.with_scheduler(id, |leader, _, scheduler| {
+            for attempt in attempts {
+                let stage = scheduler.stage_of(attempt.position);
+                if matches!(stage, Some(Stage::Running(own, _)) if own == *attempt) {
+                    leader.order(id, Order::Proceed(attempt.position));
+                }
             }
         });
     }
@@ -282,6 +306,25 @@ impl Leader<'_> {
         Ok(())
     }
 
+    fn propose_assignments(
+        &mut self,
+        id: &ConsumerId,
+        scheduler: &mut Scheduler,
+    ) -> io::Result<()> {
+        if scheduler.assignments.is_empty() {
+            return Ok(());
+        }
+        let all = scheduler.assignments.iter();
+        let workers = all.clone().map(|(own, worker)| (own.position, *worker));
+        let command = Command::Assign(id.clone(), workers.collect());
+        let proposal = Proposal::Assign(id.clone(), all.map(|(own, _)| *own).collect());
+        // Otherwise the next tick tries again.
+        if self.propose(&command, &[], proposal)? {
+            scheduler.assignments.clear();
+        }
+        Ok(())
+    }
+
     fn propose_ends(&mut self, id: &ConsumerId, scheduler: &mut Scheduler) -> io::Result<()> {
         while !scheduler.ends.is_empty() {
             let mut ends = Vec::new();
@@ -335,7 +378,9 @@ impl Leader<'_> {
             matches!(stage, Some(Stage::Offered(own) | Stage::Running(own, _)) if own == attempt);
         match event {
             AttemptEvent::Found { worker, .. } if stage == Some(Stage::InDoubt(attempt)) => {
-                self.adopt(turn, scheduler, attempt, worker);
+                if self.resume(turn, scheduler, attempt, worker) {
+                    self.order(turn.id, Order::Follow(attempt, worker));
+                }
             }
             AttemptEvent::Found { worker, is_running } => {
                 if is_running && !is_own {
@@ -349,6 +394,10 @@ impl Leader<'_> {
                 if selected.is_cancelled {
                     self.order(turn.id, Order::Cancel(attempt, worker));
                 }
+                if selected.is_recorded {
+                    scheduler.assignments.push((attempt, worker));
+                    self.state.changed.insert(turn.id.role.clone());
+                }
             }
             AttemptEvent::Unassigned => {
                 scheduler.get_mut(position).expect("it has a stage").stage =
@@ -361,24 +410,35 @@ impl Leader<'_> {
         }
     }
 
-    /// Takes over an attempt of a former leader. One whose message is unreadable stays in doubt.
-    fn adopt(
+    /// Takes over an attempt of a former leader. Returns false if its message is unreadable; it then stays in doubt.
+    fn resume(
         &mut self,
         turn: Turn<'_>,
         scheduler: &mut Scheduler,
         attempt: AttemptId,
         worker: NodeId,
-    ) {
+    ) -> bool {
         let position = attempt.position;
-        if let Ok(message) = self.store.read(&message_id(&turn.id.role, position)) {
-            let fetched = Fetched { position, message };
-            scheduler.admit(
-                turn,
-                &self.store.state,
-                &fetched,
-                Stage::Running(attempt, worker),
-            );
-            self.order(turn.id, Order::Follow(attempt, worker));
+        let Ok(message) = self.store.read(&message_id(&turn.id.role, position)) else {
+            return false;
+        };
+        let fetched = Fetched { position, message };
+        let stage = Stage::Running(attempt, worker);
+        scheduler.admit(turn, &self.store.state, &fetched, stage);
+        true
+    }
+
+    /// Ends an attempt that no worker has reported. It counts only if the log names its worker.
+    fn give_up_doubt(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, position: u64) {
+        let state = &self.store.state;
+        let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        if let Some(&worker) = consumer.assignments.get(&position)
+            && let Some(Stage::InDoubt(attempt)) = scheduler.stage_of(position)
+            && self.resume(turn, scheduler, attempt, worker)
+        {
+            self.end_attempt(turn, scheduler, position, Outcome::Lost);
+        } else {
+            scheduler.release(turn, &self.store.state, position);
         }
     }
 
@@ -390,6 +450,7 @@ impl Leader<'_> {
         position: u64,
         outcome: Outcome,
     ) {
+        (scheduler.assignments).retain(|(attempt, _)| attempt.position != position);
         let state = &self.store.state;
         let (role, consumer) = state.consumer(turn.id).expect("the consumer exists");
         // At the limit, an end must not need more space than its message frees.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use rand::rngs::ChaCha8Rng;
 use rolecast_membership::{May, NodeId, RoleName, Time};
+use rolecast_queue::AttemptId;
 use rolecast_quorum::{Entry, LogIndex, Replica, Term};
 use siphasher::sip::SipHasher13;
 
@@ -88,6 +89,7 @@ pub(super) enum Proposal {
     /// The first of two entries for one query.
     Preliminary,
     Begin(ConsumerId, Vec<Fetched>),
+    Assign(ConsumerId, Vec<AttemptId>),
     Settle(ConsumerId, Vec<u64>),
 }
 
@@ -685,6 +687,10 @@ impl Leader<'_> {
             }
             (Proposal::Begin(consumer, fetched), _) => {
                 self.on_begun(&consumer, fetched);
+                return Ok(());
+            }
+            (Proposal::Assign(consumer, attempts), _) => {
+                self.on_recorded(&consumer, &attempts);
                 return Ok(());
             }
             (Proposal::Settle(consumer, positions), _) => {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use rolecast_membership::{May, RoleName};
-use rolecast_queue::{JobInfo, JobStatus};
+use rolecast_queue::{JobInfo, JobPhase, JobStatus};
 
 use super::leading::{Leader, message_id};
 use super::scheduler::{Scheduler, Turn};
@@ -146,28 +146,32 @@ impl Leader<'_> {
     }
 
     fn job(&mut self, id: QueryId, role: RoleName, position: u64) -> Option<Reply> {
+        let name = DEFAULT_CONSUMER.to_owned();
+        let consumer = ConsumerId { role, name };
+        let status = self.status_of(&consumer, position);
+        if (status.as_ref()).is_some_and(|status| status.phase == JobPhase::Running) {
+            return status.map(Reply::Job);
+        }
         let waiter = Waiter {
             id,
             position,
             is_job: true,
             until_ms: 0,
         };
-        let reply = self.outcome(&role, waiter)?;
+        let reply = self.outcome(&consumer.role, waiter)?;
         if reply != Reply::Outcome(Outcome::Waiting) {
             return Some(reply);
         }
-        let name = DEFAULT_CONSUMER.to_owned();
-        let status = self.status_of(&ConsumerId { role, name }, position);
         Some(Reply::Job(status.unwrap_or_default()))
     }
 
-    /// `None` unless the message is pending at this consumer.
+    /// `None` unless the message is pending at this consumer, or one of its workers is still at work on it.
     fn status_of(&self, id: &ConsumerId, position: u64) -> Option<JobStatus> {
         let (_, consumer) = self.store.state.consumer(id)?;
         let scheduler = self.state.schedulers.get(id)?;
         let now_ms = self.now_ms();
         let status = || scheduler.status(Turn { id, now_ms }, &self.store.state, position);
-        consumer.pending.contains(position).then(status)
+        (consumer.pending.contains(position) || scheduler.is_at_work(position)).then(status)
     }
 
     /// Only the first jobs of a long list have their sender and their id, which take a read from disk.

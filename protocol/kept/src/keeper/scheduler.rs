@@ -51,7 +51,7 @@ pub(super) struct Scheduler {
     /// The size of the messages in all windows.
     bytes: usize,
     restrictions: BTreeMap<u64, Restriction>,
-    /// The messages that get no attempt for now, each with the end of that.
+    /// The messages that get no attempt until a time.
     withheld: BTreeMap<u64, u64>,
     /// When the attempts that are in doubt are given up.
     doubts_until_ms: Option<u64>,
@@ -59,6 +59,8 @@ pub(super) struct Scheduler {
     reserved: BTreeSet<Conditions>,
     /// The position after the last message that waits for one of them. An in-order consumer looks no further back.
     reserved_until: u64,
+    /// The assignments that are not proposed yet.
+    pub(super) assignments: Vec<(AttemptId, NodeId)>,
     /// The ends that are not proposed yet.
     pub(super) ends: Vec<End>,
     /// The size of their results and reasons.
@@ -74,6 +76,8 @@ pub(super) struct Selected {
     pub(super) job: Option<JobOptions>,
     /// Whether it was cancelled, so that a worker that gets it has to stop.
     pub(super) is_cancelled: bool,
+    /// See [`Delivery::is_recorded`](super::attempts::Delivery::is_recorded).
+    pub(super) is_recorded: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,6 +182,15 @@ impl Scheduler {
         }
     }
 
+    /// Ends the grace period if its time has come; returns the positions of the attempts that are still in doubt then.
+    pub(super) fn end_grace_period(&mut self, turn: Turn<'_>) -> Vec<u64> {
+        let ended = (self.doubts_until_ms).take_if(|until_ms| *until_ms <= turn.now_ms);
+        if ended.is_none() {
+            return Vec::new();
+        }
+        self.positions_where(|stage| matches!(stage, Stage::InDoubt(_)))
+    }
+
     /// Reads the messages that get an attempt next. Those that the filter leaves out are ended at once.
     pub(super) fn select(
         &mut self,
@@ -187,15 +200,6 @@ impl Scheduler {
     ) -> Selection {
         self.follow_reserve(turn, &store.state);
         self.withheld.retain(|_, until_ms| *until_ms > turn.now_ms);
-        if self
-            .doubts_until_ms
-            .take_if(|until_ms| *until_ms <= turn.now_ms)
-            .is_some()
-        {
-            for position in self.positions_where(|stage| matches!(stage, Stage::InDoubt(_))) {
-                self.release(turn, &store.state, position);
-            }
-        }
         let facts = turn.facts(&store.state, &self.restrictions);
         let is_in_order = facts.is_in_order();
         let is_selected = |position| self.selected.contains_key(&position);
@@ -232,6 +236,12 @@ impl Scheduler {
 
     pub(super) fn stage_of(&self, position: u64) -> Option<Stage> {
         Some(self.selected.get(&position)?.stage)
+    }
+
+    /// Whether a worker has the message, and was not told to stop. The message itself may have expired or been replaced.
+    pub(super) fn is_at_work(&self, position: u64) -> bool {
+        let selected = self.selected.get(&position);
+        selected.is_some_and(|own| matches!(own.stage, Stage::Running(..)) && !own.is_cancelled)
     }
 
     pub(super) fn positions_where(&self, is_wanted: impl Fn(Stage) -> bool) -> Vec<u64> {
@@ -336,13 +346,16 @@ impl Scheduler {
             .filter(|_| self.window > 0)
     }
 
-    /// The status of a message that is pending.
+    /// The status of a message that is pending, or [at work](Self::is_at_work).
     pub(super) fn status(&self, turn: Turn<'_>, state: &State, position: u64) -> JobStatus {
         let facts = turn.facts(state, &self.restrictions);
         let progress = facts.consumer.progress.get(&position);
         let setback = facts.consumer.setbacks.get(&position);
         let mut status = JobStatus::default();
         status.attempt = progress.map_or(0, |progress| progress.attempts);
+        if let Some(Stage::Running(attempt, _)) = self.stage_of(position) {
+            status.attempt = attempt.number;
+        }
         status.last_error = setback.map(|setback| setback.reason.to_string());
         match (self.stage_of(position), facts.pause(position)) {
             (
@@ -529,6 +542,7 @@ impl Selected {
             bytes: 0,
             job: None,
             is_cancelled: false,
+            is_recorded: false,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use rolecast_membership::NodeId;
 use rolecast_protocol::{Filter, Headers};
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +30,9 @@ pub(crate) struct Consumer {
     pub(crate) pending: Ranges,
     /// Those of them that have had an attempt.
     pub(crate) progress: BTreeMap<u64, Progress>,
-    /// Those of them that have failed. Empty in format 1.
+    /// The workers of the attempts that are [recorded](crate::Delivery::is_recorded), and have not ended. Empty in format 1.
+    pub(crate) assignments: BTreeMap<u64, NodeId>,
+    /// The pending messages that have failed. Empty in format 1.
     pub(crate) setbacks: BTreeMap<u64, Setback>,
     setback_bytes: u64,
     pub(crate) dead: BTreeMap<u64, Dead>,
@@ -49,7 +52,7 @@ pub(crate) struct Reserved {
 pub(crate) struct Progress {
     /// The number of the last attempt.
     pub(crate) attempts: u32,
-    /// How many attempts have failed. One that a change of leaders has cut off does not count.
+    /// How many attempts have failed. One that a change of leaders has cut off counts only if its worker is recorded.
     pub(crate) failures: u32,
     /// When the next attempt is due; in format 2, while an attempt has not ended, when that began.
     pub(crate) due_ms: u64,
@@ -164,6 +167,7 @@ impl Consumer {
     pub(super) fn forget_progress(&mut self, pending: Ranges) {
         self.pending = pending;
         self.progress.clear();
+        self.assignments.clear();
         self.setbacks.clear();
         self.setback_bytes = 0;
         self.dead.clear();
@@ -172,6 +176,7 @@ impl Consumer {
 
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let entries = self.progress.len()
+            + 2 * self.assignments.len()
             + self.setbacks.len()
             + self.dead.len()
             + self.pending.ranges().len();

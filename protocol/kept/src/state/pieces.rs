@@ -5,7 +5,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use rolecast_membership::RoleName;
+use rolecast_membership::{NodeId, RoleName};
 use serde::{Deserialize, Serialize};
 
 use super::consumer::{Consumer, Dead, Progress, Setback};
@@ -54,6 +54,7 @@ enum Part {
     },
     Tags(RoleName, Vec<(u64, Tags)>),
     Setbacks(ConsumerId, Vec<(u64, Setback)>),
+    Assignments(ConsumerId, Vec<(u64, NodeId)>),
 }
 
 /// A slot, as the difference to the one before it, which makes its numbers short.
@@ -163,6 +164,7 @@ impl State {
                     consumer.add_setback(position, setback);
                 }
             }
+            Part::Assignments(id, all) => self.consumer_or_new(id).assignments.extend(all),
             Part::Dead(id, all) => {
                 let consumer = self.consumer_or_new(id);
                 all.into_iter()
@@ -251,6 +253,8 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
     let progress = (ids().zip(lists(consumer.progress))).map(|(id, list)| Part::Progress(id, list));
     let dead = (ids().zip(lists(consumer.dead))).map(|(id, list)| Part::Dead(id, list));
     let setbacks = (ids().zip(lists(consumer.setbacks))).map(|(id, list)| Part::Setbacks(id, list));
+    let assignments = ids().zip(lists(consumer.assignments));
+    let assignments = assignments.map(|(id, list)| Part::Assignments(id, list));
     let has_details =
         consumer.first_position > 0 || consumer.expired > 0 || !consumer.reserved.is_empty();
     let reserved = consumer.reserved.into_iter();
@@ -265,6 +269,7 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
         .chain(pending)
         .chain(progress)
         .chain(setbacks)
+        .chain(assignments)
         .chain(dead)
 }
 

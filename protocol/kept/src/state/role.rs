@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::consumer::{Consumer, Dead, NO_REASON, Setback};
@@ -306,6 +307,19 @@ impl Role {
             let progress = consumer.progress.entry(position).or_default();
             progress.attempts = progress.attempts.saturating_add(1);
             progress.due_ms = now_ms.unwrap_or(progress.due_ms);
+            consumer.assignments.remove(&position);
+        }
+    }
+
+    /// Records the workers of attempts that have begun.
+    pub(super) fn assign(&mut self, name: &str, workers: Vec<(u64, NodeId)>) {
+        let Some(consumer) = self.consumers.get_mut(name) else {
+            return;
+        };
+        for (position, worker) in workers {
+            if consumer.progress.contains_key(&position) {
+                consumer.assignments.insert(position, worker);
+            }
         }
     }
 
@@ -316,6 +330,7 @@ impl Role {
             return;
         };
         let mut progress = consumer.progress.remove(&position).unwrap_or_default();
+        consumer.assignments.remove(&position);
         match next {
             Next::Done { result_bytes } => {
                 consumer.pending.remove(position);
@@ -415,6 +430,7 @@ impl Role {
         let mut was_unfinished = position < self.first_claimed();
         for consumer in self.consumers.values_mut() {
             consumer.progress.remove(&position);
+            consumer.assignments.remove(&position);
             consumer.remove_setback(position);
             was_unfinished |= consumer.pending.remove(position);
             was_unfinished |= consumer.unbury(position).is_some();

@@ -61,6 +61,7 @@ impl World {
                 self.hold(node, consumer, delivery);
             }
             Order::Recall(position) => self.on_recall(node, consumer, position),
+            Order::Proceed(_) => self.count("recorded attempts"),
             // The worker goes on, as it may.
             Order::Cancel(..) => {}
             Order::Retire => self.feeds.retire(node, consumer),
