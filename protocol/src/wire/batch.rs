@@ -120,11 +120,10 @@ impl Batch {
     /// A batch of one message, whose payload is not copied.
     #[must_use]
     pub fn single(payload: Bytes, call: Option<CallId>) -> Self {
-        let prefix = Prefix::new(payload.len(), call);
         Batch {
             count: 1,
             has_requests: call.is_some(),
-            head: Bytes::copy_from_slice(prefix.as_slice()),
+            head: prefix(payload.len(), call),
             body: payload,
             note: None,
             extras: None,
@@ -214,11 +213,10 @@ impl Batch {
     /// A batch of one note.
     pub(crate) fn note(note: Note) -> Self {
         let encoded = postcard::to_extend(&note, Vec::new()).expect("a note always encodes");
-        let prefix = Prefix::new(encoded.len(), Some(NOTE));
         Batch {
             count: 1,
             has_requests: false,
-            head: Bytes::copy_from_slice(prefix.as_slice()),
+            head: prefix(encoded.len(), Some(NOTE)),
             body: encoded.into(),
             note: Some(note),
             extras: None,
@@ -352,12 +350,13 @@ impl BatchBuilder {
 
     /// Appends a message, copying its payload.
     pub fn push(&mut self, payload: &[u8], call: Option<CallId>) {
-        let prefix = Prefix::new(payload.len(), call);
         if self.count == 0 {
             // One allocation instead of a series of ever larger ones.
             self.body.reserve(self.expected);
         }
-        self.body.extend_from_slice(prefix.as_slice());
+        write_prefix(payload.len(), call, |byte| {
+            self.body.extend_from_slice(&[byte]);
+        });
         self.body.extend_from_slice(payload);
         self.count += 1;
         self.has_requests |= call.is_some();
@@ -466,42 +465,31 @@ impl Iterator for Messages {
 
 impl ExactSizeIterator for Messages {}
 
-/// The varints before a payload, assembled on the stack so that they are appended to the batch in one step.
-struct Prefix {
-    bytes: [u8; PREFIX_BYTES_MAX],
-    len: usize,
-}
-
-impl Prefix {
-    #[inline]
-    fn new(payload_bytes: usize, call: Option<CallId>) -> Self {
-        let mut prefix = Prefix {
-            bytes: [0; PREFIX_BYTES_MAX],
-            len: 0,
-        };
-        prefix.put_varint((payload_bytes as u64) << 1 | u64::from(call.is_some()));
-        if let Some(CallId(call)) = call {
-            prefix.put_varint(call);
-        }
-        prefix
-    }
-
-    /// Appends an unsigned LEB128 number.
-    #[inline]
-    fn put_varint(&mut self, mut value: u64) {
+/// Writes the varints that precede a payload, a byte at a time. Bytes that were just put on the stack are slow to copy as a block.
+#[inline]
+fn write_prefix(payload_bytes: usize, call: Option<CallId>, mut put: impl FnMut(u8)) {
+    let mut put_varint = |mut value: u64| {
         while value >= 0x80 {
-            self.bytes[self.len] = value as u8 | 0x80;
-            self.len += 1;
+            put(value as u8 | 0x80);
             value >>= 7;
         }
-        self.bytes[self.len] = value as u8;
-        self.len += 1;
+        put(value as u8);
+    };
+    put_varint((payload_bytes as u64) << 1 | u64::from(call.is_some()));
+    if let Some(CallId(call)) = call {
+        put_varint(call);
     }
+}
 
-    #[inline]
-    fn as_slice(&self) -> &[u8] {
-        &self.bytes[..self.len]
-    }
+/// Those varints on their own.
+fn prefix(payload_bytes: usize, call: Option<CallId>) -> Bytes {
+    let mut bytes = [0; PREFIX_BYTES_MAX];
+    let mut len = 0;
+    write_prefix(payload_bytes, call, |byte| {
+        bytes[len] = byte;
+        len += 1;
+    });
+    Bytes::copy_from_slice(&bytes[..len])
 }
 
 /// The memory that the headers of one message need in a batch.
