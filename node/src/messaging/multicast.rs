@@ -30,7 +30,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_protocol::{Headers, Payload, SlowMembers};
+use rolecast_protocol::{Headers, Payload, Seq, SlowMembers};
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
@@ -39,6 +39,7 @@ use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, header_setters};
 use crate::messaging::large::stream::MulticastStream;
 use crate::messaging::multicast::receipt::Receipt;
+use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::on_demand::start_holder;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
@@ -219,24 +220,35 @@ impl Future for Multicasting<'_> {
 
     #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut sent = self.poll_send(cx);
-        if let Poll::Ready(Err(error)) = &sent {
-            sent = Poll::Ready(self.multicast.on_failure(error.clone()));
-        }
-        sent
+        let shared = &self.multicast.channel.shared;
+        let sent = match ready!(self.poll_append(cx)) {
+            // Copying a receipt from one result to another would slow small messages down.
+            Ok(Step::Appended(sequence, seq)) => {
+                return Poll::Ready(Ok(Receipt::new(shared, sequence, seq)));
+            }
+            Ok(Step::Pattern) => ready!(self.poll_pattern(cx)),
+            Ok(Step::Large) => ready!(self.poll_large(cx)),
+            Err(why) => Err(why.into()),
+        };
+        Poll::Ready(sent.or_else(|error| self.multicast.on_failure(error)))
     }
+}
+
+/// How a multicast goes on after its checks.
+enum Step {
+    /// It is in its outbox, at this position.
+    Appended(Arc<Sequence>, Seq),
+    Pattern,
+    Large,
 }
 
 impl<'a> Multicasting<'a> {
     #[inline]
-    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<Receipt, SendError>> {
+    fn poll_append(&mut self, cx: &mut Context<'_>) -> Poll<Result<Step, NotSent>> {
         let channel = self.multicast.channel;
-        let outbox = match &channel.outbox {
-            Ok(outbox) => outbox,
-            Err(error) => return Poll::Ready(Err(NotSent::from(error.clone()).into())),
-        };
-        if outbox.role.name.is_pattern() {
-            return self.poll_pattern(cx);
+        let outbox = channel.outbox.as_ref().map_err(Clone::clone)?;
+        if outbox.role.is_pattern {
+            return Poll::Ready(Ok(Step::Pattern));
         }
         let shared = &channel.shared;
         check_key(&self.multicast.key)?;
@@ -244,10 +256,10 @@ impl<'a> Multicasting<'a> {
         let bytes = self.multicast.payload()?.len();
         let max = shared.whole_bytes_max();
         if bytes > max && outbox.policy == SlowMembers::KeepLast {
-            return Poll::Ready(Err(NotSent::TooLarge { bytes, max }.into()));
+            return Poll::Ready(Err(NotSent::TooLarge { bytes, max }));
         }
         if bytes > max {
-            return self.poll_large(cx);
+            return Poll::Ready(Ok(Step::Large));
         }
         let room = match &mut self.room {
             Some(room) => ready!(room.as_mut().poll(cx))?,
@@ -258,14 +270,9 @@ impl<'a> Multicasting<'a> {
         };
         let payload = self.multicast.payload()?;
         let key = &self.multicast.key;
-        let (sequence, seq) = outbox.append(
-            shared,
-            payload,
-            key,
-            self.multicast.checked_headers()?,
-            room,
-        )?;
-        Poll::Ready(Ok(Receipt::new(shared, sequence, seq)))
+        let headers = self.multicast.checked_headers()?;
+        let (sequence, seq) = outbox.append(shared, payload, key, headers, room)?;
+        Poll::Ready(Ok(Step::Appended(sequence, seq)))
     }
 
     /// Continues to send a payload that is too large to travel in one piece.

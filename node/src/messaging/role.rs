@@ -14,6 +14,8 @@ use crate::runtime::watch;
 /// A role that some handle sends to or waits for, with its holders as the driver last saw them.
 pub(crate) struct Role {
     pub(crate) name: RoleName,
+    /// Whether the name is a pattern, which every multicast asks.
+    pub(crate) is_pattern: bool,
     /// The number of holders and pattern subscribers, readable without a lock.
     holders: AtomicUsize,
     /// The same without the subscribers.
@@ -72,6 +74,7 @@ impl PartialEq for HolderEntry {
 impl Role {
     pub(crate) fn new(name: RoleName) -> Self {
         Role {
+            is_pattern: name.is_pattern(),
             name,
             holders: AtomicUsize::new(NOT_FOLLOWED),
             callable: AtomicUsize::new(NOT_FOLLOWED),
