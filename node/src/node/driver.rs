@@ -56,7 +56,7 @@ use crate::node::driver::calls::Calls;
 use crate::node::driver::flows::Flows;
 use crate::node::driver::inboxes::Inboxes;
 use crate::node::driver::large::{Downloads, Uploads};
-use crate::node::driver::links::Dials;
+use crate::node::driver::links::{Dials, RoundTripCheck};
 use crate::node::driver::mesh::IncarnationWatches;
 use crate::node::driver::observers::Counters;
 use crate::node::driver::opening::Blocked;
@@ -100,17 +100,13 @@ pub(crate) struct Driver {
     phase: Phase,
     /// While the node fetches the records of the mesh that it has joined: when it stops waiting for them.
     informed_by: Option<Time>,
-    /// When the links were last checked for an implausible round trip.
-    stalls_checked_at: Time,
+    round_trips: RoundTripCheck,
     /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
     departed: Option<mesh::Departure>,
     /// Patterns and large roles whose holders have changed in this turn.
     stale_roles: Vec<Arc<Role>>,
     witnessed: Witnessed,
 }
-
-/// The interval at which links are checked for an implausible round trip.
-const STALL_CHECK_SECONDS: u64 = 5;
 
 /// A node's transport and its events.
 pub(crate) struct Network {
@@ -172,7 +168,7 @@ impl Driver {
             work: WorkCount::default(),
             phase: Phase::Running,
             informed_by: None,
-            stalls_checked_at: Time::ZERO,
+            round_trips: RoundTripCheck::default(),
             departed: None,
             stale_roles: Vec::new(),
             witnessed: network.witnessed,
@@ -306,10 +302,8 @@ impl Driver {
         }
         if ready.due {
             self.engine.handle(self.now, Input::Timeout);
-            if self.now.since(self.stalls_checked_at).as_secs() >= STALL_CHECK_SECONDS {
-                self.close_stalled();
-            }
         }
+        self.check_round_trips();
         if ready.transport_ended {
             self.phase = Phase::Over(ClosedReason::Transport);
         }

@@ -273,6 +273,20 @@ impl Sim {
         self.process(place).resume();
     }
 
+    /// Lets all clocks leap ahead while datagrams are in flight, as when the host of all machines is paused.
+    ///
+    /// For this crate's tests; not part of the interface for programs.
+    #[doc(hidden)]
+    pub fn leap(&self, by: Duration) {
+        let network = &self.0.network;
+        let by_us = i64::try_from(by.as_micros()).unwrap_or(i64::MAX);
+        let mut state = self.state();
+        for Spot { place, process, .. } in &mut state.places {
+            place.jump(network.now(), by_us);
+            process.set_clock(place.clock(), network.started().into_std());
+        }
+    }
+
     /// Runs a task of the process at this place: it dies with a crash and is held up by a pause.
     ///
     /// # Panics

@@ -7,6 +7,7 @@ mod goldens;
 mod incarnations;
 mod partitions;
 mod patterns;
+mod pauses;
 mod seeds;
 mod stop;
 mod usage;

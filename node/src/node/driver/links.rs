@@ -20,6 +20,15 @@ use crate::node::joining::DialStatus;
 use crate::node::members::MeshEvent;
 use crate::node::simulation::Sight;
 
+/// When the links are checked for an implausible round trip.
+#[derive(Default)]
+pub(super) struct RoundTripCheck {
+    last_turn_at: Time,
+    checked_at: Time,
+    /// Until then, the links may still learn of a pause of this process.
+    strict_until: Time,
+}
+
 impl Driver {
     pub(super) fn on_transport(&mut self, event: TransportEvent) {
         let input = match event {
@@ -193,14 +202,33 @@ impl Driver {
         }
     }
 
+    /// Checks the links now and then, and often after a pause.
+    pub(super) fn check_round_trips(&mut self) {
+        let check = &mut self.round_trips;
+        let last_turn_at = std::mem::replace(&mut check.last_turn_at, self.now);
+        if self.now.since(last_turn_at) >= PAUSE_MIN {
+            check.strict_until = self.now + RTT_CHECK_INTERVAL;
+        }
+        let interval = if self.now < check.strict_until {
+            STRICT_RTT_CHECK_INTERVAL
+        } else {
+            RTT_CHECK_INTERVAL
+        };
+        if self.now.since(check.checked_at) >= interval {
+            self.close_stalled();
+        }
+    }
+
     /// Closes the links that have measured a pause of both ends as their round trip.
     ///
     /// QUIC derives its pacing and its idle timeout from that estimate, so the link would neither carry anything nor end.
     /// Its peer need not become suspect, since probes also travel over other nodes.
     pub(super) fn close_stalled(&mut self) {
-        self.stalls_checked_at = self.now;
+        self.round_trips.checked_at = self.now;
+        let is_strict = self.now < self.round_trips.strict_until;
+        let rtt_max = if is_strict { STRICT_RTT_MAX } else { RTT_MAX };
         for link in self.links.values() {
-            if link.stats().rtt > RTT_MAX {
+            if link.stats().rtt > rtt_max {
                 link.close(CLOSE_SEVERED, "its round trip is implausible");
             }
         }
@@ -289,7 +317,13 @@ const CLOSE_VIOLATION: CloseCode = CloseCode(2);
 const CLOSE_IDLE: CloseCode = CloseCode(4);
 pub(super) const CLOSE_SEVERED: CloseCode = CloseCode(3);
 /// No path is this slow.
-const RTT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
+const RTT_MAX: Duration = Duration::from_secs(30);
+const RTT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The same after a pause. QUIC's estimate soon falls to a few seconds, and then slows the link so much that it hardly falls further.
+const STRICT_RTT_MAX: Duration = Duration::from_secs(1);
+const STRICT_RTT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// One sample moves the estimate by an eighth, so a shorter pause stays below [`STRICT_RTT_MAX`].
+const PAUSE_MIN: Duration = Duration::from_secs(8);
 /// How long a node that closes waits for its socket to be gone.
 const SOCKET_RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A node that all seeds refuse for this long will not join by waiting: nodes that are started together have the same secret by then.
