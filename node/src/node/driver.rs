@@ -329,6 +329,7 @@ impl Driver {
         self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();
         self.note_acknowledged();
+        self.invite_replies();
         if let Some(transport) = &self.transport {
             transport.flush();
         }
@@ -419,7 +420,11 @@ impl Driver {
             Event::Readmitted { flow, node, start } => self.flows.readmitted(flow, node, start),
             Event::Stable { flow, upto } => self.flows.stable(flow, upto),
             Event::Unstable { flow, first, upto } => self.flows.unstable(flow, first, upto),
-            Event::Cancelled(to) => self.calls.cancelled(to),
+            Event::Cancelled(to) => {
+                // Before the program hears of it.
+                self.shared.take_replies_until(Time::ZERO);
+                self.calls.cancelled(to);
+            }
             Event::Answerable(node) => self.on_answerable(node),
             // Every turn checks whether the node can stop.
             Event::Drained => {}

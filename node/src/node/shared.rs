@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use rolecast_membership::{Epoch, NodeId, Record, RoleName};
+use rolecast_membership::{Epoch, NodeId, Record, RoleName, Time};
 use rolecast_protocol::{CallId, Limits, Mode, SlowMembers, Ticket};
 use rolecast_transport::Tasks;
 use tokio::runtime::Handle;
@@ -61,6 +61,8 @@ struct CallBudget {
     outstanding: AtomicUsize,
     /// One permit for each byte of calls that may wait for the driver.
     queue_bytes: Semaphore,
+    /// Until this time in microseconds, the driver would take any short reply at once.
+    takes_replies_until: AtomicU64,
 }
 
 /// How far a shutdown has come, and what it waits for.
@@ -147,6 +149,7 @@ impl Shared {
                 next_number: AtomicU64::new(identity.epoch.0.max(1) << NUMBERS_PER_EPOCH_BITS),
                 outstanding: AtomicUsize::new(0),
                 queue_bytes: Semaphore::new(CALL_QUEUE_BYTES),
+                takes_replies_until: AtomicU64::new(0),
             },
             executor: Executor::default(),
             lifecycle: Lifecycle::default(),
@@ -380,12 +383,18 @@ impl Shared {
         Ok(permit)
     }
 
+    /// As [`reserve_call`](Self::reserve_call), without waiting and without using up the task's cooperative budget.
+    pub(crate) fn try_reserve_call(&self, payload_bytes: usize) -> Option<SemaphorePermit<'_>> {
+        let room = &self.calls.queue_bytes;
+        room.try_acquire_many(call_cost(payload_bytes)).ok()
+    }
+
     /// Reserves room in the driver's queue for a call with this payload; waiters are served in order.
     pub(crate) async fn reserve_call(
         &self,
         payload_bytes: usize,
     ) -> Result<SemaphorePermit<'_>, NotSent> {
-        let cost = payload_bytes.clamp(1, CALL_QUEUE_BYTES) as u32;
+        let cost = call_cost(payload_bytes);
         let room = self.calls.queue_bytes.acquire_many(cost).await;
         room.map_err(|_| NotSent::Closed(self.closed_reason()))
     }
@@ -393,6 +402,16 @@ impl Shared {
     /// Releases the room of calls that the engine has taken.
     pub(crate) fn release_calls(&self, cost: usize) {
         self.calls.queue_bytes.add_permits(cost);
+    }
+
+    /// The driver says until when a reply need not wait for it.
+    pub(crate) fn take_replies_until(&self, time: Time) {
+        (self.calls.takes_replies_until).store(time.as_micros(), Ordering::Release);
+    }
+
+    /// Whether the driver has just said that every request is awaited, and that there is room for replies.
+    pub(crate) fn takes_replies(&self) -> bool {
+        self.clock.now().as_micros() < self.calls.takes_replies_until.load(Ordering::Acquire)
     }
 
     /// The longest payload of a multicast that travels in one piece.
@@ -465,6 +484,11 @@ impl Work {
             && self.uploads.is_empty()
             && self.tickets.is_empty()
     }
+}
+
+/// The room that a call takes in the driver's queue.
+fn call_cost(payload_bytes: usize) -> u32 {
+    payload_bytes.clamp(1, CALL_QUEUE_BYTES) as u32
 }
 
 /// Wakes a sleeping driver, after releasing the lock so that the driver does not block on it.

@@ -105,6 +105,14 @@ impl Calls {
         };
         let holders = cx.group.holders_of(role);
         let holders = holders.iter().map(|holder| (holder.node, holder.epoch));
+        if holders.len() == 1 && tried.is_empty() {
+            // No preference makes a difference, but the next holder to come gets the next turn.
+            let pick = match pick {
+                Pick::LeastOutstanding => &Pick::RoundRobin,
+                other => other,
+            };
+            return self.choose(cx.links.now, role, pick, holders);
+        }
         let me = cx.me.id;
         let peers = &cx.links;
         let membership = &cx.group.membership;

@@ -8,6 +8,7 @@ mod incarnations;
 mod partitions;
 mod patterns;
 mod pauses;
+mod replies;
 mod seeds;
 mod stop;
 mod usage;

@@ -356,11 +356,10 @@ impl Source for MeshEnd {
 
 impl MeshEnd {
     async fn reply_to_all(mut self) -> Result<(), Failure> {
-        while self.inbox.next_many(&mut self.items, ITEMS_AT_ONCE).await > 0 {
-            let requests = self.items.drain(..).filter_map(InboxItem::into_message);
-            for request in requests {
+        while let Some(item) = self.inbox.next().await {
+            if let Some(request) = item.into_message() {
                 let payload = request.payload().clone();
-                let replied = request.send_reply(payload);
+                let replied = request.reply(payload).await;
                 replied.map_err(|error| Failure::failed(error.to_string()))?;
             }
         }

@@ -353,12 +353,13 @@ impl<'a> OneCall<'a> {
             deadline: deadline_in(self.timeout),
         };
         if self.node.is_none() && !shared.startable.retiring_from(&role.name).is_empty() {
-            replace_retiring(self.channel, role, call.deadline).await;
+            Box::pin(replace_retiring(self.channel, role, call.deadline)).await;
         }
+        // Every call allocates and copies this future, so all that is rare is boxed.
         let mut is_retry = false;
         loop {
             let ended = if self.idempotent {
-                call.repeat(role).await
+                Box::pin(call.repeat(role)).await
             } else {
                 call.make().await
             };
@@ -416,8 +417,13 @@ impl Call<'_> {
     async fn make(&self) -> Result<Answered, SendError> {
         let shared = self.shared;
         let bytes = self.payload.bytes.len() + self.payload.headers.encoded().len();
-        let room = shared.timeout_at(self.deadline, shared.reserve_call(bytes));
-        let room = room.await.unwrap_or(Err(NotSent::TimedOut))?;
+        let room = match shared.try_reserve_call(bytes) {
+            Some(room) => room,
+            None => {
+                let room = shared.timeout_at(self.deadline, shared.reserve_call(bytes));
+                Box::pin(room).await.unwrap_or(Err(NotSent::TimedOut))?
+            }
+        };
 
         let permit = shared.begin_call()?;
         let state = CallState::new();

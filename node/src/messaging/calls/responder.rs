@@ -87,7 +87,7 @@ impl Responder {
 
     /// Answers the request, and does not wait until the answer is in flight.
     ///
-    /// This is cheaper than [`reply`](Responder::reply), and suits a holder that answers many requests and need not know whether an answer was sent.
+    /// This suits a holder that cannot await, and need not know whether an answer was sent.
     /// If the sender has stopped waiting, the answer is dropped without an error.
     /// Answers for which there is no room yet are queued in this process, without a bound.
     ///
@@ -159,6 +159,14 @@ impl Responder {
             .shared()
             .submit(Command::AwaitCancel { to, done });
         submitted.is_ok().then_some(cancelled)
+    }
+
+    /// Whether the driver's answer to this reply is known already. This node's own cancellation may still be on its way to the driver.
+    fn is_taken_at_once(&self, payload: &Payload) -> bool {
+        let shared = self.source.shared();
+        payload.bytes.len() <= SHORT_REPLY_BYTES
+            && self.source.origin().node != shared.id
+            && shared.takes_replies()
     }
 
     fn to(&self) -> ReplyTo {
@@ -238,6 +246,9 @@ impl Future for Replying {
             Some(sent) => sent,
             None => {
                 let (responder, payload) = self.take()?;
+                if responder.is_taken_at_once(&payload) {
+                    return Poll::Ready(responder.submit(payload, None));
+                }
                 let (done, replied) = oneshot::channel();
                 let shared = Arc::clone(responder.source.shared());
                 responder.submit(payload, Some(done))?;
@@ -270,3 +281,6 @@ impl fmt::Debug for Responder {
         f.debug_struct("Responder").field("to", &self.to()).finish()
     }
 }
+
+/// A longer reply always waits for the driver, which bounds what is queued for it.
+const SHORT_REPLY_BYTES: usize = 16 << 10;

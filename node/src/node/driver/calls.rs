@@ -1,10 +1,11 @@
 //! Pending calls of this node, and replies to the requests of other nodes.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId};
+use rolecast_membership::{Epoch, NodeId, Time};
 use rolecast_protocol::{
     Answer as EngineAnswer, CallError, CallId, CallKind, Engine, Headers, Origin, Payload,
     ReplyError as EngineReplyError, ReplyTo, Target,
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 
 use super::Driver;
 use super::command::Reply;
+use super::shutdown::Phase;
 use crate::error::{ClosedReason, NoAnswer, NotSent, ReplyError, Unknown};
 use crate::messaging::calls::request_all::Answer;
 use crate::messaging::calls::{CallResult, CallSlot, CallState, ResultSender};
@@ -26,6 +28,8 @@ pub(super) struct Calls {
     watched: BTreeMap<ReplyTo, Vec<oneshot::Sender<()>>>,
     /// Replies that wait for room on the route to each caller, in order. No list is empty.
     waiting: BTreeMap<NodeId, VecDeque<Reply>>,
+    /// The requests that were cancelled, and that the program has not ended yet.
+    abandoned: BTreeSet<ReplyTo>,
 }
 
 impl Calls {
@@ -34,10 +38,12 @@ impl Calls {
         for done in self.watched.remove(&to).into_iter().flatten() {
             let _ = done.send(());
         }
+        self.abandoned.insert(to);
         let Entry::Occupied(mut waiting) = self.waiting.entry(to.origin.node) else {
             return;
         };
         if let Some(index) = waiting.get().iter().position(|reply| reply.to == to) {
+            self.abandoned.remove(&to);
             let reply = waiting.get_mut().remove(index);
             if let Some(done) = reply.and_then(|reply| reply.done) {
                 let _ = done.send(Err(ReplyError::Gone));
@@ -220,6 +226,18 @@ impl Driver {
         }
     }
 
+    /// Lets the program reply for a moment without waiting for the driver, if no reply could fail or lack room. So many replies share a turn and a packet.
+    pub(super) fn invite_replies(&self) {
+        let is_certain = self.calls.waiting.is_empty()
+            && self.calls.abandoned.is_empty()
+            && matches!(self.phase, Phase::Running);
+        self.shared.take_replies_until(if is_certain {
+            self.now + REPLIES_TAKEN_FOR
+        } else {
+            Time::ZERO
+        });
+    }
+
     /// There may be room for the replies queued for this node.
     pub(super) fn on_answerable(&mut self, node: NodeId) {
         let Some(mut waiting) = self.calls.waiting.remove(&node) else {
@@ -246,6 +264,7 @@ impl Driver {
             Ok(()) => Ok(()),
         };
         self.calls.watched.remove(&reply.to);
+        self.calls.abandoned.remove(&reply.to);
         if let Some(done) = reply.done {
             // The responder may not be waiting.
             let _ = done.send(sent);
@@ -264,3 +283,6 @@ fn result(answer: EngineAnswer) -> Result<Bytes, NoAnswer> {
         EngineAnswer::Unknown | EngineAnswer::Taken => Err(NoAnswer::Unknown(Unknown::HolderGone)),
     }
 }
+
+/// A program that takes longer than this to reply waits for the driver, so that it does not keep the driver from running.
+const REPLIES_TAKEN_FOR: Duration = Duration::from_micros(500);
