@@ -2,6 +2,7 @@
 //!
 //! Plain, detached and kept jobs all travel this way.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,7 +34,7 @@ pub(super) const DROPPED: &str = "the worker's program dropped the job without a
 /// One attempt of a job, with the slot that it has.
 pub(crate) struct Attempt<'a> {
     pub(crate) core: &'a Core,
-    pub(crate) backlog: &'a Backlog,
+    pub(crate) backlog: &'a Arc<Backlog>,
     pub(crate) slot: Slot,
     /// Its number, from 1.
     pub(crate) number: u32,
@@ -86,7 +87,7 @@ impl Attempt<'_> {
             && strip_leaving(&mut reply)
         {
             let worker = KeptWorker {
-                workers: super::workers_channel(self.core, &self.backlog.queue),
+                workers: self.backlog.workers.clone(),
                 node: self.slot.worker,
                 fence,
             };
@@ -96,7 +97,7 @@ impl Attempt<'_> {
         match outcome {
             Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
             Outcome::Returned if matches!(self.holder, Holder::Worker(_)) => {
-                self.core.pause(REFUSED_PAUSE).await;
+                Box::pin(self.core.pause(REFUSED_PAUSE)).await;
             }
             _ => {}
         }
@@ -146,7 +147,7 @@ impl Attempt<'_> {
 
     /// Sends one request, which the worker handles in `WorkerState::receive`.
     async fn request(&self, job: Bytes) -> Result<Bytes, SendError> {
-        let workers = super::workers_channel(self.core, &self.backlog.queue);
+        let workers = &self.backlog.workers;
         let request = || {
             workers
                 .request(job.clone())
@@ -156,7 +157,7 @@ impl Attempt<'_> {
         };
         let mut reply = request().await;
         if let Err(SendError::NotSent(NotSent::NoHolder { .. })) = reply {
-            wait_for_worker(&workers, self.slot.worker).await;
+            Box::pin(wait_for_worker(workers, self.slot.worker)).await;
             reply = request().await;
         }
         reply.map(|reply| reply.payload)

@@ -2,6 +2,8 @@
 //!
 //! Each queue with waiting jobs has one task. It reports the next jobs to the dispatcher, and gives each granted slot to the job that is most urgent when the grant arrives.
 //! Jobs with the same restriction wait in one lane, and every lane is reported, so that no job waits behind one that cannot start.
+//!
+//! While no other client waits, a slot goes from one short job to the next. The client renews that in the background, so a busy queue asks nothing for each job.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,9 +23,10 @@ use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
 use super::attempt::jitter;
-use super::dispatching::{dispatcher_channel, request_grants};
+use super::dispatching::{dispatcher_channel, request_grants, request_renewal};
 use super::info::SeenTotals;
-use crate::node::layer::{Core, WeakCore};
+use crate::Channel;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
 
@@ -33,6 +36,8 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 const LISTED_EVERY: Duration = Duration::from_millis(200);
 /// How long a worker is taken for one of an earlier release. It may be upgraded meanwhile.
 const LEGACY_FOR: Duration = Duration::from_secs(1);
+/// A slot that is being reused is renewed when it has less than this left, and no more often than this.
+const RENEWED_AHEAD: Duration = Duration::from_millis(8);
 
 /// The capacity of all backlogs of one node, in units of [`UNIT_BYTES`]: a million small jobs, or 1 GiB.
 const CAPACITY: usize = 1 << 20;
@@ -97,7 +102,7 @@ impl Backlogs {
         }
         backlogs.retain(|_, backlog| backlog.strong_count() > 0);
         let backlog = Arc::new(Backlog {
-            core: core.downgrade(),
+            workers: super::workers_channel(core, queue),
             queue: queue.clone(),
             state: Mutex::default(),
             changed: Notify::new(),
@@ -153,8 +158,7 @@ impl Slot {
 /// The jobs of one queue that wait on this node.
 #[derive(Debug)]
 pub(crate) struct Backlog {
-    /// Weak, because the node owns its backlogs.
-    core: WeakCore,
+    pub(super) workers: Channel,
     pub(crate) queue: RoleName,
     state: Mutex<BacklogState>,
     changed: Notify,
@@ -195,6 +199,9 @@ struct BacklogState {
     alternatives: Vec<NodeId>,
     /// Slots that may be reused; the most recently freed one is last.
     free: Vec<Slot>,
+    /// Until when the dispatcher has last let this client reuse its slots, and when the client last asked for that.
+    renewed_until: Option<Instant>,
+    renewal_asked_at: Option<Instant>,
     /// Counts the jobs.
     jobs: u64,
     /// Whether the queue's task is running.
@@ -252,7 +259,8 @@ impl Backlog {
     fn wake_task(self: &Arc<Self>, mut state: MutexGuard<'_, BacklogState>, is_more_urgent: bool) {
         let has_task = std::mem::replace(&mut state.has_task, true);
         drop(state);
-        if !has_task && let Some(core) = self.core.upgrade() {
+        if !has_task {
+            let core = self.workers.core();
             let guard = TaskGuard(Some(Arc::clone(self)));
             core.spawn(run(Arc::clone(self), core.clone(), guard));
         } else if is_more_urgent {
@@ -426,15 +434,46 @@ impl Backlog {
     }
 
     /// Offers the slot of a finished job to the next job, for a limited time.
-    pub(super) fn reuse(&self, slot: Slot) {
+    pub(super) fn reuse(self: &Arc<Self>, slot: Slot) {
+        let now = Instant::now();
+        if slot.until <= now {
+            return;
+        }
+        let mut state = self.state();
+        let until = slot.until.max(state.renewed_until.unwrap_or(now));
+        let needs_renewal = !slot.is_granted
+            && until < now + RENEWED_AHEAD
+            && (state.renewal_asked_at).is_none_or(|at| at + RENEWED_AHEAD <= now);
+        if needs_renewal {
+            state.renewal_asked_at = Some(now);
+        }
         let slot = Slot {
+            worker: slot.worker,
             is_granted: false,
+            until,
             is_for_suspect: slot.is_for_suspect.map(|_| false),
-            ..slot
         };
-        if slot.may_be_used_again() {
+        if state.waiting == 0 {
+            state.free.push(slot);
+            drop(state);
+        } else {
+            drop(state);
             self.offer(slot);
         }
+        if needs_renewal {
+            self.renew(now);
+        }
+    }
+
+    fn renew(self: &Arc<Self>, asked_at: Instant) {
+        let core = self.workers.core();
+        let dispatcher = dispatcher_channel(&core, &self.queue);
+        let backlog = Arc::clone(self);
+        core.spawn(async move {
+            if let Some(time) = request_renewal(&dispatcher).await {
+                backlog.state().renewed_until = Some(asked_at + time);
+            }
+        });
     }
 
     /// Gives a slot to the next job, or keeps it for reuse until it expires.

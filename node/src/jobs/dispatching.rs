@@ -53,6 +53,15 @@ pub(super) async fn request_grants(
     }
 }
 
+/// Asks the dispatcher for how long this client may go on reusing its slots.
+pub(super) async fn request_renewal(dispatcher: &Channel) -> Option<Duration> {
+    let request = dispatcher.request(encode(&DispatchQuery::Renew));
+    match decode(&request.timeout(REPLY_GRACE).await.ok()?.payload)? {
+        DispatchReply::Renewed(reuse_ms) => Some(Duration::from_millis(reuse_ms.into())),
+        _ => None,
+    }
+}
+
 /// Queries a dispatcher as a client, after asking a daemon for a worker if the queue has none.
 pub(super) async fn query_as_client(
     dispatcher: &Channel,
@@ -182,7 +191,7 @@ fn is_allowed(core: &Core, queue: &RoleName, from: NodeId, query: &DispatchQuery
     let (right, is_allowed) = match query {
         _ if !may.is_guest() => return true,
         DispatchQuery::Status | DispatchQuery::Retries => return true,
-        DispatchQuery::Demand(_) | DispatchQuery::Locate(_) => {
+        DispatchQuery::Demand(_) | DispatchQuery::Locate(_) | DispatchQuery::Renew => {
             (Right::Send, workers().is_ok_and(|role| may.send_to(&role)))
         }
         DispatchQuery::Report(..) | DispatchQuery::Release { .. } => {

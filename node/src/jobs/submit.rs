@@ -283,7 +283,7 @@ impl Submit {
                 Decision::Retry(pause) => {
                     let paused = Paused::new(&life, self.priority, core.id(), pause);
                     report(&life, Some(paused.due));
-                    backlog.pause(core, paused, end_by).await;
+                    Box::pin(backlog.pause(core, paused, end_by)).await;
                     life.on_due();
                 }
             }
@@ -296,7 +296,7 @@ impl Submit {
                 Some(None) if life.may_have_run() => break JobError::cancel(&mut life),
                 Some(None) => break closed(core),
                 None if life.may_have_run() => break JobError::time_out(&mut life),
-                None => break self.too_late().await,
+                None => break Box::pin(self.too_late()).await,
             };
         };
         report(&life, None);
@@ -305,7 +305,7 @@ impl Submit {
 
     fn attempt<'a>(
         &'a self,
-        backlog: &'a Backlog,
+        backlog: &'a Arc<Backlog>,
         slot: Slot,
         life: &Life,
         end_by: Instant,

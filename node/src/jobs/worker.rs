@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -381,6 +382,10 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
     };
     let mut closed = worker.core.watch_closed();
     let mut stopping = worker.core.watch_stopping();
+    // These outlive the turns of the loop, because registering them anew for each job takes longer than the job.
+    let mut is_closed = pin!(async { drop(closed.wait_for(|closed| *closed).await) });
+    let mut stops = pin!(async { drop(stopping.wait_for(|stopping| *stopping).await) });
+    let mut timer = pin!(sleep_until(Instant::now()));
     let mut is_stopping = false;
     let mut items = Vec::new();
     let mut in_flight = FutureSet::new();
@@ -407,10 +412,13 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
             .into_iter()
             .chain(report_at)
             .fold(reporter.refresh_at, Instant::min);
+        if timer.is_elapsed() || wake_at < timer.deadline() {
+            timer.as_mut().reset(wake_at);
+        }
         tokio::select! {
             biased;
-            _ = closed.wait_for(|closed| *closed) => return worker.stop(),
-            _ = stopping.wait_for(|stopping| *stopping), if !is_stopping => {
+            () = &mut is_closed => return worker.stop(),
+            () = &mut stops, if !is_stopping => {
                 is_stopping = true;
                 worker.stop();
             }
@@ -437,7 +445,7 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
                 None => return worker.stop(),
             },
             () = worker.changed.notified() => {}
-            () = sleep_until(wake_at) => reporter.refresh_if_due(Instant::now()),
+            () = &mut timer => reporter.refresh_if_due(Instant::now()),
         }
     }
 }

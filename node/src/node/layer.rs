@@ -36,10 +36,6 @@ use crate::runtime::watch;
 #[derive(Clone)]
 pub(crate) struct Core(Arc<Shared>);
 
-/// A [`Core`] for state that the node itself owns.
-#[derive(Debug)]
-pub(crate) struct WeakCore(Weak<Shared>);
-
 /// The state of the layers, which `start.rs` creates.
 pub(crate) struct Layers {
     pub(crate) consensus: Box<dyn Consensus>,
@@ -145,10 +141,6 @@ impl Channel {
 impl Core {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         Core(Arc::clone(shared))
-    }
-
-    pub(crate) fn downgrade(&self) -> WeakCore {
-        WeakCore(Arc::downgrade(&self.0))
     }
 
     /// The state of a layer.
@@ -342,12 +334,6 @@ impl Drop for Busy {
     fn drop(&mut self) {
         let Core(shared) = &self.0;
         shared.other_work.jobs.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl WeakCore {
-    pub(crate) fn upgrade(&self) -> Option<Core> {
-        self.0.upgrade().map(Core)
     }
 }
 

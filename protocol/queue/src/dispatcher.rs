@@ -24,7 +24,7 @@ const TICK: Duration = Duration::from_millis(250);
 const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Clients report their jobs to a new dispatcher within this time.
 const REPORTED_WITHIN: Duration = Duration::from_secs(1);
-/// How long a client may reuse a worker, which bounds the wait of other clients.
+/// How long a client may reuse a worker before it has to renew that, which bounds the wait of other clients.
 const REUSE: Duration = Duration::from_millis(20);
 /// A client that is silent for this long has no jobs, or has gone.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -284,6 +284,11 @@ impl Dispatcher {
             DispatchQuery::Status => {
                 let status = self.status(now);
                 self.replies.push_back((id, DispatchReply::Status(status)));
+            }
+            DispatchQuery::Renew => {
+                let reuse_ms = self.reuse_ms(now, from);
+                self.replies
+                    .push_back((id, DispatchReply::Renewed(reuse_ms)));
             }
             DispatchQuery::Retries => {
                 let retries = self.retries(now);

@@ -147,6 +147,8 @@ pub enum DispatchQuery {
     Status,
     /// Asks for the jobs that pause between two attempts. A legacy dispatcher drops it.
     Retries,
+    /// A client asks whether it may go on reusing its slots. A legacy dispatcher drops it.
+    Renew,
 }
 
 /// A client's request for workers.
@@ -269,6 +271,8 @@ pub enum DispatchReply {
     Status(QueueStatus),
     /// The jobs that pause.
     Retries(Vec<JobInfo>),
+    /// For how many more milliseconds the client may reuse its slots.
+    Renewed(u32),
 }
 
 /// Where a keyed job is.

@@ -324,8 +324,11 @@ fn workers_are_reused_while_no_other_client_waits() {
     };
     keyed(d, 100, report(2, 0));
     assert!(reuse(keyed(d, 1, demand(&[(0, 0)]))));
+    let renewed = |reuse_ms| [(1, DispatchReply::Renewed(reuse_ms))];
+    assert_eq!(keyed(d, 1, DispatchQuery::Renew), renewed(20));
     assert_eq!(keyed(d, 2, demand(&[(0, 0), (0, 0)])).len(), 1);
     assert_eq!(keyed(d, 3, demand(&[(0, 0)])), []);
+    assert_eq!(keyed(d, 1, DispatchQuery::Renew), renewed(0));
     assert!(!reuse(keyed(d, 100, report(1, 2))), "the other job waits");
 }
 

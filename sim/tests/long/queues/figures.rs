@@ -87,3 +87,27 @@ fn the_lowest_rate_holds_for_all_workers() {
         assert!((9.9..10.5).contains(&took), "{took}");
     });
 }
+
+#[test]
+fn a_client_that_reuses_a_slot_keeps_no_other_client_out() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        sim.meet(&nodes).await;
+        // With the worker on the client's node, the network does not decide whether jobs are short.
+        let mut jobs = nodes[0].worker("mail").await.unwrap();
+        let clock = sim.clone();
+        tokio::spawn(async move {
+            while let Some(job) = jobs.next().await {
+                clock.sleep(secs(1) / 500).await;
+                job.done("sent").await.unwrap();
+            }
+        });
+        let busy = nodes[0].queue("mail");
+        tokio::spawn(async move { while busy.submit("").await.is_ok() {} });
+        sim.sleep(secs(5)).await;
+        let began = sim.now();
+        nodes[1].queue("mail").submit("").await.unwrap();
+        let took = sim.now() - began;
+        assert!(took < secs(1), "{took:?}");
+    });
+}
