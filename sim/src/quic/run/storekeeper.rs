@@ -249,6 +249,7 @@ impl World<'_> {
         if store.keepers() == 1 {
             return Ok(());
         }
+        store.state().ledger.on_crash(self.network.now());
         self.crash(slot);
         let disk = store.disk(slot);
         match stream.index(3) {
@@ -263,6 +264,7 @@ impl World<'_> {
     async fn lose_majority(&mut self, store: &Store) -> Result<(), Violation> {
         let majority = 0..store.keepers() / 2 + 1;
         let mut images = Vec::new();
+        store.state().ledger.on_crash(self.network.now());
         for slot in 0..store.keepers() {
             self.crash(slot);
         }
@@ -444,6 +446,7 @@ impl World<'_> {
     }
 
     async fn restart_keepers(&mut self, store: &Store) -> Result<(), Violation> {
+        store.state().ledger.on_crash(self.network.now());
         for slot in 0..store.keepers() {
             self.crash(slot);
         }

@@ -15,6 +15,10 @@ use crate::scenario::plan::Slot;
 
 /// In a calm mesh, a message that could start does so within this time, if a worker is idle.
 const STARTS_WITHIN: Duration = Duration::from_secs(3);
+/// The end of an attempt is in the log within this time.
+const COMMITTED_WITHIN: Duration = Duration::from_secs(1);
+/// An election, and the grace period of 10 s that docs/kept.md states.
+const DOUBTED_FOR: Duration = Duration::from_secs(12);
 
 /// What a sender asks for.
 #[derive(Clone, Copy, Debug)]
@@ -258,6 +262,15 @@ impl Ledger {
                 && earlier.must_stay()
                 && earlier.is_open_for(chain.consumer)
         })
+    }
+
+    /// Keepers crash. An end that was not committed yet leaves its attempt in doubt, and the next message of its chain has to wait for the grace period.
+    pub(in crate::quic) fn on_crash(&mut self, now: Time) {
+        for ended_at in self.ended_at.values_mut() {
+            if now.since(*ended_at) < COMMITTED_WITHIN {
+                *ended_at = now + DOUBTED_FOR;
+            }
+        }
     }
 
     /// Checks that no message from this number on could start at a worker that is idle.
