@@ -382,7 +382,7 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
     };
     let mut closed = worker.core.watch_closed();
     let mut stopping = worker.core.watch_stopping();
-    // These outlive the turns of the loop, because registering them anew for each job takes longer than the job.
+    // These futures are created once, because registering them again in every iteration is slow.
     let mut is_closed = pin!(async { drop(closed.wait_for(|closed| *closed).await) });
     let mut stops = pin!(async { drop(stopping.wait_for(|stopping| *stopping).await) });
     let mut timer = pin!(sleep_until(Instant::now()));
