@@ -1,0 +1,1 @@
+"""One module for each scenario. Its function `systems` says what is compared."""

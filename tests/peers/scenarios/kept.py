@@ -1,0 +1,85 @@
+"""Messages on disk: Rolecast's keepers, JetStream's files, and the bare disk."""
+
+import os
+import statistics
+import time
+from collections.abc import Iterator
+
+from options import Options
+from processes import Failed, Lab
+from report import Figure, Systems
+from systems import Nats, nats_version, per_second, run_bench, run_clients
+
+SIZE = 100
+# The names of the cases, by the number of messages in flight.
+CASES = {inflight: f"{SIZE} B, {inflight} in flight" for inflight in (1, 256)}
+
+
+def systems(options: Options) -> Systems:
+    """One sender stores messages of 100 B on three replicas, all on the disk of TMPDIR.
+
+    Nothing is read meanwhile. Rolecast always syncs before it confirms a message.
+    `drained_per_s` is how fast a consumer processes Rolecast's messages afterwards.
+    """
+    return {
+        "rolecast": measure_rolecast,
+        options.nats_name("jetstream-r3-sync-always"): measure_syncing_jetstream,
+        options.nats_name("jetstream-r3-sync-default"): measure_jetstream,
+        "append-and-fsync": measure_disk,
+    }
+
+
+def measure_rolecast(lab: Lab) -> Iterator[Figure]:
+    for inflight, case in CASES.items():
+        # A full run leaves the count to the benchmark.
+        count = {"count": max(100, 10 * inflight)} if lab.options.is_quick else {}
+        result = run_bench(
+            lab, "kept", size=SIZE, inflight=inflight, dir=lab.folder, **count
+        )
+        yield Figure(case, "per_s", result["confirmed_per_s"])
+        yield Figure(case, "p50_us", result["p50_us"])
+        yield Figure(case, "drained_per_s", result["drained_per_s"])
+
+
+def measure_syncing_jetstream(lab: Lab) -> Iterator[Figure]:
+    major, minor = nats_version(lab)
+    if (major, minor) < (2, 10):
+        raise Failed(
+            f"sync_interval needs nats-server 2.10 or later, and this is {major}.{minor}"
+        )
+    return measure_jetstream(lab, "sync_interval: always")
+
+
+def measure_jetstream(lab: Lab, setting: str = "") -> Iterator[Figure]:
+    nats = Nats(lab, 3, jetstream=setting)
+    leader = nats.create_stream("log", "file")
+    for inflight, case in CASES.items():
+        sender = nats.start_client(
+            "send",
+            leader,
+            stream="log",
+            size=SIZE,
+            inflight=inflight,
+            warm=lab.options.scaled(max(50, inflight)),
+            ms=lab.options.scaled(1500),
+        )
+        sender.await_line("ready")
+        [result] = run_clients([sender])
+        sender.end()
+        yield Figure(case, "per_s", per_second(result))
+        yield Figure(case, "p50_us", result["p50_us"])
+
+
+def measure_disk(lab: Lab) -> Iterator[Figure]:
+    """Append as many records as are in flight to one file, and sync them together."""
+    for inflight, case in CASES.items():
+        batch = b"Z" * SIZE * inflight
+        times_s = []
+        with open(lab.folder / f"records-{inflight}", "wb", buffering=0) as file:
+            deadline = time.monotonic() + lab.options.scaled(250) / 1e3
+            while (began := time.monotonic()) < deadline:
+                file.write(batch)
+                os.fsync(file.fileno())
+                times_s.append(time.monotonic() - began)
+        yield Figure(case, "per_s", len(times_s) * inflight / sum(times_s))
+        yield Figure(case, "p50_us", statistics.median(times_s) * 1e6)
