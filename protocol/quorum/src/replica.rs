@@ -199,13 +199,17 @@ struct Progress {
     round: u64,
     /// `sent_index` at the last tick.
     sent_at_last_tick: LogIndex,
+    /// The same at the tick before.
+    due_index: LogIndex,
+    /// Whether the last `Append` has told it that it is eager.
+    was_eager: bool,
     silent_ticks: u8,
 }
 
 impl Progress {
-    /// Whether entries that were sent before the last tick are still unacknowledged.
+    /// Whether entries have been unacknowledged for a whole tick.
     fn is_late(&self) -> bool {
-        self.match_index < self.sent_at_last_tick
+        self.match_index < self.due_index
     }
 }
 
@@ -456,6 +460,7 @@ impl<M: StateMachine> Replica<M> {
             }
             RaftRole::Leader(leader) => {
                 for (voter, follower) in leader.followers.iter_mut().enumerate() {
+                    follower.due_index = follower.sent_at_last_tick;
                     follower.sent_at_last_tick = follower.sent_index;
                     follower.silent_ticks = follower.silent_ticks.saturating_add(1);
                     let is_silent = follower.silent_ticks >= RESEND_TICKS;
@@ -552,7 +557,9 @@ impl<M: StateMachine> Replica<M> {
                 return;
             };
             let sent_index = leader.followers[voter].sent_index;
+            // A follower serves listeners while it believes itself eager, so it learns at once that this is over.
             let is_next = voter == self.me
+                || leader.followers[voter].was_eager
                 || self.is_eager(leader, voter)
                 || self.log.bytes_since(sent_index) > UNSENT_BYTES_MAX;
             if is_next && sent_index < last_index {
@@ -593,6 +600,7 @@ impl<M: StateMachine> Replica<M> {
         let from = follower.sent_index;
         follower.sent_index = self.log.last_index();
         follower.sent_commit = self.log.commit_index();
+        follower.was_eager = is_eager;
         if voter == self.me {
             if !self.is_stored {
                 follower.match_index = self.log.last_index();

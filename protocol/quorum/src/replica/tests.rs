@@ -187,3 +187,43 @@ fn a_deposed_leader_cannot_confirm_its_leadership() {
     assert!(group.0[0].confirmed() < round);
     assert!(!group.0[0].is_leader());
 }
+
+#[test]
+fn the_eager_follower_changes_only_after_a_whole_tick_and_the_former_one_learns_it_at_once() {
+    let mut group = Group::of(3);
+    group.elect(0, &[1, 2]);
+    let tick = |group: &mut Group, responsive: &[usize]| {
+        group.0[0].tick_without_campaign(0);
+        group.exchange(0, responsive);
+        for &follower in responsive {
+            group.0[follower].tick_without_campaign(0);
+            group.exchange(follower, &[0]);
+        }
+    };
+    let receivers = |group: &mut Group, command| {
+        group.append(0, command);
+        Vec::from_iter(group.0[0].messages.iter().map(|(voter, _)| *voter))
+    };
+    (0..8).for_each(|_| tick(&mut group, &[1, 2]));
+    assert_eq!(receivers(&mut group, 'a'), [1]);
+
+    // That entry is in flight at the tick.
+    let mut delayed = group.sent_to(0, &[1]);
+    tick(&mut group, &[2]);
+    assert_eq!(receivers(&mut group, 'b'), [1]);
+    delayed.extend(group.sent_to(0, &[1]));
+    tick(&mut group, &[2]);
+    assert_eq!(receivers(&mut group, 'c'), [1, 2]);
+    delayed.extend(group.sent_to(0, &[1, 2]));
+
+    // The first follower catches up, and is preferred again.
+    for (voter, message) in delayed {
+        group.0[voter].handle(0, message);
+        group.exchange(voter, &[0]);
+    }
+    assert!(group.0[2].is_informed());
+    group.append(0, 'd');
+    group.exchange(0, &[1, 2]);
+    assert!(group.0[1].is_informed() && !group.0[2].is_informed());
+    assert_eq!(receivers(&mut group, 'e'), [1]);
+}
