@@ -1,13 +1,17 @@
 //! The state of calls: anycasts, unicasts, requests and scatter-gathers.
 //!
 //! `Calls` has this node's outstanding calls. `PendingRequests` has the requests that this node received and has not answered.
+//! `call.rs` has what happens to them, and `window.rs` decides which requests wait at this node.
 //!
 //! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
 pub(crate) mod call;
+pub(crate) mod table;
+mod window;
 
+use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::hash::Hasher;
 use std::time::Duration;
 
@@ -15,14 +19,20 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use siphasher::sip::SipHasher13;
 
 use crate::api::{CallId, CallKind, Origin, Payload, Pick, ReplyTo, Target};
+use crate::calls::table::CallTable;
+use crate::calls::window::{Standing, WindowKey, Windows};
 use crate::link::session::Recipient;
 
 /// The calls of this node that are outstanding.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
-    /// Calls are boxed, because each B-tree node reserves room for eleven values.
-    by_id: BTreeMap<CallId, Box<Call>>,
-    by_deadline: BTreeSet<(Time, CallId)>,
+    /// Calls are boxed, because the table reserves room for many values.
+    by_id: CallTable<Box<Call>>,
+    /// The first entry is that of an outstanding call. Others may be left from calls that have ended.
+    by_deadline: BinaryHeap<Reverse<(Time, CallId)>>,
+    windows: Windows,
+    /// The marks that have ended in this step, each with the time at which it was sent.
+    ended_marks: Vec<(WindowKey, Time)>,
     /// The subscribers that were sent a request to all and have not passed it over, each with the request's deadline.
     /// One that has registered the role meanwhile delivers the request, and has to learn when it ends.
     unawaited: BTreeMap<(CallId, NodeId), (Epoch, Time)>,
@@ -63,12 +73,31 @@ pub(crate) struct SingleCall {
     pub(crate) payload: Payload,
     /// The holder to which the call was sent, and its incarnation.
     pub(crate) at: Recipient,
-    /// The number of the call's frame in the session with that holder; `None` if the holder is this node itself.
+    /// The role that the call names there.
+    pub(crate) role: RoleName,
+    pub(crate) standing: Standing,
+    /// The number of the call's frame in the session with that holder; `None` if it was not sent, or the holder is this node itself.
     pub(crate) frame: Option<u64>,
     /// Whether the holder was stopping before the call could arrive, so that it has not acted on it.
     pub(crate) is_too_late: bool,
     /// Holders that refused the call or could not be reached.
     pub(crate) tried: BTreeSet<NodeId>,
+}
+
+impl SingleCall {
+    fn window(&self) -> WindowKey {
+        let Recipient { node, epoch } = self.at;
+        (Origin { node, epoch }, self.role.clone())
+    }
+
+    /// What it counts while it waits.
+    fn bytes(&self) -> usize {
+        self.payload.bytes.len().max(1)
+    }
+
+    fn is_waiting(&self) -> bool {
+        matches!(self.standing, Standing::Waiting { .. })
+    }
 }
 
 impl Call {
@@ -94,7 +123,7 @@ impl Calls {
 
     fn insert_one(&mut self, id: CallId, one: SingleCall, deadline: Time) {
         self.add_outstanding(one.at.node, 1);
-        self.by_deadline.insert((deadline, id));
+        self.by_deadline.push(Reverse((deadline, id)));
         let kind = Kind::SingleCall(one);
         self.by_id.insert(id, Box::new(Call { deadline, kind }));
     }
@@ -108,7 +137,7 @@ impl Calls {
         for &node in waiting.keys() {
             self.add_outstanding(node, 1);
         }
-        self.by_deadline.insert((deadline, id));
+        self.by_deadline.push(Reverse((deadline, id)));
         let kind = Kind::All { waiting };
         self.by_id.insert(id, Box::new(Call { deadline, kind }));
     }
@@ -120,25 +149,66 @@ impl Calls {
 
     /// Removes a call.
     pub(crate) fn remove(&mut self, id: CallId) -> Option<Box<Call>> {
-        let call = self.by_id.remove(&id)?;
-        self.by_deadline.remove(&(call.deadline, id));
+        let call = self.by_id.remove(id)?;
         match &call.kind {
-            Kind::SingleCall(one) => self.add_outstanding(one.at.node, -1),
+            Kind::SingleCall(one) => {
+                self.add_outstanding(one.at.node, -1);
+                match one.standing {
+                    Standing::Free => {}
+                    Standing::Mark { sent_at } => self.ended_marks.push((one.window(), sent_at)),
+                    Standing::Waiting { turn, .. } => {
+                        self.windows.end_waiting(&one.window(), turn, one.bytes());
+                    }
+                }
+            }
             Kind::All { waiting } => {
                 for &node in waiting.keys() {
                     self.add_outstanding(node, -1);
                 }
             }
         }
+        self.prune_deadlines();
         Some(call)
+    }
+
+    /// Removes the deadlines of ended calls from the front, and from everywhere once they are the majority.
+    fn prune_deadlines(&mut self) {
+        let Calls {
+            by_id, by_deadline, ..
+        } = self;
+        if by_id.len() == 0 {
+            by_deadline.clear();
+            by_deadline.shrink_to(STALE_DEADLINES_MIN);
+            self.ended_marks.clear();
+            self.windows.clear();
+            return;
+        }
+        let is_live = |&Reverse((deadline, id)): &Reverse<(Time, CallId)>| {
+            by_id.get(id).is_some_and(|call| call.deadline == deadline)
+        };
+        while by_deadline.peek().is_some_and(|first| !is_live(first)) {
+            by_deadline.pop();
+        }
+        if by_deadline.len() > 2 * by_id.len() + STALE_DEADLINES_MIN {
+            let mut live: Vec<_> = by_deadline.drain().filter(is_live).collect();
+            // A call that was placed again has several entries.
+            live.sort_unstable();
+            live.dedup();
+            *by_deadline = live.into();
+        }
+    }
+
+    /// The outstanding call to one holder with this number.
+    fn single_mut(&mut self, id: CallId) -> Option<&mut SingleCall> {
+        match &mut self.by_id.get_mut(id)?.kind {
+            Kind::SingleCall(one) => Some(one),
+            Kind::All { .. } => None,
+        }
     }
 
     /// Removes a call to one holder if that holder is `at`. Returns the call and its deadline.
     fn remove_one_at(&mut self, id: CallId, at: NodeId) -> Option<(SingleCall, Time)> {
-        match &self.by_id.get(&id)?.kind {
-            Kind::SingleCall(one) if one.at.node == at => {}
-            _ => return None,
-        }
+        self.single_mut(id).filter(|one| one.at.node == at)?;
         let Call { deadline, kind } = *self.remove(id)?;
         match kind {
             Kind::SingleCall(one) => Some((one, deadline)),
@@ -149,7 +219,7 @@ impl Calls {
     /// Records one holder's answer to a request to all.
     /// Returns whether it was the last answer, or `None` if none was awaited from that holder.
     fn on_answer_to_all(&mut self, id: CallId, node: NodeId) -> Option<bool> {
-        let Kind::All { waiting } = &mut self.by_id.get_mut(&id)?.kind else {
+        let Kind::All { waiting } = &mut self.by_id.get_mut(id)?.kind else {
             return None;
         };
         waiting.remove(&node)?;
@@ -164,13 +234,13 @@ impl Calls {
     /// Whether a call awaits an answer from this incarnation of a node.
     pub(crate) fn awaits(&self, id: CallId, node: NodeId, epoch: Epoch) -> bool {
         self.by_id
-            .get(&id)
+            .get(id)
             .is_some_and(|call| call.awaited_from(node) == Some(epoch))
     }
 
     /// The nodes from which a call awaits an answer.
     pub(crate) fn awaited(&self, id: CallId) -> Vec<NodeId> {
-        match self.by_id.get(&id).map(|call| &call.kind) {
+        match self.by_id.get(id).map(|call| &call.kind) {
             Some(Kind::SingleCall(one)) => vec![one.at.node],
             Some(Kind::All { waiting }) => waiting.keys().copied().collect(),
             None => Vec::new(),
@@ -182,12 +252,8 @@ impl Calls {
         if self.outstanding_at(node) == 0 {
             return Vec::new();
         }
-        let awaits = |call: &Call| call.awaited_from(node).is_some_and(|from| from < epoch);
         self.by_id
-            .iter()
-            .filter(|(_, call)| awaits(call))
-            .map(|(&id, _)| id)
-            .collect()
+            .select(|call| call.awaited_from(node).is_some_and(|from| from < epoch))
     }
 
     /// Marks the calls that a stopping holder refuses, because they follow the `frames` that it has received.
@@ -195,32 +261,29 @@ impl Calls {
         if self.outstanding_at(at.node) == 0 {
             return;
         }
-        for call in self.by_id.values_mut() {
-            if let Kind::SingleCall(one) = &mut call.kind
-                && one.at == at
-            {
+        let is_at_holder = |call: &Call| call.awaited_from(at.node) == Some(at.epoch);
+        for call in self.by_id.select(|call| is_at_holder(call)) {
+            if let Some(one) = self.single_mut(call) {
                 one.is_too_late |= one.frame.is_some_and(|frame| frame > frames);
             }
         }
     }
 
     fn is_too_late(&self, call: CallId) -> bool {
-        let kind = self.by_id.get(&call).map(|call| &call.kind);
+        let kind = self.by_id.get(call).map(|call| &call.kind);
         matches!(kind, Some(Kind::SingleCall(one)) if one.is_too_late)
     }
 
     /// Removes a call whose deadline has passed.
     fn pop_expired(&mut self, now: Time) -> Option<(CallId, Box<Call>)> {
-        let &(_, id) = self
-            .by_deadline
-            .first()
-            .filter(|(deadline, _)| *deadline <= now)?;
+        let first = self.by_deadline.peek();
+        let &Reverse((_, id)) = first.filter(|Reverse((deadline, _))| *deadline <= now)?;
         self.remove(id).map(|call| (id, call))
     }
 
     /// When the next deadline passes.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        self.by_deadline.first().map(|&(deadline, _)| deadline)
+        self.by_deadline.peek().map(|&Reverse((at, _))| at)
     }
 
     /// Chooses one of the holders, which must be sorted by node id.
@@ -331,6 +394,8 @@ pub(crate) struct PendingRequests {
 pub(crate) enum RequestLocation {
     /// The request waits in an inbox.
     Inbox,
+    /// The same, and its caller wants to know when the application takes it.
+    WatchedInbox,
     /// The application has taken the request, or may have.
     Application,
 }
@@ -342,12 +407,9 @@ impl PendingRequests {
         calls.insert(to.call, keeper);
     }
 
-    /// Records that the application has taken a call out of its inbox.
-    pub(crate) fn on_taken(&mut self, to: &ReplyTo) {
-        let calls = self.open.get_mut(&to.origin);
-        if let Some(keeper) = calls.and_then(|calls| calls.get_mut(&to.call)) {
-            *keeper = RequestLocation::Application;
-        }
+    /// Where a pending request is.
+    fn location_mut(&mut self, to: &ReplyTo) -> Option<&mut RequestLocation> {
+        self.open.get_mut(&to.origin)?.get_mut(&to.call)
     }
 
     /// The calls that wait in their inboxes.
@@ -355,7 +417,7 @@ impl PendingRequests {
         self.open.iter().flat_map(|(&origin, calls)| {
             let waiting = calls
                 .iter()
-                .filter(|(_, keeper)| **keeper == RequestLocation::Inbox);
+                .filter(|(_, keeper)| **keeper != RequestLocation::Application);
             waiting.map(move |(&call, _)| ReplyTo { origin, call })
         })
     }
@@ -410,8 +472,8 @@ impl PendingRequests {
 
     /// Whether a caller has too many pending requests while its session has no room for answers.
     fn are_too_many(&self, asker: Origin) -> bool {
-        let open = self.open.get(&asker).map_or(0, BTreeMap::len);
-        open >= OPEN_WITHOUT_ROOM_MAX && self.full.contains(&asker.node)
+        let open = || self.open.get(&asker).map_or(0, BTreeMap::len);
+        self.full.contains(&asker.node) && open() >= OPEN_WITHOUT_ROOM_MAX
     }
 
     /// Removes a request that was answered or needs no answer. Returns whether it was pending.
@@ -473,6 +535,8 @@ impl PendingRequests {
 
 /// How many nodes' counters are kept before they are pruned. A counter at 0 is kept until then, because it is likely to be used again.
 const NODE_COUNTERS_MAX: usize = 1_024;
+/// This many deadlines of ended calls are kept in any case.
+const STALE_DEADLINES_MIN: usize = 256;
 /// How long a node counts as hanging after a call to it timed out.
 const TIMEOUT_PENALTY: Duration = Duration::from_secs(10);
 /// The most roles whose round-robin position is remembered.
@@ -613,7 +677,7 @@ mod pending_requests_tests {
         }
         let two = NodeId::from_bytes([2; 32]);
         assert!(questions.waiting().eq(all));
-        questions.on_taken(&all[1]);
+        *questions.location_mut(&all[1]).expect("it is pending") = RequestLocation::Application;
         assert!(questions.waiting().eq([all[0], all[2], all[3], all[4]]));
         assert_eq!(questions.take_before(two, Epoch(1)), []);
         assert_eq!(questions.take_before(two, Epoch(2)), all[1..3]);

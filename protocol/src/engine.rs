@@ -140,11 +140,16 @@ impl Engine {
     }
 
     /// The next output for the driver to carry out; `None` if there is none.
+    ///
+    /// Short calls and answers to one peer share frames, if they are made before the outputs are drained.
     pub fn poll_output(&mut self) -> Option<Output> {
         debug_assert!(
             self.cx.notices.is_empty(),
             "every step passes its notices on"
         );
+        if self.cx.out.is_empty() {
+            self.cx.end_gathering();
+        }
         let output = self.cx.out.pop_front();
         if output.is_none() {
             // Rewind the ring buffer, so that the next outputs reuse memory that is still in the processor's caches.
@@ -189,7 +194,7 @@ impl Engine {
             }
             TicketKind::Part { key, number, inbox } => self.cx.on_part_taken(key, number, inbox),
             TicketKind::Call { inbox, bytes, from } => {
-                self.calls.pending.on_taken(&from);
+                self.calls.on_taken(&mut self.cx, from);
                 if let Some(inbox) = self.cx.group.inboxes.get_mut(&inbox) {
                     inbox.call_bytes = inbox.call_bytes.saturating_sub(bytes);
                 }
@@ -276,6 +281,9 @@ impl Engine {
     /// Ends every step: passes on what the parts have left, and opens the routes and links that are needed.
     fn finish_step(&mut self, now: Time) {
         self.drain_parts(now);
+        while self.calls.send_waiting(&mut self.cx) {
+            self.route_notices(now);
+        }
         while self.cx.links.needs_indirect_peers() {
             self.cx.link_layer().reopen_indirect(now);
             self.drain_parts(now);

@@ -135,6 +135,13 @@ impl Group {
         held
     }
 
+    /// The only holder of a role that is neither a pattern nor narrowed.
+    pub(crate) fn sole_holder(&self, role: &RoleName) -> Option<(NodeId, Epoch)> {
+        let holders = self.holders.get(role).filter(|holders| holders.len() == 1);
+        let (&node, &(epoch, _)) = holders?.iter().next()?;
+        Some((node, epoch))
+    }
+
     /// How many members hold a role that is neither a pattern nor narrowed.
     pub(crate) fn holder_count(&self, role: &RoleName) -> usize {
         self.holders.get(role).map_or(0, VecMap::len)
@@ -199,6 +206,12 @@ impl Group {
     pub(crate) fn is_old(&self, node: NodeId) -> bool {
         let member = self.membership.member(node);
         member.is_some_and(|member| member.record.is_old())
+    }
+
+    /// Whether this incarnation of another node is a member, and not old.
+    pub(crate) fn is_current(&self, node: NodeId, epoch: Epoch) -> bool {
+        let record = self.membership.member(node).map(|member| &member.record);
+        record.is_some_and(|record| record.identity.epoch == epoch && !record.is_old())
     }
 
     /// The epoch in which another node is a member.

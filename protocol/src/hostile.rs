@@ -1,5 +1,6 @@
 //! Whatever a peer sends, an engine neither panics nor keeps without bound.
 
+mod bundles;
 pub(crate) mod large;
 pub(crate) mod lies;
 pub(crate) mod random;

@@ -39,6 +39,7 @@ pub use crate::api::{
     Lagged, LargeEnd, LinkId, Origin, Output, Payload, Pick, Reach, Refusal, ReplyTo, Seq, Started,
     StreamKind, Target, Ticket,
 };
+pub use crate::calls::table::CallTable;
 #[cfg(feature = "canaries")]
 pub use crate::canary::Canary;
 pub use crate::engine::Engine;

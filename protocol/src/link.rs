@@ -4,6 +4,7 @@ pub(crate) mod attached;
 pub(crate) mod bulk;
 pub(crate) mod connection;
 pub(crate) mod dialling;
+mod gathering;
 pub(crate) mod hello;
 pub(crate) mod idle;
 pub(crate) mod route;
@@ -65,6 +66,8 @@ pub(crate) struct Links {
     /// Set only while that datagram is handled.
     pub(crate) non_member_source: Option<(NodeId, Vec<NodeId>)>,
     heads: Heads,
+    /// The sessions that gather calls and answers in this turn.
+    gathering: Vec<Recipient>,
     /// How many messages of other nodes were forwarded, counted for each peer.
     pub(crate) forwarded: u64,
 }
@@ -209,6 +212,7 @@ impl Links {
             indirect: Indirect::default(),
             non_member_source: None,
             heads: Heads::default(),
+            gathering: Vec::new(),
             forwarded: 0,
         }
     }

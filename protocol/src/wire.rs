@@ -6,6 +6,7 @@
 //! The transport bounds the length of a frame before it allocates it, and no field of a head can claim more than the frame holds.
 
 pub(crate) mod batch;
+pub(crate) mod bundle;
 pub(crate) mod closed;
 pub(crate) mod dest_set;
 pub(crate) mod digest;
@@ -225,6 +226,12 @@ pub(crate) enum DataHead {
         /// Whether the sender waits for the acknowledgement, which then must not be delayed.
         is_awaited: bool,
     },
+    /// Several calls to one role; the body is a [bundle].
+    Calls { role: RoleName, wants_reply: bool },
+    /// Several answers of one kind; the body is a [bundle].
+    Answers(WireAnswer),
+    /// The sender wants to know when the program takes one of its requests, which [`WireAnswer::Taken`] then tells it.
+    Watch { call: u64 },
     /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
     #[serde(skip)]
     Later,
@@ -385,7 +392,7 @@ pub(crate) fn decode_data(frame: &Bytes) -> Option<(DataHead, Bytes)> {
 pub(crate) fn decode_with_headers(frame: &Bytes) -> Option<(DataHead, &[u8], Bytes)> {
     let (head, body) = split_head(frame)?;
     let (head, rest) = match control_tag(head)? {
-        ..RELAY_TAG | CLOSED_TAG | CHANGES_TAG => postcard::take_from_bytes(head).ok()?,
+        ..RELAY_TAG | CLOSED_TAG..=DATA_TAG_MAX => postcard::take_from_bytes(head).ok()?,
         RELAY_TAG => (DataHead::Relay(RelayHead::decode(head)?), &[][..]),
         _ => return Some((DataHead::Later, &[], Bytes::new())),
     };
@@ -426,8 +433,10 @@ pub(crate) const BATCH_TAG: u32 = 2;
 pub(crate) const RELAY_TAG: u32 = 11;
 /// The tag of a [`DataHead::Closed`].
 const CLOSED_TAG: u32 = 12;
-/// The tag of a [`DataHead::Changes`], which is the highest known tag.
+/// The tag of a [`DataHead::Changes`].
 pub(crate) const CHANGES_TAG: u32 = 13;
+/// The highest known tag of [`DataHead`].
+const DATA_TAG_MAX: u32 = 16;
 /// The maximum size of a varint, such as the length that precedes a head.
 const VARINT_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
@@ -545,7 +554,7 @@ mod tests {
             decode_data(&longer.into()),
             Some((head, Bytes::from_static(b"body")))
         );
-        let unknown = Bytes::from_static(&[2, 14, 0, 1, 2, 3]);
+        let unknown = Bytes::from_static(&[2, 17, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
         assert_eq!(decode_control(&[8, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);

@@ -216,6 +216,10 @@ impl RoleName {
     #[must_use]
     pub fn prefix(&self) -> Option<&str> {
         let name = self.as_str();
+        // Every call asks this. A scope ends with a bracket.
+        if !matches!(name.as_bytes().last(), Some(b'*' | b']')) {
+            return None;
+        }
         let name = name.split_once(' ').map_or(name, |(base, _)| base);
         name.strip_suffix('*').filter(|prefix| !prefix.is_empty())
     }

@@ -27,7 +27,6 @@ use crate::runtime::queue::Queue;
 
 /// What the driver keeps of an outstanding call.
 pub(crate) struct CallSlot {
-    pub(crate) state: Arc<CallState>,
     pub(crate) end: ResultSender,
     /// Counts the call as outstanding.
     pub(crate) _permit: CallPermit,
@@ -38,6 +37,8 @@ pub(crate) struct CallResult {
     /// The incarnation of the holder, if the call reached one.
     pub(crate) at: Option<Origin>,
     pub(crate) answer: EngineAnswer,
+    /// Whether the call was not sent although its holder can be reached.
+    pub(crate) has_lacked_room: bool,
     pub(crate) headers: Headers,
 }
 
@@ -47,6 +48,7 @@ pub(crate) enum ResultSender {
     One(oneshot::Sender<Result<CallResult, NotSent>>),
     /// To the caller of a request to all holders.
     Many {
+        state: Arc<CallState>,
         /// The answers, as they come.
         queue: Arc<Queue<Answer>>,
         /// Whether the request was sent.
@@ -55,6 +57,14 @@ pub(crate) enum ResultSender {
 }
 
 impl CallSlot {
+    /// Whether the caller has stopped waiting.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        match &self.end {
+            ResultSender::One(end) => end.is_closed(),
+            ResultSender::Many { state, .. } => state.cancelled.load(Ordering::Acquire),
+        }
+    }
+
     /// Reports how many holders the request was sent to.
     pub(crate) fn sent(&mut self, holders: usize) {
         if let ResultSender::Many { sent, .. } = &mut self.end
@@ -70,7 +80,7 @@ impl CallSlot {
         match self.end {
             // The caller may have gone.
             ResultSender::One(end) => drop(end.send(Err(why))),
-            ResultSender::Many { queue, sent } => {
+            ResultSender::Many { queue, sent, .. } => {
                 queue.close();
                 if let Some(sent) = sent {
                     drop(sent.send(Err(why)));
@@ -80,7 +90,7 @@ impl CallSlot {
     }
 }
 
-/// Identifies a call for the caller and the driver, before and after the engine has numbered it.
+/// Identifies a request to all for the caller and the driver, before and after the engine has numbered it.
 pub(crate) struct CallState {
     id: AtomicU64,
     cancelled: AtomicBool,
@@ -95,7 +105,6 @@ impl CallState {
     }
 
     /// Records that the engine has taken the call under this number.
-    /// The library numbers a call to one holder (`Shared::number_call`), and the engine a request to all.
     pub(crate) fn numbered(&self, id: CallId) {
         self.id.store(id.0, Ordering::Release);
     }
@@ -107,14 +116,9 @@ impl CallState {
             id => Some(CallId(id)),
         }
     }
-
-    /// Whether the caller has stopped waiting.
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.cancelled.load(Ordering::Acquire)
-    }
 }
 
-/// Cancels a call when it is dropped before its end.
+/// Cancels a request to all when it is dropped before its end.
 pub(crate) struct CancelOnDrop {
     pub(crate) shared: Arc<Shared>,
     pub(crate) state: Arc<CallState>,
@@ -126,7 +130,7 @@ impl Drop for CancelOnDrop {
         if self.armed {
             self.state.cancelled.store(true, Ordering::Release);
             // A closed node has cancelled everything already.
-            let _ = self.shared.submit(Command::Cancel {
+            let _ = self.shared.submit(Command::CancelAll {
                 call: Arc::clone(&self.state),
             });
         }

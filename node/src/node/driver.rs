@@ -204,6 +204,11 @@ impl Driver {
                 polled
             })
             .await;
+            if self.calls.expects_more(ready.work.commands.len()) {
+                // With several threads, tokio runs the driver right after the first task that wakes it.
+                tokio::task::yield_now().await;
+                self.shared.take_more_work(&mut ready.work);
+            }
             self.now = self.clock.now();
             let late = self.clock.instant(self.now).saturating_duration_since(due);
             if late >= STALL_WARNING_MIN {
@@ -277,7 +282,7 @@ impl Driver {
     /// Feeds the ready inputs to the engine, at most [`COMMANDS_MAX`] commands, and carries out the outputs. Returns whether the turn moved much data.
     fn turn(&mut self, ready: &mut Ready) -> bool {
         let small = ready.events.len().max(ready.work.commands.len());
-        let was_busy = !ready.work.outboxes.is_empty() || small >= BUSY_MIN;
+        let has_multicasts = !ready.work.outboxes.is_empty();
         for event in ready.events.drain(..) {
             self.on_transport(event);
         }
@@ -291,6 +296,7 @@ impl Driver {
         for command in ready.work.commands.drain(..commands) {
             self.on_command(command);
         }
+        self.release_taken_calls();
         // Commands go before the contents of the outboxes.
         if ready.work.commands.is_empty() {
             for outbox in ready.work.outboxes.drain(..) {
@@ -307,8 +313,10 @@ impl Driver {
         if ready.transport_ended {
             self.phase = Phase::Over(ClosedReason::Transport);
         }
+        // One frame may bring many calls or answers.
+        let small = small.max(self.engine.outputs_waiting());
         self.carry_out();
-        was_busy
+        has_multicasts || small >= BUSY_MIN
     }
 
     /// Carries out everything that the engine asks for.
@@ -472,7 +480,7 @@ impl Drop for Driver {
 const DATA_FRAMES_MAX: usize = 32;
 /// Like [`DATA_FRAMES_MAX`], for the program's commands.
 const COMMANDS_MAX: usize = 32;
-/// The driver yields after a turn with this many events or commands; a single request is not delayed by a yield.
+/// The driver yields after a turn with this many events, commands or outputs; a single request is not delayed by a yield.
 const BUSY_MIN: usize = 8;
 /// The driver yields after this many consecutive turns in any case.
 const TURNS_WITHOUT_YIELD_MAX: usize = 16;

@@ -286,6 +286,15 @@ impl Shared {
         Poll::Pending
     }
 
+    /// Appends everything that waits to `into`.
+    pub(crate) fn take_more_work(&self, into: &mut Work) {
+        let work = &mut self.queue().work;
+        into.commands.append(&mut work.commands);
+        into.outboxes.append(&mut work.outboxes);
+        into.uploads.append(&mut work.uploads);
+        into.tickets.append(&mut work.tickets);
+    }
+
     /// Closes all outboxes to further messages. Returns them, in a fixed order.
     pub(crate) fn refuse_multicasts(&self, reason: ClosedReason) -> Vec<Arc<Outbox>> {
         let mut registry = self.registry();

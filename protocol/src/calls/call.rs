@@ -13,6 +13,7 @@ use crate::api::{
     Answer, CallId, CallKind, Delivery, Event, Origin, Payload, Pick, Refusal, ReplyTo, Target,
     Ticket, TicketKind,
 };
+use crate::calls::window::{NewRequest, Standing};
 use crate::calls::{Calls, Kind, RequestLocation, SingleCall};
 use crate::canary::planted;
 use crate::context::Context;
@@ -47,26 +48,25 @@ impl Calls {
             .ok_or(CallError::NoHolder)?;
         let at = Recipient { node, epoch };
         let session = cx.links.get(at.node).and_then(|peer| peer.session.as_ref());
-        let waiting = session.map_or(0, |session| session.stream(StreamName::Data).bytes());
+        let queued = session.map_or(0, |session| session.stream(StreamName::Data).bytes());
+        let waiting = queued + self.windows.waiting_bytes(node);
         if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max {
             return Err(CallError::Full);
         }
         let call = number.unwrap_or_else(|| self.next_id());
         let tried = BTreeSet::new();
-        self.place(
-            cx,
-            call,
-            SingleCall {
-                target,
-                kind,
-                payload,
-                at,
-                frame: None,
-                is_too_late: false,
-                tried,
-            },
-            deadline,
-        );
+        let one = SingleCall {
+            role: role_at(cx, node, &target),
+            standing: Standing::Free,
+            target,
+            kind,
+            payload,
+            at,
+            frame: None,
+            is_too_late: false,
+            tried,
+        };
+        self.place(cx, call, one, deadline);
         Ok(call)
     }
 
@@ -103,16 +103,16 @@ impl Calls {
                 return near.or_else(|| self.choose_holder(cx, &anywhere(), tried));
             }
         };
-        let holders = cx.group.holders_of(role);
-        let holders = holders.iter().map(|holder| (holder.node, holder.epoch));
-        if holders.len() == 1 && tried.is_empty() {
+        if let Some(holder) = cx.group.sole_holder(role).filter(|_| tried.is_empty()) {
             // No preference makes a difference, but the next holder to come gets the next turn.
             let pick = match pick {
                 Pick::LeastOutstanding => &Pick::RoundRobin,
                 other => other,
             };
-            return self.choose(cx.links.now, role, pick, holders);
+            return self.choose(cx.links.now, role, pick, std::iter::once(holder));
         }
+        let holders = cx.group.holders_of(role);
+        let holders = holders.iter().map(|holder| (holder.node, holder.epoch));
         let me = cx.me.id;
         let peers = &cx.links;
         let membership = &cx.group.membership;
@@ -146,31 +146,45 @@ impl Calls {
         chosen.or_else(|| self.choose(now, role, pick, untried))
     }
 
-    /// Sends a call to the chosen holder and records it as outstanding.
-    pub(crate) fn place(
-        &mut self,
-        cx: &mut Context,
-        call: CallId,
-        mut one: SingleCall,
-        deadline: Time,
-    ) {
-        let role = match &one.target {
-            Target::Any(role, _) | Target::Node(_, role) | Target::Near { role, .. } => {
-                role.clone()
-            }
-        };
-        let role = role_at(cx, one.at.node, &role);
-        let wants_reply = one.kind == CallKind::Request;
-        let at = one.at;
-        one.is_too_late = cx.links.is_stopping(at.node, at.epoch);
-        let payload = one.payload.clone();
-        if at.node == cx.me.id {
-            self.insert_one(call, one, deadline);
-            let origin = Origin {
-                node: cx.me.id,
-                epoch: cx.me.epoch,
+    /// Records a call as outstanding, and sends it to the chosen holder unless it has to wait in its window.
+    fn place(&mut self, cx: &mut Context, call: CallId, mut one: SingleCall, deadline: Time) {
+        let Recipient { node, epoch } = one.at;
+        // An old holder does not report marks.
+        let has_window = one.kind == CallKind::Request
+            && self.windows.applies(node, self.outstanding_at(node))
+            && (node == cx.me.id || cx.group.is_current(node, epoch));
+        one.standing = if has_window {
+            let request = NewRequest {
+                call,
+                bytes: one.bytes(),
+                deadline,
             };
+            self.windows.enter(cx.links.now, one.window(), request)
+        } else {
+            Standing::Free
+        };
+        let is_waiting = one.is_waiting();
+        self.insert_one(call, one, deadline);
+        if !is_waiting {
+            self.send(cx, call);
+        }
+    }
+
+    /// Sends an outstanding call to its holder.
+    fn send(&mut self, cx: &mut Context, call: CallId) {
+        let one = self.single_mut(call).expect("the call is outstanding");
+        let at = one.at;
+        let role = one.role.clone();
+        let wants_reply = one.kind == CallKind::Request;
+        let is_mark = matches!(one.standing, Standing::Mark { .. });
+        one.is_too_late = cx.links.is_stopping(at.node, at.epoch);
+        if at.node == cx.me.id {
+            let origin = cx.origin();
+            let payload = one.payload.clone();
             self.on_call(cx, origin, call, &role, wants_reply, payload);
+            if is_mark {
+                self.on_watch(cx, ReplyTo { origin, call });
+            }
             return;
         }
         let head = DataHead::Call {
@@ -178,12 +192,44 @@ impl Calls {
             role,
             wants_reply,
         };
-        let Payload { bytes, headers } = payload;
+        let Payload { bytes, headers } = &one.payload;
         one.frame = cx.push_with_headers(at, &head, headers.encoded(), bytes, Cargo::Call(call));
-        let placed = one.frame.is_some();
-        self.insert_one(call, one, deadline);
-        if !placed {
+        if one.frame.is_none() {
             self.retry(cx, call, at.node, Answer::NotSent);
+        } else if is_mark {
+            let head = DataHead::Watch { call: call.0 };
+            cx.push(at, &head, Bytes::new(), Cargo::Plain);
+        }
+    }
+
+    /// Sends the requests for which their windows have room again. Returns whether there were any.
+    #[inline]
+    pub(crate) fn send_waiting(&mut self, cx: &mut Context) -> bool {
+        if self.ended_marks.is_empty() {
+            return false;
+        }
+        let now = cx.links.now;
+        for (window, sent_at) in std::mem::take(&mut self.ended_marks) {
+            self.windows.end_mark(window, now.since(sent_at));
+        }
+        while let Some(call) = self.windows.next_due() {
+            self.send_after_waiting(cx, call);
+        }
+        true
+    }
+
+    /// Sends a request whose turn has come. If it is too late for that, the request waits for its deadline.
+    fn send_after_waiting(&mut self, cx: &mut Context, call: CallId) {
+        let now = cx.links.now;
+        if let Some(found) = self.by_id.get_mut(call)
+            && let Kind::SingleCall(one) = &mut found.kind
+            && let Standing::Waiting { turn, send_by } = one.standing
+            && now < send_by
+        {
+            let window = one.window();
+            self.windows.end_waiting(&window, turn, one.bytes());
+            one.standing = self.windows.count(now, &window);
+            self.send(cx, call);
         }
     }
 
@@ -198,6 +244,7 @@ impl Calls {
                 match self.choose_holder(cx, &one.target.clone(), &one.tried) {
                     Some((node, epoch)) => {
                         one.at = Recipient { node, epoch };
+                        one.role = role_at(cx, node, &one.target);
                         one.frame = None;
                         self.place(cx, call, one, deadline);
                     }
@@ -211,10 +258,7 @@ impl Calls {
     pub(crate) fn cancel_call(&mut self, cx: &mut Context, call: CallId) {
         match self.remove(call).map(|call| call.kind) {
             Some(Kind::SingleCall(one)) => {
-                let withdrawn = one
-                    .frame
-                    .is_some_and(|frame| cx.links.withdraw(one.at, frame));
-                if !withdrawn {
+                if !withdraw(cx, &one) {
                     self.send_cancel(cx, call, one.at);
                 }
             }
@@ -258,10 +302,7 @@ impl Calls {
             }
             match expired.kind {
                 Kind::SingleCall(one) => {
-                    if one
-                        .frame
-                        .is_some_and(|frame| cx.links.withdraw(one.at, frame))
-                    {
+                    if withdraw(cx, &one) {
                         report_answer(cx, call, one.at.node, Answer::NotSent, true);
                     } else {
                         self.on_timed_out(now, one.at.node, one.at.epoch);
@@ -285,7 +326,7 @@ impl Calls {
 
     /// Ends the calls to incarnations of `node` before `epoch` with an unknown outcome.
     ///
-    /// Those in `unsent` never reached a link, and are left to the caller. Those that came too late for a stopping holder go to another one.
+    /// Those in `unsent` never reached a link, and are left to the caller; those that wait in a window get their turn. Those that came too late for a stopping holder go to another one.
     pub(crate) fn end_sent_calls_to(
         &mut self,
         cx: &mut Context,
@@ -296,7 +337,9 @@ impl Calls {
         for call in self.awaiting_before(node, epoch) {
             if let Some(last) = self.on_answer_to_all(call, node) {
                 report_answer(cx, call, node, Answer::Unknown, last);
-            } else if unsent.contains(&call) {
+            } else if unsent.contains(&call)
+                || self.single_mut(call).is_some_and(|one| one.is_waiting())
+            {
                 continue;
             } else if self.is_too_late(call) {
                 self.retry(cx, call, node, Answer::NotSent);
@@ -320,6 +363,17 @@ impl Calls {
             return;
         }
         self.clear_timeouts(from.node);
+        if answer == WireAnswer::Taken
+            && let Some(one) = self.single_mut(call)
+            && one.kind == CallKind::Request
+        {
+            if let Standing::Mark { sent_at } = one.standing {
+                one.standing = Standing::Free;
+                let window = one.window();
+                self.ended_marks.push((window, sent_at));
+            }
+            return;
+        }
         let answer = match answer {
             WireAnswer::Taken => Answer::Taken,
             WireAnswer::Reply => Answer::Reply(payload.bytes),
@@ -330,7 +384,7 @@ impl Calls {
             report_reply(cx, call, from.node, answer, payload.headers, last);
         } else if elsewhere {
             self.retry(cx, call, from.node, answer);
-        } else if self.remove_one_at(call, from.node).is_some() {
+        } else if self.remove(call).is_some() {
             report_reply(cx, call, from.node, answer, payload.headers, true);
         }
     }
@@ -392,6 +446,31 @@ impl Calls {
         } else {
             self.send_answer(cx, from, call, WireAnswer::Taken, Payload::default());
         }
+    }
+
+    /// A caller wants to know when the application takes a request. If the request is not pending, the caller gets its answer.
+    pub(crate) fn on_watch(&mut self, cx: &mut Context, to: ReplyTo) {
+        match self.pending.location_mut(&to) {
+            Some(RequestLocation::Application) => self.report_taken(cx, to),
+            Some(location) => *location = RequestLocation::WatchedInbox,
+            None => {}
+        }
+    }
+
+    /// Records that the application has taken a call out of its inbox.
+    pub(crate) fn on_taken(&mut self, cx: &mut Context, to: ReplyTo) {
+        let Some(location) = self.pending.location_mut(&to) else {
+            return;
+        };
+        let before = std::mem::replace(location, RequestLocation::Application);
+        if before == RequestLocation::WatchedInbox {
+            self.report_taken(cx, to);
+        }
+    }
+
+    fn report_taken(&mut self, cx: &mut Context, to: ReplyTo) {
+        let nothing = Payload::default();
+        self.send_answer(cx, to.origin, to.call, WireAnswer::Taken, nothing);
     }
 
     /// Records a request that is being delivered as pending, or reports it as cancelled.
@@ -535,11 +614,17 @@ impl Calls {
             },
             &head,
             payload.headers.encoded(),
-            payload.bytes,
+            &payload.bytes,
             Cargo::Plain,
         )
         .is_some()
     }
+}
+
+/// Keeps a call that has ended from being sent, if it has not left this node. Returns whether it had not.
+fn withdraw(cx: &mut Context, one: &SingleCall) -> bool {
+    let frame = one.frame;
+    one.is_waiting() || frame.is_some_and(|frame| cx.links.withdraw(one.at, frame))
 }
 
 /// Whether the caller is this node or a live member. The end of such a caller is noticed.
@@ -579,7 +664,8 @@ fn report_reply(
 }
 
 /// The role to name in a call to `node`. For a pattern, this is a random matching role that the node holds, a ready one if possible.
-fn role_at(cx: &mut Context, node: NodeId, role: &RoleName) -> RoleName {
+fn role_at(cx: &mut Context, node: NodeId, target: &Target) -> RoleName {
+    let (Target::Any(role, _) | Target::Node(_, role) | Target::Near { role, .. }) = target;
     if !role.is_pattern() {
         return role.clone();
     }

@@ -236,6 +236,7 @@ impl Engine {
 
     /// Cancels a call: no answer will be reported.
     pub fn cancel(&mut self, now: Time, call: CallId) {
+        self.cx.links.now = now;
         self.calls.cancel_call(&mut self.cx, call);
         self.finish_step(now);
     }

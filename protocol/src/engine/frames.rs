@@ -21,6 +21,7 @@ use crate::repair::digest::DEDUP_THRESHOLD;
 use crate::repair::forward::ReceivedBatch;
 use crate::repair::missing::GivenUpRange;
 use crate::wire::batch::Body;
+use crate::wire::bundle::{self, BUNDLE_BYTES_MAX};
 use crate::wire::closed::ClosedFlows;
 use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
 use crate::wire::{
@@ -318,8 +319,17 @@ impl Engine {
                 let membership = &mut self.cx.group.membership;
                 membership.handle(now, MembershipInput::Changes { from, bytes });
             }
-            DataHead::Call { .. } | DataHead::Answer { .. } | DataHead::Cancel { .. } => {
-                self.on_call_frame(now, from, head, body)?;
+            DataHead::Call { .. } | DataHead::Calls { .. }
+                if self.cx.has_too_many_unacked_answers(from.node) =>
+            {
+                return Err("it calls and does not acknowledge the answers");
+            }
+            DataHead::Call { .. }
+            | DataHead::Answer { .. }
+            | DataHead::Cancel { .. }
+            | DataHead::Watch { .. } => self.on_call_frame(now, from, head, body)?,
+            DataHead::Calls { .. } | DataHead::Answers(_) => {
+                self.on_bundle(now, from, &head, &body.bytes)?;
             }
             head => self.on_flow_control(now, from, head)?,
         }
@@ -339,7 +349,7 @@ impl Engine {
         ordering.on_closed(cx, sender, receiver, now);
     }
 
-    /// Handles a call, its answer or its cancellation.
+    /// Handles a frame about one call.
     fn on_call_frame(
         &mut self,
         now: Time,
@@ -353,9 +363,6 @@ impl Engine {
             bytes: body.bytes,
         };
         match head {
-            DataHead::Call { .. } if cx.has_too_many_unacked_answers(from.node) => {
-                return Err("it calls and does not acknowledge the answers");
-            }
             DataHead::Call {
                 call,
                 role,
@@ -375,8 +382,48 @@ impl Engine {
                     call: CallId(call),
                 },
             ),
+            DataHead::Watch { call } => calls.on_watch(
+                cx,
+                ReplyTo {
+                    origin: from,
+                    call: CallId(call),
+                },
+            ),
             // `on_head` handles all other frames.
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Handles the calls or the answers of a bundle.
+    fn on_bundle(
+        &mut self,
+        now: Time,
+        from: Origin,
+        head: &DataHead,
+        body: &[u8],
+    ) -> Result<(), &'static str> {
+        if body.len() > BUNDLE_BYTES_MAX {
+            return Err("a bundle that is too long");
+        }
+        let Engine { cx, calls, .. } = self;
+        cx.links.on_small_traffic(now);
+        for entry in bundle::entries(body) {
+            let entry = entry?;
+            let call = CallId(entry.call);
+            let payload = Payload {
+                headers: Headers::decode(entry.headers).ok_or("malformed headers")?,
+                // A slice would keep the whole bundle in memory for as long as the program keeps one payload.
+                bytes: Bytes::copy_from_slice(entry.payload),
+            };
+            match head {
+                DataHead::Calls { role, wants_reply } => {
+                    calls.on_call(cx, from, call, role, *wants_reply, payload);
+                }
+                DataHead::Answers(answer) => calls.on_answer(cx, from, call, *answer, payload),
+                // `on_head` handles all other frames.
+                _ => {}
+            }
         }
         Ok(())
     }
@@ -684,6 +731,9 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         DataHead::Call { .. }
         | DataHead::Answer { .. }
         | DataHead::Cancel { .. }
+        | DataHead::Calls { .. }
+        | DataHead::Answers(_)
+        | DataHead::Watch { .. }
         | DataHead::Finished { .. }
         | DataHead::Rejoin { .. }
         | DataHead::LeftOut { .. }

@@ -74,7 +74,9 @@ impl Engine {
             return Ok(true);
         }
         let (origin, named, key) = match head {
-            DataHead::Call { role, .. } => (peer, Some(&*role), None),
+            DataHead::Call { role, .. } | DataHead::Calls { role, .. } => {
+                (peer, Some(&*role), None)
+            }
             DataHead::DestSet(set) => (set.key.origin, Some(&set.role), Some(set.key)),
             DataHead::Batch { key, .. } | DataHead::GivenUp { key, .. } => {
                 (key.origin, None, Some(*key))

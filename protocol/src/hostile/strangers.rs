@@ -18,7 +18,7 @@ use crate::wire::dest_set::DestSet;
 use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, FlowKey, Hello, decode_control, encode_control, encode_head};
 
-fn identity(node: u8, epoch: u64) -> Identity {
+pub(super) fn identity(node: u8, epoch: u64) -> Identity {
     Identity {
         id: id(node),
         epoch: Epoch(epoch),
@@ -36,8 +36,12 @@ fn of(node: u8, epoch: u64) -> FlowKey {
 
 /// The membership of a node, which knows others.
 fn membership(node: u8, epoch: u64, others: &[Identity]) -> Membership {
+    membership_of(Record::new(identity(node, epoch)), others)
+}
+
+fn membership_of(record: Record, others: &[Identity]) -> Membership {
     let config = MembershipConfig {
-        record: Record::new(identity(node, epoch)),
+        record,
         seeds: Vec::new(),
         profile: Profile::Local,
     };
@@ -94,9 +98,14 @@ impl Linked {
 
     /// Node 2 introduces another node, in this incarnation.
     pub(crate) fn introduce(&mut self, node: u8, epoch: u64) -> Vec<Output> {
-        let mut introduced = membership(node, epoch, &[]);
+        self.introduce_record(Record::new(identity(node, epoch)))
+    }
+
+    pub(super) fn introduce_record(&mut self, record: Record) -> Vec<Output> {
+        let known = [record.identity];
+        let mut introduced = membership_of(record, &[]);
         // A node that is linked to an unknown node asks for its record.
-        let mut asking = membership(1, 1, &[identity(node, epoch)]);
+        let mut asking = membership(1, 1, &known);
         while let Some(output) = asking.poll_output() {
             if let MembershipOutput::Frame { bytes, .. } = output {
                 let from = id(1);

@@ -13,6 +13,7 @@ use crate::context::{Context, Notice};
 use crate::flow::retained::RetainedBatch;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
+use crate::wire::bundle::Entry;
 use crate::wire::digest::{FlowDigest, in_frames};
 use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, WireAnswer, encode_control};
 
@@ -25,7 +26,7 @@ impl Context {
         body: Bytes,
         cargo: Cargo,
     ) -> Option<u64> {
-        self.push_with_headers(to, head, "", body, cargo)
+        self.push_with_headers(to, head, "", &body, cargo)
     }
 
     /// Like `push`, for a call or an answer with these encoded headers.
@@ -34,15 +35,23 @@ impl Context {
         to: Recipient,
         head: &DataHead,
         headers: &str,
-        body: Bytes,
+        body: &Bytes,
         cargo: Cargo,
     ) -> Option<u64> {
-        let is_call = matches!(head, DataHead::Call { .. } | DataHead::Answer { .. });
-        if is_call {
-            self.links.on_small_traffic(self.links.now);
-        }
         if is_message(head) {
             self.send_changes(to);
+        }
+        let is_call = matches!(head, DataHead::Call { .. } | DataHead::Answer { .. });
+        if let DataHead::Call { call, .. } | DataHead::Answer { call, .. } = *head {
+            self.links.on_small_traffic(self.links.now);
+            let entry = Entry {
+                call,
+                headers: headers.as_bytes(),
+                payload: body,
+            };
+            if let number @ Some(_) = self.gather(to, head, entry) {
+                return number;
+            }
         }
         let frame = OutFrame {
             head: if headers.is_empty() {
@@ -50,7 +59,7 @@ impl Context {
             } else {
                 crate::wire::encode_head_with(head, headers)
             },
-            body,
+            body: body.clone(),
             cargo,
         };
         let stream = StreamName::Data;
@@ -60,6 +69,7 @@ impl Context {
         self.notify(Notice::Queued(to.node));
         if is_call && number.is_some() {
             self.await_link(to.node);
+            self.begin_gathering(to);
         }
         number
     }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use rolecast_membership::Time;
 
 use crate::api::{CallId, FlowId, StreamKind};
+use crate::wire::bundle::{BUNDLE_BYTES_FULL, Entry};
 use crate::wire::{DataHead, FlowKey, WireAnswer, encode_head};
 
 /// The streams of a session. Each has its own frame numbers, and its own transport stream on every link.
@@ -78,6 +79,16 @@ pub(crate) struct Stream {
     generation: u64,
     /// The latest generation that was received from the peer.
     peer_generation: u64,
+    /// Whether short calls and answers are gathered until the end of the driver's turn.
+    pub(super) is_gathering: bool,
+    /// The bundle that takes further entries. Its frame is the last one of the queue, and still lacks this body.
+    open: Option<OpenBundle>,
+}
+
+#[derive(Debug)]
+struct OpenBundle {
+    head: DataHead,
+    body: Vec<u8>,
 }
 
 /// A queued frame with its position in the stream.
@@ -123,6 +134,8 @@ pub(crate) enum Cargo {
     Set { key: FlowKey, version: u32 },
     /// A call of this node.
     Call(CallId),
+    /// A bundle of such calls. None of them can be withdrawn, and all count as sent.
+    Calls,
     /// Changes of this node's record; with this frame, the peer has this version of it.
     Changes(u64),
     /// A `Skipped` frame, which replaces batches that were dropped for lack of room.
@@ -134,7 +147,11 @@ impl Cargo {
     fn is_forwarded(&self) -> bool {
         match self {
             Cargo::Forwarded { .. } | Cargo::Set { .. } | Cargo::Skipped => true,
-            Cargo::Plain | Cargo::Own { .. } | Cargo::Call(_) | Cargo::Changes(_) => false,
+            Cargo::Plain
+            | Cargo::Own { .. }
+            | Cargo::Call(_)
+            | Cargo::Calls
+            | Cargo::Changes(_) => false,
         }
     }
 }
@@ -163,11 +180,14 @@ impl Stream {
             stops_after: 0,
             generation: 0,
             peer_generation: 0,
+            is_gathering: false,
+            open: None,
         }
     }
 
     /// Appends a frame and returns its number.
     pub(crate) fn push(&mut self, frame: OutFrame) -> u64 {
+        self.seal();
         let number = self.next;
         self.next += 1;
         if !frame.cargo.is_forwarded() {
@@ -182,6 +202,62 @@ impl Stream {
             skipped,
         });
         number
+    }
+
+    /// Adds an entry to the open bundle, if `head` belongs to it and it has room. Returns the bundle's frame number.
+    #[inline]
+    pub(super) fn extend_bundle(&mut self, head: &DataHead, entry: Entry<'_>) -> Option<u64> {
+        let open = self.open.as_mut()?;
+        if !open.head.bundles(head) || open.body.len() >= BUNDLE_BYTES_FULL {
+            return None;
+        }
+        entry.write(&mut open.body);
+        Some(self.last_number())
+    }
+
+    /// Appends the frame of a bundle with this first entry, and returns its number.
+    pub(super) fn open_bundle(&mut self, head: DataHead, entry: Entry<'_>) -> u64 {
+        let cargo = match head {
+            DataHead::Calls { .. } => Cargo::Calls,
+            _ => Cargo::Plain,
+        };
+        let number = self.push(OutFrame {
+            head: encode_head(&head),
+            body: Bytes::new(),
+            cargo,
+        });
+        let mut body = Vec::with_capacity(BUNDLE_CAPACITY);
+        entry.write(&mut body);
+        self.open = Some(OpenBundle { head, body });
+        number
+    }
+
+    pub(super) fn has_open_bundle(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Completes the frame of the open bundle, if there is one.
+    #[inline]
+    pub(super) fn seal(&mut self) {
+        if self.open.is_some() {
+            self.seal_open();
+        }
+    }
+
+    fn seal_open(&mut self) {
+        let (Some(open), Some(last)) = (self.open.take(), self.queue.back_mut()) else {
+            return;
+        };
+        self.bytes += open.body.len();
+        if last.frame.cargo == Cargo::Plain {
+            self.plain_bytes += open.body.len();
+        }
+        last.frame.body = open.body.into();
+    }
+
+    /// Whether every frame was handed to the current link.
+    pub(super) fn is_handed_over(&self) -> bool {
+        self.handed_to_link == self.queue.len()
     }
 
     fn count_in(&mut self, frame: &OutFrame) {
@@ -218,6 +294,7 @@ impl Stream {
 
     /// Takes the next frame to hand to the current link, if there is one.
     pub(super) fn next_frame(&mut self) -> Option<&OutFrame> {
+        self.seal();
         let queued = self.queue.get(self.handed_to_link)?;
         self.handed_to_link += 1;
         self.handed = self.handed.max(queued.number + queued.count);
@@ -289,6 +366,9 @@ impl Stream {
         let Ok(place) = found else {
             return false;
         };
+        if self.queue[place].frame.cargo == Cargo::Calls {
+            return false;
+        }
         // The frame keeps its number, and becomes an answer to call 0, which the receiver ignores.
         let head = encode_head(&DataHead::Answer {
             call: 0,
@@ -327,6 +407,7 @@ impl Stream {
         bytes_max: usize,
         acknowledged: impl Fn(FlowId) -> u64,
     ) -> Dropped {
+        self.seal();
         let mut dropped = Dropped::default();
         // Batches that refer to a dropped destination set would be useless to the peer.
         let mut without_set: BTreeSet<FlowKey> = BTreeSet::new();
@@ -346,7 +427,7 @@ impl Stream {
                         announces: true, ..
                     } => false,
                     Cargo::Own { flow, upto, .. } => upto <= acknowledged(flow),
-                    Cargo::Plain | Cargo::Call(_) | Cargo::Changes(_) => false,
+                    Cargo::Plain | Cargo::Call(_) | Cargo::Calls | Cargo::Changes(_) => false,
                 };
                 if let Cargo::Set { key, .. } = queued.frame.cargo {
                     if drops {
@@ -534,6 +615,9 @@ impl Runs {
         });
     }
 }
+
+/// The allocator serves this size from its fastest cache.
+const BUNDLE_CAPACITY: usize = 1_000;
 
 #[cfg(test)]
 mod tests {

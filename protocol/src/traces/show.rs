@@ -216,6 +216,9 @@ impl Net {
             DataHead::Relay(_) => unreachable!("what is relayed is told with its body"),
             DataHead::Closed(_) => "closed flows".to_owned(),
             DataHead::Changes { .. } => "changes".to_owned(),
+            DataHead::Calls { role, .. } => format!("calls {role}"),
+            DataHead::Answers(answer) => format!("answers {answer:?}"),
+            DataHead::Watch { .. } => "watch".to_owned(),
             DataHead::Later => "something that a later version says".to_owned(),
             DataHead::Resume {
                 from, to, first, ..

@@ -197,6 +197,12 @@ pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
         20 => released_data_head(),
         1 => (0..4u32, 0..4u32).prop_map(closed).prop_map(DataHead::Closed),
         1 => any::<bool>().prop_map(|is_awaited| DataHead::Changes { is_awaited }),
+        1 => any::<bool>().prop_map(|wants_reply| DataHead::Calls {
+            role: "r".parse().expect("a role"),
+            wants_reply,
+        }),
+        1 => Just(DataHead::Answers(WireAnswer::Reply)),
+        1 => number().prop_map(|call| DataHead::Watch { call }),
     ]
 }
 

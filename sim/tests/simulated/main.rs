@@ -5,6 +5,7 @@ mod checker;
 mod credentials;
 mod goldens;
 mod incarnations;
+mod overload;
 mod partitions;
 mod patterns;
 mod pauses;

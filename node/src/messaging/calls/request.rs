@@ -12,10 +12,10 @@ use rolecast_membership::{Epoch, NodeId, RoleName};
 use rolecast_protocol::{
     Answer as EngineAnswer, CallId, CallKind, Headers, Origin, Payload, Pick, Refusal, Target,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use super::{CallResult, CallSlot, CallState, CancelOnDrop, ResultSender};
+use super::{CallResult, CallSlot, ResultSender};
 use crate::error::{NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, header_getters, header_setters};
@@ -325,58 +325,52 @@ impl<'a> OneCall<'a> {
         })
     }
 
-    /// Makes the call and awaits its result, with the holder that answered.
-    async fn run(self, kind: CallKind) -> Result<Answered, SendError> {
+    /// Makes the call, and repeats it if it is idempotent and its holder died, or if the role gets a holder in time.
+    ///
+    /// Every call allocates and copies this future, so it borrows what it can, and all that is rare is boxed.
+    async fn run(&self, kind: CallKind) -> Result<Answered, SendError> {
         let shared = &self.channel.shared;
-        let ended = self.run_with_retries(kind).await;
-        ended.map_err(|error| shared.explain(error))
+        let call = self.validate(kind);
+        let call = call.map_err(|error| shared.explain(error.into()))?;
+        let is_retiring = !shared.startable.retiring_from(&call.role.name).is_empty();
+        if self.node.is_none() && is_retiring {
+            Box::pin(replace_retiring(self.channel, call.role, call.deadline)).await;
+        }
+        let mut is_retry = false;
+        loop {
+            let ended = if self.idempotent {
+                Box::pin(call.repeat()).await
+            } else {
+                call.make().await
+            };
+            let error = match ended {
+                Err(error) => Box::new(error),
+                answered => return answered,
+            };
+            if !is_no_holder_error(&error) || !Box::pin(call.await_retry(is_retry)).await {
+                return Err(shared.explain(*error));
+            }
+            is_retry = true;
+        }
     }
 
-    /// Makes the call, and repeats it if it is idempotent and its holder died, or if the role gets a holder in time.
-    async fn run_with_retries(self, kind: CallKind) -> Result<Answered, SendError> {
+    fn validate(&self, kind: CallKind) -> Result<Call<'_>, NotSent> {
         let shared = &self.channel.shared;
         let outbox = self.channel.outbox.as_ref();
         let role = &outbox.map_err(|error| NotSent::from(error.clone()))?.role;
         shared.restrictions.check_sending(&role.name)?;
-        let target = self.target(role.name.clone())?;
-        let payload = Payload {
-            bytes: self.payload?,
-            headers: self.headers.get().map_err(NotSent::from)?.clone(),
-        };
-        shared.check_payload(payload.bytes.len())?;
-        let call = Call {
+        let bytes = self.payload.as_ref().map_err(NotSent::clone)?;
+        let headers = self.headers.get()?;
+        shared.check_payload(bytes.len())?;
+        Ok(Call {
+            options: self,
             shared,
-            number: self.number,
-            target,
+            role,
             kind,
-            payload,
+            bytes,
+            headers,
             deadline: deadline_in(self.timeout),
-        };
-        if self.node.is_none() && !shared.startable.retiring_from(&role.name).is_empty() {
-            Box::pin(replace_retiring(self.channel, role, call.deadline)).await;
-        }
-        // Every call allocates and copies this future, so all that is rare is boxed.
-        let mut is_retry = false;
-        loop {
-            let ended = if self.idempotent {
-                Box::pin(call.repeat(role)).await
-            } else {
-                call.make().await
-            };
-            if !ended.as_ref().is_err_and(is_no_holder_error) {
-                return ended;
-            }
-            // An owner may count as the holder while it takes no calls, and then the wait below ends at once.
-            if std::mem::replace(&mut is_retry, true) {
-                if deadline_in(RETRY_PAUSE) >= call.deadline {
-                    return ended;
-                }
-                Box::pin(shared.pause(RETRY_PAUSE)).await;
-            }
-            if !await_holder(shared, role, self.node, call.deadline).await {
-                return ended;
-            }
-        }
+        })
     }
 }
 
@@ -404,11 +398,12 @@ fn await_holder<'a>(
 
 /// A validated call.
 struct Call<'a> {
+    options: &'a OneCall<'a>,
     shared: &'a Arc<Shared>,
-    number: CallId,
-    target: Target,
+    role: &'a Arc<Role>,
     kind: CallKind,
-    payload: Payload,
+    bytes: &'a Bytes,
+    headers: &'a Headers,
     deadline: Instant,
 }
 
@@ -416,54 +411,69 @@ impl Call<'_> {
     /// Makes the call once.
     async fn make(&self) -> Result<Answered, SendError> {
         let shared = self.shared;
-        let bytes = self.payload.bytes.len() + self.payload.headers.encoded().len();
+        let bytes = self.bytes.len() + self.headers.encoded().len();
         let room = match shared.try_reserve_call(bytes) {
             Some(room) => room,
             None => {
-                let room = shared.timeout_at(self.deadline, shared.reserve_call(bytes));
-                Box::pin(room).await.unwrap_or(Err(NotSent::TimedOut))?
+                let room = Box::pin(shared.timeout_at(self.deadline, shared.reserve_call(bytes)));
+                room.await.unwrap_or(Err(NotSent::TimedOut))?
             }
         };
-
-        let permit = shared.begin_call()?;
-        let state = CallState::new();
-        // The driver continues in `Driver::call`, and sends the result from `Driver::on_answered`.
-        let (end, ended) = oneshot::channel();
-        let slot = CallSlot {
-            state: Arc::clone(&state),
-            end: ResultSender::One(end),
-            _permit: permit,
-        };
-        shared
-            .submit(Command::Call {
-                id: self.number,
-                target: self.target.clone(),
-                kind: self.kind,
-                payload: self.payload.clone(),
-                deadline: self.deadline,
-                slot,
-                cost: room.num_permits(),
-            })
-            .map_err(NotSent::from)?;
-        // The driver releases the capacity when the engine has taken the call.
-        room.forget();
-
-        let mut cancel = CancelOnDrop {
-            shared: Arc::clone(shared),
-            state,
-            armed: true,
-        };
+        let ended = self.submit(room)?;
+        let cancel = CancelOnDrop(self);
         let ended = ended.await;
-        cancel.armed = false;
+        std::mem::forget(cancel);
         match ended {
+            Ok(Ok(ended)) if ended.has_lacked_room && Instant::now() >= self.deadline => {
+                Err(NotSent::TimedOut.into())
+            }
             Ok(Ok(ended)) => classify(ended),
             Ok(Err(not_sent)) => Err(not_sent.into()),
             Err(_) => Err(Unknown::Closed(shared.closed_reason()).into()),
         }
     }
 
+    /// The driver continues in `Driver::call`, and sends the result from `Driver::on_answered`.
+    fn submit(
+        &self,
+        room: SemaphorePermit<'_>,
+    ) -> Result<oneshot::Receiver<Result<CallResult, NotSent>>, NotSent> {
+        let (end, ended) = oneshot::channel();
+        self.shared.submit(Command::Call {
+            id: self.options.number,
+            target: self.options.target(self.role.name.clone())?,
+            kind: self.kind,
+            payload: Payload {
+                bytes: self.bytes.clone(),
+                headers: self.headers.clone(),
+            },
+            deadline: self.deadline,
+            slot: CallSlot {
+                end: ResultSender::One(end),
+                _permit: self.shared.begin_call()?,
+            },
+            cost: room.num_permits(),
+        })?;
+        // The driver releases the capacity when the engine has taken the call.
+        room.forget();
+        Ok(ended)
+    }
+
+    /// Waits after no holder has taken the call. Returns whether to try again.
+    async fn await_retry(&self, is_retry: bool) -> bool {
+        // An owner may count as the holder while it takes no calls, and then the wait below ends at once.
+        if is_retry {
+            if deadline_in(RETRY_PAUSE) >= self.deadline {
+                return false;
+            }
+            self.shared.pause(RETRY_PAUSE).await;
+        }
+        await_holder(self.shared, self.role, self.options.node, self.deadline).await
+    }
+
     /// Repeats the call whenever its holder is gone, until the deadline; waits for a holder if there is none.
-    async fn repeat(&self, role: &Arc<Role>) -> Result<Answered, SendError> {
+    async fn repeat(&self) -> Result<Answered, SendError> {
+        let role = self.role;
         let mut holders = role.follow(self.shared).map_err(NotSent::from)?;
         let mut closed = self.shared.watch_closed();
         let gone = SendError::Unknown(Unknown::HolderGone);
@@ -483,8 +493,7 @@ impl Call<'_> {
                 return Err(error);
             }
             // No holder took this attempt, but the holder that died may have acted on an earlier one.
-            let may_start =
-                !matches!(self.target, Target::Node(..)) && self.shared.startable.has(&role.name);
+            let may_start = self.options.node.is_none() && self.shared.startable.has(&role.name);
             if may_start
                 && is_no_holder_error(&error)
                 && await_holder(self.shared, role, None, self.deadline).await
@@ -506,6 +515,17 @@ impl Call<'_> {
     }
 }
 
+/// Cancels a call whose future is dropped.
+struct CancelOnDrop<'a>(&'a Call<'a>);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        let call = self.0.options.number;
+        // A closed node has cancelled everything already.
+        let _ = self.0.shared.submit(Command::Cancel { call });
+    }
+}
+
 /// Whether a call failed because no holder was available.
 fn is_no_holder_error(error: &SendError) -> bool {
     matches!(
@@ -524,6 +544,7 @@ fn classify(
         at,
         answer,
         headers,
+        ..
     }: CallResult,
 ) -> Result<Answered, SendError> {
     match (answer, at) {

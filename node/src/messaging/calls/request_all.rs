@@ -121,8 +121,8 @@ impl PendingRequestAll {
         let queue = Arc::new(Queue::new());
         let (sent, holders) = oneshot::channel();
         let slot = CallSlot {
-            state: Arc::clone(&state),
             end: ResultSender::Many {
+                state: Arc::clone(&state),
                 queue: Arc::clone(&queue),
                 sent: Some(sent),
             },

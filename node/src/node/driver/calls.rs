@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 use rolecast_protocol::{
-    Answer as EngineAnswer, CallError, CallId, CallKind, Engine, Headers, Origin, Payload,
-    ReplyError as EngineReplyError, ReplyTo, Target,
+    Answer as EngineAnswer, CallError, CallId, CallKind, CallTable, Engine, Headers, Origin,
+    Payload, Reach, ReplyError as EngineReplyError, ReplyTo, Target,
 };
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -18,12 +18,16 @@ use super::command::Reply;
 use super::shutdown::Phase;
 use crate::error::{ClosedReason, NoAnswer, NotSent, ReplyError, Unknown};
 use crate::messaging::calls::request_all::Answer;
-use crate::messaging::calls::{CallResult, CallSlot, CallState, ResultSender};
+use crate::messaging::calls::{CallResult, CallSlot, ResultSender};
 use crate::node::simulation::Sight;
 
 #[derive(Default)]
 pub(super) struct Calls {
-    outstanding: BTreeMap<CallId, CallSlot>,
+    outstanding: CallTable<CallSlot>,
+    /// The room in the driver's queue of the calls that were taken in this turn.
+    pub(super) taken_cost: usize,
+    /// How many calls and answers the program has got since its last command.
+    pub(super) arrivals: usize,
     /// Requests for which the program waits to learn of a cancellation.
     watched: BTreeMap<ReplyTo, Vec<oneshot::Sender<()>>>,
     /// Replies that wait for room on the route to each caller, in order. No list is empty.
@@ -33,6 +37,11 @@ pub(super) struct Calls {
 }
 
 impl Calls {
+    /// Whether further commands will probably follow these at once: each call or answer wakes a task, which mostly replies or calls again.
+    pub(super) fn expects_more(&mut self, commands: usize) -> bool {
+        commands > 0 && commands < std::mem::take(&mut self.arrivals)
+    }
+
     /// The caller has stopped waiting for the answer to this request.
     pub(super) fn cancelled(&mut self, to: ReplyTo) {
         for done in self.watched.remove(&to).into_iter().flatten() {
@@ -61,8 +70,9 @@ impl Calls {
 
     /// Drops all calls, which notifies their callers. Holders that did not answer a request to all are reported.
     pub(super) fn close(&mut self, engine: &Engine, reason: ClosedReason) {
-        for (id, slot) in std::mem::take(&mut self.outstanding) {
-            let ResultSender::Many { queue, .. } = slot.end else {
+        for id in self.outstanding.select(|_| true) {
+            let end = self.outstanding.remove(id).map(|slot| slot.end);
+            let Some(ResultSender::Many { queue, .. }) = end else {
                 continue;
             };
             for node in engine.awaited(id) {
@@ -91,7 +101,7 @@ impl Driver {
         deadline: Instant,
         slot: CallSlot,
     ) {
-        if slot.state.is_cancelled() {
+        if slot.is_cancelled() {
             return;
         }
         let role = match &target {
@@ -119,27 +129,35 @@ impl Driver {
                     self.witnessed.saw(&self.engine, sight);
                 }
                 self.counters.calls.increment(1);
-                self.begin_call(id, slot);
+                self.calls.outstanding.insert(id, slot);
             }
             Err(CallError::Leaving) => slot.fail(NotSent::Closed(self.closing_reason())),
             Err(error) => slot.fail(NotSent::from_call(error, role.as_str())),
         }
     }
 
-    /// Records a call under its number, or cancels it if the caller has stopped waiting.
+    /// Lets further calls into the driver's queue.
+    pub(super) fn release_taken_calls(&mut self) {
+        let cost = std::mem::take(&mut self.calls.taken_cost);
+        if cost > 0 {
+            self.shared.release_calls(cost);
+        }
+    }
+
+    /// Records a request to all under its number, or cancels it if the caller has stopped waiting.
     pub(super) fn begin_call(&mut self, id: CallId, slot: CallSlot) {
-        slot.state.numbered(id);
-        if slot.state.is_cancelled() {
+        if let ResultSender::Many { state, .. } = &slot.end {
+            state.numbered(id);
+        }
+        if slot.is_cancelled() {
             self.cancel(id);
         } else {
             self.calls.outstanding.insert(id, slot);
         }
     }
 
-    pub(super) fn cancel_call(&mut self, state: &CallState) {
-        if let Some(id) = state.id()
-            && self.calls.outstanding.remove(&id).is_some()
-        {
+    pub(super) fn cancel_call(&mut self, id: CallId) {
+        if self.calls.outstanding.remove(id).is_some() {
             self.cancel(id);
         }
     }
@@ -157,7 +175,7 @@ impl Driver {
         headers: Headers,
         last: bool,
     ) {
-        let Some(slot) = self.calls.outstanding.get(&id) else {
+        let Some(slot) = self.calls.outstanding.get(id) else {
             return;
         };
         if let (ResultSender::Many { queue, .. }, Some(node)) = (&slot.end, node) {
@@ -174,18 +192,24 @@ impl Driver {
         let slot = self
             .calls
             .outstanding
-            .remove(&id)
+            .remove(id)
             .expect("it was just found");
         match slot.end {
             // The caller continues in `Call::make`, which awaits the other end.
             ResultSender::One(end) => {
+                self.calls.arrivals += 1;
                 let epoch = |node| self.engine.epoch_of(node).unwrap_or(Epoch(0));
                 let at = node.map(|node| Origin {
                     node,
                     epoch: epoch(node),
                 });
+                let is_reachable =
+                    |node| node == self.shared.id || self.engine.reach(node) != Reach::Unreachable;
+                let has_lacked_room =
+                    answer == EngineAnswer::NotSent && node.is_some_and(is_reachable);
                 drop(end.send(Ok(CallResult {
                     at,
+                    has_lacked_room,
                     answer,
                     headers,
                 })));

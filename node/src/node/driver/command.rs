@@ -79,7 +79,9 @@ pub(crate) enum Command {
         cost: usize,
     },
     /// The caller has stopped waiting for this call.
-    Cancel { call: Arc<CallState> },
+    Cancel { call: CallId },
+    /// The same for a request to all, which the engine may not have numbered yet.
+    CancelAll { call: Arc<CallState> },
     /// Answer a request.
     Reply(Reply),
     /// Report when the caller stops waiting for the answer.
@@ -171,10 +173,15 @@ impl Driver {
                 cost,
             } => {
                 self.call(id, target, kind, payload, deadline, slot);
-                self.shared.release_calls(cost);
+                self.calls.taken_cost += cost;
             }
             Command::Reply(reply) => self.reply(reply),
-            Command::Cancel { call } => self.cancel_call(&call),
+            Command::Cancel { call } => self.cancel_call(call),
+            Command::CancelAll { call } => {
+                if let Some(call) = call.id() {
+                    self.cancel_call(call);
+                }
+            }
             Command::AwaitEnd { node, epoch, done } => self.await_end(node, epoch, done),
             Command::AwaitCancel { to, done } => self.await_cancel(to, done),
             Command::Register {

@@ -418,7 +418,7 @@ impl Driver {
             deadline,
             mut slot,
         } = request;
-        if slot.state.is_cancelled() {
+        if slot.is_cancelled() {
             flow.skip(cost, 1);
             return None;
         }

@@ -122,7 +122,7 @@ impl Driver {
         }
     }
 
-    fn count(&self, delivery: &Delivery) {
+    fn count(&mut self, delivery: &Delivery) {
         match delivery {
             Delivery::Messages { batch, .. } => {
                 self.counters
@@ -133,6 +133,7 @@ impl Driver {
                     .increment(batch.len_bytes() as u64);
             }
             Delivery::Call { payload, .. } => {
+                self.calls.arrivals += 1;
                 self.counters.messages_delivered.increment(1);
                 self.counters
                     .bytes_delivered

@@ -1,0 +1,134 @@
+//! Who gets bundles, and which ones are accepted.
+
+use bytes::Bytes;
+use rolecast_membership::{May, Record, Time};
+
+use crate::api::config::Limits;
+use crate::api::{Answer, CallKind, Event, Input, Output, StreamKind, Target};
+use crate::hostile::strangers::identity;
+use crate::hostile::{Linked, deliveries, role};
+use crate::wire::bundle::{self, Entry};
+use crate::wire::strategies::id;
+use crate::wire::{DataHead, decode_data, encode_head};
+
+/// An engine whose linked peer is a member of this revision.
+fn with_member(revision: u8, limits: Limits) -> Linked {
+    let mut peer = Linked::new(limits);
+    peer.introduce_record(Record {
+        revision,
+        ..Record::new(identity(2, 1))
+    });
+    peer
+}
+
+/// Makes requests to node 2 in one turn, and returns the data frames.
+fn request(peer: &mut Linked, count: usize) -> Vec<(DataHead, Bytes)> {
+    for _ in 0..count {
+        let target = Target::Node(id(2), role());
+        let payload = Bytes::from_static(&[7; 100]);
+        let call = peer
+            .engine
+            .call(Time::ZERO, target, CallKind::Request, payload, DEADLINE);
+        call.expect("node 2 is a member");
+    }
+    let outputs = std::iter::from_fn(|| peer.engine.poll_output());
+    let frames = outputs.filter_map(|output| match output {
+        Output::Frame {
+            stream_kind: StreamKind::Data,
+            head,
+            body,
+            ..
+        } => decode_data(&[head, body].concat().into()),
+        _ => None,
+    });
+    frames.collect()
+}
+
+/// How many calls each frame has that has any.
+fn calls_in(frames: &[(DataHead, Bytes)]) -> Vec<usize> {
+    let calls = frames.iter().filter_map(|(head, body)| match head {
+        DataHead::Call { .. } => Some(1),
+        DataHead::Calls { .. } => Some(bundle::entries(body).count()),
+        _ => None,
+    });
+    calls.collect()
+}
+
+fn bundle_of(count: u64, headers: &[u8]) -> Bytes {
+    let head = DataHead::Calls {
+        role: role(),
+        wants_reply: true,
+    };
+    let mut frame = encode_head(&head).to_vec();
+    for call in 1..=count {
+        let payload = &[7; 100];
+        Entry {
+            call,
+            headers,
+            payload,
+        }
+        .write(&mut frame);
+    }
+    frame.into()
+}
+
+#[test]
+fn the_first_call_of_a_turn_leaves_alone_and_the_others_together() {
+    let mut peer = with_member(1, Limits::default());
+    assert_eq!(calls_in(&request(&mut peer, 1)), [1]);
+    assert_eq!(calls_in(&request(&mut peer, 100)), [1, 80, 19]);
+}
+
+#[test]
+fn an_old_node_gets_every_call_at_once_in_a_frame_that_it_knows() {
+    let frames = request(&mut with_member(0, Limits::default()), 300);
+    assert_eq!(calls_in(&frames), [1; 300]);
+    let is_known =
+        |head: &DataHead| matches!(head, DataHead::Resume { .. } | DataHead::Call { .. });
+    assert!(frames.iter().all(|(head, _)| is_known(head)));
+}
+
+#[test]
+fn calls_behind_a_full_link_end_as_not_sent_unless_they_are_in_a_bundle() {
+    let limits = Limits {
+        link_bytes_max: 10_000,
+        ..Limits::default()
+    };
+    let mut peer = with_member(1, limits);
+    let sent: usize = calls_in(&request(&mut peer, 190)).iter().sum();
+    assert_eq!(sent, 128);
+    let outputs = peer.handle(DEADLINE, Input::Timeout);
+    let not_sent = outputs.iter().filter(|output| {
+        matches!(
+            output,
+            Output::Event(Event::Answered {
+                answer: Answer::NotSent,
+                ..
+            })
+        )
+    });
+    assert_eq!(not_sent.count(), 190 - sent);
+}
+
+#[test]
+fn a_bundle_is_checked_like_a_call() {
+    let say = |frame| Linked::new(Limits::default()).say(StreamKind::Data, frame);
+    let mut peer = Linked::new(Limits::default());
+    assert_eq!(
+        deliveries(&peer.hear(StreamKind::Data, bundle_of(3, b"a:1\n"))),
+        3
+    );
+    assert_eq!(say(bundle_of(200, b"")), Some("a bundle that is too long"));
+    assert_eq!(
+        say(bundle_of(1, b"").slice(..50)),
+        Some("a malformed bundle")
+    );
+    assert_eq!(say(bundle_of(1, b"no colon")), Some("malformed headers"));
+    peer.engine.certify(id(2), May::nothing());
+    assert_eq!(
+        peer.say(StreamKind::Data, bundle_of(3, b"")),
+        Some("a message for a role that its certificate does not allow")
+    );
+}
+
+const DEADLINE: Time = Time::from_millis(20);

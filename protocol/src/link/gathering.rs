@@ -1,0 +1,73 @@
+//! Gathers the short calls and answers of one turn of the driver into [bundles](crate::wire::bundle).
+//!
+//! The first one to a peer leaves at once, in a frame of its own. The others follow it when the driver has taken all outputs.
+//! Nothing is gathered behind a frame that waits for a link: a call in a frame of its own can still be withdrawn, and is then known as not sent.
+
+use crate::context::Context;
+use crate::link::Links;
+use crate::link::session::Recipient;
+use crate::link::stream::{Stream, StreamName};
+use crate::wire::DataHead;
+use crate::wire::bundle::Entry;
+
+impl Context {
+    /// Puts a call or an answer into a bundle, and returns the bundle's frame number; `None` if it needs a frame of its own.
+    #[inline]
+    pub(super) fn gather(
+        &mut self,
+        to: Recipient,
+        head: &DataHead,
+        entry: Entry<'_>,
+    ) -> Option<u64> {
+        if self.links.gathering.is_empty() || !entry.is_short() {
+            return None;
+        }
+        let stream = self.links.data_stream(to)?;
+        if let Some(number) = stream.extend_bundle(head, entry) {
+            return Some(number);
+        }
+        if stream.has_open_bundle() {
+            self.links.pump(self.me.epoch, to.node, &mut self.out);
+        }
+        if !self.group.is_current(to.node, to.epoch) {
+            return None;
+        }
+        let stream = self.links.data_stream(to)?;
+        let is_allowed = stream.is_gathering && stream.is_handed_over();
+        let head = head.of_bundle().filter(|_| is_allowed)?;
+        Some(stream.open_bundle(head, entry))
+    }
+
+    /// Gathers the further calls and answers to a peer in this turn.
+    pub(super) fn begin_gathering(&mut self, to: Recipient) {
+        if let Some(stream) = self.links.data_stream(to)
+            && !std::mem::replace(&mut stream.is_gathering, true)
+        {
+            self.links.gathering.push(to);
+        }
+    }
+
+    /// Sends the open bundles.
+    #[inline]
+    pub(crate) fn end_gathering(&mut self) {
+        while let Some(to) = self.links.gathering.pop() {
+            let Some(stream) = self.links.data_stream(to) else {
+                continue;
+            };
+            stream.is_gathering = false;
+            if stream.has_open_bundle() {
+                stream.seal();
+                self.links.pump(self.me.epoch, to.node, &mut self.out);
+            }
+        }
+    }
+}
+
+impl Links {
+    /// The data stream of the session with this incarnation, if there is one.
+    #[inline]
+    fn data_stream(&mut self, to: Recipient) -> Option<&mut Stream> {
+        let session = self.get_mut(to.node)?.session.as_mut()?;
+        (session.peer_epoch == to.epoch).then(|| session.stream_mut(StreamName::Data))
+    }
+}

@@ -1,0 +1,119 @@
+//! Bundles: several short calls to one role, or several answers of one kind, in one frame.
+//!
+//! The head says what they have in common. The body is a list of [`Entry`]s, without a count.
+
+use serde::Deserialize;
+
+use crate::wire::{DataHead, VARINT_BYTES_MAX};
+
+/// One call or answer of a bundle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub(crate) struct Entry<'a> {
+    pub(crate) call: u64,
+    /// Encoded, and not validated.
+    pub(crate) headers: &'a [u8],
+    pub(crate) payload: &'a [u8],
+}
+
+impl Entry<'_> {
+    /// Whether copying it into a bundle costs less than a frame of its own.
+    pub(crate) fn is_short(&self) -> bool {
+        self.headers.len() + self.payload.len() <= SHORT_BYTES
+    }
+
+    /// Appends it to the body of a bundle.
+    #[inline]
+    pub(crate) fn write(&self, body: &mut Vec<u8>) {
+        write_varint(self.call, body);
+        for part in [self.headers, self.payload] {
+            write_varint(part.len() as u64, body);
+            body.extend_from_slice(part);
+        }
+    }
+}
+
+/// The entries in the body of a bundle; an error ends them.
+pub(crate) fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, &'static str>> {
+    std::iter::from_fn(move || {
+        let unread = Some(std::mem::take(&mut body)).filter(|unread| !unread.is_empty())?;
+        let Ok((entry, rest)) = postcard::take_from_bytes(unread) else {
+            return Some(Err("a malformed bundle"));
+        };
+        body = rest;
+        Some(Ok(entry))
+    })
+}
+
+#[inline]
+fn write_varint(mut number: u64, body: &mut Vec<u8>) {
+    while number >= 0x80 {
+        body.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    body.push(number as u8);
+}
+
+impl DataHead {
+    /// Whether this is the head of a bundle to which `one`, a call or an answer, belongs.
+    #[inline]
+    pub(crate) fn bundles(&self, one: &DataHead) -> bool {
+        match (self, one) {
+            (
+                DataHead::Calls { role, wants_reply },
+                DataHead::Call {
+                    role: its_role,
+                    wants_reply: it_wants_reply,
+                    ..
+                },
+            ) => role == its_role && wants_reply == it_wants_reply,
+            (DataHead::Answers(common), DataHead::Answer { answer, .. }) => common == answer,
+            _ => false,
+        }
+    }
+
+    /// The head of the bundle to which this call or answer belongs.
+    pub(crate) fn of_bundle(&self) -> Option<DataHead> {
+        match self {
+            DataHead::Call {
+                role, wants_reply, ..
+            } => Some(DataHead::Calls {
+                role: role.clone(),
+                wants_reply: *wants_reply,
+            }),
+            DataHead::Answer { answer, .. } => Some(DataHead::Answers(*answer)),
+            _ => None,
+        }
+    }
+}
+
+/// A bundle with a body of this length takes no further entry.
+pub(crate) const BUNDLE_BYTES_FULL: usize = 8 << 10;
+/// The longest body that a node accepts, which bounds the work for one frame.
+pub(crate) const BUNDLE_BYTES_MAX: usize = 16 << 10;
+/// The transport copies frames of up to this length too.
+const SHORT_BYTES: usize = 1 << 10;
+
+const _: () = assert!(BUNDLE_BYTES_FULL + SHORT_BYTES + 3 * VARINT_BYTES_MAX <= BUNDLE_BYTES_MAX);
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn entries_round_trip_and_a_cut_is_noticed(
+            all in vec((any::<u64>(), vec(any::<u8>(), 0..4), vec(any::<u8>(), 0..200)), 1..5),
+        ) {
+            let written = all.iter().map(|(call, headers, payload)| Entry { call: *call, headers, payload });
+            let mut body = Vec::new();
+            written.clone().for_each(|entry| entry.write(&mut body));
+            prop_assert!(entries(&body).eq(written.map(Ok)));
+            body.pop();
+            prop_assert_eq!(entries(&body).count(), all.len());
+            prop_assert!(entries(&body).last().is_some_and(|last| last.is_err()));
+        }
+    }
+}
