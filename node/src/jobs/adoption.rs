@@ -259,8 +259,19 @@ impl KeptAttempts {
             Ok(()) if awaits_confirmation => {}
             sent => return sent,
         }
-        let mut changes = self.changed.subscribe();
+        // The future of every job's end would otherwise have room for this wait.
         let orphaned_at = running.orphaned_at.unwrap_or_else(Instant::now);
+        Box::pin(self.await_follower(core, id, orphaned_at)).await
+    }
+
+    /// Waits until a leader asks for the outcome of an attempt.
+    async fn await_follower(
+        &self,
+        core: &Core,
+        id: AttemptId,
+        orphaned_at: Instant,
+    ) -> Result<(), ReplyError> {
+        let mut changes = self.changed.subscribe();
         loop {
             changes.mark_unchanged();
             let is_followed = |ended: &Ended| ended.id == id && ended.is_followed;

@@ -67,9 +67,18 @@ pub(crate) enum Holder<'a> {
     },
 }
 
+/// How a job is written. A worker drops a form that its release does not know.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Marked,
+    Unmarked,
+    /// As a job that its client holds.
+    Plain,
+}
+
 impl Attempt<'_> {
     /// Sends the job to the worker, and waits for the outcome. Dropped before it resolved, the request is cancelled.
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(&self) -> Outcome {
         let may_reuse_slot = match self.holder {
             Holder::Client => true,
             Holder::Keepers { may_reuse_slot, .. } => may_reuse_slot,
@@ -82,18 +91,7 @@ impl Attempt<'_> {
             is_granted: self.slot.is_granted,
             reserves_slot: may_reuse_slot && self.slot.may_be_used_again(),
         };
-        let mut reply = self.send(header).await;
-        if let Holder::Keepers { attempt, fence, .. } = self.holder
-            && strip_leaving(&mut reply)
-        {
-            let worker = KeptWorker {
-                workers: self.backlog.workers.clone(),
-                node: self.slot.worker,
-                fence,
-            };
-            worker.confirm(attempt);
-        }
-        let outcome = outcome_of(reply);
+        let outcome = self.conclude(self.send(header).await);
         match outcome {
             Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
             Outcome::Returned if matches!(self.holder, Holder::Worker(_)) => {
@@ -104,14 +102,56 @@ impl Attempt<'_> {
         outcome
     }
 
+    fn conclude(&self, mut reply: Result<Bytes, SendError>) -> Outcome {
+        if let Holder::Keepers { attempt, fence, .. } = self.holder
+            && strip_leaving(&mut reply)
+        {
+            let worker = KeptWorker {
+                workers: self.backlog.workers.clone(),
+                node: self.slot.worker,
+                fence,
+            };
+            worker.confirm(attempt);
+        }
+        outcome_of(reply)
+    }
+
     /// Sends the job in the latest form that the worker knows.
     async fn send(&self, header: JobHeader) -> Result<Bytes, SendError> {
         let worker = self.slot.worker;
+        let has_marks = self.is_suspect || matches!(self.holder, Holder::Keepers { .. });
+        let mut form = if has_marks && !self.backlog.is_legacy(worker) {
+            Form::Marked
+        } else {
+            Form::Unmarked
+        };
+        loop {
+            let reply = self.request(&self.pack(header, form)).await;
+            if !reply.as_ref().is_err_and(is_dropped) {
+                return reply;
+            }
+            form = match (form, &self.holder) {
+                (Form::Marked, _) => {
+                    self.backlog.note_legacy(worker);
+                    Form::Unmarked
+                }
+                (Form::Unmarked, Holder::Keepers { .. }) => Form::Plain,
+                (Form::Unmarked, Holder::Worker(_)) => {
+                    tracing::warn!(%worker, "the worker is too old to retry a job that its client does not wait for");
+                    Form::Plain
+                }
+                _ => return reply,
+            };
+        }
+    }
+
+    fn pack(&self, header: JobHeader, form: Form) -> Bytes {
         let mut marks = Marks {
             is_suspect: self.is_suspect,
             ..Marks::default()
         };
         let request = match &self.holder {
+            _ if form == Form::Plain => WorkerRequest::Job(header),
             Holder::Client | Holder::Nobody => WorkerRequest::Job(header),
             Holder::Worker(retries) => WorkerRequest::Detached(header, retries.clone()),
             Holder::Keepers {
@@ -126,27 +166,15 @@ impl Attempt<'_> {
                 WorkerRequest::Kept(header, *origin, Box::new(KeptJob::clone(job)), *fence)
             }
         };
-        if marks != Marks::default() && !self.backlog.is_legacy(worker) {
-            let marked = pack(&(WorkerRequest::Marked(marks), &request), self.payload);
-            let reply = self.request(marked).await;
-            if !reply.as_ref().is_err_and(is_dropped) {
-                return reply;
-            }
-            self.backlog.note_legacy(worker);
+        if form == Form::Marked {
+            pack(&(WorkerRequest::Marked(marks), &request), self.payload)
+        } else {
+            pack(&request, self.payload)
         }
-        let reply = self.request(pack(&request, self.payload)).await;
-        if matches!(request, WorkerRequest::Job(_)) || !reply.as_ref().is_err_and(is_dropped) {
-            return reply;
-        }
-        if matches!(self.holder, Holder::Worker(_)) {
-            tracing::warn!(%worker, "the worker is too old to retry a job that its client does not wait for");
-        }
-        self.request(pack(&WorkerRequest::Job(header), self.payload))
-            .await
     }
 
     /// Sends one request, which the worker handles in `WorkerState::receive`.
-    async fn request(&self, job: Bytes) -> Result<Bytes, SendError> {
+    async fn request(&self, job: &Bytes) -> Result<Bytes, SendError> {
         let workers = &self.backlog.workers;
         let request = || {
             workers
@@ -154,13 +182,14 @@ impl Attempt<'_> {
                 .headers(self.headers)
                 .to(self.slot.worker)
                 .timeout(self.end_by.saturating_duration_since(Instant::now()))
+                .into_future()
         };
-        let mut reply = request().await;
-        if let Err(SendError::NotSent(NotSent::NoHolder { .. })) = reply {
-            Box::pin(wait_for_worker(workers, self.slot.worker)).await;
-            reply = request().await;
+        match request().await {
+            Err(SendError::NotSent(NotSent::NoHolder { .. })) => {}
+            reply => return reply.map(|reply| reply.payload),
         }
-        reply.map(|reply| reply.payload)
+        Box::pin(wait_for_worker(workers, self.slot.worker)).await;
+        request().await.map(|reply| reply.payload)
     }
 }
 

@@ -211,6 +211,12 @@ struct BacklogState {
 }
 
 impl Backlog {
+    /// A slot that a new job may use at once, because no other job waits.
+    pub(super) fn take_free(&self) -> Option<Slot> {
+        let mut state = self.state();
+        (state.waiting == 0).then(|| state.take_free())?
+    }
+
     /// Queues a job that was submitted at this time.
     pub(crate) fn enqueue(
         self: &Arc<Self>,
@@ -485,7 +491,10 @@ impl Backlog {
 
     /// Lets a job's life decide what follows its attempt, given the workers that the dispatcher has named.
     pub(super) fn decide(&self, core: &Core, life: &mut Life, outcome: Outcome) -> Decision {
-        life.on_outcome(outcome, &self.state().alternatives, jitter(core))
+        match outcome {
+            Outcome::Done(_) => life.on_outcome(outcome, &[], 0),
+            _ => life.on_outcome(outcome, &self.state().alternatives, jitter(core)),
+        }
     }
 
     /// Waits until a job's next attempt is due, its time is over or the node is closed, and lists the job meanwhile. Cancel safe.

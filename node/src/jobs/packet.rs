@@ -194,8 +194,12 @@ pub(super) enum ChunkReply {
 
 /// Encodes a header, and appends the payload unchanged.
 pub(super) fn pack(header: &impl Serialize, payload: &[u8]) -> Bytes {
-    let buffer = Vec::with_capacity(HEADER_BYTES_MAX + payload.len());
-    let mut packet = postcard::to_extend(header, buffer).expect("writing to a Vec cannot fail");
+    let mut usual = [0; LONG_HEADER_BYTES_MAX];
+    if let Ok(header) = postcard::to_slice(header, &mut usual) {
+        // Without spare capacity, it becomes `Bytes` without a second allocation.
+        return [header, payload].concat().into();
+    }
+    let mut packet = postcard::to_stdvec(header).expect("writing to a Vec cannot fail");
     packet.extend_from_slice(payload);
     packet.into()
 }

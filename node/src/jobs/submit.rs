@@ -198,13 +198,13 @@ impl IntoFuture for Submit {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
+        Box::pin(async move { self.run().await })
     }
 }
 
 impl Submit {
     /// Reserves backlog capacity for the job, then runs its attempts.
-    async fn run(self) -> Result<JobResult, JobError> {
+    async fn run(&self) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
         // Awaiting the semaphore uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
         let _permit = match self.queue.core.backlogs().try_reserve(self.bytes()) {
@@ -223,11 +223,15 @@ impl Submit {
         let core = &self.queue.core;
         let backlog = core.backlogs().of(core, self.check()?);
         // A million jobs may wait at a time, so all that only a job with an attempt needs is boxed.
-        match self.wait_for_slot(&backlog, submitted, None).await {
-            Some(Some(slot)) => Box::pin(self.live(&backlog, submitted, *slot, report)).await,
-            Some(None) => Err(closed(core)),
-            None => Err(Box::pin(self.too_late()).await),
-        }
+        let slot = match backlog.take_free().map(Box::new) {
+            Some(slot) => slot,
+            None => match self.wait_for_slot(&backlog, submitted, None).await {
+                Some(Some(slot)) => slot,
+                Some(None) => return Err(closed(core)),
+                None => return Err(Box::pin(self.too_late()).await),
+            },
+        };
+        Box::pin(self.live(&backlog, submitted, *slot, report)).await
     }
 
     /// `None` if the job's time is over first, and `Some(None)` if the node is closed.
@@ -265,7 +269,9 @@ impl Submit {
             report(&life, None);
             let result =
                 |payload, life: &Life| JobResult::new(payload, slot.worker, life.attempt());
-            let decision = match self.attempt(backlog, slot, &life, end_by)?.run().await {
+            let attempt = self.attempt(backlog, slot, &life, end_by)?;
+            let outcome = attempt.run().await;
+            let decision = match outcome {
                 // This client learns no more than that the job is running.
                 Outcome::Done(nothing) if self.until_taken => return Ok(result(nothing, &life)),
                 Outcome::Interrupted { .. } if self.timeout.is_some() => {
@@ -281,9 +287,12 @@ impl Submit {
                 Decision::GiveUp => break JobError::after_last_attempt(&life),
                 Decision::Requeue => {}
                 Decision::Retry(pause) => {
-                    let paused = Paused::new(&life, self.priority, core.id(), pause);
-                    report(&life, Some(paused.due));
-                    Box::pin(backlog.pause(core, paused, end_by)).await;
+                    let pausing = {
+                        let paused = Paused::new(&life, self.priority, core.id(), pause);
+                        report(&life, Some(paused.due));
+                        Box::pin(backlog.pause(core, paused, end_by))
+                    };
+                    pausing.await;
                     life.on_due();
                 }
             }

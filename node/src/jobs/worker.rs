@@ -160,6 +160,9 @@ impl Worker {
     /// Jobs arrive only while this is awaited, or shortly after, so a busy program keeps no jobs from other workers.
     /// Cancel safe.
     pub async fn next(&mut self) -> Option<Job> {
+        if let Some(job) = self.state.take_ready() {
+            return Some(job);
+        }
         let _polling = PollGuard::begin(&self.state);
         loop {
             {
@@ -593,6 +596,21 @@ impl WorkerState {
             drop(inner);
             self.refuse(job);
         }
+    }
+
+    /// Takes a job that is ready, if the program has been polling all along.
+    fn take_ready(self: &Arc<Self>) -> Option<Job> {
+        let mut inner = self.lock();
+        inner.waiting.front()?;
+        let now = Instant::now();
+        if !inner.wants_jobs(now) {
+            return None;
+        }
+        inner.polling = Polling::Stopped(now);
+        let waiting = inner.waiting.pop_front()?;
+        let number = inner.begin_running(&waiting);
+        drop(inner);
+        Some(self.start_job(waiting, number))
     }
 
     /// Makes the [`Job`] that the program takes.

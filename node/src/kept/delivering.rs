@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
-use rolecast_membership::NodeId;
+use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::{AttemptId, Fence, Outcome};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
@@ -17,7 +17,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::message_id;
 use super::thread::{Input, Inputs};
-use crate::jobs::{Attempt, Backlog, FoundAttempt, Holder, KeptWorker, QueuedJob, workers_channel};
+use crate::jobs::{
+    Attempt, Backlog, FoundAttempt, Holder, KeptWorker, QueuedJob, Slot, workers_channel,
+};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::{Channel, HolderChange, KeptJob};
@@ -59,6 +61,7 @@ struct DeliveryTask {
 /// What the tasks of the attempts share.
 struct AttemptContext {
     core: Core,
+    role: RoleName,
     backlog: Arc<Backlog>,
     /// How many messages workers have.
     running: AtomicUsize,
@@ -76,7 +79,6 @@ struct Ended {
 /// A message on its way to a worker.
 struct Offer {
     delivery: Delivery,
-    job: KeptJob,
     priority: u8,
     /// Its place in the queue's backlog.
     offered_at: Instant,
@@ -103,6 +105,7 @@ pub(super) async fn run(
         context: Arc::new(AttemptContext {
             backlog: core.backlogs().of(&core, &queue),
             core,
+            role: id.role.clone(),
             running: AtomicUsize::new(0),
             events: event_sender,
         }),
@@ -271,16 +274,8 @@ impl DeliveryTask {
         // A recovery begins another era under the same leader.
         self.fence = delivery.fence;
         let position = delivery.attempt.position;
-        let properties = delivery.message.properties();
         self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
         let offer = Offer {
-            job: KeptJob {
-                role: self.id.role.clone(),
-                position,
-                id: message_id(&self.id.role, position, properties.id),
-                key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
-                group: properties.group().map(str::to_owned),
-            },
             priority: delivery.message.job_options().map_or(0, |job| job.priority),
             offered_at: self.last_offered,
             delivery,
@@ -344,13 +339,7 @@ impl Offer {
         mut cleared: Option<oneshot::Receiver<()>>,
     ) -> Outcome {
         let AttemptContext { core, backlog, .. } = context;
-        let Delivery {
-            attempt,
-            message,
-            fence,
-            restriction,
-            ..
-        } = &self.delivery;
+        let attempt = &self.delivery.attempt;
         loop {
             let slot = tokio::select! {
                 biased;
@@ -380,26 +369,8 @@ impl Offer {
                     return Outcome::Returned;
                 }
             }
-            let outcome = Attempt {
-                core,
-                backlog,
-                slot: *slot,
-                number: attempt.number,
-                priority: self.priority,
-                is_suspect: restriction.is_suspect,
-                holder: Holder::Keepers {
-                    origin: message.properties().origin,
-                    job: &self.job,
-                    attempt: *attempt,
-                    fence: *fence,
-                    may_reuse_slot,
-                },
-                payload: &message.payload(),
-                headers: &message.headers(),
-                end_by: deadline_in(Duration::MAX),
-            }
-            .run()
-            .await;
+            // Thousands of messages wait at a time, so what only the running ones need is boxed.
+            let outcome = Box::pin(self.send(context, *slot, may_reuse_slot)).await;
             drop(running);
             if outcome != Outcome::Returned || cleared.is_some() {
                 return outcome;
@@ -407,6 +378,40 @@ impl Offer {
             context.report(*attempt, AttemptEvent::Unassigned);
             queued = self.enqueue(backlog);
         }
+    }
+
+    async fn send(&self, context: &AttemptContext, slot: Slot, may_reuse_slot: bool) -> Outcome {
+        let Delivery {
+            attempt, message, ..
+        } = &self.delivery;
+        let properties = message.properties();
+        let job = KeptJob {
+            role: context.role.clone(),
+            position: attempt.position,
+            id: message_id(&context.role, attempt.position, properties.id),
+            key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
+            group: properties.group().map(str::to_owned),
+        };
+        Attempt {
+            core: &context.core,
+            backlog: &context.backlog,
+            slot,
+            number: attempt.number,
+            priority: self.priority,
+            is_suspect: self.delivery.restriction.is_suspect,
+            holder: Holder::Keepers {
+                origin: properties.origin,
+                job: &job,
+                attempt: *attempt,
+                fence: self.delivery.fence,
+                may_reuse_slot,
+            },
+            payload: &message.payload(),
+            headers: &properties.decoded_headers(),
+            end_by: deadline_in(Duration::MAX),
+        }
+        .run()
+        .await
     }
 }
 

@@ -147,7 +147,9 @@ impl<'a> Properties<'a> {
         }
     }
 
-    pub(crate) fn decoded_headers(&self) -> Headers {
+    /// The headers that the program has set.
+    #[must_use]
+    pub fn decoded_headers(&self) -> Headers {
         if self.group().is_none() {
             return Headers::decode(self.headers.as_bytes()).unwrap_or_default();
         }

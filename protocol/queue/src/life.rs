@@ -220,7 +220,6 @@ impl Life {
     ///
     /// `workers` are some of the queue's workers, as for [`FailedWorkers::add`], and `random` is the jitter of a pause.
     pub fn on_outcome(&mut self, outcome: Outcome, workers: &[NodeId], random: u16) -> Decision {
-        let back_off = self.policy.back_off.pause(self.attempt(), random);
         let runs_once = self.policy.attempts == 1 && !self.policy.is_at_least_once;
         self.may_have_run |= outcome != Outcome::Returned;
         if matches!(
@@ -238,7 +237,10 @@ impl Life {
                 self.phase = JobPhase::Done;
                 Decision::Finish(result)
             }
-            Outcome::Failed(reason) | Outcome::Crashed(reason) => self.fail(Some(reason), back_off),
+            Outcome::Failed(reason) | Outcome::Crashed(reason) => {
+                let back_off = self.policy.back_off.pause(self.attempt(), random);
+                self.fail(Some(reason), back_off)
+            }
             Outcome::Rejected(reason) => {
                 self.count_failure(Some(reason));
                 self.give_up()

@@ -195,6 +195,17 @@ impl Slots {
 impl Chunk {
     fn find(&self, position: u64) -> Result<usize, usize> {
         let offset = position % CHUNK;
+        // Messages come and go roughly in order, so the last ones mostly have no gaps between them.
+        let last = self.slots.back().map_or(0, |last| last.position(0));
+        let guess = (self.slots.len() + offset as usize).checked_sub(last as usize + 1);
+        let is_it = |index: &usize| {
+            self.slots
+                .get(*index)
+                .is_some_and(|packed| packed.position(0) == offset)
+        };
+        if let Some(index) = guess.filter(is_it) {
+            return Ok(index);
+        }
         self.slots
             .binary_search_by_key(&offset, |packed| packed.position(0))
     }
