@@ -1,12 +1,16 @@
 //! The ends of a queue: clients that submit jobs, and workers that give them back as they are.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use rolecast::{Job, KeyedJob, Node, Queue, Worker};
+use tokio::time::sleep;
 
 use crate::bench::ends::{Caller, Replier};
 use crate::bench::part::Desk;
 use crate::bench::plan::{Jobs, Plan};
-use crate::bench::roundtrip;
+use crate::bench::roundtrip::{self, Run};
 use crate::terminal::failure::Failure;
 
 /// Submits jobs, or parts of keyed ones, so many at once.
@@ -17,7 +21,19 @@ pub(crate) async fn submit(
     desk: &mut Desk,
 ) -> Result<(), Failure> {
     let queue = node.queue(QUEUE);
+    if jobs.keys == 0 {
+        // A dispatcher lets no client reuse its slots during its first second.
+        queue.clone().call(Bytes::new()).await?;
+        sleep(Duration::from_secs(1)).await;
+    }
     match jobs.keys {
+        0 if plan.threads > 0 => {
+            let start = |run: Arc<Run>| {
+                let mut queue = queue.clone();
+                async move { run.ask(&mut queue).await }
+            };
+            roundtrip::ask_in_tasks(jobs.inflight, start, plan, desk).await
+        }
         0 => {
             let mut callers = vec![queue; jobs.inflight];
             roundtrip::ask(&mut callers, plan, desk).await
@@ -64,7 +80,12 @@ impl Replier for Worker {
         // Each in a task of its own, as a worker that takes many at once has them.
         let working = tokio::spawn(async move {
             while let Some(job) = self.next().await {
-                tokio::spawn(give_back(job));
+                if job.key().is_some() {
+                    tokio::spawn(take_parts(job));
+                } else {
+                    let payload = job.payload().clone();
+                    tokio::spawn(job.done(payload));
+                }
             }
         });
         let _ = working.await;
@@ -72,14 +93,8 @@ impl Replier for Worker {
     }
 }
 
-/// Gives a job back as it is, or takes all parts of one that never ends.
-async fn give_back(job: Job) {
-    if job.key().is_none() {
-        let payload = job.payload().clone();
-        // The result is sent without waiting for the program to end.
-        let _ = job.done(payload).await;
-        return;
-    }
+/// Takes all parts of a keyed job that never ends.
+async fn take_parts(job: Job) {
     let mut parts = job.parts();
     while let Some(part) = parts.next().await {
         // A client that is ended cuts its part short.

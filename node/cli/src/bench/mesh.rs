@@ -1,6 +1,7 @@
 //! A benchmark's ends as nodes of a mesh.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use crate::bench::ends::{Caller, Replier, Sink, Source};
 use crate::bench::part::Desk;
 use crate::bench::payload::Stray;
 use crate::bench::plan::{Crowd, Plan, Scenario, System};
+use crate::bench::roundtrip::Run;
 use crate::bench::words::{Access, Job, Part, Word};
 use crate::bench::{jobs, join, kept, peer, publish, roundtrip, senders, stream, subscribe};
 use crate::terminal::failure::Failure;
@@ -172,6 +174,13 @@ async fn publisher(node: &Node, plan: &Plan, desk: &mut Desk) -> Result<(), Fail
         channel = channel.direct();
     }
     if let Scenario::Reqrep { inflight, .. } = plan.scenario {
+        if plan.threads > 0 {
+            let start = |run: Arc<Run>| {
+                let mut channel = channel.clone();
+                async move { run.ask(&mut channel).await }
+            };
+            return roundtrip::ask_in_tasks(inflight, start, plan, desk).await;
+        }
         let mut callers = vec![channel; inflight];
         return roundtrip::ask(&mut callers, plan, desk).await;
     }

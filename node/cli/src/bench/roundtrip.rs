@@ -1,16 +1,18 @@
 //! Requests and replies.
 
-use std::cell::{Cell, RefCell};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
-use tokio::time::Instant;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use crate::bench::ends::{Caller, Replier};
 use crate::bench::histogram::Histogram;
 use crate::bench::part::Desk;
 use crate::bench::payload::Payloads;
 use crate::bench::plan::Plan;
-use crate::bench::publish::{PROGRESS_EVERY, report_progress};
+use crate::bench::publish::PROGRESS_EVERY;
 use crate::bench::usage::{Usage, now_ns};
 use crate::bench::words::{Tally, Word};
 use crate::terminal::failure::Failure;
@@ -21,21 +23,56 @@ pub(crate) async fn ask<C: Caller>(
     plan: &Plan,
     desk: &mut Desk,
 ) -> Result<(), Failure> {
-    let run = Run::new(plan, plan.warm_up());
-    run.go(callers, None).await?;
+    let all = async |run: &Arc<Run>| {
+        let each = callers.iter_mut().map(|caller| run.ask(caller));
+        try_join_all(each).await.map(drop)
+    };
+    measure(all, plan, desk).await
+}
+
+/// The same with a task for each of `count` callers, as a program with several threads has them. `start` makes a task that calls [`Run::ask`].
+pub(crate) async fn ask_in_tasks<Task>(
+    count: usize,
+    start: impl Fn(Arc<Run>) -> Task,
+    plan: &Plan,
+    desk: &mut Desk,
+) -> Result<(), Failure>
+where
+    Task: Future<Output = Result<(), Failure>> + Send + 'static,
+{
+    let all = async |run: &Arc<Run>| {
+        let tasks: JoinSet<_> = (0..count).map(|_| start(Arc::clone(run))).collect();
+        tasks.join_all().await.into_iter().collect()
+    };
+    measure(all, plan, desk).await
+}
+
+/// Lets all callers do the warm-up, and on order what is measured.
+async fn measure(
+    mut all: impl AsyncFnMut(&Arc<Run>) -> Result<(), Failure>,
+    plan: &Plan,
+    desk: &mut Desk,
+) -> Result<(), Failure> {
+    all(&Run::new(plan, plan.warm_up())).await?;
     desk.say(&Word::Warm)?;
     desk.begin().await;
 
     let before = Usage::of_this_process()?;
     let run = Run::new(plan, plan.count());
     let began_ns = now_ns();
-    run.go(callers, Some(desk)).await?;
+    tokio::select! {
+        biased;
+        ended = all(&run) => ended?,
+        failed = run.report_progress(desk) => failed?,
+    }
+    let ended_ns = now_ns();
+    let mut state = run.state();
     desk.say(&Word::Done(Box::new(Tally {
         began_ns,
-        ended_ns: now_ns(),
-        delivered: run.answered.get(),
-        lost: plan.count() - run.answered.get(),
-        times: run.times.into_inner(),
+        ended_ns,
+        delivered: state.answered,
+        lost: plan.count() - state.answered,
+        times: std::mem::take(&mut state.times),
         usage: Usage::of_this_process()?.since(before),
         ..Tally::default()
     })))
@@ -59,49 +96,60 @@ pub(crate) async fn answer(replier: impl Replier, desk: &mut Desk) -> Result<(),
 }
 
 /// A number of requests, shared by all callers.
-struct Run {
-    left: Cell<u64>,
-    answered: Cell<u64>,
-    payloads: RefCell<Payloads>,
-    times: RefCell<Histogram>,
-    progress_at: Cell<Instant>,
+pub(crate) struct Run(Mutex<RunState>);
+
+struct RunState {
+    left: u64,
+    answered: u64,
+    payloads: Payloads,
+    times: Histogram,
 }
 
 impl Run {
-    fn new(plan: &Plan, count: u64) -> Self {
-        Run {
-            left: Cell::new(count),
-            answered: Cell::new(0),
-            payloads: RefCell::new(Payloads::new(plan.size, false)),
-            times: RefCell::default(),
-            progress_at: Cell::new(Instant::now() + PROGRESS_EVERY),
-        }
+    fn new(plan: &Plan, count: u64) -> Arc<Self> {
+        Arc::new(Run(Mutex::new(RunState {
+            left: count,
+            answered: 0,
+            payloads: Payloads::new(plan.size, false),
+            times: Histogram::default(),
+        })))
     }
 
-    async fn go<C: Caller>(&self, callers: &mut [C], desk: Option<&Desk>) -> Result<(), Failure> {
-        let each = callers.iter_mut().map(|caller| self.ask(caller, desk));
-        try_join_all(each).await.map(|_| ())
-    }
-
-    async fn ask(&self, caller: &mut impl Caller, desk: Option<&Desk>) -> Result<(), Failure> {
-        while let Some(left) = self.left.get().checked_sub(1) {
-            self.left.set(left);
-            let payload = self.payloads.borrow_mut().next(0);
+    /// Sends one request after the other, until none is left.
+    pub(crate) async fn ask(&self, caller: &mut impl Caller) -> Result<(), Failure> {
+        let mut took_ns = None;
+        while let Some(payload) = self.next(took_ns) {
             let asked_ns = now_ns();
             caller.call(payload).await?;
-            self.times.borrow_mut().record(now_ns() - asked_ns);
-            self.answered.set(self.answered.get() + 1);
-            if let Some(desk) = desk
-                && self.answered.get().is_multiple_of(ANSWERS_BETWEEN_LOOKS)
-            {
-                let mut at = self.progress_at.get();
-                report_progress(&mut at, self.answered.get(), desk)?;
-                self.progress_at.set(at);
-            }
+            took_ns = Some(now_ns() - asked_ns);
         }
         Ok(())
     }
-}
 
-/// How many requests are answered before the clock is looked at.
-const ANSWERS_BETWEEN_LOOKS: u64 = 256;
+    /// Records how long a caller's last request took, and returns its next one.
+    fn next(&self, took_ns: Option<u64>) -> Option<Bytes> {
+        let mut state = self.state();
+        if let Some(took_ns) = took_ns {
+            state.times.record(took_ns);
+            state.answered += 1;
+        }
+        state.left = state.left.checked_sub(1)?;
+        Some(state.payloads.next(0))
+    }
+
+    /// Ends only if the coordinator has gone. A run that has stalled reports nothing.
+    async fn report_progress(&self, desk: &Desk) -> Result<(), Failure> {
+        let mut reported = 0;
+        loop {
+            sleep(PROGRESS_EVERY).await;
+            let answered = self.state().answered;
+            if std::mem::replace(&mut reported, answered) < answered {
+                desk.say(&Word::Progress(answered))?;
+            }
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, RunState> {
+        self.0.lock().expect("a panic ends the benchmark")
+    }
+}
