@@ -1,8 +1,8 @@
-//! Counts the instructions that the engine spends on a message, at either end, with Callgrind.
+//! Counts with Valgrind the instructions that the engine spends on a message, at either end, and that two whole nodes spend on a multicast, a request and a job.
 //!
 //! Instructions do not depend on how busy a machine is, so they show what a change costs where times cannot.
 //! The counts that are kept lie in `tests/instructions.txt`; a count that is more than [`TOLERANCE`] away from them fails, also if it is lower, so that what is kept stays true.
-//! The file also has the counts of the release, which `--update` leaves alone: a count that is more than [`GROWTH_MAX`] above them fails, so that small steps cannot add up unnoticed.
+//! The file also has the engine's counts of the release, which `--update` leaves alone: a count that is more than [`GROWTH_MAX`] above them fails, so that small steps cannot add up unnoticed.
 //! Choosing the holders is counted with and without patterns in the mesh, and has to cost the same.
 //!
 //! ```sh
@@ -10,6 +10,7 @@
 //! cargo run --release -p rolecast-instructions -- --update  # keeps what it counts
 //! ```
 
+mod nodes;
 mod pair;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
+use nodes::Operation;
 use pair::Pair;
 
 fn main() -> ExitCode {
@@ -26,6 +28,7 @@ fn main() -> ExitCode {
         [] => report(compare()),
         ["--update"] => report(update()),
         [WORK, load] => work(load),
+        [NODES, name] => run_nodes(name),
         [CHOOSE, patterns] => {
             Pair::meet(patterns.parse().unwrap_or(0)).choose_holders(CHOICES);
             ExitCode::SUCCESS
@@ -54,16 +57,18 @@ struct End {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Kept {
     present: f64,
-    released: f64,
+    /// Whole nodes have none.
+    released: Option<f64>,
 }
 
 impl Kept {
     /// What is wrong with a count, if anything is.
     fn fault(self, count: f64) -> Option<&'static str> {
-        if count > self.released * (1.0 + GROWTH_MAX) {
+        if (self.released).is_some_and(|released| count > released * (1.0 + GROWTH_MAX)) {
             return Some("TOO FAR ABOVE THE RELEASE: make the engine cheaper");
         }
-        let has_strayed = (count / self.present - 1.0).abs() > TOLERANCE;
+        let tolerance = self.released.map_or(NODES_TOLERANCE, |_| TOLERANCE);
+        let has_strayed = (count / self.present - 1.0).abs() > tolerance;
         has_strayed.then_some("STRAYED: if that is intended, run this with --update")
     }
 }
@@ -87,8 +92,9 @@ fn update() -> Result<(), String> {
     let mut text = HEADING.to_owned();
     for Row { what, count, kept } in &mut rows {
         kept.present = *count;
-        let released = kept.released;
-        writeln!(text, "{what}: {count:.1} {released:.1}").expect("a string takes everything");
+        let released = kept.released.map(|count| format!(" {count:.1}"));
+        let released = released.unwrap_or_default();
+        writeln!(text, "{what}: {count:.1}{released}").expect("a string takes everything");
     }
     judge(&rows)?;
     std::fs::write(path(), text).map_err(|error| format!("{}: {error}", path().display()))
@@ -119,11 +125,11 @@ fn judge(rows: &[Row]) -> Result<(), String> {
         "", "count", "to kept", "to release"
     );
     for Row { what, count, kept } in rows {
-        let percent = |of: f64| 100.0 * (count / of - 1.0);
+        let percent = |of: f64| format!("{:+.2} %", 100.0 * (count / of - 1.0));
         println!(
-            "{what:<24} {count:>10.1} {:>+7.2} % {:>+7.2} %  {}",
+            "{what:<24} {count:>10.1} {:>9} {:>9}  {}",
             percent(kept.present),
-            percent(kept.released),
+            kept.released.map(percent).unwrap_or_default(),
             kept.fault(*count).unwrap_or("ok")
         );
     }
@@ -146,6 +152,15 @@ fn work(load: &str) -> ExitCode {
     ExitCode::SUCCESS
 }
 
+/// Runs below Cachegrind, which counts the whole process.
+fn run_nodes(name: &str) -> ExitCode {
+    let mut all = Operation::ALL.into_iter();
+    let Some(operation) = all.find(|known| known.name() == name) else {
+        return fail("there is no such operation");
+    };
+    report(operation.run().map_err(|error| error.to_string()))
+}
+
 /// The instructions for a message, of each load at each end.
 fn count_all() -> Result<Vec<(String, f64)>, String> {
     let mut counted = Vec::new();
@@ -160,22 +175,44 @@ fn count_all() -> Result<Vec<(String, f64)>, String> {
             ));
         }
     }
+    for operation in Operation::ALL {
+        let tool = [
+            "--tool=cachegrind",
+            "--cache-sim=no",
+            "--cachegrind-out-file=/dev/null",
+        ];
+        let count = run_valgrind(&tool, [NODES, operation.name()], "refs:")?;
+        counted.push((
+            format!("nodes, {}", operation.name()),
+            count as f64 / f64::from(operation.count()),
+        ));
+    }
     Ok(counted)
 }
 
 /// Counts the instructions below `function`, when this program runs with these arguments.
 fn count(function: &str, arguments: [&str; 2]) -> Result<u64, String> {
+    let toggle = format!("--toggle-collect=*{function}*");
+    let tool = [
+        "--tool=callgrind",
+        "--callgrind-out-file=/dev/null",
+        &toggle,
+    ];
+    run_valgrind(&tool, arguments, "Collected :")
+}
+
+/// Runs this program below a tool of Valgrind, and returns the number that follows `label` in its report.
+fn run_valgrind(tool: &[&str], arguments: [&str; 2], label: &str) -> Result<u64, String> {
     let exe = std::env::current_exe().map_err(|error| error.to_string())?;
     let output = Command::new("valgrind")
-        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
-        .arg(format!("--toggle-collect=*{function}*"))
+        .args(tool)
         .arg(exe)
         .args(arguments)
         .output()
         .map_err(|error| format!("valgrind cannot be started: {error}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
-    let collected = said.lines().find_map(|line| line.split_once("Collected :"));
-    let count = collected.and_then(|(_, count)| count.trim().parse().ok());
+    let collected = said.lines().find_map(|line| line.split_once(label));
+    let count = collected.and_then(|(_, count)| count.trim().replace(',', "").parse().ok());
     match count {
         Some(count) if count > 0 && output.status.success() => Ok(count),
         _ => Err(format!("nothing was counted: {said}")),
@@ -188,9 +225,9 @@ fn parse(text: &str) -> BTreeMap<String, Kept> {
     lines
         .filter_map(|line| {
             let (what, counts) = line.split_once(": ")?;
-            let (present, released) = counts.split_once(' ')?;
-            let present = present.parse().ok()?;
-            let released = released.parse().ok()?;
+            let mut counts = counts.split(' ').map(str::parse);
+            let present = counts.next()?.ok()?;
+            let released = counts.next().transpose().ok()?;
             Some((what.to_owned(), Kept { present, released }))
         })
         .collect()
@@ -234,13 +271,17 @@ const ENDS: [End; 2] = [
 ];
 /// Counts of one program differ by less than a tenth of this from machine to machine.
 const TOLERANCE: f64 = 0.03;
+/// The same for whole nodes, whose timers follow the real clock.
+const NODES_TOLERANCE: f64 = 0.05;
 /// How far a count may rise above that of the release.
 const GROWTH_MAX: f64 = 0.10;
 const WORK: &str = "work";
+const NODES: &str = "nodes";
 const CHOOSE: &str = "choose";
 const CHOICES: u32 = 2_000;
 const HEADING: &str = "\
 # Instructions of the engine for a message of 64 bytes that is spread by digest to one holder: at present, and at 49012fe.
+# Then those of two whole nodes together, with their programs, for 64 bytes and 64 requests or jobs in flight.
 # `cargo run --release -p rolecast-instructions -- --update` writes the first column. The second one stays.
 ";
 

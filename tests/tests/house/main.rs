@@ -148,7 +148,7 @@ fn crates_depend_on_each_other_one_way() {
         (SUPPORT, &[]),
         (
             "rolecast-instructions",
-            &["rolecast-membership", "rolecast-protocol"],
+            &["rolecast", "rolecast-membership", "rolecast-protocol"],
         ),
         (
             "rolecast-host",

@@ -1,0 +1,129 @@
+//! Two whole nodes that talk over loopback, used as a program would use them.
+//!
+//! Both run in one thread, so that the scheduler of the system has no say in what shares a packet.
+
+use std::error::Error;
+
+use bytes::Bytes;
+use rolecast::{InboxItem, MeshSecret, Node};
+use tokio::task::JoinSet;
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// What the first node does with the second.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Operation {
+    Multicast,
+    Request,
+    Job,
+}
+
+impl Operation {
+    pub(crate) const ALL: [Operation; 3] =
+        [Operation::Multicast, Operation::Request, Operation::Job];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Operation::Multicast => "a multicast",
+            Operation::Request => "a request",
+            Operation::Job => "a job",
+        }
+    }
+
+    /// So many that starting the nodes adds little to the count.
+    pub(crate) fn count(self) -> u32 {
+        match self {
+            Operation::Multicast => TASKS * 8_000,
+            Operation::Request => TASKS * 500,
+            Operation::Job => TASKS * 300,
+        }
+    }
+
+    /// Starts the nodes, and does it [`count`](Self::count) times.
+    pub(crate) fn run(self) -> Result<(), Failure> {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().build()?.block_on(async {
+            let secret = MeshSecret::generate();
+            let builder = || Node::builder().secret(&secret).listen("127.0.0.1:0");
+            let first = builder().start().await?;
+            let second = builder().seeds(first.addr()).start().await?;
+            match self {
+                Operation::Multicast => multicast(&first, &second, self.count()).await,
+                Operation::Request => request(&first, &second, self.count()).await,
+                Operation::Job => submit(&first, &second, self.count()).await,
+            }
+        })
+    }
+}
+
+async fn multicast(sender: &Node, holder: &Node, count: u32) -> Result<(), Failure> {
+    let mut inbox = holder.register(ROLE).await?;
+    let channel = sender.channel(ROLE);
+    channel.wait_for_holders(1).await?;
+    let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
+    tasks.spawn(async move {
+        for _ in 0..count {
+            channel.multicast(PAYLOAD).await?;
+        }
+        Ok(())
+    });
+    tasks.spawn(async move {
+        for _ in 0..count {
+            let message = inbox.next().await.and_then(InboxItem::into_message);
+            message.ok_or("a message was lost")?;
+        }
+        Ok(())
+    });
+    tasks.join_all().await.into_iter().collect()
+}
+
+async fn request(caller: &Node, holder: &Node, count: u32) -> Result<(), Failure> {
+    let mut inbox = holder.register(ROLE).await?;
+    tokio::spawn(async move {
+        while let Some(InboxItem::Message(message)) = inbox.next().await {
+            let payload = message.payload().clone();
+            // The caller notices a failure.
+            let _ = message.reply(payload).await;
+        }
+    });
+    caller.channel(ROLE).wait_for_holders(1).await?;
+    let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
+    for _ in 0..TASKS {
+        let channel = caller.channel(ROLE);
+        tasks.spawn(async move {
+            for _ in 0..count / TASKS {
+                channel.request(PAYLOAD).await?;
+            }
+            Ok(())
+        });
+    }
+    tasks.join_all().await.into_iter().collect()
+}
+
+async fn submit(client: &Node, worker: &Node, count: u32) -> Result<(), Failure> {
+    // With any rate limit, the dispatcher grants each job. Whether a client can reuse its slots would depend on the machine's speed.
+    let mut jobs = worker.worker(ROLE).at_once(TASKS).rate(u32::MAX).await?;
+    tokio::spawn(async move {
+        while let Some(job) = jobs.next().await {
+            let payload = job.payload().clone();
+            // The client notices a failure.
+            let _ = job.done(payload).await;
+        }
+    });
+    let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
+    for _ in 0..TASKS {
+        let queue = client.queue(ROLE);
+        tasks.spawn(async move {
+            for _ in 0..count / TASKS {
+                queue.submit(PAYLOAD).await?;
+            }
+            Ok(())
+        });
+    }
+    tasks.join_all().await.into_iter().collect()
+}
+
+const ROLE: &str = "counted";
+const PAYLOAD: Bytes = Bytes::from_static(&[7; 64]);
+/// How many requests or jobs are in flight.
+const TASKS: u32 = 64;
