@@ -18,6 +18,7 @@ use crate::fuzz::far::{Far, greeting};
 use crate::fuzz::peer::Peer;
 use crate::fuzz::script::{REGISTRATION, Script, role};
 use crate::wire::batch::Batch;
+use crate::wire::bundle;
 use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, FlowKey, decode_control, decode_data};
 
@@ -282,6 +283,11 @@ impl Mesh {
             }
             DataHead::Call { .. } => {
                 self.calls.insert(body.clone());
+            }
+            DataHead::Calls { .. } => {
+                let entries = bundle::entries(body).flatten();
+                self.calls
+                    .extend(entries.map(|entry| body.slice_ref(entry.payload)));
             }
             DataHead::Relay(_) => {
                 if let Some((head, body)) = decode_data(body) {

@@ -7,6 +7,7 @@ use crate::api::mode::{Dissemination, Mode, Order};
 use crate::api::{FlowId, Refusal, StreamKind};
 use crate::link::stream::StreamName;
 use crate::wire::batch::{Batch, Note};
+use crate::wire::bundle::Entry;
 use crate::wire::dest_set::{DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
@@ -244,7 +245,7 @@ impl<'a> Script<'a> {
 
     /// A frame of a session, in the stream in which it belongs.
     fn data(&mut self) -> (StreamKind, Bytes) {
-        let (head, body) = match self.below(19) {
+        let (head, body) = match self.below(21) {
             0 => {
                 let from = self.epoch();
                 let to = self.epoch();
@@ -264,17 +265,7 @@ impl<'a> Script<'a> {
                 let count = self.number();
                 (DataHead::Skipped { count, flows }, Bytes::new())
             }
-            12 => {
-                let call = self.number();
-                let wants_reply = self.byte() % 2 == 1;
-                let role = role();
-                let head = DataHead::Call {
-                    call,
-                    role,
-                    wants_reply,
-                };
-                (head, self.payload())
-            }
+            12 => self.call(),
             13 => self.answer(),
             14 => {
                 let call = self.number();
@@ -293,6 +284,13 @@ impl<'a> Script<'a> {
                 )
             }
             16 | 17 => return self.relayed(),
+            18 => self.bundle(),
+            19 => (
+                DataHead::Watch {
+                    call: self.number(),
+                },
+                Bytes::new(),
+            ),
             _ => {
                 let head = DataHead::Finished {
                     flow: self.flow(),
@@ -312,6 +310,34 @@ impl<'a> Script<'a> {
             stream_kind,
             [&encode_head(&head)[..], &body].concat().into(),
         )
+    }
+
+    fn call(&mut self) -> (DataHead, Bytes) {
+        let head = DataHead::Call {
+            call: self.number(),
+            role: role(),
+            wants_reply: self.byte() % 2 == 1,
+        };
+        (head, self.payload())
+    }
+
+    fn bundle(&mut self) -> (DataHead, Bytes) {
+        let (one, _) = if self.byte() % 2 == 1 {
+            self.call()
+        } else {
+            self.answer()
+        };
+        let mut body = Vec::new();
+        for (call, payload) in self.many(|s| (s.number(), s.payload())) {
+            let entry = Entry {
+                call,
+                headers: &[],
+                payload: &payload,
+            };
+            entry.write(&mut body);
+        }
+        let head = one.of_bundle().expect("it is a call or an answer");
+        (head, body.into())
     }
 
     fn answer(&mut self) -> (DataHead, Bytes) {

@@ -119,7 +119,7 @@ fn waiting_requests_go_to_another_holder_however_theirs_ends() {
             echo(&sim, 0, own, Duration::ZERO, &Taken::default());
             match ending {
                 "unregisters" => drop(inbox),
-                "leaves" => stuck.shutdown().await,
+                "leaves" => _ = stuck.shutdown().await,
                 _ => sim.crash(1),
             }
             let results = requests.join_all().await;
