@@ -18,9 +18,9 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use siphasher::sip::SipHasher13;
 
-use crate::api::{CallId, CallKind, Origin, Payload, Pick, ReplyTo, Target};
+use crate::api::{CallId, CallKind, InboxId, Origin, Payload, Pick, ReplyTo, Target};
 use crate::calls::table::CallTable;
-use crate::calls::window::{Standing, WindowKey, Windows};
+use crate::calls::window::{WindowKey, Windows};
 use crate::link::session::Recipient;
 
 /// The calls of this node that are outstanding.
@@ -31,8 +31,6 @@ pub(crate) struct Calls {
     /// The first entry is that of an outstanding call. Others may be left from calls that have ended.
     by_deadline: BinaryHeap<Reverse<(Time, CallId)>>,
     windows: Windows,
-    /// The marks that have ended in this step, each with the time at which it was sent.
-    ended_marks: Vec<(WindowKey, Time)>,
     /// The subscribers that were sent a request to all and have not passed it over, each with the request's deadline.
     /// One that has registered the role meanwhile delivers the request, and has to learn when it ends.
     unawaited: BTreeMap<(CallId, NodeId), (Epoch, Time)>,
@@ -58,6 +56,7 @@ pub(crate) struct Call {
 
 /// Whether a call goes to one holder or is a request to all.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a call is boxed as a whole")]
 pub(crate) enum Kind {
     /// One holder is to answer.
     SingleCall(SingleCall),
@@ -75,7 +74,8 @@ pub(crate) struct SingleCall {
     pub(crate) at: Recipient,
     /// The role that the call names there.
     pub(crate) role: RoleName,
-    pub(crate) standing: Standing,
+    /// Its place in the line of its window, while it has not been sent.
+    pub(crate) turn: Option<u64>,
     /// The number of the call's frame in the session with that holder; `None` if it was not sent, or the holder is this node itself.
     pub(crate) frame: Option<u64>,
     /// Whether the holder was stopping before the call could arrive, so that it has not acted on it.
@@ -88,15 +88,6 @@ impl SingleCall {
     fn window(&self) -> WindowKey {
         let Recipient { node, epoch } = self.at;
         (Origin { node, epoch }, self.role.clone())
-    }
-
-    /// What it counts while it waits.
-    fn bytes(&self) -> usize {
-        self.payload.bytes.len().max(1)
-    }
-
-    fn is_waiting(&self) -> bool {
-        matches!(self.standing, Standing::Waiting { .. })
     }
 }
 
@@ -153,12 +144,8 @@ impl Calls {
         match &call.kind {
             Kind::SingleCall(one) => {
                 self.add_outstanding(one.at.node, -1);
-                match one.standing {
-                    Standing::Free => {}
-                    Standing::Mark { sent_at } => self.ended_marks.push((one.window(), sent_at)),
-                    Standing::Waiting { turn, .. } => {
-                        self.windows.end_waiting(&one.window(), turn, one.bytes());
-                    }
+                if let Some(turn) = one.turn {
+                    self.windows.end_waiting(&one.window(), turn);
                 }
             }
             Kind::All { waiting } => {
@@ -179,8 +166,6 @@ impl Calls {
         if by_id.len() == 0 {
             by_deadline.clear();
             by_deadline.shrink_to(STALE_DEADLINES_MIN);
-            self.ended_marks.clear();
-            self.windows.clear();
             return;
         }
         let is_live = |&Reverse((deadline, id)): &Reverse<(Time, CallId)>| {
@@ -267,6 +252,18 @@ impl Calls {
                 one.is_too_late |= one.frame.is_some_and(|frame| frame > frames);
             }
         }
+    }
+
+    /// Whether a request waits in its window, and so has not left this node.
+    pub(crate) fn is_waiting(&self, call: CallId) -> bool {
+        let kind = self.by_id.get(call).map(|call| &call.kind);
+        matches!(kind, Some(Kind::SingleCall(one)) if one.turn.is_some())
+    }
+
+    /// Whether requests may be waiting for a holder that takes none.
+    #[inline]
+    pub(crate) fn may_be_stalled(&self) -> bool {
+        self.windows.has_marks() && self.len() > 0
     }
 
     fn is_too_late(&self, call: CallId) -> bool {
@@ -381,6 +378,8 @@ fn weight(key: &[u8], node: &NodeId) -> u64 {
 pub(crate) struct PendingRequests {
     /// The delivered requests, by caller. None of the inner maps is empty.
     open: BTreeMap<Origin, BTreeMap<CallId, RequestLocation>>,
+    /// The requests in inboxes whose callers want to know when they leave, even if they have cancelled them.
+    watched: BTreeMap<ReplyTo, Watch>,
     /// Callers for which an answer was refused because their session was full.
     full: BTreeSet<NodeId>,
     /// Requests that were cancelled before delivery, because they are held back or have not arrived yet.
@@ -389,13 +388,17 @@ pub(crate) struct PendingRequests {
     unconfirmed_callers: BTreeMap<Origin, Option<Time>>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Watch {
+    inbox: InboxId,
+    since: Time,
+}
+
 /// Where a delivered request is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestLocation {
-    /// The request waits in an inbox.
-    Inbox,
-    /// The same, and its caller wants to know when the application takes it.
-    WatchedInbox,
+    /// The request waits in this inbox.
+    Inbox(InboxId),
     /// The application has taken the request, or may have.
     Application,
 }
@@ -501,6 +504,8 @@ impl PendingRequests {
         let incarnations = first..Origin { node, epoch };
         self.cancelled_early
             .retain(|to| !incarnations.contains(&to.origin));
+        self.watched
+            .retain(|to, _| !incarnations.contains(&to.origin));
         let over = self.open.range(incarnations).map(|(&origin, _)| origin);
         let over: Vec<Origin> = over.collect();
         self.take(over)
@@ -508,6 +513,7 @@ impl PendingRequests {
 
     /// Removes and returns the requests from all callers except `node`.
     fn take_all_but(&mut self, node: NodeId) -> Vec<ReplyTo> {
+        self.watched.retain(|to, _| to.origin.node == node);
         let others = self.open.keys().filter(|origin| origin.node != node);
         let others = others.copied().collect();
         self.take(others)
@@ -673,7 +679,7 @@ mod pending_requests_tests {
             asked(3, 1, 1),
         ];
         for to in all {
-            questions.insert(to, RequestLocation::Inbox);
+            questions.insert(to, RequestLocation::Inbox(InboxId(1)));
         }
         let two = NodeId::from_bytes([2; 32]);
         assert!(questions.waiting().eq(all));

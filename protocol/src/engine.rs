@@ -245,6 +245,7 @@ impl Engine {
             || !self.receiver.admission.quarantined.is_empty()
             || !self.record().unreachable.is_empty()
             || self.calls.pending.has_unconfirmed_callers()
+            || self.calls.may_be_stalled()
     }
 
     /// Runs the periodic work that has no deadline of its own.
@@ -254,6 +255,7 @@ impl Engine {
         self.route_notices(now);
         self.release_known(now);
         self.calls.expire_unawaited(&mut self.cx, now);
+        self.calls.leave_stalled_holders(&mut self.cx);
         self.receiver.tick_quarantine(&mut self.cx, now);
         self.route_notices(now);
         let Engine {

@@ -230,7 +230,7 @@ pub(crate) enum DataHead {
     Calls { role: RoleName, wants_reply: bool },
     /// Several answers of one kind; the body is a [bundle].
     Answers(WireAnswer),
-    /// The sender wants to know when the program takes one of its requests, which [`WireAnswer::Taken`] then tells it.
+    /// The sender wants to know when one of its requests has left the inbox. The answer is [`WireAnswer::Taken`] with a body: the microseconds until then.
     Watch { call: u64 },
     /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
     #[serde(skip)]

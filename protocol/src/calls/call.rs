@@ -10,11 +10,11 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use crate::api::error::{CallError, ReplyError};
 use crate::api::headers::Headers;
 use crate::api::{
-    Answer, CallId, CallKind, Delivery, Event, Origin, Payload, Pick, Refusal, ReplyTo, Target,
-    Ticket, TicketKind,
+    Answer, CallId, CallKind, Delivery, Event, InboxId, Origin, Payload, Pick, Refusal, ReplyTo,
+    Target, Ticket, TicketKind,
 };
-use crate::calls::window::{NewRequest, Standing};
-use crate::calls::{Calls, Kind, RequestLocation, SingleCall};
+use crate::calls::window::{Request, Verdict};
+use crate::calls::{Calls, Kind, RequestLocation, SingleCall, Watch};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::link::session::Recipient;
@@ -49,15 +49,16 @@ impl Calls {
         let at = Recipient { node, epoch };
         let session = cx.links.get(at.node).and_then(|peer| peer.session.as_ref());
         let queued = session.map_or(0, |session| session.stream(StreamName::Data).bytes());
-        let waiting = queued + self.windows.waiting_bytes(node);
+        let role = role_at(cx, node, &target);
+        let waiting = queued.max(self.windows.waiting_bytes(Origin { node, epoch }, &role));
         if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max {
             return Err(CallError::Full);
         }
         let call = number.unwrap_or_else(|| self.next_id());
         let tried = BTreeSet::new();
         let one = SingleCall {
-            role: role_at(cx, node, &target),
-            standing: Standing::Free,
+            role,
+            turn: None,
             target,
             kind,
             payload,
@@ -136,7 +137,15 @@ impl Calls {
             let well = linked
                 .clone()
                 .filter(|(node, _)| !membership.is_suspect(*node));
-            let chosen = self.choose(now, role, pick, well);
+            let mut chosen = None;
+            if self.windows.has_marks() {
+                let has_room = |&(node, epoch): &(NodeId, Epoch)| {
+                    !self.windows.is_closed(Origin { node, epoch }, role)
+                };
+                let roomy: Vec<_> = well.clone().filter(has_room).collect();
+                chosen = self.choose(now, role, pick, roomy.into_iter());
+            }
+            let chosen = chosen.or_else(|| self.choose(now, role, pick, well));
             if let Some(chosen) = chosen.or_else(|| self.choose(now, role, pick, linked)) {
                 return Some(chosen);
             }
@@ -148,38 +157,59 @@ impl Calls {
 
     /// Records a call as outstanding, and sends it to the chosen holder unless it has to wait in its window.
     fn place(&mut self, cx: &mut Context, call: CallId, mut one: SingleCall, deadline: Time) {
-        let Recipient { node, epoch } = one.at;
-        // An old holder does not report marks.
-        let has_window = one.kind == CallKind::Request
-            && self.windows.applies(node, self.outstanding_at(node))
-            && (node == cx.me.id || cx.group.is_current(node, epoch));
-        one.standing = if has_window {
-            let request = NewRequest {
+        let outstanding = self.outstanding_at(one.at.node);
+        let verdict = if self.windows.may_apply(outstanding) && has_window(cx, &one) {
+            let request = Request {
                 call,
-                bytes: one.bytes(),
+                bytes: one.payload.bytes.len(),
                 deadline,
             };
-            self.windows.enter(cx.links.now, one.window(), request)
+            (self.windows).enter(cx.links.now, one.window(), outstanding, request)
         } else {
-            Standing::Free
+            Verdict::Send { is_mark: false }
         };
-        let is_waiting = one.is_waiting();
+        if let Verdict::Wait { turn } = verdict {
+            one.turn = Some(turn);
+        }
         self.insert_one(call, one, deadline);
-        if !is_waiting {
-            self.send(cx, call);
+        if let Verdict::Send { is_mark } = verdict {
+            self.send(cx, call, is_mark);
         }
     }
 
+    /// Places a call at another holder.
+    fn place_at(
+        &mut self,
+        cx: &mut Context,
+        call: CallId,
+        one: SingleCall,
+        at: Recipient,
+        deadline: Time,
+    ) {
+        let one = SingleCall {
+            at,
+            role: role_at(cx, at.node, &one.target),
+            frame: None,
+            turn: None,
+            ..one
+        };
+        self.place(cx, call, one, deadline);
+    }
+
     /// Sends an outstanding call to its holder.
-    fn send(&mut self, cx: &mut Context, call: CallId) {
+    fn send(&mut self, cx: &mut Context, call: CallId, is_mark: bool) {
         let one = self.single_mut(call).expect("the call is outstanding");
         let at = one.at;
         let role = one.role.clone();
         let wants_reply = one.kind == CallKind::Request;
-        let is_mark = matches!(one.standing, Standing::Mark { .. });
+        one.turn = None;
         one.is_too_late = cx.links.is_stopping(at.node, at.epoch);
         if at.node == cx.me.id {
-            let origin = cx.origin();
+            // The node may have begun another incarnation while the call waited.
+            let origin = Origin {
+                node: at.node,
+                epoch: at.epoch,
+            };
             let payload = one.payload.clone();
             self.on_call(cx, origin, call, &role, wants_reply, payload);
             if is_mark {
@@ -195,6 +225,8 @@ impl Calls {
         let Payload { bytes, headers } = &one.payload;
         one.frame = cx.push_with_headers(at, &head, headers.encoded(), bytes, Cargo::Call(call));
         if one.frame.is_none() {
+            self.windows
+                .end_marks_at(|holder| holder.node == at.node && holder.epoch == at.epoch);
             self.retry(cx, call, at.node, Answer::NotSent);
         } else if is_mark {
             let head = DataHead::Watch { call: call.0 };
@@ -205,31 +237,41 @@ impl Calls {
     /// Sends the requests for which their windows have room again. Returns whether there were any.
     #[inline]
     pub(crate) fn send_waiting(&mut self, cx: &mut Context) -> bool {
-        if self.ended_marks.is_empty() {
+        if !self.windows.may_have_due() {
             return false;
         }
-        let now = cx.links.now;
-        for (window, sent_at) in std::mem::take(&mut self.ended_marks) {
-            self.windows.end_mark(window, now.since(sent_at));
-        }
-        while let Some(call) = self.windows.next_due() {
-            self.send_after_waiting(cx, call);
+        while let Some((call, is_mark)) = self.windows.pop_due(cx.links.now) {
+            self.send(cx, call, is_mark);
         }
         true
     }
 
-    /// Sends a request whose turn has come. If it is too late for that, the request waits for its deadline.
-    fn send_after_waiting(&mut self, cx: &mut Context, call: CallId) {
-        let now = cx.links.now;
-        if let Some(found) = self.by_id.get_mut(call)
-            && let Kind::SingleCall(one) = &mut found.kind
-            && let Standing::Waiting { turn, send_by } = one.standing
-            && now < send_by
-        {
-            let window = one.window();
-            self.windows.end_waiting(&window, turn, one.bytes());
-            one.standing = self.windows.count(now, &window);
-            self.send(cx, call);
+    /// Moves the requests that wait for a stalled holder to other holders, if any holder will do.
+    pub(crate) fn leave_stalled_holders(&mut self, cx: &mut Context) {
+        for stalled in self.windows.stalled(cx.links.now).into_values() {
+            for call in stalled.waiting {
+                let Some(one) = self.single_mut(call) else {
+                    continue;
+                };
+                if !matches!(
+                    one.target,
+                    Target::Any(_, Pick::RoundRobin | Pick::LeastOutstanding)
+                ) {
+                    continue;
+                }
+                let from = one.at.node;
+                let target = one.target.clone();
+                let role = one.role.clone();
+                let avoided = &one.tried | &stalled.nodes;
+                let other = self.choose_holder(cx, &target, &avoided);
+                let other = other.filter(|&(node, epoch)| {
+                    cx.group.is_ready(node, &role) && !cx.links.is_stopping(node, epoch)
+                });
+                let Some((node, epoch)) = other else { break };
+                if let Some((one, deadline)) = self.remove_one_at(call, from) {
+                    self.place_at(cx, call, one, Recipient { node, epoch }, deadline);
+                }
+            }
         }
     }
 
@@ -243,10 +285,7 @@ impl Calls {
             Target::Any(..) | Target::Near { .. } => {
                 match self.choose_holder(cx, &one.target.clone(), &one.tried) {
                     Some((node, epoch)) => {
-                        one.at = Recipient { node, epoch };
-                        one.role = role_at(cx, node, &one.target);
-                        one.frame = None;
-                        self.place(cx, call, one, deadline);
+                        self.place_at(cx, call, one, Recipient { node, epoch }, deadline);
                     }
                     None => report_answer(cx, call, node, answer, true),
                 }
@@ -258,8 +297,9 @@ impl Calls {
     pub(crate) fn cancel_call(&mut self, cx: &mut Context, call: CallId) {
         match self.remove(call).map(|call| call.kind) {
             Some(Kind::SingleCall(one)) => {
-                if !withdraw(cx, &one) {
-                    self.send_cancel(cx, call, one.at);
+                let is_withdrawn = withdraw(cx, &one);
+                if !is_withdrawn {
+                    self.abandon(cx, call, &one);
                 }
             }
             Some(Kind::All { waiting }) => {
@@ -269,6 +309,14 @@ impl Calls {
             }
             None => {}
         }
+    }
+
+    /// Gives up a call that has left this node.
+    fn abandon(&mut self, cx: &mut Context, call: CallId, one: &SingleCall) {
+        if has_window(cx, one) {
+            self.windows.on_abandoned(one.window());
+        }
+        self.send_cancel(cx, call, one.at);
     }
 
     /// Tells a holder that a call is cancelled.
@@ -307,7 +355,7 @@ impl Calls {
                     } else {
                         self.on_timed_out(now, one.at.node, one.at.epoch);
                         report_answer(cx, call, one.at.node, Answer::TimedOut, true);
-                        self.send_cancel(cx, call, one.at);
+                        self.abandon(cx, call, &one);
                     }
                 }
                 Kind::All { waiting } => {
@@ -334,12 +382,12 @@ impl Calls {
         epoch: Epoch,
         unsent: &BTreeSet<CallId>,
     ) {
+        self.windows
+            .end_marks_at(|holder| holder.node == node && holder.epoch < epoch);
         for call in self.awaiting_before(node, epoch) {
             if let Some(last) = self.on_answer_to_all(call, node) {
                 report_answer(cx, call, node, Answer::Unknown, last);
-            } else if unsent.contains(&call)
-                || self.single_mut(call).is_some_and(|one| one.is_waiting())
-            {
+            } else if unsent.contains(&call) || self.is_waiting(call) {
                 continue;
             } else if self.is_too_late(call) {
                 self.retry(cx, call, node, Answer::NotSent);
@@ -358,22 +406,21 @@ impl Calls {
         answer: WireAnswer,
         payload: Payload,
     ) {
+        let in_inbox_us = match answer {
+            WireAnswer::Taken => postcard::from_bytes::<u32>(&payload.bytes).ok(),
+            _ => None,
+        };
+        let in_inbox = Duration::from_micros(in_inbox_us.unwrap_or(0).into());
+        self.windows.on_answer(cx.links.now, call, from, in_inbox);
+        if in_inbox_us.is_some() {
+            // This answers a watch, and not the call.
+            return;
+        }
         if !self.awaits(call, from.node, from.epoch) {
             self.unawaited.remove(&(call, from.node));
             return;
         }
         self.clear_timeouts(from.node);
-        if answer == WireAnswer::Taken
-            && let Some(one) = self.single_mut(call)
-            && one.kind == CallKind::Request
-        {
-            if let Standing::Mark { sent_at } = one.standing {
-                one.standing = Standing::Free;
-                let window = one.window();
-                self.ended_marks.push((window, sent_at));
-            }
-            return;
-        }
         let answer = match answer {
             WireAnswer::Taken => Answer::Taken,
             WireAnswer::Reply => Answer::Reply(payload.bytes),
@@ -442,35 +489,48 @@ impl Calls {
             },
         );
         if wants_reply {
-            self.on_request_delivered(cx, reply_to, RequestLocation::Inbox);
+            self.on_request_delivered(cx, reply_to, RequestLocation::Inbox(inbox));
         } else {
             self.send_answer(cx, from, call, WireAnswer::Taken, Payload::default());
         }
     }
 
-    /// A caller wants to know when the application takes a request. If the request is not pending, the caller gets its answer.
+    /// A caller wants to know when a request has left its inbox.
     pub(crate) fn on_watch(&mut self, cx: &mut Context, to: ReplyTo) {
+        let since = cx.links.now;
         match self.pending.location_mut(&to) {
-            Some(RequestLocation::Application) => self.report_taken(cx, to),
-            Some(location) => *location = RequestLocation::WatchedInbox,
-            None => {}
+            Some(&mut RequestLocation::Inbox(inbox)) if cx.group.inboxes.contains_key(&inbox) => {
+                self.pending.watched.insert(to, Watch { inbox, since });
+            }
+            _ => self.answer_watch(cx, to, Duration::ZERO),
         }
     }
 
     /// Records that the application has taken a call out of its inbox.
     pub(crate) fn on_taken(&mut self, cx: &mut Context, to: ReplyTo) {
-        let Some(location) = self.pending.location_mut(&to) else {
-            return;
-        };
-        let before = std::mem::replace(location, RequestLocation::Application);
-        if before == RequestLocation::WatchedInbox {
-            self.report_taken(cx, to);
+        if let Some(location) = self.pending.location_mut(&to) {
+            *location = RequestLocation::Application;
+        }
+        if let Some(watch) = self.pending.watched.remove(&to) {
+            self.answer_watch(cx, to, cx.links.now.since(watch.since));
         }
     }
 
-    fn report_taken(&mut self, cx: &mut Context, to: ReplyTo) {
-        let nothing = Payload::default();
-        self.send_answer(cx, to.origin, to.call, WireAnswer::Taken, nothing);
+    /// Answers the watches of an inbox that is gone, whose tickets never come back.
+    pub(crate) fn on_inbox_dropped(&mut self, cx: &mut Context, inbox: InboxId) {
+        let watched = self.pending.watched.iter();
+        let ended = watched.filter(|(_, watch)| watch.inbox == inbox);
+        for to in Vec::from_iter(ended.map(|(to, _)| *to)) {
+            self.pending.watched.remove(&to);
+            self.answer_watch(cx, to, Duration::ZERO);
+        }
+    }
+
+    fn answer_watch(&mut self, cx: &mut Context, to: ReplyTo, in_inbox: Duration) {
+        let in_inbox_us = u32::try_from(in_inbox.as_micros()).unwrap_or(u32::MAX);
+        let body = postcard::to_stdvec(&in_inbox_us).expect("writing to a Vec cannot fail");
+        let body = Bytes::from(body).into();
+        self.send_answer(cx, to.origin, to.call, WireAnswer::Taken, body);
     }
 
     /// Records a request that is being delivered as pending, or reports it as cancelled.
@@ -621,10 +681,16 @@ impl Calls {
     }
 }
 
+/// Whether a call is subject to flow control. An old holder does not report marks.
+fn has_window(cx: &Context, one: &SingleCall) -> bool {
+    let Recipient { node, epoch } = one.at;
+    one.kind == CallKind::Request && (node == cx.me.id || cx.group.is_current(node, epoch))
+}
+
 /// Keeps a call that has ended from being sent, if it has not left this node. Returns whether it had not.
 fn withdraw(cx: &mut Context, one: &SingleCall) -> bool {
     let frame = one.frame;
-    one.is_waiting() || frame.is_some_and(|frame| cx.links.withdraw(one.at, frame))
+    one.turn.is_some() || frame.is_some_and(|frame| cx.links.withdraw(one.at, frame))
 }
 
 /// Whether the caller is this node or a live member. The end of such a caller is noticed.

@@ -263,6 +263,12 @@ impl Engine {
         self.calls.pending.contains(&to)
     }
 
+    /// Whether a request waits at this node for room at its holder, and so has not been sent.
+    #[must_use]
+    pub fn is_waiting(&self, call: CallId) -> bool {
+        self.calls.is_waiting(call)
+    }
+
     /// The nodes whose answers to this call are still awaited.
     #[must_use]
     pub fn awaited(&self, call: CallId) -> Vec<NodeId> {

@@ -102,6 +102,8 @@ impl Engine {
         let Some(role) = self.cx.group.remove_inbox(inbox) else {
             return;
         };
+        self.cx.links.now = now;
+        self.calls.on_inbox_dropped(&mut self.cx, inbox);
         self.cx.group.membership.drop_role(now, &role);
         self.receiver.close_flows_of(&mut self.cx, now, &role);
         self.remove_holder(self.cx.me.id, &role);

@@ -1,9 +1,10 @@
-//! Who gets bundles, and which ones are accepted.
+//! Who gets bundles, which ones are accepted, and what waits behind them.
 
 use bytes::Bytes;
 use rolecast_membership::{May, Record, Time};
 
 use crate::api::config::Limits;
+use crate::api::error::CallError;
 use crate::api::{Answer, CallKind, Event, Input, Output, StreamKind, Target};
 use crate::hostile::strangers::identity;
 use crate::hostile::{Linked, deliveries, role};
@@ -108,6 +109,23 @@ fn calls_behind_a_full_link_end_as_not_sent_unless_they_are_in_a_bundle() {
         )
     });
     assert_eq!(not_sent.count(), 190 - sent);
+}
+
+#[test]
+fn a_full_line_refuses_only_the_requests_to_its_own_role() {
+    let limits = Limits {
+        session_bytes_max: 25_000,
+        ..Limits::default()
+    };
+    let mut peer = with_member(1, limits);
+    request(&mut peer, 192 + 250);
+    let mut call = |role| {
+        let target = Target::Node(id(2), role);
+        let payload = Bytes::from_static(&[7; 100]);
+        (peer.engine).call(Time::ZERO, target, CallKind::Request, payload, DEADLINE)
+    };
+    assert_eq!(call(role()), Err(CallError::Full));
+    assert!(call("other".parse().expect("a role")).is_ok());
 }
 
 #[test]

@@ -105,18 +105,24 @@ fn requests_that_the_program_has_taken_keep_no_others_waiting() {
 }
 
 #[test]
-fn waiting_requests_go_to_another_holder_however_theirs_ends() {
-    for ending in ["unregisters", "leaves", "crashes"] {
+fn waiting_requests_go_to_another_holder_when_theirs_goes_or_stalls() {
+    for ending in ["unregisters", "leaves", "crashes", "stalls"] {
         check(|sim| async move {
             let nodes = sim.start(2).await;
             let caller = &nodes[0];
             let stuck = &nodes[1];
             let inbox = stuck.register(ending).await.unwrap();
             caller.wait_for(ending, 1).await.unwrap();
-            let requests = burst(&caller.channel(ending), 400, secs(120));
+            let mut requests = burst(&caller.channel(ending), 400, secs(120));
             sim.sleep(secs(2)).await;
             let own = caller.register(ending).await.unwrap();
             echo(&sim, 0, own, Duration::ZERO, &Taken::default());
+            if ending == "stalls" {
+                sim.sleep(secs(2)).await;
+                let answered = std::iter::from_fn(|| requests.try_join_next());
+                assert_eq!(answered.count(), 400 - IN_INBOX_MAX);
+                return;
+            }
             match ending {
                 "unregisters" => drop(inbox),
                 "leaves" => _ = stuck.shutdown().await,
@@ -129,6 +135,97 @@ fn waiting_requests_go_to_another_holder_however_theirs_ends() {
             assert!(errors.iter().all(SendError::may_have_arrived));
         });
     }
+}
+
+#[test]
+fn a_lasting_overload_leaves_the_holder_requests_that_it_can_answer_in_time() {
+    for handling in [millis(20), secs(1)] {
+        check(|sim| async move {
+            let nodes = sim.start(2).await;
+            let inbox = nodes[1].register("slow").await.unwrap();
+            echo(&sim, 1, inbox, handling, &Taken::default());
+            nodes[0].wait_for("slow", 1).await.unwrap();
+            let slow = nodes[0].channel("slow");
+            let mut requests = JoinSet::new();
+            for number in 0..1_800 {
+                let slow = slow.clone();
+                requests.spawn(async move { (number, slow.request(number.to_string()).await) });
+                sim.sleep(handling / 3).await;
+            }
+            let results = requests.join_all().await;
+            let last = results.iter().filter(|(number, _)| *number >= 1_500);
+            let answered = last.filter(|(_, result)| result.is_ok()).count();
+            assert!(answered > 80, "{answered} of the last 300");
+        });
+    }
+}
+
+#[test]
+fn requests_that_were_given_up_keep_the_window_closed_until_they_leave_the_inbox() {
+    for is_dropped in [false, true] {
+        check(|sim| async move {
+            let nodes = sim.start(2).await;
+            let mut inbox = nodes[1].register("stuck").await.unwrap();
+            nodes[0].wait_for("stuck", 1).await.unwrap();
+            let stuck = nodes[0].channel("stuck");
+            let mut sent = 0;
+            for _ in 0..40 {
+                let results = burst(&stuck, 10, secs(1)).join_all().await;
+                let errors = results.into_iter().map(|(_, result)| result.unwrap_err());
+                sent += errors.filter(SendError::may_have_arrived).count();
+            }
+            assert!(sent <= IN_INBOX_MAX, "{sent}");
+            if is_dropped {
+                drop(inbox);
+                inbox = nodes[1].register("stuck").await.unwrap();
+            }
+            sim.spawn(1, async move {
+                while let Some(InboxItem::Message(request)) = inbox.next().await {
+                    // Most of them have been given up.
+                    let _ = request.reply("").await;
+                }
+            });
+            sim.sleep(secs(5)).await;
+            stuck.request("").await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn waiting_requests_await_a_restart_if_they_are_idempotent_and_end_as_not_sent_at_a_shutdown() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let _stuck = nodes[1].register("db").await.unwrap();
+        nodes[0].wait_for("db", 1).await.unwrap();
+        let mut requests = JoinSet::new();
+        for number in 0..300 {
+            let db = nodes[0].channel("db");
+            let request = async move {
+                db.request(number.to_string())
+                    .idempotent()
+                    .timeout(secs(120))
+                    .await
+            };
+            requests.spawn(request);
+        }
+        sim.sleep(secs(2)).await;
+        sim.crash(1);
+        sim.sleep(secs(40)).await;
+        let own = nodes[0].register("db").await.unwrap();
+        echo(&sim, 0, own, Duration::ZERO, &Taken::default());
+        assert!(requests.join_all().await.iter().all(Result::is_ok));
+
+        let _stuck = nodes[0].register("stuck").await.unwrap();
+        let requests = burst(&nodes[0].channel("stuck"), 300, secs(120));
+        sim.sleep(secs(1)).await;
+        nodes[0].shutdown_within(Duration::ZERO).await;
+        let results = requests.join_all().await.into_iter();
+        let errors = results.map(|(_, result)| result.unwrap_err());
+        assert_eq!(
+            errors.filter(SendError::may_have_arrived).count(),
+            IN_INBOX_MAX
+        );
+    });
 }
 
 #[test]

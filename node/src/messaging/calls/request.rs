@@ -478,6 +478,7 @@ impl Call<'_> {
         let mut closed = self.shared.watch_closed();
         let gone = SendError::Unknown(Unknown::HolderGone);
         let mut has_died = false;
+        let mut has_lost_holder = false;
         loop {
             // Changes of the holders while the call is in flight count too.
             holders.mark_unchanged();
@@ -489,10 +490,11 @@ impl Call<'_> {
                 has_died = true;
                 continue;
             }
-            if !has_died || error.may_have_arrived() {
+            // The holder has gone while the request waited for it.
+            has_lost_holder |= error == NotSent::NoLink.into();
+            if !(has_died || has_lost_holder) || error.may_have_arrived() {
                 return Err(error);
             }
-            // No holder took this attempt, but the holder that died may have acted on an earlier one.
             let may_start = self.options.node.is_none() && self.shared.startable.has(&role.name);
             if may_start
                 && is_no_holder_error(&error)
@@ -509,7 +511,8 @@ impl Call<'_> {
             };
             let holders_changed = self.shared.timeout_at(self.deadline, holders_changed);
             if !is_no_holder_error(&error) || !holders_changed.await.unwrap_or(false) {
-                return Err(gone);
+                // No holder took this attempt, but one that died may have acted on an earlier one.
+                return Err(if has_died { gone } else { error });
             }
         }
     }

@@ -71,8 +71,12 @@ impl Calls {
     /// Drops all calls, which notifies their callers. Holders that did not answer a request to all are reported.
     pub(super) fn close(&mut self, engine: &Engine, reason: ClosedReason) {
         for id in self.outstanding.select(|_| true) {
-            let end = self.outstanding.remove(id).map(|slot| slot.end);
-            let Some(ResultSender::Many { queue, .. }) = end else {
+            let slot = self.outstanding.remove(id).expect("it was just listed");
+            if engine.is_waiting(id) {
+                slot.fail(NotSent::Closed(reason));
+                continue;
+            }
+            let ResultSender::Many { queue, .. } = slot.end else {
                 continue;
             };
             for node in engine.awaited(id) {
