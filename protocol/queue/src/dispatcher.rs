@@ -419,7 +419,9 @@ impl Dispatcher {
                 before = worker.report.done.saturating_add(worker.report.failed);
             }
             let arrivals = |details: ReportDetails| details.suspects.map(|all| all.arrived);
-            let has_arrived = arrivals(details) != arrivals(worker.details);
+            // A keyed job is begun by its first client, which may not know it for a suspect.
+            let has_arrived = arrivals(details) != arrivals(worker.details)
+                || arrived.saturating_sub(worker.arrived_before) >= worker.granted;
             (worker.suspect_granted_at)
                 .take_if(|at| has_arrived || now.since(*at) >= GRANT_TIMEOUT);
             let was_active = worker.is_active();

@@ -381,4 +381,18 @@ fn a_worker_gets_the_next_suspect_only_when_it_says_that_it_has_none() {
     );
     assert_eq!(granted_after(later, 100, report(1, 1)), 0);
     assert_eq!(granted_after(later, 100, report(1, 0)), 1);
+
+    // A keyed job arrives unmarked if a client begins it that does not know it for a suspect.
+    let unmarked = |arrived| {
+        let mut query = report(0, 0);
+        if let DispatchQuery::Report(report, _) = &mut query {
+            report.arrived = arrived;
+        }
+        query
+    };
+    granted_after(later, 101, unmarked(0));
+    assert_eq!(granted_after(later, 3, suspect()), 1);
+    assert_eq!(granted_after(later, 4, suspect()), 0);
+    assert_eq!(granted_after(later, 101, unmarked(0)), 0);
+    assert_eq!(granted_after(later, 101, unmarked(1)), 1);
 }
