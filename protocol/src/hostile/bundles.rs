@@ -5,7 +5,7 @@ use rolecast_membership::{May, Record, Time};
 
 use crate::api::config::Limits;
 use crate::api::error::CallError;
-use crate::api::{Answer, CallKind, Event, Input, Output, StreamKind, Target};
+use crate::api::{Answer, CallId, CallKind, Event, Input, Output, StreamKind, Target};
 use crate::hostile::strangers::identity;
 use crate::hostile::{Linked, deliveries, role};
 use crate::wire::bundle::{self, Entry};
@@ -32,7 +32,10 @@ fn request(peer: &mut Linked, count: usize) -> Vec<(DataHead, Bytes)> {
             .call(Time::ZERO, target, CallKind::Request, payload, DEADLINE);
         call.expect("node 2 is a member");
     }
-    let outputs = std::iter::from_fn(|| peer.engine.poll_output());
+    data_frames(std::iter::from_fn(|| peer.engine.poll_output()))
+}
+
+fn data_frames(outputs: impl Iterator<Item = Output>) -> Vec<(DataHead, Bytes)> {
     let frames = outputs.filter_map(|output| match output {
         Output::Frame {
             stream_kind: StreamKind::Data,
@@ -109,6 +112,28 @@ fn calls_behind_a_full_link_end_as_not_sent_unless_they_are_in_a_bundle() {
         )
     });
     assert_eq!(not_sent.count(), 190 - sent);
+}
+
+#[test]
+fn cancelling_one_call_of_a_waiting_bundle_keeps_the_others() {
+    let limits = Limits {
+        link_bytes_max: 100,
+        ..Limits::default()
+    };
+    let write = |peer: &mut Linked| {
+        let written = Input::Written {
+            link: peer.link,
+            stream_kind: StreamKind::Data,
+            bytes: 1_000,
+        };
+        data_frames(peer.handle(Time::ZERO, written).into_iter())
+    };
+    let mut peer = with_member(1, limits);
+    request(&mut peer, 1);
+    while !write(&mut peer).is_empty() {}
+    assert_eq!(calls_in(&request(&mut peer, 5)), [1]);
+    peer.engine.cancel(Time::ZERO, CallId(5));
+    assert_eq!(calls_in(&write(&mut peer)), [4]);
 }
 
 #[test]
