@@ -376,8 +376,10 @@ fn weight(key: &[u8], node: &NodeId) -> u64 {
 /// The application bounds their number: when it drops a request, the request is answered.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
-    /// The delivered requests, by caller. None of the inner maps is empty.
-    open: BTreeMap<Origin, BTreeMap<CallId, RequestLocation>>,
+    /// The delivered requests, by caller. None of the tables is empty.
+    open: BTreeMap<Origin, CallTable<RequestLocation>>,
+    /// The table that became empty last, whose memory the next caller gets.
+    spare: CallTable<RequestLocation>,
     /// The requests in inboxes whose callers want to know when they leave, even if they have cancelled them.
     watched: BTreeMap<ReplyTo, Watch>,
     /// Callers for which an answer was refused because their session was full.
@@ -406,22 +408,25 @@ pub(crate) enum RequestLocation {
 impl PendingRequests {
     /// Records a delivered request.
     pub(crate) fn insert(&mut self, to: ReplyTo, keeper: RequestLocation) {
-        let calls = self.open.entry(to.origin).or_default();
+        let calls = self.open.entry(to.origin);
+        let calls = calls.or_insert_with(|| std::mem::take(&mut self.spare));
+        // A peer may repeat a number.
+        calls.remove(to.call);
         calls.insert(to.call, keeper);
     }
 
     /// Where a pending request is.
     fn location_mut(&mut self, to: &ReplyTo) -> Option<&mut RequestLocation> {
-        self.open.get_mut(&to.origin)?.get_mut(&to.call)
+        self.open.get_mut(&to.origin)?.get_mut(to.call)
     }
 
     /// The calls that wait in their inboxes.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = ReplyTo> {
         self.open.iter().flat_map(|(&origin, calls)| {
-            let waiting = calls
-                .iter()
-                .filter(|(_, keeper)| **keeper != RequestLocation::Application);
-            waiting.map(move |(&call, _)| ReplyTo { origin, call })
+            let waiting = calls.select(|location| *location != RequestLocation::Application);
+            waiting
+                .into_iter()
+                .map(move |call| ReplyTo { origin, call })
         })
     }
 
@@ -470,12 +475,12 @@ impl PendingRequests {
     /// Whether an answer is awaited.
     pub(crate) fn contains(&self, to: &ReplyTo) -> bool {
         let calls = self.open.get(&to.origin);
-        calls.is_some_and(|calls| calls.contains_key(&to.call))
+        calls.is_some_and(|calls| calls.get(to.call).is_some())
     }
 
     /// Whether a caller has too many pending requests while its session has no room for answers.
     fn are_too_many(&self, asker: Origin) -> bool {
-        let open = || self.open.get(&asker).map_or(0, BTreeMap::len);
+        let open = || self.open.get(&asker).map_or(0, CallTable::len);
         self.full.contains(&asker.node) && open() >= OPEN_WITHOUT_ROOM_MAX
     }
 
@@ -484,15 +489,15 @@ impl PendingRequests {
         let Entry::Occupied(mut calls) = self.open.entry(to.origin) else {
             return false;
         };
-        let open = calls.get_mut().remove(&to.call).is_some();
-        if calls.get().is_empty() {
-            calls.remove();
+        let open = calls.get_mut().remove(to.call).is_some();
+        if calls.get().len() == 0 {
+            self.spare = calls.remove();
         }
         open
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.open.values().map(BTreeMap::len).sum()
+        self.open.values().map(CallTable::len).sum()
     }
 
     /// Removes and returns the requests from incarnations of `node` before `epoch`.
@@ -522,8 +527,9 @@ impl PendingRequests {
     fn take(&mut self, origins: Vec<Origin>) -> Vec<ReplyTo> {
         let mut taken = Vec::new();
         for origin in origins {
-            let calls = self.open.remove(&origin).into_iter().flatten();
-            taken.extend(calls.map(|(call, _)| ReplyTo { origin, call }));
+            let calls = self.open.remove(&origin).unwrap_or_default();
+            let calls = calls.select(|_| true).into_iter();
+            taken.extend(calls.map(|call| ReplyTo { origin, call }));
         }
         taken
     }

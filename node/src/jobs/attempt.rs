@@ -45,7 +45,7 @@ pub(crate) struct Attempt<'a> {
     /// The program's headers, which travel as those of the request.
     pub(crate) headers: &'a Headers,
     /// When it is cancelled, and counts as interrupted.
-    pub(crate) end_by: Instant,
+    pub(crate) end_by: Option<Instant>,
 }
 
 /// Who holds a job's life while the attempt runs.
@@ -89,7 +89,8 @@ impl Attempt<'_> {
             priority: self.priority,
             is_awaited: matches!(self.holder, Holder::Client | Holder::Keepers { .. }),
             is_granted: self.slot.is_granted,
-            reserves_slot: may_reuse_slot && self.slot.may_be_used_again(),
+            reserves_slot: may_reuse_slot
+                && (!self.slot.is_granted || self.slot.may_be_used_again()),
         };
         let outcome = self.conclude(self.send(header).await);
         match outcome {
@@ -176,12 +177,13 @@ impl Attempt<'_> {
     /// Sends one request, which the worker handles in `WorkerState::receive`.
     async fn request(&self, job: &Bytes) -> Result<Bytes, SendError> {
         let workers = &self.backlog.workers;
+        let time_left = |end_by: Instant| end_by.saturating_duration_since(Instant::now());
         let request = || {
             workers
                 .request(job.clone())
                 .headers(self.headers)
                 .to(self.slot.worker)
-                .timeout(self.end_by.saturating_duration_since(Instant::now()))
+                .timeout(self.end_by.map_or(Duration::MAX, time_left))
                 .into_future()
         };
         match request().await {

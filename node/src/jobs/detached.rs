@@ -134,7 +134,7 @@ impl Detached {
                 holder: Holder::Worker(self.retries()),
                 payload: &self.content.payload,
                 headers: &self.content.headers,
-                end_by: deadline_in(Duration::MAX),
+                end_by: None,
             };
             let outcome = attempt.run().await;
             match backlog.decide(core, &mut self.life, outcome) {

@@ -19,7 +19,7 @@ use super::worker::WorkerState;
 use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard, header_getter};
 use crate::runtime::clock::deadline_in;
-use crate::{Headers, Responder};
+use crate::{Headers, Replying, Responder};
 
 /// The grace period after the time limit, after which the job fails without the program. A program that stops within it does not overlap with the retry.
 const STOPS_WITHIN: Duration = Duration::from_secs(1);
@@ -265,7 +265,13 @@ impl Job {
         let overdue = self.overdue();
         let is_overdue = overdue.is_some();
         let outcome = overdue.unwrap_or(outcome);
-        deliver(&self.worker, reply_to, outcome, self.header.reserves_slot).await?;
+        let reserves_slot = self.header.reserves_slot;
+        // Programs move this future into a task for each job, so the rarer ends are boxed.
+        if let ReplyTo::Client(responder) = reply_to {
+            reply(&self.worker, responder, &outcome, reserves_slot).await?;
+        } else {
+            Box::pin(deliver(&self.worker, reply_to, outcome, reserves_slot)).await?;
+        }
         if is_overdue {
             Err(ReplyError::Gone)
         } else {
@@ -359,6 +365,17 @@ impl fmt::Debug for Job {
     }
 }
 
+/// As [`deliver`], for a job with one client.
+fn reply(
+    worker: &WorkerState,
+    responder: Responder,
+    outcome: &Outcome,
+    reserves_slot: bool,
+) -> Replying {
+    worker.record_outcome(outcome, reserves_slot);
+    responder.reply(reply_of(outcome))
+}
+
 /// Records the outcome of a job, and sends it to the waiting clients.
 async fn deliver(
     worker: &Arc<WorkerState>,
@@ -372,10 +389,7 @@ async fn deliver(
             Ok(false) => Err(ReplyError::Gone),
             Err(_) => Err(ReplyError::Closed(worker.core.closed_reason())),
         },
-        ReplyTo::Client(responder) => {
-            worker.record_outcome(&outcome, reserves_slot);
-            responder.reply(reply_of(&outcome)).await
-        }
+        ReplyTo::Client(responder) => reply(worker, responder, &outcome, reserves_slot).await,
         ReplyTo::Keepers(id) => {
             worker.record_outcome(&outcome, reserves_slot);
             let unsent = worker.kept.end(id, &outcome);

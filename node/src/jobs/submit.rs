@@ -345,7 +345,7 @@ impl Submit {
             holder,
             payload: &self.payload,
             headers: self.headers.get().map_err(NotSent::from)?,
-            end_by,
+            end_by: self.timeout.map(|_| end_by),
         })
     }
 }

@@ -408,7 +408,7 @@ impl Offer {
             },
             payload: &message.payload(),
             headers: &properties.decoded_headers(),
-            end_by: deadline_in(Duration::MAX),
+            end_by: None,
         }
         .run()
         .await

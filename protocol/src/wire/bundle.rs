@@ -45,12 +45,19 @@ pub(crate) fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Entry<'_>,
 }
 
 #[inline]
-fn write_varint(mut number: u64, body: &mut Vec<u8>) {
-    while number >= 0x80 {
-        body.push(number as u8 | 0x80);
-        number >>= 7;
+fn write_varint(number: u64, body: &mut Vec<u8>) {
+    if number < 0x80 {
+        body.push(number as u8);
+        return;
     }
-    body.push(number as u8);
+    // All bytes are written and the surplus is cut off, which needs no loop that depends on the number.
+    let length = (u64::BITS - number.leading_zeros()).div_ceil(7) as usize;
+    let bytes: [u8; VARINT_BYTES_MAX] =
+        std::array::from_fn(|index| (number >> (7 * index)) as u8 | 0x80);
+    let end = body.len() + length;
+    body.extend_from_slice(&bytes);
+    body.truncate(end);
+    body[end - 1] &= 0x7f;
 }
 
 impl DataHead {

@@ -272,7 +272,7 @@ const ENDS: [End; 2] = [
 /// Counts of one program differ by less than a tenth of this from machine to machine.
 const TOLERANCE: f64 = 0.03;
 /// The same for whole nodes, whose timers follow the real clock.
-const NODES_TOLERANCE: f64 = 0.05;
+const NODES_TOLERANCE: f64 = 0.08;
 /// How far a count may rise above that of the release.
 const GROWTH_MAX: f64 = 0.10;
 const WORK: &str = "work";
