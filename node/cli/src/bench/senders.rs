@@ -66,8 +66,15 @@ async fn run(
     desk: &mut Desk,
 ) -> Result<(), Failure> {
     let mut payloads = Payloads::new(plan.size, plan.is_stamped());
-    for _ in 0..plan.warm_up() {
-        sink.send(payloads.next(now_ns())).await?;
+    let own_rate = crowd.rate.map(|rate| (rate / crowd.senders as u64).max(1));
+    if let Some(rate) = own_rate {
+        // This takes long enough for electors that have just started to settle on their leader.
+        let count = plan.warm_up();
+        send_at(sink, &mut payloads, count, rate.max(count), desk).await?;
+    } else {
+        for _ in 0..plan.warm_up() {
+            sink.send(payloads.next(now_ns())).await?;
+        }
     }
     sink.settle().await?;
     desk.say(&Word::Warm)?;
@@ -75,9 +82,8 @@ async fn run(
 
     let before = Usage::of_this_process()?;
     let began_ns = now_ns();
-    let sent = match crowd.rate {
+    let sent = match own_rate {
         Some(rate) => {
-            let rate = (rate / crowd.senders as u64).max(1);
             let count = rate * crowd.secs;
             send_at(sink, &mut payloads, count, rate, desk).await?;
             count
