@@ -147,7 +147,7 @@ impl Engine {
             self.cx.notices.is_empty(),
             "every step passes its notices on"
         );
-        if self.cx.out.is_empty() {
+        if self.cx.is_gathering() && self.cx.out.is_empty() {
             self.cx.end_gathering();
         }
         let output = self.cx.out.pop_front();
@@ -283,7 +283,8 @@ impl Engine {
     /// Ends every step: passes on what the parts have left, and opens the routes and links that are needed.
     fn finish_step(&mut self, now: Time) {
         self.drain_parts(now);
-        while self.calls.send_waiting(&mut self.cx) {
+        while self.calls.may_send_waiting() {
+            self.calls.send_waiting(&mut self.cx);
             self.route_notices(now);
         }
         while self.cx.links.needs_indirect_peers() {

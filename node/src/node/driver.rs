@@ -313,10 +313,11 @@ impl Driver {
         if ready.transport_ended {
             self.phase = Phase::Over(ClosedReason::Transport);
         }
-        // One frame may bring many calls or answers.
-        let small = small.max(self.engine.outputs_waiting());
+        let arrivals_before = self.calls.arrivals;
         self.carry_out();
-        has_multicasts || small >= BUSY_MIN
+        // One frame may bring many calls or answers.
+        let arrivals = self.calls.arrivals - arrivals_before;
+        has_multicasts || small.max(arrivals as usize) >= BUSY_MIN
     }
 
     /// Carries out everything that the engine asks for.
@@ -480,7 +481,7 @@ impl Drop for Driver {
 const DATA_FRAMES_MAX: usize = 32;
 /// Like [`DATA_FRAMES_MAX`], for the program's commands.
 const COMMANDS_MAX: usize = 32;
-/// The driver yields after a turn with this many events, commands or outputs; a single request is not delayed by a yield.
+/// The driver yields after a turn with this many events, commands or calls; a single request is not delayed by a yield.
 const BUSY_MIN: usize = 8;
 /// The driver yields after this many consecutive turns in any case.
 const TURNS_WITHOUT_YIELD_MAX: usize = 16;

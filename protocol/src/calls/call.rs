@@ -234,16 +234,18 @@ impl Calls {
         }
     }
 
-    /// Sends the requests for which their windows have room again. Returns whether there were any.
+    /// Whether a window has opened in this step.
     #[inline]
-    pub(crate) fn send_waiting(&mut self, cx: &mut Context) -> bool {
-        if !self.windows.may_have_due() {
-            return false;
-        }
+    pub(crate) fn may_send_waiting(&self) -> bool {
+        self.windows.may_have_due()
+    }
+
+    /// Sends the requests for which their windows have room again.
+    #[cold]
+    pub(crate) fn send_waiting(&mut self, cx: &mut Context) {
         while let Some((call, is_mark)) = self.windows.pop_due(cx.links.now) {
             self.send(cx, call, is_mark);
         }
-        true
     }
 
     /// Moves the requests that wait for a stalled holder to other holders, if any holder will do.

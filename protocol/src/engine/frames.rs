@@ -396,6 +396,7 @@ impl Engine {
     }
 
     /// Handles the calls or the answers of a bundle.
+    #[inline(never)]
     fn on_bundle(
         &mut self,
         now: Time,

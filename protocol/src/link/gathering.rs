@@ -19,7 +19,7 @@ impl Context {
         head: &DataHead,
         entry: Entry<'_>,
     ) -> Option<u64> {
-        if self.links.gathering.is_empty() || !entry.is_short() {
+        if !self.is_gathering() || !entry.is_short() {
             return None;
         }
         let stream = self.links.data_stream(to)?;
@@ -47,8 +47,13 @@ impl Context {
         }
     }
 
-    /// Sends the open bundles.
     #[inline]
+    pub(crate) fn is_gathering(&self) -> bool {
+        !self.links.gathering.is_empty()
+    }
+
+    /// Sends the open bundles.
+    #[inline(never)]
     pub(crate) fn end_gathering(&mut self) {
         while let Some(to) = self.links.gathering.pop() {
             let Some(stream) = self.links.data_stream(to) else {

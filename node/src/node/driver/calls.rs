@@ -27,7 +27,7 @@ pub(super) struct Calls {
     /// The room in the driver's queue of the calls that were taken in this turn.
     pub(super) taken_cost: usize,
     /// How many calls and answers the program has got since its last command.
-    pub(super) arrivals: usize,
+    pub(super) arrivals: u64,
     /// Requests for which the program waits to learn of a cancellation.
     watched: BTreeMap<ReplyTo, Vec<oneshot::Sender<()>>>,
     /// Replies that wait for room on the route to each caller, in order. No list is empty.
@@ -39,7 +39,7 @@ pub(super) struct Calls {
 impl Calls {
     /// Whether further commands will probably follow these at once: each call or answer wakes a task, which mostly replies or calls again.
     pub(super) fn expects_more(&mut self, commands: usize) -> bool {
-        commands > 0 && commands < std::mem::take(&mut self.arrivals)
+        commands > 0 && (commands as u64) < std::mem::take(&mut self.arrivals)
     }
 
     /// The caller has stopped waiting for the answer to this request.
