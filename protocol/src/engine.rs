@@ -326,7 +326,15 @@ impl Engine {
     }
 
     /// Passes the notices that parts have left to the parts that they concern.
+    #[inline]
     fn route_notices(&mut self, now: Time) {
+        if !self.cx.notices.is_empty() {
+            self.route_each_notice(now);
+        }
+    }
+
+    #[inline(never)]
+    fn route_each_notice(&mut self, now: Time) {
         while let Some(notice) = self.cx.notices.pop_front() {
             let Engine {
                 cx,

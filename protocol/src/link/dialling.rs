@@ -107,7 +107,16 @@ impl Links {
     }
 
     /// Starts the dials that are due.
+    #[inline]
     pub(crate) fn dial_due(&mut self, now: Time, out: &mut VecDeque<Output>) {
+        // This runs on every event, and rarely finds a dial.
+        if self.dials.peek().is_some_and(|&Reverse((at, _))| at <= now) {
+            self.start_dials(now, out);
+        }
+    }
+
+    #[cold]
+    fn start_dials(&mut self, now: Time, out: &mut VecDeque<Output>) {
         while let Some(&Reverse((at, node))) = self.dials.peek()
             && at <= now
         {
