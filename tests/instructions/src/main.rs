@@ -67,8 +67,7 @@ impl Kept {
         if (self.released).is_some_and(|released| count > released * (1.0 + GROWTH_MAX)) {
             return Some("TOO FAR ABOVE THE RELEASE: make the engine cheaper");
         }
-        let tolerance = self.released.map_or(NODES_TOLERANCE, |_| TOLERANCE);
-        let has_strayed = (count / self.present - 1.0).abs() > tolerance;
+        let has_strayed = (count / self.present - 1.0).abs() > TOLERANCE;
         has_strayed.then_some("STRAYED: if that is intended, run this with --update")
     }
 }
@@ -269,10 +268,8 @@ const ENDS: [End; 2] = [
         function: "at_the_holder",
     },
 ];
-/// Counts of one program differ by less than a tenth of this from machine to machine.
+/// Counts of one program differ by less than a third of this from machine to machine.
 const TOLERANCE: f64 = 0.03;
-/// The same for whole nodes, whose timers follow the real clock.
-const NODES_TOLERANCE: f64 = 0.08;
 /// How far a count may rise above that of the release.
 const GROWTH_MAX: f64 = 0.10;
 const WORK: &str = "work";

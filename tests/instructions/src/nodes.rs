@@ -1,8 +1,9 @@
 //! Two whole nodes that talk over loopback, used as a program would use them.
 //!
-//! Both run in one thread, so that the scheduler of the system has no say in what shares a packet.
+//! Both run in one thread, and their clock advances with the turns of the runtime, so that the machine has no say in what shares a packet.
 
 use std::error::Error;
+use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast::{InboxItem, MeshSecret, Node};
@@ -42,7 +43,13 @@ impl Operation {
     /// Starts the nodes, and does it [`count`](Self::count) times.
     pub(crate) fn run(self) -> Result<(), Failure> {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_all().build()?.block_on(async {
+        let runtime = runtime.enable_all().start_paused(true).build()?;
+        runtime.spawn(async {
+            loop {
+                tokio::time::advance(TURN).await;
+            }
+        });
+        runtime.block_on(async {
             let secret = MeshSecret::generate();
             let builder = || Node::builder().secret(&secret).listen("127.0.0.1:0");
             let first = builder().start().await?;
@@ -101,8 +108,7 @@ async fn request(caller: &Node, holder: &Node, count: u32) -> Result<(), Failure
 }
 
 async fn submit(client: &Node, worker: &Node, count: u32) -> Result<(), Failure> {
-    // With any rate limit, the dispatcher grants each job. Whether a client can reuse its slots would depend on the machine's speed.
-    let mut jobs = worker.worker(ROLE).at_once(TASKS).rate(u32::MAX).await?;
+    let mut jobs = worker.worker(ROLE).at_once(TASKS).await?;
     tokio::spawn(async move {
         while let Some(job) = jobs.next().await {
             let payload = job.payload().clone();
@@ -110,6 +116,11 @@ async fn submit(client: &Node, worker: &Node, count: u32) -> Result<(), Failure>
             let _ = job.done(payload).await;
         }
     });
+    // A dispatcher lets no client reuse its slots during its first second.
+    client.queue(ROLE).submit(PAYLOAD).await?;
+    for _ in 0..100 {
+        tokio::time::advance(Duration::from_millis(10)).await;
+    }
     let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
     for _ in 0..TASKS {
         let queue = client.queue(ROLE);
@@ -123,6 +134,8 @@ async fn submit(client: &Node, worker: &Node, count: u32) -> Result<(), Failure>
     tasks.join_all().await.into_iter().collect()
 }
 
+/// The time that passes whenever all tasks that were ready have run.
+const TURN: Duration = Duration::from_micros(100);
 const ROLE: &str = "counted";
 const PAYLOAD: Bytes = Bytes::from_static(&[7; 64]);
 /// How many requests or jobs are in flight.
