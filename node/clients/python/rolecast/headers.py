@@ -11,6 +11,11 @@ from .errors import NotSent
 _HEADERS_MAX = 32
 _BYTES_MAX = 8 * 1024
 
+_CONTENT_TYPE = "content-type"
+_JSON = "application/json"
+# The node stores the group of a kept message as a header, which counts towards the limits.
+_GROUP = "rolecast-group"
+
 _PREFIX = "rolecast-header-"
 # Form-encoded headers, for what a field of its own would not carry exactly.
 _ENCODED = "rolecast-headers"
@@ -73,6 +78,19 @@ def to_fields(headers: Mapping[str, str]) -> dict[str, str]:
     if encoded:
         fields[_ENCODED] = urlencode(encoded)
     return fields
+
+
+def json_field(headers: Mapping[str, str], group: str | None) -> dict[str, str]:
+    """Give the field that marks JSON, unless these valid headers name a type or leave no room."""
+    if any(name.lower() == _CONTENT_TYPE for name in headers):
+        return {}
+    together = [*headers.items(), (_CONTENT_TYPE, _JSON)]
+    if group is not None:
+        together.append((_GROUP, str(group)))
+    size = sum(len(name) + len(value.encode()) for name, value in together)
+    if len(together) > _HEADERS_MAX or size > _BYTES_MAX:
+        return {}
+    return {_PREFIX + _CONTENT_TYPE: _JSON}
 
 
 def from_fields(fields: Mapping[str, str]) -> Headers:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import io
 import json
 from collections.abc import Iterator, Mapping
-from typing import Any, BinaryIO, TypeAlias
+from typing import Any, BinaryIO, TypeAlias, cast
 
 from .errors import MayHaveArrived, NotSent
-from .headers import to_fields
+from .headers import json_field, to_fields
 
 Payload: TypeAlias = bytes | bytearray | memoryview | str | BinaryIO
 """What can be sent: bytes, text (as UTF-8), or a file that is open for reading in binary mode."""
@@ -27,6 +27,9 @@ class Body:
 
     fields: Mapping[str, str] | None = None
     """The HTTP fields that carry its headers, if it has any."""
+
+    is_json = False
+    """Whether the client has encoded it as JSON."""
 
     def __init__(self, payload: Payload) -> None:
         self.data: bytes | memoryview | None = None
@@ -105,7 +108,9 @@ def body_of(payload: Payload | None, value: Any, default: bytes | None = None) -
     if value is not NO_JSON:
         if payload is not None:
             raise TypeError("give a payload or json=..., not both")
-        return Body(json.dumps(value, separators=(",", ":"), allow_nan=False))
+        body = Body(json.dumps(value, separators=(",", ":"), allow_nan=False))
+        body.is_json = True
+        return body
     if payload is not None:
         return Body(payload)
     if default is None:
@@ -113,10 +118,25 @@ def body_of(payload: Payload | None, value: Any, default: bytes | None = None) -
     return Body(default)
 
 
-def with_headers(body: Body, headers: Mapping[str, str] | None) -> Body:
-    """Give a body the argument `headers`; `NotSent` says that no message can have these."""
-    if headers:
-        body.fields = to_fields(headers)
+def body_of_result(result: object) -> Body:
+    """Make a body of what a job's function returned: a payload as it is, and other values as JSON."""
+    if result is None:
+        return Body(b"")
+    is_file = not isinstance(result, (dict, list)) and hasattr(result, "read")
+    if is_file or isinstance(result, (bytes, bytearray, memoryview, str)):
+        return Body(cast(Payload, result))
+    return body_of(None, result)
+
+
+def with_headers(body: Body, headers: Mapping[str, str] | None, group: str | None = None) -> Body:
+    """Give a body the argument `headers`; `NotSent` says that no message can have these.
+
+    JSON also gets its `content-type`, if there is room for that beside them and a kept message's `group`.
+    """
+    fields = to_fields(headers) if headers else {}
+    if body.is_json:
+        fields |= json_field(headers or {}, group)
+    body.fields = fields
     return body
 
 
