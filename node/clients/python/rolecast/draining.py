@@ -1,9 +1,12 @@
-"""SIGTERM for the workers of this process: the first signal drains them, the second ends the process.
+"""SIGTERM for the workers of this process: the first signal drains them, a later one ends the process.
+
+A signal that follows the first within a moment is an echo of it, and is not counted: systemd signals
+every process of a service, and a master such as gunicorn's then signals its children again.
 
 The signal is caught only while there are workers, and a handler of the program is still called.
 
 `signal.signal` works only in the main thread. If all workers are in other threads, `faulthandler`
-catches the signal instead: any thread may register it, and the traceback that it writes to a pipe wakes
+catches the signal instead: any thread may register it, and the traceback that it writes to a socket wakes
 a thread of this module. The main thread then knows nothing of the signal, so the signal is raised again
 shortly after the workers have returned, and ends the program as it would have without them.
 """
@@ -14,6 +17,7 @@ import contextlib
 import faulthandler
 import os
 import signal
+import socket
 import sys
 import threading
 import time
@@ -21,6 +25,10 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any, Protocol
 
+from .greenlets import call_from_signal_handler
+
+# A master passes a signal on within milliseconds, and a person takes longer to repeat a command.
+_ECHO_WITHIN_S = 0.5
 # A main thread that only waits for its workers has this long to end the program by itself.
 _EXIT_WITHIN_S = 1.0
 _TRACEBACK_HEAD = b"Stack (most recent call first):"
@@ -44,6 +52,7 @@ class _Sigterm:
         # Each worker, and whether it is in the main thread.
         self._workers: dict[Drainable, bool] = {}
         self._signals = 0
+        self._first_signal_at = 0.0
         self._is_handled = False
         self._is_piped = False
         # What the program had chosen for the signal when it was taken over.
@@ -64,6 +73,11 @@ class _Sigterm:
                 self._signals = 0
             self._update()
             self._changed.notify_all()
+
+    def echo_wait_s(self) -> float:
+        if not self._signals or callable(self._previous):
+            return 0.0
+        return max(0.0, self._first_signal_at + _ECHO_WITHIN_S - time.monotonic())
 
     def reset_after_fork(self) -> None:
         """Forget the parent's workers, so that a child neither drains them nor ignores the signal."""
@@ -97,7 +111,8 @@ class _Sigterm:
 
     def _register(self, chain: bool) -> None:
         if self._pipe is None:
-            read_end, self._pipe = os.pipe()
+            # Under gevent, reading a pipe would block every greenlet.
+            read_end, self._pipe = (end.detach() for end in socket.socketpair())
             name = "rolecast-sigterm"
             threading.Thread(target=self._watch, args=(read_end,), name=name, daemon=True).start()
         faulthandler.register(signal.SIGTERM, self._pipe, all_threads=False, chain=chain)
@@ -124,10 +139,12 @@ class _Sigterm:
                 self._previous(number, frame)
         finally:
             if is_second:
-                self._exit()
+                call_from_signal_handler(self._exit)
 
     def _watch(self, read_end: int) -> None:
-        with open(read_end, "rb") as tracebacks:
+        sock = socket.socket(fileno=read_end)
+        sock.settimeout(None)
+        with sock, sock.makefile("rb") as tracebacks:
             for line in tracebacks:
                 if not line.startswith(_TRACEBACK_HEAD):
                     continue
@@ -139,7 +156,12 @@ class _Sigterm:
     def _drain(self) -> bool:
         """Count a signal, and drain the workers; say whether it is the second."""
         workers = list(self._workers)
-        self._signals += bool(workers)
+        is_echo = self._signals > 0 and time.monotonic() < self._first_signal_at + _ECHO_WITHIN_S
+        if not workers or is_echo:
+            return False
+        if not self._signals:
+            self._first_signal_at = time.monotonic()
+        self._signals += 1
         # A third one must not cut the second short, which is giving the jobs back.
         is_second = self._signals == 2
         for worker in workers:
@@ -169,6 +191,11 @@ def drained_on_sigterm(worker: Drainable) -> Iterator[None]:
         yield
     finally:
         _sigterm.remove(worker)
+
+
+def echo_wait_s() -> float:
+    """Say how long a drained worker has to stay, so that an echo does not kill the program's clean-up."""
+    return _sigterm.echo_wait_s()
 
 
 def _is_main_thread() -> bool:
