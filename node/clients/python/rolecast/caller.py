@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import threading
 import time
 from http.client import (
     BadStatusLine,
@@ -17,6 +19,7 @@ from .calls import Answer, Call, Endpoint, Steps, may_repeat
 from .connection import Connections, Interrupt
 from .errors import RolecastError
 from .payload import Body
+from .pool import Permit, Quota, quotas
 
 T = TypeVar("T")
 
@@ -27,6 +30,7 @@ class Caller:
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.connections = Connections(endpoint.address, endpoint.tls)
+        self._reset_quotas()
 
     def run(self, steps: Steps[T], interrupt: Interrupt | None = None) -> T:
         """Make the calls of an operation, and give its result."""
@@ -34,6 +38,8 @@ class Caller:
             call = next(steps)
             while True:
                 try:
+                    if call.pause:
+                        time.sleep(call.pause)
                     answer = self.call(call, interrupt=interrupt)
                 except BaseException as error:
                     call = steps.throw(error)
@@ -50,16 +56,19 @@ class Caller:
 
         It is sent again for a short while if nothing has arrived, and the node may be back soon.
         """
-        body = body or call.body
-        retry = self.endpoint.retry(call, time.monotonic())
-        while True:
-            try:
-                return self._call_once(call, body, interrupt)
-            except RolecastError as error:
-                if not may_repeat(call, body, error):
-                    raise
-                pause = retry.pause_after(error)
-            time.sleep(pause)
+        body, began = body or call.body, time.monotonic()
+        if call.kind is None:
+            return self._call_with_retries(call, body, interrupt, began)
+        if self._process != os.getpid():
+            self._reset_quotas()
+        lock, quota, permit = self._lock, self._quotas[call.kind], Permit(call.destination)
+        try:
+            if self._wait_for(quota, permit, call):
+                call = call.after_waiting(time.monotonic() - began)
+            return self._call_with_retries(call, body, interrupt, began)
+        finally:
+            with lock:
+                quota.release(permit)
 
     def reply(self, request: int, body: Body) -> bool:
         """Answer a request; say whether the node took the reply."""
@@ -70,6 +79,38 @@ class Caller:
         if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):
             return self.endpoint.foreign("it does not speak HTTP")
         return self.endpoint.unanswered(error)
+
+    def _reset_quotas(self) -> None:
+        """Start with all connections free. The calls of a parent do not go on in its forked child."""
+        # Reentrant, because finalizers and signal handlers run between any two statements.
+        self._lock = threading.RLock()
+        self._quotas = quotas()
+        self._process = os.getpid()
+
+    def _wait_for(self, quota: Quota, permit: Permit, call: Call) -> bool:
+        """Block until a permit is granted; say whether the call had to wait."""
+        with self._lock:
+            quota.request(permit)
+            if permit.is_granted:
+                return False
+            granted = threading.Event()
+            permit.wake = granted.set
+        if not granted.wait(call.queued_max):
+            raise self.endpoint.crowded(call)
+        return True
+
+    def _call_with_retries(
+        self, call: Call, body: Body | None, interrupt: Interrupt | None, began: float
+    ) -> Answer:
+        retry = self.endpoint.retry(call, began)
+        while True:
+            try:
+                return self._call_once(call, body, interrupt)
+            except RolecastError as error:
+                if not may_repeat(call, body, error):
+                    raise
+                pause = retry.pause_after(error)
+            time.sleep(pause)
 
     def _call_once(self, call: Call, body: Body | None, interrupt: Interrupt | None) -> Answer:
         connection = self.connections.take(call.connect_within)

@@ -11,7 +11,7 @@ import os
 import ssl
 import time
 from collections.abc import Generator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
@@ -19,6 +19,7 @@ from urllib.parse import quote, urlencode
 from .connection import CONNECT_WITHIN_S, Address
 from .errors import MayHaveArrived, NotSent, RolecastError, error_of, reason_of
 from .payload import STREAMED_ABOVE_BYTES, Body
+from .pool import CallKind
 from .retry import Retry
 
 T = TypeVar("T")
@@ -28,13 +29,15 @@ Seconds: TypeAlias = float | str | timedelta
 
 Query: TypeAlias = dict[str, str | int | float | bool | timedelta | list[str] | None]
 
-NO_OUTCOME = ("foreign", "busy", "no-keepers", "no-quorum")
-"""The errors of a lookup that say nothing about the job."""
-
 # The node's own answer that the time is over comes first.
 _GRACE_S = 10.0
 
 _PATIENCE_S = 2.0
+
+# The parameters that count from when the program made its call.
+_TIME_LIMITS = ("timeout", "deadline", "wait")
+# The least time that the node accepts.
+_TIME_MIN_S = 0.001
 
 
 @dataclass(eq=False)
@@ -53,9 +56,37 @@ class Call:
     """For how many seconds it is tried again at most; None is as long as the endpoint says."""
     is_repeatable: bool = False
     """Whether it may arrive twice without harm."""
-    is_lookup: bool = False
-    """Whether the node's errors are stored outcomes, which another attempt would only repeat."""
     connect_within: float = CONNECT_WITHIN_S
+    kind: CallKind | None = CallKind.SHORT
+    """Whose connections it uses. With None it never waits for one: a worker, a stream or a claim
+    makes only one such call at a time."""
+    shares_with: str | None = None
+    """A name for the calls that count as one destination, if their paths differ."""
+    queue_within: float | None = None
+    """How many seconds it may wait for a connection, if that is less than `timeout`."""
+    pause: float = 0.0
+    """How many seconds an operation waits before it makes this call."""
+
+    @property
+    def destination(self) -> str:
+        """What the calls have in common that wait for a connection in one queue."""
+        query = self.query
+        return self.shares_with or f"{self.path} {query.get('to')} {query.get('priority')}"
+
+    @property
+    def queued_max(self) -> float | None:
+        """After how many seconds without a connection it is given up."""
+        limits = (self.timeout, self.queue_within)
+        return min((limit for limit in limits if limit is not None), default=None)
+
+    def after_waiting(self, seconds: float) -> Call:
+        """Give this call with the time that is left of its limits."""
+        left: Query = {
+            name: max(limit - seconds, _TIME_MIN_S)
+            for name in _TIME_LIMITS
+            if isinstance(limit := self.query.get(name), (int, float)) and limit > 0
+        }
+        return replace(self, query=self.query | left)
 
     @property
     def silence_max(self) -> float | None:
@@ -145,6 +176,14 @@ class Endpoint:
         detail = f"what answers at {self.address} is no Rolecast node: {why}"
         return MayHaveArrived(detail, type="foreign", status=status)
 
+    def crowded(self, call: Call) -> RolecastError:
+        """Make the error for a call that got no connection in time."""
+        return NotSent(
+            f"not sent: other calls used all connections to {self.address} for "
+            f"{call.queued_max:g} s; make fewer calls at once, or raise the limit of open files",
+            type="busy",
+        )
+
     def unanswered(self, error: BaseException) -> RolecastError:
         """Make the error for a connection that broke after the request was sent."""
         return MayHaveArrived(
@@ -162,8 +201,6 @@ class Endpoint:
 
 def may_repeat(call: Call, body: Body | None, error: RolecastError) -> bool:
     """Say whether a call that failed can be made again without doing anything twice."""
-    if call.is_lookup and error.status is not None and error.type not in NO_OUTCOME:
-        return False
     is_harmless = call.is_repeatable or not error.may_have_arrived
     return is_harmless and (body is None or body.is_repeatable)
 

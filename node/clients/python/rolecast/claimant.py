@@ -473,7 +473,7 @@ def verdict_within(timeout: float | None) -> float:
 
 
 def _quick(method: str, path: str, within: float) -> Call:
-    return Call(method, path, timeout=within, patience=0, connect_within=2 * within)
+    return Call(method, path, timeout=within, patience=0, connect_within=2 * within, kind=None)
 
 
 def _size(arrival: Arrival) -> int:

@@ -76,7 +76,7 @@ class JobFailed(MayHaveArrived):
     """The node of the worker that made the last attempt."""
 
 
-_TEMPORARY_TYPES = {"unreachable", "cut-off"}
+_TEMPORARY_TYPES = {"unreachable", "cut-off", "busy"}
 _TEMPORARY_STATUSES = {429, 502, 503, 504}
 _LASTING_TYPES = frozenset({"failed", "too-many-roles", "needs-upgrade"})
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Literal, TypeAlias, TypedDict
+from typing import Literal, TypeAlias, TypedDict
 from urllib.parse import unquote
 
 from . import operations
@@ -16,13 +17,13 @@ from .caller import Caller
 from .calls import Answer, Call, Query, Seconds, Steps, range_of, segment, since_of
 from .errors import MayHaveArrived, RolecastError
 from .headers import Headers, conditions_of, from_fields
-from .payload import NO_JSON, Body, Payload, Readable, body_of
+from .payload import Body, Readable, body_of_result
 from .retry import Retry
 
 logger = logging.getLogger("rolecast")
 
-Returned: TypeAlias = Payload | dict[str, Any] | list[Any] | None
-"""What the function of a worker may return."""
+Returned: TypeAlias = object
+"""What the function of a worker may return: a payload, None, or what JSON can encode."""
 
 LEAVE_WITHIN_S = 1.0
 """A worker that stops does not wait longer for its node."""
@@ -71,6 +72,11 @@ class WorkerConfig:
         """How often the node is told that the job is still worked on."""
         return min(self.alive, self.time_limit or self.alive) / _HEARTBEATS
 
+    @property
+    def has_results(self) -> bool:
+        """Whether a client may wait for the results. Only the consumer `default` runs kept jobs."""
+        return self.consumer.get("kept_as") in (None, "default")
+
     def take(self) -> Call:
         """Describe the call that waits for a job."""
         path, wait = f"/v1/queues/{segment(self.queue)}/take", operations.POLL_S
@@ -92,7 +98,7 @@ class WorkerConfig:
             "since": since_of(self.consumer.get("since")),
         }
         accept = "application/octet-stream"
-        return Call("POST", path, query, accept=accept, timeout=wait, patience=0)
+        return Call("POST", path, query, accept=accept, timeout=wait, patience=0, kind=None)
 
 
 @dataclass(frozen=True)
@@ -152,7 +158,8 @@ class BaseJob(Readable):
         self.has_ended = False
         self._path = f"/v1/jobs/{answer.headers['rolecast-job']}"
         self._parts_read = 0
-        self._heard_at = time.monotonic()
+        self._is_end_settled = False
+        self._taken_at = self._heard_at = time.monotonic()
         self._is_draining: Callable[[], bool] = lambda: False
 
     def __repr__(self) -> str:
@@ -166,7 +173,9 @@ class BaseJob(Readable):
         while self.job_key is not None:
             was_draining = self._is_draining()
             try:
-                answer = yield Call("GET", path, query, timeout=_PART_SILENT_S, patience=0)
+                answer = yield Call(
+                    "GET", path, query, timeout=_PART_SILENT_S, patience=0, kind=None
+                )
             except RolecastError as error:
                 self.is_lost |= error.type == "gone"
                 raise
@@ -183,42 +192,78 @@ class BaseJob(Readable):
                 raise MayHaveArrived(detail, type="gone")
         return None
 
-    def _end(self, how: str, body: Body, timeout: float = _TELL_WITHIN_S) -> Steps[bool]:
+    def _end(
+        self, how: str, body: Body, timeout: float = _TELL_WITHIN_S, alive: float = 0.0
+    ) -> Steps[bool]:
+        """Tell the node of its end. With `alive`, keep trying while the node may still hold it."""
         if self.has_ended:
             raise ValueError("the job has ended already")
         what = f"{how!r} of a job of {self.queue}"
+        until = time.monotonic() + alive
+
+        def persists() -> bool:
+            return time.monotonic() < until and not self._is_draining()
+
         # First, so that a heartbeat on its way is not told that the job is lost.
         self.has_ended = True
         try:
-            was_taken = yield from operations.tell(f"{self._path}/{how}", body, timeout, what)
+            was_taken = yield from operations.tell(
+                f"{self._path}/{how}", body, timeout, what, persists
+            )
         except BaseException:
             self.has_ended = False
             raise
         self.is_lost = not was_taken
+        self._is_end_settled = True
         return was_taken
 
-    def _end_without_result(self, how: str, reason: str) -> Steps[bool]:
+    def _end_without_result(self, how: str, reason: str, alive: float = 0.0) -> Steps[bool]:
         # A reason may quote a file name that is not UTF-8.
         encoded = reason.encode(errors="backslashreplace") if isinstance(reason, str) else reason
-        return self._end(how, Body(encoded))
+        return self._end(how, Body(encoded), alive=alive)
 
-    def _finish(self, result: Returned) -> Steps[None]:
-        """End it with what its function returned. Doing it again would not make that smaller."""
+    def _finish(self, result: Returned, config: WorkerConfig) -> Steps[None]:
+        """End it with what its function returned. The work is done, so it is never retried.
+
+        The result is encoded at once, because the program may change it before the steps run.
+        """
+        try:
+            return self._send_result(body_of_result(result), config)
+        except Exception as error:
+            return self._end_without_retry(error, config)
+
+    def _send_result(self, result: Body, config: WorkerConfig) -> Steps[None]:
+        try:
+            if not self.has_ended:
+                yield from self._deliver(result, config.alive)
+        except Exception as error:
+            yield from self._end_without_retry(error, config)
+
+    def _end_without_retry(self, error: Exception, config: WorkerConfig) -> Steps[None]:
+        """End it although its result cannot be sent."""
         if self.has_ended:
             return
-        try:
-            if isinstance(result, (dict, list)):
-                body = body_of(None, result)
-            else:
-                body = body_of(result, NO_JSON, b"")
-            yield from self._end("done", body)
-        except RolecastError as error:
-            if error.type != "too-large" or self.has_ended:
-                raise
-            logger.warning("the result of a job of %s is too large: %s", self.queue, error)
-            yield from self._end_without_result("reject", f"its result is too large: {error}")
+        is_too_large = isinstance(error, RolecastError) and error.type == "too-large"
+        problem = f"is too large: {error}" if is_too_large else f"cannot be sent: {error}"
+        logger.warning("the result of a job of %s %s", self.queue, problem)
+        if config.has_results:
+            reason = f"its result {problem}"[:_REASON_CHARS_MAX]
+            yield from self._end_without_result("reject", reason, config.alive)
+        else:
+            yield from self._deliver(Body(b""), config.alive)
 
-    def _fail(self, error: Exception) -> Steps[None]:
+    def _deliver(self, result: Body, alive: float) -> Steps[None]:
+        try:
+            yield from self._end("done", result, alive=alive)
+        except (Exception, GeneratorExit):
+            raise
+        except BaseException:
+            # The worker was cancelled or interrupted, which must not fail a finished job.
+            if result.is_repeatable:
+                yield from self._leave("done", result)
+            raise
+
+    def _fail(self, error: BaseException) -> Steps[None]:
         """End it with what its function raised."""
         logger.warning("a job of %s has failed", self.queue, exc_info=error)
         if not self.has_ended:
@@ -230,22 +275,23 @@ class BaseJob(Readable):
         if not self.has_ended:
             reason = "its worker went on, or ended, with neither a result nor a reason"
             logger.warning("a job of %s has failed: %s", self.queue, reason)
-            yield from self._leave("failed", reason)
+            yield from self._leave("failed", Body(reason))
 
-    def _leave(self, how: str, reason: str = "") -> Steps[None]:
+    def _leave(self, how: str, body: Body | None = None) -> Steps[None]:
         try:
             if not self.has_ended:
-                yield from self._end(how, Body(reason), LEAVE_WITHIN_S)
+                yield from self._end(how, body or Body(b""), LEAVE_WITHIN_S)
         except RolecastError as error:
             logger.warning("the node could not be told %r of a job: %s", how, error)
 
     def _heartbeat(self, wait: float | None) -> Steps[bool]:
         """Say that the job goes on, and wait to hear that it is lost. Say whether that worked."""
-        if self.has_ended or self.is_lost:
+        # An end that is on its way may be held up, for example by a blocked event loop.
+        if self._is_end_settled or self.is_lost:
             return False
         try:
             path = f"{self._path}/alive"
-            yield Call("POST", path, {"wait": wait}, timeout=_TELL_WITHIN_S, patience=0)
+            yield Call("POST", path, {"wait": wait}, timeout=_TELL_WITHIN_S, patience=0, kind=None)
         except RolecastError as error:
             if not error.is_temporary and not self.has_ended:
                 self.is_lost = True
@@ -339,6 +385,44 @@ class BaseWorker:
         return (
             0.0 if self.is_draining or self._is_node_legacy else self._retry.pause_for_node(error)
         )
+
+
+def is_failure(error: BaseException) -> bool:
+    """Say whether what a job's function raised fails only that job, and does not stop the worker."""
+    if isinstance(error, Exception):
+        return True
+    # These do not derive from `Exception`, and only a program that has their module can raise them.
+    return any(
+        isinstance(error, getattr(sys.modules.get(module), name, ()))
+        for module, name in (("asyncio", "CancelledError"), ("gevent", "Timeout"))
+    )
+
+
+async def await_result(job: BaseJob, result: Awaitable[object], limit: float | None) -> Returned:
+    """Await what a job's function returned, in a task of its own, which the time limit cancels."""
+    if limit is None:
+        return await result
+    # Most programs of the blocking client never need asyncio, which is slow to import.
+    import asyncio
+
+    task = asyncio.current_task()
+    is_overdue = False
+
+    def cancel() -> None:
+        nonlocal is_overdue
+        assert task is not None, "a coroutine runs in a task"
+        is_overdue = job.is_lost = True
+        task.cancel()
+
+    timer = asyncio.get_running_loop().call_later(job._taken_at + limit - time.monotonic(), cancel)
+    try:
+        return await result
+    except asyncio.CancelledError as error:
+        if is_overdue:
+            raise TimeoutError(f"the time limit of {limit:g} s was exceeded") from error
+        raise
+    finally:
+        timer.cancel()
 
 
 class Workers:

@@ -42,7 +42,9 @@ class Ticket(BaseTicket):
         """Wait for the result, and raise what `submit` would have raised.
 
         After `timeout` seconds the error has the type `timeout`, and the job goes on.
-        The type `gone` says that the ticket was cancelled or forgotten, or that the node has restarted.
+        It waits for a node that restarts, and for keepers that do not answer.
+        The type `gone` says that the ticket was cancelled or forgotten, or that a job that is not kept
+        was lost with its node.
         """
         return self._caller.run(self._result(timeout))
 
@@ -114,7 +116,7 @@ class Mesh(BaseMesh):
         `NotSent` says that nobody got it, and `MayHaveArrived` that nobody knows.
         """
         call = self._role_call(role, "messages", to, timeout)
-        body = with_headers(body_of(payload, json), headers)
+        body = with_headers(body_of(payload, json), headers, kept.get("group"))
         return self._blocking.run(operations.send(self._endpoint, call, body, order, ack, kept))
 
     def publish(
@@ -275,7 +277,7 @@ class Mesh(BaseMesh):
         """
         job = Submission.of(queue, payload, options)
         if wait:
-            return self._blocking.run(job.result())
+            return self._blocking.run(job.result(self._endpoint))
         return self._blocking.run(job.ticket(self._endpoint, self.ticket))
 
     def ticket(self, id: int | str) -> Ticket:
@@ -318,14 +320,16 @@ class Mesh(BaseMesh):
         """Do the jobs of a queue, one after the other, until SIGTERM or `drain`.
 
         With a function, which may be `async def`, it is called with each job; what it returns is the
-        result, and an exception is the reason why the job has failed.
+        result, and an exception is the reason why the job has failed. A value that is no payload is
+        sent as JSON; if that is impossible, the job ends without another attempt.
         Without one, this gives the jobs, and each has to be ended with `done` or `failed` before the
         next: one that is not has failed.
 
         While a job is in hand, a thread tells the node so, and if nothing is heard for `alive`
         seconds, another worker gets the job. To do several at once, call this in several threads.
 
-        - `time_limit`: after how many seconds a job has failed; `job.is_lost` then becomes true.
+        - `time_limit`: after how many seconds a job has failed; `job.is_lost` then becomes true,
+          and an `async def` function is cancelled.
         - `rate`: how many jobs all workers together begin at most, a second or as in `"30/m"`.
         - `kept_as`: do the kept messages of the role `queue`, as the consumer with this name.
           `where`, `attempts`, `back_off` and `in_order` are that consumer's settings.

@@ -6,14 +6,16 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, cast
 from urllib.parse import quote
 
-from .calls import NO_OUTCOME, Answer, Call, Endpoint, Query, Seconds, Steps, range_of, segment
-from .errors import JobFailed, MayHaveArrived, NotSent, RolecastError
+from .calls import Answer, Call, Endpoint, Query, Seconds, Steps, range_of, segment
+from .errors import JobFailed, MayHaveArrived, NotSent, RolecastError, Unreachable
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
+from .pool import CallKind
+from .retry import Retry
 from .wildcards import warn_of_foreign_wildcard
 
 logger = logging.getLogger("rolecast")
@@ -33,6 +35,17 @@ _RECOVERED_WITHIN_S = 65.0
 _PAYLOAD_SILENT_S = 35.0
 # What was to be answered or ended is not there any more.
 _GONE = {404, 409}
+# Errors of a lookup that say nothing about the job.
+_NO_OUTCOME = frozenset({"foreign", "busy", "closed", "no-keepers", "no-quorum"})
+# The ends of a job, for which a node of release `59d13e95` names no phase.
+_OUTCOMES = frozenset({"failed", "expired", "result-dropped", "send-again", "gone"})
+# A wait for a result that gets no connection for so long asks without waiting. This is a guess.
+_LOOK_EVERY_S = 5.0
+# How long a lookup may go on after the timeout of its wait. This is a guess.
+_LAST_LOOK_S = 5.0
+_TELL_AGAIN_AFTER_S = 0.2
+# A node reads a longer part only as fast as the worker does.
+_BUFFERED_PART_BYTES_MAX = 1 << 20
 # The node's default.
 _ATTEMPTS = 3
 # What earlier nodes lack: each parameter with its feature, and its form in this client.
@@ -185,16 +198,28 @@ class Submission:
         others: dict[str, Any] = dict(options)
         check_keywords("submit", options, JobOptions)
         body = body_of(payload, others.pop("json", NO_JSON))
-        return cls(queue, with_headers(body, others.pop("headers", None)), **others)
+        body = with_headers(body, others.pop("headers", None), options.get("group"))
+        return cls(queue, body, **others)
 
-    def result(self) -> Steps[Result]:
+    def result(self, endpoint: Endpoint) -> Steps[Result]:
         """Submit the job, and wait for its result."""
-        return _result_of((yield from self._post(None)))
+        if self.keep is None:
+            return _result_of((yield from self._post(None)))
+        # Only with its ticket can a kept job be found again after the node has restarted.
+        began = time.monotonic()
+        ticket = yield from self.ticket(endpoint, partial(BaseTicket, endpoint))
+        left = None if self.timeout is None else self.timeout - (time.monotonic() - began)
+        try:
+            result = yield from ticket._result(left)
+        except RolecastError as error:
+            raise _of_stored_job(error, ticket) from None
+        return replace(result, is_duplicate=ticket.is_duplicate)
 
     def ticket(self, endpoint: Endpoint, make: Callable[[int | str], TicketT]) -> Steps[TicketT]:
         """Leave the job at the node, or with the keepers, and give its ticket."""
         said = endpoint.parse((yield from self._post(0)))
         ticket = make(said["ticket"])
+        ticket._has_reached_node = True
         ticket.is_duplicate = said.get("duplicate", False)
         if ticket.is_duplicate and "phase" in said:
             ticket.duplicate_of = _status_of(said)
@@ -234,6 +259,10 @@ class Submission:
             "reschedule": self.reschedule or None,
         }
         limits = [limit for limit in (self.deadline, self.timeout) if limit is not None]
+        kind: CallKind | None = CallKind.RESULT if wait is None else CallKind.SHORT
+        if self.key is not None and (wait is None or not _is_buffered(self.body)):
+            # The parts that hold the connections would wait for those that get none.
+            kind = None
         return Call(
             "POST",
             f"/v1/queues/{segment(self.queue)}/jobs",
@@ -241,6 +270,8 @@ class Submission:
             self.body,
             timeout=self.timeout if wait is None or self.key is not None else POLL_S,
             patience=min(limits, default=None),
+            kind=kind,
+            queue_within=min(limits, default=None),
         )
 
 
@@ -255,29 +286,67 @@ class BaseTicket:
         self.duplicate_of: JobStatus | None = None
         """If so: how far that job had come."""
         self._endpoint = endpoint
+        self._has_reached_node = False
         self._path = f"/v1/tickets/{quote(str(self.id), safe='')}"
 
     def __repr__(self) -> str:
         return f"Ticket({self.id})"
 
     def _result(self, timeout: float | None) -> Steps[Result]:
+        """Wait for the result, through any outage of the node or the keepers."""
         until = float("inf") if timeout is None else time.monotonic() + timeout
+        patience = None if self._has_reached_node else self._endpoint.worker_patience
+        retry = Retry(f"the wait for ticket {self.id}", patience)
+        pause, remark = 0.0, "it goes on"
         while True:
-            answer = yield from self._get(max(0.0, min(POLL_S, until - time.monotonic())))
-            if answer.status != 202:
-                return _result_of(answer)
+            try:
+                answer = yield from self._poll(until, pause)
+            except RolecastError as error:
+                pause = min(self._pause_after(error, retry), max(0.0, until - time.monotonic()))
+                remark = f"its state is unknown: {error}"
+            else:
+                if answer.status != 202:
+                    return _result_of(answer)
+                retry.worked()
+                pause, remark = 0.0, "it goes on"
             if time.monotonic() >= until:
-                detail = f"the job of ticket {self.id} has not ended within {timeout} s; it goes on"
+                detail = f"the job of ticket {self.id} has not ended within {timeout} s; {remark}"
                 raise MayHaveArrived(detail, type="timeout")
+
+    def _poll(self, until: float, pause: float) -> Steps[Answer]:
+        """Wait for the job's end once, or only look at the job if no connection is free for that."""
+        left = max(0.0, until - time.monotonic() - pause)
+        call = self._lookup(min(POLL_S, left), pause)
+        call.timeout = max(min(POLL_S, left), min(self._endpoint.timeout, left + _LAST_LOOK_S))
+        if not left:
+            return (yield call)
+        waiting = replace(call, kind=CallKind.RESULT, queue_within=min(_LOOK_EVERY_S, left))
+        waiting.shares_with = f"tickets of {str(self.id).rpartition('@')[0]}"
+        try:
+            return (yield waiting)
+        except NotSent as error:
+            if error.type != "busy" or error.status is not None:
+                raise
+        return (yield replace(call, query={"wait": 0.0}, pause=0.0))
+
+    def _pause_after(self, error: RolecastError, retry: Retry) -> float:
+        """Say when to ask again; raise the error if it is the job's outcome, or if it will last."""
+        if self._is_outcome(error):
+            raise _as_outcome(error) from None
+        try:
+            return retry.pause_for_node(error)
+        except Unreachable:
+            raise _as_unknown(error) from None
+        except RolecastError:
+            raise _of_question(error) from None
 
     def _state(self) -> Steps[JobState]:
         try:
-            answer = yield from self._get(0.0)
+            answer = yield from self._get()
         except RolecastError as error:
             if error.type == "result-dropped":
                 return "done"
-            is_outcome = error.status is not None and error.status >= 500
-            if error.type == "send-again" or (is_outcome and error.type not in NO_OUTCOME):
+            if error.type != "gone" and self._is_outcome(error):
                 return "failed"
             raise
         if answer.status != 202:
@@ -286,12 +355,12 @@ class BaseTicket:
 
     def _status(self) -> Steps[JobStatus]:
         try:
-            answer = yield from self._get(0.0)
+            answer = yield from self._get()
         except RolecastError as error:
             if isinstance(error, JobFailed):
                 phase = cast(JobPhase, error.phase or "failed")
                 return JobStatus(phase, error.attempts, last_error=error.reason)
-            if error.phase is None:
+            if error.phase is None or not self._is_outcome(error):
                 raise
             return JobStatus(cast(JobPhase, error.phase))
         if answer.status == 202:
@@ -305,21 +374,35 @@ class BaseTicket:
         except RolecastError as error:
             if error.type == "gone":
                 return False
-            raise
+            raise _of_question(error) from None
         return True
 
-    def _get(self, wait: float) -> Steps[Answer]:
-        call = Call("GET", self._path, {"wait": wait}, is_repeatable=True, is_lookup=True)
-        call.timeout = max(wait, self._endpoint.timeout)
-        try:
-            return (yield call)
-        except RolecastError as error:
-            if error.type == "gone":
-                # The job may have run before the node forgot it.
-                gone = MayHaveArrived(error.detail, type="gone", status=error.status)
-                gone.phase = error.phase
-                raise gone from None
-            raise
+    def _get(self) -> Steps[Answer]:
+        """Look at the job, with the usual patience. An error is its outcome only if `_is_outcome`."""
+        retry, pause = Retry(f"GET {self._path}", self._endpoint.patience), 0.0
+        while True:
+            try:
+                return (yield self._lookup(0.0, pause))
+            except RolecastError as error:
+                if self._is_outcome(error):
+                    raise _as_outcome(error) from None
+                try:
+                    pause = retry.pause_after(error)
+                except RolecastError:
+                    raise _of_question(error) from None
+
+    def _lookup(self, wait: float, pause: float) -> Call:
+        timeout = self._endpoint.timeout
+        return Call("GET", self._path, {"wait": wait}, timeout=timeout, patience=0, pause=pause)
+
+    def _is_outcome(self, error: RolecastError) -> bool:
+        """Say whether the error of a lookup is how the job ended, and not trouble in asking."""
+        if error.status is None or error.type in _NO_OUTCOME:
+            return False
+        if error.phase is not None or error.type in _OUTCOMES:
+            return True
+        # A node asks no other node about the jobs in its own memory.
+        return isinstance(self.id, int) and error.status >= 500
 
 
 def send(
@@ -331,7 +414,8 @@ def send(
         check_keywords("send", kept, KeepOptions)
         query |= cast(Query, kept)
         query |= {"history": kept.get("history") or None, "replace": kept.get("replace") or None}
-    said = endpoint.parse((yield replace(call, query=query, body=body)))
+    kind = CallKind.REQUEST if ack else CallKind.SHORT
+    said = endpoint.parse((yield replace(call, query=query, body=body, kind=kind)))
     return Sent(
         id=said.get("id"),
         holders=said.get("holders", 0 if "position" in said else 1),
@@ -396,7 +480,8 @@ def role_call(role: str, resource: str, to: str | None, timeout: float) -> Call:
     path = f"/v1/roles/{segment(role)}/{resource}"
     warn_of_foreign_wildcard(role)
     query: Query = {"to": to, "timeout": float(timeout)}
-    return Call("POST", path, query, timeout=timeout, patience=timeout)
+    kind = CallKind.REQUEST if resource == "requests" else CallKind.SHORT
+    return Call("POST", path, query, timeout=timeout, patience=timeout, kind=kind)
 
 
 def reply(endpoint: Endpoint, request: int, body: Body) -> Steps[bool]:
@@ -405,30 +490,40 @@ def reply(endpoint: Endpoint, request: int, body: Body) -> Steps[bool]:
     return tell(path, body, endpoint.timeout, f"the reply to request {request}")
 
 
-def tell(path: str, body: Body, timeout: float, what: str) -> Steps[bool]:
+def tell(
+    path: str, body: Body, timeout: float, what: str, persists: Callable[[], bool] = lambda: False
+) -> Steps[bool]:
     """Bring the node a reply or a result; say whether it took it.
 
     A program that serves others goes on when one of them is gone, or the node has restarted:
-    that is logged, and not raised.
+    that is logged, and not raised. While `persists` is true, it waits for a busy or absent node.
     """
     call = Call("POST", path, body=body, timeout=timeout, is_repeatable=True, patience=timeout)
     call.connect_within = min(call.connect_within, timeout)
-    try:
-        yield call
-    except RolecastError as error:
-        if error.status in _GONE or error.is_temporary:
-            logger.warning("%s was discarded: %s", what, error)
-            return False
-        raise
-    return True
+    call.kind = CallKind.ANSWER
+    # A file may take long, and must not hold up the short answers.
+    call.shares_with = "files" if body.data is None else None
+    while True:
+        try:
+            yield call
+        except RolecastError as error:
+            if error.is_temporary and body.is_repeatable and persists():
+                call.pause = _TELL_AGAIN_AFTER_S
+                continue
+            if error.status in _GONE or error.is_temporary:
+                logger.warning("%s was discarded: %s", what, error)
+                return False
+            raise
+        return True
 
 
 def fetch_payload(data: dict[str, Any]) -> Steps[dict[str, Any]]:
     """Complete an event that has `payload_at` with its `payload`, or with the `problem`."""
     # The path before the number is that of the node's public URL, which need not be ours.
     number = str(data["payload_at"]).rpartition("/")[2]
+    path = f"/v1/payloads/{number}"
     try:
-        answer = yield Call("GET", f"/v1/payloads/{number}", timeout=_PAYLOAD_SILENT_S, patience=0)
+        answer = yield Call("GET", path, timeout=_PAYLOAD_SILENT_S, patience=0, kind=None)
     except RolecastError as error:
         why = "it was cut short" if error.type == "cut-off" else error.detail
         return {**data, "problem": f"its payload could not be fetched: {why}"}
@@ -466,6 +561,40 @@ def revoke(endpoint: Endpoint, credential_id: str) -> Steps[list[str]]:
         raise ValueError("the id of a credential has 32 hexadecimal digits")
     answer = yield Call("POST", f"/v1/revocations/{credential_id}")
     return list(endpoint.parse(answer)["unconfirmed"])
+
+
+def _is_buffered(part: Body) -> bool:
+    """Say whether the node takes a part at once, without waiting for a worker to read it."""
+    return part.length is not None and part.length <= _BUFFERED_PART_BYTES_MAX
+
+
+def _as_unknown(error: RolecastError) -> RolecastError:
+    """Make an error about a job that exists, which must not invite submitting the job again."""
+    if error.may_have_arrived:
+        return error
+    unknown = MayHaveArrived(error.detail, type=error.type, status=error.status)
+    unknown.phase = error.phase
+    return unknown
+
+
+def _as_outcome(error: RolecastError) -> RolecastError:
+    # The job may have run before the node forgot it.
+    return _as_unknown(error) if error.type == "gone" else error
+
+
+def _of_question(error: RolecastError) -> RolecastError:
+    """Make the error for a question about a job that the node could not answer."""
+    return _as_unknown(error) if error.status is not None and error.status >= 500 else error
+
+
+def _of_stored_job(error: RolecastError, ticket: BaseTicket) -> RolecastError:
+    """Make the error of a `submit` whose job is stored, as the node does if it is asked to wait."""
+    if error.type == "timeout":
+        detail = f"the job is stored and has not ended in time; it has the ticket {ticket.id}"
+        error = MayHaveArrived(detail, type="no-answer", status=504)
+    error = _as_unknown(error)
+    error.is_duplicate = ticket.is_duplicate
+    return error
 
 
 def _result_of(answer: Answer) -> Result:

@@ -6,6 +6,7 @@ import _thread
 import inspect
 import socket
 import threading
+import time
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import ExitStack, closing
 from functools import cached_property
@@ -14,8 +15,9 @@ from typing import Any, TypeAlias
 from .caller import Caller
 from .calls import Answer
 from .connection import Interrupt
-from .draining import drained_on_sigterm
+from .draining import drained_on_sigterm, echo_wait_s
 from .errors import RolecastError
+from .greenlets import NativeFlag, native_thread
 from .jobs import (
     LEAVE_WITHIN_S,
     WATCHED_AFTER_S,
@@ -25,6 +27,8 @@ from .jobs import (
     Returned,
     WorkerConfig,
     Workers,
+    await_result,
+    is_failure,
 )
 from .payload import NO_JSON, Payload, body_of
 
@@ -79,24 +83,13 @@ class Worker(BaseWorker):
         self._poll = Interrupt()
         self._is_woken = threading.Event()
         self._is_over = threading.Event()
-        self._has_news = threading.Event()
+        self._has_news = NativeFlag()
+        self._has_stopped = NativeFlag()
 
     def jobs(self) -> Generator[Job, None, None]:
         """Give jobs, one after the other, for as long as they are wanted."""
-        threading.Thread(target=self._send_heartbeats, name="rolecast-alive", daemon=True).start()
-        self._workers.add(self)
-        try:
-            with drained_on_sigterm(self):
-                while job := self._next_job():
-                    try:
-                        yield job
-                    finally:
-                        self.blocking.run(job._abandon())
-                        self.job = None
-        finally:
-            self._workers.running.discard(self)
-            self._is_over.set()
-            self._has_news.set()
+        with native_thread(self._send_heartbeats, "rolecast-alive"):
+            yield from self._jobs()
 
     def run(self, function: Handler) -> None:
         """Do jobs with a function, whose exceptions are failures."""
@@ -106,10 +99,13 @@ class Worker(BaseWorker):
                 try:
                     result = function(job)
                     if isinstance(result, Awaitable):
-                        result = coroutines.run(result)
-                    self.blocking.run(job._finish(result))
-                except Exception as error:
+                        result = coroutines.run(await_result(job, result, self.config.time_limit))
+                except BaseException as error:
+                    if not is_failure(error):
+                        raise
                     self.blocking.run(job._fail(error))
+                else:
+                    self.blocking.run(job._finish(result, self.config))
 
     def drain(self) -> None:
         """Take no more jobs. Any thread and any signal handler may call this."""
@@ -117,6 +113,24 @@ class Worker(BaseWorker):
             super().drain()
             # Events and `threading.Thread` take locks that the interrupted code may hold.
             _thread.start_new_thread(self._withdraw_poll, ())
+
+    def _jobs(self) -> Generator[Job, None, None]:
+        self._workers.add(self)
+        try:
+            with drained_on_sigterm(self):
+                while job := self._next_job():
+                    try:
+                        yield job
+                    finally:
+                        self.blocking.run(job._abandon())
+                        self.job = None
+                if seconds := echo_wait_s():
+                    time.sleep(seconds)
+        finally:
+            self._workers.running.discard(self)
+            self._is_over.set()
+            self._has_stopped.set()
+            self._has_news.set()
 
     def _withdraw_poll(self) -> None:
         # Closing only the sending half ends the poll, but a job that is on its way still arrives.
@@ -141,13 +155,14 @@ class Worker(BaseWorker):
         return None
 
     def _send_heartbeats(self) -> None:
-        while self._has_news.wait():
-            self._has_news.clear()
-            job, pause = self.job, min(WATCHED_AFTER_S, self.config.heartbeat_s)
-            while not self._is_over.wait(pause) and job is not None and job is self.job:
-                pause = self.blocking.run(self._heartbeat(job))
-            if self._is_over.is_set():
-                return
+        # Under gevent, a connection belongs to the thread that opened it.
+        caller = Caller(self.blocking.endpoint)
+        with closing(caller.connections):
+            while not self._is_over.is_set():
+                self._has_news.wait()
+                job, pause = self.job, min(WATCHED_AFTER_S, self.config.heartbeat_s)
+                while not self._has_stopped.wait(pause) and job is not None and job is self.job:
+                    pause = caller.run(self._heartbeat(job))
 
 
 class _Coroutines:

@@ -87,7 +87,7 @@ class Jobs(NodeCase):
         self.assertEqual(caught.exception.type, "unauthorized")
         self.assertEqual(self.ended(1, "done"), [b"small"])
         self.assertEqual(self.ended(2, "failed"), [b"RuntimeError: no caf\\udce9.jpg"])
-        self.assertIn(b"TypeError", self.ended(3, "failed")[0])
+        self.assertEqual(self.ended(3, "done"), [b"42"])
         self.assertEqual(self.ended(4, "done"), [b"by itself"])
 
     def test_a_slow_job_is_kept_alive_until_it_is_lost(self):

@@ -2,7 +2,8 @@
 
 A call has a connection to itself, because the node answers the requests of a connection in order, and
 withdraws a request when its connection closes. Replies are answered at once, so they share one
-connection, and those of one turn of the loop go out in one write.
+connection, and those of one turn of the loop go out in one write. `pool` limits how many calls have a
+connection at a time.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import socket
 import time
 from collections.abc import Mapping
 from typing import TypeVar
@@ -20,6 +20,7 @@ from ..calls import Answer, Call, Endpoint, Steps, may_repeat
 from ..connection import IDLE_MAX_S, is_closed, prepare
 from ..errors import RolecastError
 from ..payload import STREAMED_ABOVE_BYTES, Body
+from ..pool import Permit, quotas
 from .connection import Connection, NotHttp
 from .threads import Background
 
@@ -54,9 +55,8 @@ class Withdrawal:
     def request(self) -> None:
         """Close the sending half of the connection, upon which the node closes the other."""
         self.is_requested = True
-        if self._connection is not None and self._connection.is_open:
-            with contextlib.suppress(OSError):
-                self._connection.sock.shutdown(socket.SHUT_WR)
+        if self._connection is not None:
+            self._connection.shut_down_sending()
 
 
 class Caller:
@@ -67,6 +67,7 @@ class Caller:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connections: set[Connection] = set()
         self._idle: list[Connection] = []
+        self._quotas = quotas()
         self._is_ticking = False
         self._heads: dict[Call, bytes] = {}
         self._replies: _Replies | None = None
@@ -84,6 +85,8 @@ class Caller:
                 result: T = end.value
                 return result
             try:
+                if call.pause:
+                    await asyncio.sleep(call.pause)
                 outcome = await self.call(call)
             except GeneratorExit:
                 raise
@@ -94,25 +97,23 @@ class Caller:
         self, call: Call, body: Body | None = None, withdrawal: Withdrawal | None = None
     ) -> Answer:
         """Send a request and wait for the answer, with the retries of the blocking caller."""
-        head = self._heads.get(call) or self._head_of(call, is_shared=body is not None)
-        body, began, retry = body or call.body, time.monotonic(), None
-        if body is not None and body.fields:
-            head += _lines(body.fields)
-        while True:
-            try:
-                connection = self.take_idle() or await self.open(call.connect_within)
-                connection.silence_max = call.silence_max
-                answer = await self.exchange(connection, head, body, withdrawal)
-                self.give_back(connection)
-                if answer.status < 300:
-                    return answer
-                raise answer.error()
-            except RolecastError as error:
-                if not may_repeat(call, body, error):
-                    raise
-                retry = retry or self.endpoint.retry(call, began)
-                pause = retry.pause_after(error)
-            await asyncio.sleep(pause)
+        began, is_shared, body = time.monotonic(), body is not None, body or call.body
+        self._bind()
+        quota = None if call.kind is None else self._quotas[call.kind]
+        permit = Permit(call.destination)
+        try:
+            if quota is not None:
+                quota.request(permit)
+                if not permit.is_granted:
+                    await self._wait_for(permit, call)
+                    call, is_shared = call.after_waiting(time.monotonic() - began), False
+            head = self._heads.get(call) or self._head_of(call, is_shared)
+            if body is not None and body.fields:
+                head += _lines(body.fields)
+            return await self._call_with_retries(call, head, body, withdrawal, began)
+        finally:
+            if quota is not None:
+                quota.release(permit)
 
     def reply(self, request: int, body: Body, is_busy: bool = False) -> asyncio.Future[bool]:
         """Answer a request; the future says whether the node took the reply, unless `is_busy`."""
@@ -131,6 +132,11 @@ class Caller:
         """Close the idle connections."""
         while self._idle:
             self._idle.pop().close()
+
+    def abort(self) -> None:
+        """Close all connections, before their loop ends."""
+        for connection in list(self._connections):
+            connection.close()
 
     def head(self, call: Call, headers: Mapping[str, str]) -> bytes:
         """Give a request's first line and headers, without those of its body and the empty line."""
@@ -151,7 +157,7 @@ class Caller:
         while self._idle:
             connection = self._idle.pop()
             idle_s = time.monotonic() - connection.idle_since
-            if connection.is_open and (
+            if connection.is_writable and (
                 idle_s < _TRUSTED_S or (idle_s < IDLE_MAX_S and not is_closed(connection.sock))
             ):
                 return connection
@@ -185,8 +191,9 @@ class Caller:
                 raise address.unreachable(error) from error
             raise
         # The peer may have closed it already.
-        with contextlib.suppress(OSError):
-            prepare(connection.sock)
+        if connection.is_writable:
+            with contextlib.suppress(OSError):
+                prepare(connection.sock)
         self._connections.add(connection)
         if not self._is_ticking:
             self._tick()
@@ -200,7 +207,7 @@ class Caller:
         withdrawal: Withdrawal | None = None,
     ) -> Answer:
         """Send one request and wait for its answer. Any error closes the connection."""
-        if not connection.is_open:
+        if not connection.is_writable:
             raise self.endpoint.unfinished(None, ConnectionError("the connection was closed"))
         answered: asyncio.Future[Answer] = connection.loop.create_future()
         connection.waiters.append(answered)
@@ -208,9 +215,7 @@ class Caller:
         data, is_sent = b"" if body is None else body.data, True
         try:
             if data is not None and len(data) <= STREAMED_ABOVE_BYTES:
-                connection.transport.write(
-                    b"%bContent-Length: %d\r\n\r\n%b" % (head, len(data), bytes(data))
-                )
+                connection.write(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(data), bytes(data)))
             elif body is not None:
                 is_sent = await _send_long(connection, head, body)
             if withdrawal is not None:
@@ -234,6 +239,51 @@ class Caller:
             connection.close()
         return answer
 
+    async def _wait_for(self, permit: Permit, call: Call) -> None:
+        loop = asyncio.get_running_loop()
+        woken: asyncio.Future[None] = loop.create_future()
+
+        def wake() -> None:
+            if not woken.done() and not loop.is_closed():
+                woken.set_result(None)
+
+        permit.wake = wake
+        within = call.queued_max
+        until = float("inf") if within is None else time.monotonic() + within
+        timer = None if within is None else loop.call_later(within, wake)
+        try:
+            await woken
+        finally:
+            if timer is not None:
+                timer.cancel()
+        if not permit.is_granted or time.monotonic() >= until:
+            raise self.endpoint.crowded(call)
+
+    async def _call_with_retries(
+        self,
+        call: Call,
+        head: bytes,
+        body: Body | None,
+        withdrawal: Withdrawal | None,
+        began: float,
+    ) -> Answer:
+        retry = None
+        while True:
+            try:
+                connection = self.take_idle() or await self.open(call.connect_within)
+                connection.silence_max = call.silence_max
+                answer = await self.exchange(connection, head, body, withdrawal)
+                self.give_back(connection)
+                if answer.status < 300:
+                    return answer
+                raise answer.error()
+            except RolecastError as error:
+                if not may_repeat(call, body, error):
+                    raise
+                retry = retry or self.endpoint.retry(call, began)
+                pause = retry.pause_after(error)
+            await asyncio.sleep(pause)
+
     def _head_of(self, call: Call, is_shared: bool) -> bytes:
         head = self.head(call, self.endpoint.headers(call.accept))
         if is_shared:
@@ -248,6 +298,7 @@ class Caller:
         if loop is not self._loop:
             self._loop, self._connections, self._idle = loop, set(), []
             self._is_ticking, self._replies = False, None
+            self._quotas = quotas()
         return loop
 
     def _tick(self) -> None:
@@ -272,7 +323,7 @@ def _lines(fields: Mapping[str, str]) -> bytes:
 
 async def _send_long(connection: Connection, head: bytes, body: Body) -> bool:
     """Send a body block by block; say whether all of it went out before the answer or the end."""
-    write, blocks = connection.transport.write, body.blocks()
+    write, blocks = connection.write, body.blocks()
     is_chunked = body.length is None
     framing = "Transfer-Encoding: chunked" if is_chunked else f"Content-Length: {body.length}"
     write(b"%b%b\r\n\r\n" % (head, framing.encode()))
@@ -398,7 +449,7 @@ class _Replies:
         connection.silence_max = self._silence_max
         connection.waiters.extend(batch)
         requests = [self._format % (r.request, r.fields, r.body.length, r.body.data) for r in batch]
-        connection.transport.write(b"".join(requests))
+        connection.write(b"".join(requests))
 
     async def _call(self, reply: _Reply) -> None:
         steps = operations.reply(self._caller.endpoint, reply.request, reply.body)

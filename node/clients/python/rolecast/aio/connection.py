@@ -89,6 +89,28 @@ class Connection(asyncio.BufferedProtocol):
         self._error: OSError | None = None
         self._progress: asyncio.Future[None] | None = None
 
+    @property
+    def is_writable(self) -> bool:
+        """Whether it is open, and its transport is not about to report its loss."""
+        return self.is_open and not self.transport.is_closing()
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Send bytes. If the transport has just closed they are dropped, where uvloop would raise."""
+        if not self.transport.is_closing():
+            self.transport.write(data)
+
+    def shut_down_sending(self) -> None:
+        """Close the sending half, also below TLS."""
+        if not self.is_writable:
+            return
+        # The socket object of uvloop has no working `shutdown`.
+        with contextlib.suppress(OSError):
+            borrowed = socket.socket(fileno=self.sock.fileno())
+            try:
+                borrowed.shutdown(socket.SHUT_WR)
+            finally:
+                borrowed.detach()
+
     async def drain(self) -> None:
         """Wait until more can be written, an answer has come, or the connection is closed."""
         await asyncio.sleep(0)
@@ -106,7 +128,7 @@ class Connection(asyncio.BufferedProtocol):
             await self._wait()
         piece = b"".join(self._pieces)
         self._pieces.clear()
-        if self._unread > _UNREAD_BYTES_MAX and self.is_open:
+        if self._unread > _UNREAD_BYTES_MAX and self.is_writable:
             self.transport.resume_reading()
         self._unread = 0
         return piece

@@ -31,7 +31,7 @@ from ..payload import NO_JSON, Payload, body_of, with_headers
 from .caller import Caller
 from .kept import Kept
 from .listening import ClaimSource, Events, EventSource, Message, Messages, Owning
-from .working import Handler, Job, Worker, run_all
+from .working import Handler, Job, Poller, Worker, run_all
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -97,7 +97,7 @@ class Mesh(BaseMesh):
     ) -> Sent:
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node."""
         call = self._role_call(role, "messages", to, timeout)
-        body = with_headers(body_of(payload, json), headers)
+        body = with_headers(body_of(payload, json), headers, kept.get("group"))
         return await self._caller.run(operations.send(self._endpoint, call, body, order, ack, kept))
 
     async def publish(
@@ -215,7 +215,7 @@ class Mesh(BaseMesh):
         """Have a job done, and wait for its result; with `wait=False`, give a ticket for it."""
         job = Submission.of(queue, payload, options)
         if wait:
-            return await self._caller.run(job.result())
+            return await self._caller.run(job.result(self._endpoint))
         return await self._caller.run(job.ticket(self._endpoint, self.ticket))
 
     def ticket(self, id: int | str) -> Ticket:
@@ -261,13 +261,16 @@ class Mesh(BaseMesh):
 
         With a function, await this: it does up to `at_once` jobs at a time. A plain function runs in
         a thread, and gets a `rolecast.Job`. Without a function, this gives the jobs to `async for`.
+        A coroutine is cancelled at its `time_limit`; a thread or a loop has to watch `job.is_lost`.
         Cancelling it fails the jobs in hand, so that they are tried again.
         """
         if at_once < 1 or (function is None and at_once > 1):
             raise ValueError("at_once is at least 1, and more than 1 needs a function")
         config = WorkerConfig(queue, alive, time_limit, rate, consumer)
+        poller = Poller(self._endpoint)
         workers = [
-            Worker(self._caller, self._blocking, config, self._workers) for _ in range(at_once)
+            Worker(self._caller, self._blocking, poller, config, self._workers)
+            for _ in range(at_once)
         ]
         return workers[0].jobs() if function is None else run_all(workers, function)
 
