@@ -47,6 +47,13 @@ async def kill(process: Process) -> None:
     await process.wait()
 
 
+async def stall(process: Process) -> None:
+    """Send SIGSTOP, and wait until it has stopped every thread."""
+    process.send_signal(signal.SIGSTOP)
+    while not _is_stopped(process.pid):
+        await asyncio.sleep(POLL_S)
+
+
 def reserve_port(cleanup: AsyncExitStack) -> int:
     """Choose a port that refuses connections, and that the system gives to no other socket.
 
@@ -77,7 +84,9 @@ class Mesh:
         for name, text in {"token": TOKENS["admin"], "tokens.toml": shop}.items():
             (folder / name).touch(0o600)
             (folder / name).write_text(text)
-        await mesh._run(["secret", "new", "--out", "mesh.secret"], b"")
+        created = await mesh._run(["secret", "new", "--out", "mesh.secret"], b"")
+        if created["code"]:
+            raise Failure(f"`{binary} secret new` failed: {created['text']}")
         return mesh
 
     async def node(self, name: str) -> "Node":
@@ -92,11 +101,11 @@ class Mesh:
                 self._nodes[name] = node
         return self._nodes[name]
 
-    async def send_lines(self, role: str, lines: bytes) -> None:
+    async def send_lines(self, role: str, lines: bytes) -> Table:
         """Send each line as a message with `rolecast send`, and wait for the acknowledgements."""
         seed = await self.node("main")
         patience = ["--wait", "60s", "--timeout", "60s"]
-        await self._run(["send", role, *patience, *_joining(seed)], lines)
+        return await self._run(["send", role, *patience, *_joining(seed)], lines)
 
     async def spawn(self, arguments: list[str], files: int | None, **options: Any) -> Process:
         """Start the `rolecast` command in this mesh's folder."""
@@ -106,11 +115,10 @@ class Mesh:
         self.cleanup.push_async_callback(kill, process)
         return process
 
-    async def _run(self, arguments: list[str], stdin: bytes) -> None:
+    async def _run(self, arguments: list[str], stdin: bytes) -> Table:
         process = await self.spawn(arguments, None, stdin=PIPE, stdout=PIPE, stderr=STDOUT)
         output, _ = await process.communicate(stdin)
-        if process.returncode:
-            raise Failure(f"`rolecast {arguments[0]}` failed: {output.decode(errors='replace')}")
+        return {"code": process.returncode, "text": output.decode(errors="replace")}
 
 
 class Node:
@@ -169,6 +177,15 @@ class Node:
             return bool((await self.call("GET /readyz"))["status"] == 200)
         except ConnectionError:
             return False
+
+
+def _is_stopped(pid: int) -> bool:
+    try:
+        stats = [path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/stat")]
+    except OSError:
+        # A thread has just ended.
+        return False
+    return all(stat.rpartition(") ")[2].startswith("T") for stat in stats)
 
 
 def _joining(seed: Node | None) -> list[str]:

@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TypeVar
 
-from nodes import HOST, POLL_S, TOKENS, Mesh, Node
+from nodes import HOST, POLL_S, TOKENS, Mesh, Node, stall
 from programs import WITHIN_S, Call, Driver, Program, Transcript
 from proxy import Proxy, Refusal, Trap
 from scenario import Scenario
@@ -101,7 +101,7 @@ class Player:
         port = (await self._node(node)).port
         if proxy:
             self._proxies[name] = Proxy(port, self._cleanup)
-            await self._proxies[name].open()
+            self._proxies[name].open()
             port = self._proxies[name].port
         env = {"ROLECAST_URL": f"http://{HOST}:{port}"}
         if token is not None:
@@ -192,6 +192,9 @@ class Player:
 
     async def _do_signal(self, name: str, twice: bool = False) -> None:
         process = self._programs[self._actor].process
+        if name == "STOP":
+            await stall(process)
+            return
         process.send_signal(signal.Signals[f"SIG{name}"])
         if twice:
             # Without a pause the two would merge, and other scenarios must not lengthen it.
@@ -215,12 +218,14 @@ class Player:
     ) -> Table:
         return await (await self._node(node)).call(request, body, headers)
 
-    async def _do_flood(self, role: str, count: int, digits: int = 0) -> None:
+    async def _do_flood(self, role: str, count: int, digits: int = 0) -> Table:
         lines = "".join(f"{number:0{digits}}\n" for number in range(count))
-        await self._mesh.send_lines(role, lines.encode())
+        outcome = await self._mesh.send_lines(role, lines.encode())
+        self.transcript.add(f"runner: {brief(outcome)}")
+        return outcome
 
     async def _do_stall(self, node: str = "main") -> None:
-        (await self._own_node(node)).process.send_signal(signal.SIGSTOP)
+        await stall((await self._own_node(node)).process)
 
     async def _do_resume(self, node: str = "main") -> None:
         (await self._own_node(node)).process.send_signal(signal.SIGCONT)
@@ -242,7 +247,7 @@ class Player:
         starting = await self._own_node(node)
         await starting.start()
         for proxy in self._proxies_of(starting):
-            await proxy.open()
+            proxy.open()
 
     async def _do_restart(self, node: str = "main", by_signal: str = "KILL") -> None:
         await self._do_stop(node, by_signal)
@@ -275,7 +280,7 @@ class Player:
         await self._proxy().close()
 
     async def _do_reconnect(self) -> None:
-        await self._proxy().open()
+        self._proxy().open()
 
     async def _do_refuse(
         self, text: str, status: int, type: str, may_have_arrived: bool = False

@@ -7,7 +7,8 @@ It reads no faster than it can write, so a slow reader looks slow to the node.
 import asyncio
 import json
 import re
-from contextlib import AsyncExitStack
+import socket
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
 
 from nodes import HOST, reserve_port
@@ -65,18 +66,23 @@ class Proxy:
         self.connections = 0
         self.requests = bytearray()
         self.responses = bytearray()
-        self._server: asyncio.Server | None = None
+        self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         cleanup.push_async_callback(self.close)
 
-    async def open(self) -> None:
+    def open(self) -> None:
         """Accept connections."""
-        self._server = await asyncio.start_server(self._accept, HOST, self.port, backlog=4096)
+        # With `asyncio.start_server`, a connection that is just being accepted would survive `close`.
+        self._listener = socket.create_server((HOST, self.port), backlog=4096)
+        self._listener.setblocking(False)
+        asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
 
     async def close(self) -> None:
         """Refuse connections and break the open ones, as a node does that has been killed."""
-        if self._server is not None:
-            self._server.close()
+        if self._listener is not None:
+            asyncio.get_running_loop().remove_reader(self._listener)
+            self._listener.close()
+            self._listener = None
         await self.cut()
 
     async def cut(self) -> None:
@@ -93,30 +99,29 @@ class Proxy:
         self.trap = Trap(point, text.encode())
         return self.trap
 
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            client, _ = listener.accept()
+        except (BlockingIOError, ConnectionError):
+            return
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.connections += 1
-        task = asyncio.create_task(self._serve(reader, writer))
+        task = asyncio.create_task(self._serve(client))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: writer.transport.abort())
+        task.add_done_callback(lambda _: client.close())
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
+    async def _serve(self, client: socket.socket) -> None:
+        with ExitStack() as cleanup, suppress(OSError):
+            reader, writer = await asyncio.open_connection(sock=client)
+            cleanup.callback(writer.transport.abort)
             node_reader, node_writer = await asyncio.open_connection(HOST, self.node_port)
-        except OSError:
-            return
-        connection = _Connection(self, reader, writer, node_reader, node_writer)
-        requests = asyncio.create_task(connection.forward_requests())
-        try:
+            cleanup.callback(node_writer.transport.abort)
+            connection = _Connection(self, reader, writer, node_reader, node_writer)
+            cleanup.callback(asyncio.create_task(connection.forward_requests()).cancel)
             await connection.forward_responses()
             writer.close()
             await writer.wait_closed()
-        except OSError:
-            pass
-        finally:
-            requests.cancel()
-            node_writer.transport.abort()
-            writer.transport.abort()
 
 
 @dataclass

@@ -21,6 +21,7 @@ class Driver:
         self._mesh = rolecast.Mesh()
         self._for_main_thread: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._has_worker = False
+        self._locks: dict[object, threading.Lock] = {}
         self._messages: dict[rolecast.Ownership, Iterator[rolecast.Message]] = {}
 
     def run(self) -> None:
@@ -58,11 +59,15 @@ class Driver:
         if name == "work":
             return self._work(**arguments)
         if name == "next":
-            return self._next(target, arguments.get("event"))
+            with self._reading(target):
+                return self._next(target, arguments.get("event"))
         if name == "read":
-            return _read(target, arguments["count"])
+            with self._reading(target):
+                return _read(target, arguments["count"])
         if name == "close" and isinstance(target, rolecast.Events):
-            return target.__exit__()
+            target.close()
+            with self._reading(target):
+                return target.__exit__()
         if name == "next-part":
             return next(target.job.parts(), None)
         if name in ("return", "throw", "reject", "block"):
@@ -72,6 +77,10 @@ class Driver:
             return None
         result = steps.call(self._mesh, name, arguments)
         return list(result) if name in ("kept-read", "kept-dead") else result
+
+    def _reading(self, source: object) -> threading.Lock:
+        """Any thread may close a stream, but only one at a time may read it or leave its block."""
+        return self._locks.setdefault(source, threading.Lock())
 
     def _next(self, source: Any, name: str | None) -> rolecast.Event | None:
         if isinstance(source, rolecast.Ownership):
