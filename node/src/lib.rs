@@ -105,6 +105,8 @@ pub use messaging::channel::Channel;
 pub use messaging::holders::{HolderChange, HolderChanges, WaitForHolders};
 pub use messaging::inbox::message::{Message, MessageId};
 pub use messaging::inbox::register::Register;
+#[doc(hidden)]
+pub use messaging::inbox::relaying::{DeferredAck, SkipReport};
 pub use messaging::inbox::{Inbox, InboxItem};
 pub use messaging::large::stream::MulticastStream;
 pub use messaging::large::{LargeMessage, PayloadError, PayloadReader};

@@ -560,6 +560,17 @@ pub enum Event {
         /// The last message.
         last: Seq,
     },
+    /// A member is about to acknowledge these messages, although one of the programs behind it has not got them.
+    Skipped {
+        /// The flow.
+        flow: FlowId,
+        /// The member.
+        node: NodeId,
+        /// The first message.
+        first: Seq,
+        /// The last message.
+        last: Seq,
+    },
     /// An evicted or lagging member has taken what it had, and gets the flow's messages again.
     Readmitted {
         /// The flow.

@@ -19,6 +19,7 @@ mod link;
 mod ordering;
 mod receiver;
 mod repair;
+mod runs;
 mod sender;
 #[cfg(test)]
 mod traces;
@@ -46,6 +47,7 @@ pub use crate::engine::Engine;
 pub use crate::engine::view::Incarnation;
 pub use crate::engine::view::Usage;
 pub use crate::group::Holder;
+pub use crate::runs::SeqRuns;
 pub use crate::sender::closing::{FLOWS_KEPT, FLOWS_PER_RECEIVER_MAX};
 pub use crate::sender::large::LARGE_OPEN_MAX;
 pub use crate::wire::batch::{

@@ -15,6 +15,7 @@ pub(crate) mod large;
 pub(crate) mod missing;
 pub(crate) mod quarantine;
 pub(crate) mod receive;
+mod skips;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +38,7 @@ use crate::receiver::evicted::EvictedIn;
 use crate::receiver::forgotten::Forgotten;
 use crate::receiver::large::{Finished, Incoming, Stage};
 use crate::receiver::quarantine::Admission;
+use crate::runs::SeqRuns;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestMember, DestSet};
@@ -103,6 +105,8 @@ pub(crate) struct FlowIn {
     final_ack_sent: bool,
     /// Bytes taken since the last acknowledgement.
     unacked_bytes: usize,
+    /// The messages that were skipped. They stay, because a report is lost with its link.
+    skips: SeqRuns,
     /// Since when the origin's incarnation counts as ended.
     pub(crate) dead_since: Option<Time>,
     /// The values of `newest_version` and `known_upto` when the addressees were last computed.
@@ -254,6 +258,7 @@ impl FlowIn {
             safety: waits.then(|| Safety::new(mode.k_safe, node, key.origin, start).into()),
             final_ack_sent: false,
             unacked_bytes: 0,
+            skips: SeqRuns::default(),
             dead_since: None,
             addressees_computed_at: None,
             evicted: None,

@@ -27,7 +27,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::api::{FlowId, Origin, Refusal};
 use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestSet, SOURCES_MAX};
-use crate::wire::digest::{FlowDigest, Gone, Pull};
+use crate::wire::digest::{FlowDigest, Gone, Pull, Span};
 use crate::wire::relay::RelayHead;
 
 /// How many frames were received in each stream, in the order of [`StreamName::ALL`].
@@ -62,6 +62,8 @@ pub(crate) enum Control<'a> {
         /// The sender's incarnation.
         epoch: Epoch,
     },
+    /// The acknowledgement that follows covers messages that a program behind the sender has not got.
+    Skips(Skips),
     /// A kind of frame from a later version.
     #[serde(skip)]
     Later,
@@ -104,6 +106,16 @@ pub(crate) struct Acks {
     pub(crate) received: Received,
     /// Acknowledgements for the receiver's flows of which the sender is a member.
     pub(crate) flows: Vec<FlowAck>,
+}
+
+/// Messages of one of the receiver's flows that were skipped.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Skips {
+    /// The receiver's incarnation.
+    pub(crate) to: Epoch,
+    pub(crate) flow: FlowId,
+    #[serde(deserialize_with = "bounded_vec::<SKIPS_MAX, _, _>")]
+    pub(crate) spans: Vec<Span>,
 }
 
 /// A member's cumulative acknowledgement: its program has taken the flow up to `upto`.
@@ -421,8 +433,10 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
 
 /// The highest valid sequence number.
 pub(crate) const SEQ_MAX: u64 = 1 << 62;
+/// The most spans in [`Skips`].
+pub(crate) const SKIPS_MAX: usize = 256;
 /// The highest known tag of [`Control`].
-const CONTROL_TAG_MAX: u32 = 7;
+const CONTROL_TAG_MAX: u32 = 8;
 /// The tag of a [`Control::Pull`].
 pub(crate) const PULL_TAG: u32 = 4;
 /// The tag of a [`Control::Gone`].

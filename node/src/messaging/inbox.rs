@@ -8,9 +8,11 @@
 //! | --- | --- |
 //! | `register.rs` | taking up a role, which creates the inbox |
 //! | `message.rs` | a received message and its id |
+//! | `relaying.rs` | reading on behalf of other programs |
 
 pub(crate) mod message;
 pub(crate) mod register;
+pub(crate) mod relaying;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -33,6 +35,7 @@ use tokio::task::coop;
 use crate::error::ClosedReason;
 use crate::messaging::calls::responder::Responder;
 use crate::messaging::inbox::message::{Addressing, Message, Source};
+use crate::messaging::inbox::relaying::DeferredAck;
 use crate::messaging::large::{Download, LargeMessage, PayloadReader};
 use crate::node::driver::command::{Command, Reply};
 use crate::node::layer::{InboxLease, OrderedWindow};
@@ -90,6 +93,8 @@ pub struct Inbox {
     /// The lease, if the node owns the role.
     lease: Option<Arc<dyn InboxLease>>,
     ended: bool,
+    defers_acks: bool,
+    deferred: Option<DeferredAck>,
 }
 
 /// A totally ordered batch of one sender.
@@ -130,6 +135,8 @@ impl Inbox {
             ordered: None,
             lease: None,
             ended: false,
+            defers_acks: false,
+            deferred: None,
         }
     }
 
@@ -441,8 +448,9 @@ impl Inbox {
             responder,
         });
         if current.messages.len() == 0 {
-            self.shared.consume(current.ticket);
+            let ticket = current.ticket;
             self.current = None;
+            self.acknowledge(ticket);
         }
         message
     }

@@ -286,6 +286,10 @@ impl Driver {
         for event in ready.events.drain(..) {
             self.on_transport(event);
         }
+        // A message is reported as skipped only until it is acknowledged.
+        for (origin, flow, seq) in ready.work.skips.drain(..) {
+            self.engine.skip(origin, flow, seq);
+        }
         // Tickets go before commands, so that messages taken before a role was dropped count as taken.
         for ticket in ready.work.tickets.drain(..) {
             self.witnessed
@@ -426,6 +430,12 @@ impl Driver {
                 first,
                 last,
             } => self.flows.superseded(flow, node, first, last),
+            Event::Skipped {
+                flow,
+                node,
+                first,
+                last,
+            } => self.flows.skipped(flow, node, first, last),
             Event::Readmitted { flow, node, start } => self.flows.readmitted(flow, node, start),
             Event::Stable { flow, upto } => self.flows.stable(flow, upto),
             Event::Unstable { flow, first, upto } => self.flows.unstable(flow, first, upto),

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Record, RoleName, Time};
-use rolecast_protocol::{CallId, Limits, Mode, SlowMembers, Ticket};
+use rolecast_protocol::{CallId, FlowId, Limits, Mode, Origin, Seq, SlowMembers, Ticket};
 use rolecast_transport::Tasks;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -104,6 +104,8 @@ pub(crate) struct Work {
     /// Large payloads with buffered chunks.
     pub(crate) uploads: Vec<Arc<Upload>>,
     pub(crate) tickets: Vec<Ticket>,
+    /// Multicasts that the program has skipped for one of its readers.
+    pub(crate) skips: Vec<(Origin, FlowId, Seq)>,
 }
 
 /// The queue from the handles to the driver.
@@ -268,6 +270,15 @@ impl Shared {
         }
     }
 
+    /// Tells the driver that a multicast was skipped.
+    pub(crate) fn skip(&self, origin: Origin, flow: FlowId, seq: Seq) {
+        let mut queue = self.queue();
+        if !queue.closed {
+            queue.work.skips.push((origin, flow, seq));
+            wake(queue);
+        }
+    }
+
     /// Swaps everything that waits into `into`, which must be empty.
     pub(crate) fn poll_work(&self, cx: &mut Context<'_>, into: &mut Work) -> Poll<()> {
         debug_assert!(
@@ -293,6 +304,7 @@ impl Shared {
         into.outboxes.append(&mut work.outboxes);
         into.uploads.append(&mut work.uploads);
         into.tickets.append(&mut work.tickets);
+        into.skips.append(&mut work.skips);
     }
 
     /// Closes all outboxes to further messages. Returns them, in a fixed order.
@@ -492,6 +504,7 @@ impl Work {
             && self.outboxes.is_empty()
             && self.uploads.is_empty()
             && self.tickets.is_empty()
+            && self.skips.is_empty()
     }
 }
 

@@ -9,12 +9,16 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use crate::api::error::{CallError, ChunkError, MulticastError, OpenFlowError, ReplyError};
 use crate::api::headers::Headers;
 use crate::api::mode::{Mode, SlowMembers};
-use crate::api::{Accepted, CallId, CallKind, FlowId, Payload, Refusal, ReplyTo, Target};
+use crate::api::{
+    Accepted, CallId, CallKind, FlowId, Origin, Payload, Refusal, ReplyTo, Seq, Target,
+};
 use crate::engine::Engine;
 use crate::link::session::Recipient;
 use crate::ordering::causal;
 use crate::sender::closing;
+use crate::wire::FlowKey;
 use crate::wire::batch::{Batch, Note};
+use crate::wire::digest::Span;
 
 impl Engine {
     /// Opens a flow of multicasts to the holders of a role; the same role and mode give the same flow.
@@ -232,6 +236,30 @@ impl Engine {
         )?;
         self.finish_step(now);
         Ok(())
+    }
+
+    /// Tells the origin of a delivered multicast that a program behind this node has not got it. It has an effect only before the delivery's ticket is handed in.
+    pub fn skip(&mut self, origin: Origin, flow: FlowId, Seq(seq): Seq) {
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ..
+        } = self;
+        if origin.node != cx.me.id {
+            let key = FlowKey {
+                origin: origin.node,
+                epoch: origin.epoch,
+                flow,
+            };
+            receiver.skip(key, seq);
+        } else if origin.epoch == cx.me.epoch {
+            let span = Span {
+                first: seq,
+                last: seq,
+            };
+            sender.on_skips(cx, origin.node, flow, &[span]);
+        }
     }
 
     /// Cancels a call: no answer will be reported.

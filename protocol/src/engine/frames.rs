@@ -160,7 +160,10 @@ impl Engine {
                         .mark_too_late(Recipient { node, epoch }, before.frames);
                 }
             }
-            Control::Idle { .. } | Control::Later => {}
+            Control::Skips(skips) if skips.to == cx.me.epoch => {
+                sender.on_skips(cx, node, skips.flow, &skips.spans);
+            }
+            Control::Skips(_) | Control::Idle { .. } | Control::Later => {}
         }
         Ok(())
     }

@@ -121,6 +121,18 @@ impl Engine {
         holders.map(|holder| holder.node).collect()
     }
 
+    /// Whether another node holds a role, is ready for its calls, and seems to be alive.
+    #[must_use]
+    pub fn has_substitute(&self, role: &RoleName) -> bool {
+        let cx = &self.cx;
+        cx.group.holders_of(role).iter().any(|holder| {
+            holder.node != cx.me.id
+                && cx.group.is_ready(holder.node, role)
+                && !cx.group.membership.is_suspect(holder.node)
+                && !cx.links.is_stopping(holder.node, holder.epoch)
+        })
+    }
+
     /// How many members hold a role that is neither a pattern nor narrowed, without subscribers. It takes constant time.
     #[must_use]
     pub fn holder_count(&self, role: &RoleName) -> usize {

@@ -327,10 +327,12 @@ impl Receiver {
                 continue;
             };
             let present = flow.own_epoch() == cx.me.epoch;
+            let acked_before = flow.marks.acked;
             if let Some(ack) = flow.take_acknowledgement()
                 && linked == Some(key.epoch)
                 && present
             {
+                flow.report_skips(cx, acked_before);
                 acks.push(ack);
             }
         }
@@ -351,7 +353,9 @@ impl Receiver {
         };
         let mut acks = Vec::new();
         let flows = self.flows.range_mut(first..=last).map(|(_, flow)| flow);
-        for flow in flows.filter(|flow| flow.own_epoch() == cx.me.epoch) {
+        let own_epoch = cx.me.epoch;
+        for flow in flows.filter(|flow| flow.own_epoch() == own_epoch) {
+            flow.report_skips(cx, 0);
             acks.push(flow.acknowledgement());
         }
         let session = cx.links.get(origin).and_then(|peer| peer.session.as_ref());

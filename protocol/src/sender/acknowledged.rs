@@ -4,11 +4,12 @@
 
 use rolecast_membership::{Epoch, NodeId};
 
-use crate::api::FlowId;
+use crate::api::{Event, FlowId, Seq};
 use crate::context::Context;
 use crate::group::Holder;
 use crate::sender::Sender;
 use crate::wire::FlowAck;
+use crate::wire::digest::Span;
 
 /// What an acknowledgement has changed, and what is left for [`Sender::finish_flow_ack`].
 pub(crate) struct Acked {
@@ -47,6 +48,30 @@ impl Sender {
             final_of: ack.is_final().then_some(holder),
             has_all,
         })
+    }
+
+    /// Passes on what a member has skipped, as far as that was sent and the member has not acknowledged it yet.
+    pub(crate) fn on_skips(&self, cx: &mut Context, node: NodeId, id: FlowId, spans: &[Span]) {
+        let Some(flow) = self.flows.get(&id) else {
+            return;
+        };
+        let members = flow.members.iter();
+        let own = members.filter(|(holder, _)| holder.node == node);
+        let Some(acked) = own.map(|(_, member)| member.acked).min() else {
+            return;
+        };
+        for span in spans {
+            let first = Seq(span.first.max(acked + 1));
+            let last = Seq(span.last.min(flow.next - 1));
+            if first <= last {
+                cx.event(Event::Skipped {
+                    flow: id,
+                    node,
+                    first,
+                    last,
+                });
+            }
+        }
     }
 
     /// Handles a final acknowledgement, and sends the final stability watermark if it is due.

@@ -123,6 +123,7 @@ impl Net {
             | Event::Evicted { .. }
             | Event::Lags { .. }
             | Event::Superseded { .. }
+            | Event::Skipped { .. }
             | Event::Readmitted { .. } => progress_text(node, event),
             Event::LargeRefused { node: by, .. } => {
                 format!("{node} hears that {} refuses a large payload", name(*by))
@@ -173,6 +174,7 @@ impl Net {
                 }
                 Some(Control::Pull(pull)) => format!("pull of {}", pull_text(&pull)),
                 Some(Control::Stopping { epoch }) => format!("stopping @{epoch}"),
+                Some(Control::Skips(skips)) => format!("skipped {:?}", skips.spans),
                 Some(Control::Idle { from, to }) => format!("may rest @{from} @{to}"),
                 Some(Control::Gone(gone)) => format!(
                     "gone are {}, {}",
@@ -390,6 +392,17 @@ fn progress_text(node: u8, event: &Event) -> String {
             let slow = name(*slow);
             format!("{node} leaves #{}..{} out for {slow}", first.0, last.0)
         }
+        Event::Skipped {
+            node: by,
+            first,
+            last,
+            ..
+        } => format!(
+            "{node} hears that {} skipped #{}..{}",
+            name(*by),
+            first.0,
+            last.0
+        ),
         Event::Readmitted {
             node: back, start, ..
         } => format!("{node} takes {} back from #{} on", name(*back), start.0),

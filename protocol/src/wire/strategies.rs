@@ -14,7 +14,8 @@ use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undeliv
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::{
-    Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, WireAnswer, encode_control, encode_head,
+    Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, Skips, WireAnswer, encode_control,
+    encode_head,
 };
 
 /// The node with this number.
@@ -344,6 +345,10 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
         1 => pull().prop_map(Control::Pull),
         1 => (epoch(), epoch()).prop_map(|(from, to)| Control::Idle { from, to }),
         1 => epoch().prop_map(|epoch| Control::Stopping { epoch }),
+        1 => (epoch(), 0..4_u32, any::<u64>(), any::<u64>()).prop_map(|(to, flow, first, last)| {
+            let spans = vec![Span { first: first % 8, last }];
+            Control::Skips(Skips { to, flow: FlowId(flow), spans })
+        }),
         1 => (pull(), why).prop_map(|(pull, why)| Control::Gone(Gone { pull, why })),
     ]
 }

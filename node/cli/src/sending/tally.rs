@@ -32,6 +32,8 @@ pub(crate) struct Tally {
     lost: BTreeMap<NodeId, u64>,
     /// How many messages each holder did not get because it was slow and later ones of the same keys took their place.
     superseded: BTreeMap<NodeId, u64>,
+    /// How many messages each holder has skipped for one of its HTTP readers.
+    skipped: BTreeMap<NodeId, u64>,
     /// Of how many messages it is not remembered who has taken them.
     forgotten: u64,
     /// How many messages each holder refused because it takes none so long.
@@ -58,6 +60,7 @@ impl Tally {
             holders_max: 0,
             lost: BTreeMap::new(),
             superseded: BTreeMap::new(),
+            skipped: BTreeMap::new(),
             forgotten: 0,
             too_large: BTreeMap::new(),
             unsent: 0,
@@ -111,7 +114,9 @@ impl Tally {
 
     /// Adds a message that ended so.
     pub(crate) fn add(&mut self, outcome: &Outcome) {
-        let missing = outcome.lost.len() + outcome.too_large.len();
+        let skipped = outcome.skipped.iter().copied();
+        let skipped = Vec::from_iter(skipped.filter(|node| !outcome.lost.contains(node)));
+        let missing = outcome.lost.len() + outcome.too_large.len() + skipped.len();
         let reached = outcome.acknowledged + missing + outcome.superseded.len();
         let no_receiver = outcome.refused || self.others(reached) == 0;
         if let Some(dropped) = self.dropped.as_mut().filter(|_| no_receiver) {
@@ -132,7 +137,8 @@ impl Tally {
         // One that got later messages may be lost all the same.
         let superseded = superseded.into_iter().filter(|node| !lost.contains(node));
         let superseded: Vec<NodeId> = superseded.collect();
-        let missing_others = lost.len() + too_large.len();
+        let skipped = without_itself(&skipped);
+        let missing_others = lost.len() + too_large.len() + skipped.len();
         let acknowledged = match missing - missing_others {
             0 => self.others(outcome.acknowledged),
             _ => outcome.acknowledged,
@@ -148,6 +154,7 @@ impl Tally {
             (&mut self.lost, lost),
             (&mut self.too_large, too_large),
             (&mut self.superseded, superseded),
+            (&mut self.skipped, skipped),
         ] {
             for node in nodes {
                 *missing.entry(node).or_default() += 1;
@@ -178,7 +185,7 @@ impl Tally {
                 "messages": self.sent, "settled": self.settled,
                 "holders": self.holders_max, "acknowledged": self.acknowledged_min,
                 "lost": lost, "too_large": too_large, "unsent": self.unsent,
-                "superseded": superseded, "forgotten": self.forgotten,
+                "superseded": superseded, "skipped": by_node(&self.skipped), "forgotten": self.forgotten,
                 "awaited": Vec::from_iter(self.awaited.iter().map(|node| node.to_hex())),
                 "ms": took.as_secs_f64() * 1_000.0,
             });
@@ -208,7 +215,7 @@ impl Tally {
         } else if self.unsent > 0 {
             let unsent = human::count(self.unsent);
             format!("{BAD}{unsent} of them not sent{BAD:#}")
-        } else if self.lost.is_empty() && self.too_large.is_empty() {
+        } else if self.lost.is_empty() && self.too_large.is_empty() && self.skipped.is_empty() {
             if self.superseded.is_empty() {
                 format!("{GOOD}acknowledged by all{GOOD:#}")
             } else {
@@ -240,6 +247,12 @@ impl Tally {
             output.line(format_args!(
                 "slow holders got only the last of each first word, and miss those before: {}",
                 by_name(&self.superseded)
+            ))?;
+        }
+        if !self.skipped.is_empty() {
+            output.line(format_args!(
+                "skipped for readers over HTTP that were too slow: {}",
+                by_name(&self.skipped)
             ))?;
         }
         if self.forgotten > 0 {
@@ -294,6 +307,12 @@ impl Tally {
             problems.push(format!(
                 "holders of {role} take nothing that is so long, and have not got it: {}",
                 by_name(&self.too_large)
+            ));
+        }
+        if !self.skipped.is_empty() {
+            problems.push(format!(
+                "readers of {role} over HTTP have missed messages, which they avoid with slow=wait: {}",
+                by_name(&self.skipped)
             ));
         }
         if problems.is_empty() {

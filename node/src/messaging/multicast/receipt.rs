@@ -177,6 +177,7 @@ impl Receipt {
                     acknowledged_by,
                     evicted: outcome.evicted,
                     superseded: outcome.superseded,
+                    skipped: outcome.skipped,
                     ..Outcome::of_lost(&outcome.lost)
                 })
             }
@@ -330,6 +331,8 @@ pub struct Outcome {
     pub evicted: Vec<NodeId>,
     /// The holders that lagged and got a later message with the same key instead ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)), which they were told.
     pub superseded: Vec<NodeId>,
+    /// The holders that serve programs over HTTP, and at which one of these was too slow for the message, or went without confirming it.
+    pub skipped: Vec<NodeId>,
     /// Whether the message was not sent after all, because fewer nodes held the role when its turn came than the channel's [`k_safe`](crate::Channel::k_safe) asks for.
     pub refused: bool,
     /// The holders that refused the payload because of its length.
@@ -360,6 +363,7 @@ impl Outcome {
         self.left.extend(other.left);
         self.evicted.extend(other.evicted);
         self.superseded.extend(other.superseded);
+        self.skipped.extend(other.skipped);
         self.refused |= other.refused;
         self.too_large.extend(other.too_large);
     }
@@ -370,6 +374,7 @@ impl Outcome {
         self.lost.is_empty()
             && self.evicted.is_empty()
             && self.superseded.is_empty()
+            && self.skipped.is_empty()
             && self.too_large.is_empty()
             && !self.refused
     }
@@ -397,6 +402,8 @@ pub enum HolderOutcome {
     TooLarge,
     /// The message was given up, because too few holders had received it for the channel's [`k_safe`](crate::Channel::k_safe); this holder gets a gap, unless it had taken the message already.
     GivenUp,
+    /// The holder serves programs over HTTP, and one of these was too slow for the message, or went without confirming it.
+    Skipped,
 }
 
 /// The stream of a message's outcome at each holder; see [`Receipt::outcomes`].

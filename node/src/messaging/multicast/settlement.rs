@@ -176,6 +176,12 @@ impl Settlement {
         self.changed.notify_waiters();
     }
 
+    /// Records that a member has skipped these messages, which it acknowledges next.
+    pub(crate) fn skipped(&self, node: NodeId, first: Seq, last: Seq) {
+        self.history().on_skipped(node, first, last);
+        self.changed.notify_waiters();
+    }
+
     /// Records that every message up to `upto` is acknowledged or lost.
     pub(crate) fn settle(&self, upto: Seq) {
         self.settled.fetch_max(upto.0, Ordering::AcqRel);
@@ -315,6 +321,8 @@ pub(crate) struct MessageOutcome {
     pub(crate) evicted: Vec<NodeId>,
     /// Those that got a later one instead.
     pub(crate) superseded: Vec<NodeId>,
+    /// Those that have skipped it for one of their readers.
+    pub(crate) skipped: Vec<NodeId>,
 }
 
 impl MessageOutcome {
@@ -322,9 +330,8 @@ impl MessageOutcome {
     pub(crate) fn missing(&self) -> usize {
         let lost = self.lost.iter().map(|(node, _)| node);
         // A member that got a later message instead may also be lost before that is settled.
-        let missing: BTreeSet<&NodeId> =
-            lost.chain(&self.evicted).chain(&self.superseded).collect();
-        missing.len()
+        let others = [&self.evicted, &self.superseded, &self.skipped];
+        BTreeSet::from_iter(lost.chain(others.into_iter().flatten())).len()
     }
 
     /// What became of a member that did not take it.
@@ -332,9 +339,11 @@ impl MessageOutcome {
         let lost = self.lost.iter().find(|(lost, _)| *lost == node);
         let evicted = self.evicted.contains(&node);
         let superseded = self.superseded.contains(&node);
+        let skipped = self.skipped.contains(&node);
         lost.map(|&(_, how)| how)
             .or(evicted.then_some(HolderOutcome::Evicted))
             .or(superseded.then_some(HolderOutcome::Superseded))
+            .or(skipped.then_some(HolderOutcome::Skipped))
     }
 
     /// The members that took the message, once all outcomes are known.

@@ -37,6 +37,11 @@ pub(crate) enum Command {
     },
     /// Report when the members know the roles that this node holds.
     Announce { done: oneshot::Sender<()> },
+    /// Asks whether another holder is ready for the calls to a role.
+    HasSubstitute {
+        role: RoleName,
+        done: oneshot::Sender<bool>,
+    },
     /// Publish whether the program behind this inbox is ready for calls.
     SetReady { inbox: InboxId, is_ready: bool },
     /// Open the inbox for broadcasts; the answer is `None` if it is in use.
@@ -192,6 +197,10 @@ impl Driver {
             } => self.register(role, replay, filter, done),
             Command::Unregister { inbox, done } => self.unregister(inbox, done),
             Command::Announce { done } => self.announce(done),
+            Command::HasSubstitute { role, done } => {
+                // The caller may have gone.
+                let _ = done.send(self.engine.has_substitute(&role));
+            }
             Command::SetReady { inbox, is_ready } => {
                 self.engine.set_ready(self.now, inbox, is_ready);
             }

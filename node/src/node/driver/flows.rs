@@ -118,6 +118,14 @@ impl Flows {
         }
     }
 
+    pub(super) fn skipped(&self, id: FlowId, node: NodeId, first: Seq, last: Seq) {
+        if let Some(flow) = self.flows.get(&id) {
+            let first = flow.skipped.to_outbox_seq(first);
+            let last = flow.skipped.to_outbox_seq(last);
+            flow.sequence.settlement.skipped(node, first, last);
+        }
+    }
+
     pub(super) fn readmitted(&self, id: FlowId, node: NodeId, start: Seq) {
         if let Some(flow) = self.flows.get(&id) {
             let start = flow.skipped.to_outbox_seq(start);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rolecast_membership::NodeId;
-use rolecast_protocol::Seq;
+use rolecast_protocol::{Seq, SeqRuns};
 
 use super::{MemberCount, MessageOutcome};
 use crate::messaging::multicast::receipt::HolderOutcome;
@@ -25,6 +25,8 @@ pub(super) struct History {
     superseded: BTreeMap<NodeId, VecDeque<(Seq, Seq)>>,
     /// The total number of those ranges.
     superseded_runs: usize,
+    /// The messages that each holder has skipped.
+    skipped: BTreeMap<NodeId, SeqRuns>,
     /// The messages that were refused, and those given up before enough members held them, as inclusive ranges.
     refused: VecDeque<(Seq, Seq)>,
     unstable: VecDeque<(Seq, Seq)>,
@@ -133,6 +135,21 @@ impl History {
         }
     }
 
+    /// Records that a member has skipped these messages.
+    pub(super) fn on_skipped(&mut self, node: NodeId, first: Seq, last: Seq) {
+        let runs = self.skipped.entry(node).or_default();
+        runs.insert(first.0, last.0);
+        if let Some((_, last)) = runs.pop_excess(SKIPPED_MAX) {
+            self.forget(Seq(last));
+        }
+        if self.skipped.len() > SKIPPERS_MAX {
+            let last_of = |runs: &SeqRuns| runs.runs().last().map_or(0, |(_, last)| last);
+            let upto = self.skipped.values().map(last_of).min().unwrap_or(0);
+            self.skipped.retain(|_, runs| last_of(runs) > upto);
+            self.forget(Seq(upto));
+        }
+    }
+
     /// Records that these messages were given up before enough members held them.
     pub(super) fn on_unstable(&mut self, first: Seq, upto: Seq) {
         if let Some((_, upto)) = push_bounded(&mut self.unstable, (first, upto)) {
@@ -189,12 +206,14 @@ impl History {
             let next = ranges.partition_point(|&(first, _)| first <= seq);
             next > 0 && seq <= ranges[next - 1].1
         });
+        let skipped = self.skipped.iter().filter(|(_, runs)| runs.contains(seq.0));
         let mut outcome = MessageOutcome {
             members: sent.map_or(MemberCount::default(), |sent| sent.members),
             nodes: sent.map_or_else(|| Arc::from([]), |sent| Arc::clone(&sent.nodes)),
             lost: members_without(&self.lost, seq),
             evicted: members_without(&self.evicted, seq),
             superseded: superseded.map(|(&node, _)| node).collect(),
+            skipped: skipped.map(|(&node, _)| node).collect(),
         };
         if self.is_unstable(seq) {
             let left: Vec<_> = outcome.acknowledgers().collect();
@@ -281,6 +300,9 @@ const SET_OVERHEAD: usize = 4;
 const SUPERSEDED_MAX: usize = 65_536;
 /// The same for all holders together: 16 MiB.
 const SUPERSEDED_OF_ALL_MAX: usize = 16 * SUPERSEDED_MAX;
+/// How many runs of skipped messages are remembered of each holder, and of how many holders: 16 MiB.
+const SKIPPED_MAX: usize = 1_024;
+const SKIPPERS_MAX: usize = 1_024;
 
 #[cfg(test)]
 mod tests {

@@ -1,0 +1,51 @@
+//! Skips: messages that this node acknowledges, although one of the programs behind it has not got them.
+//!
+//! They are reported right before the acknowledgement that covers them, on the same stream, so no receipt is complete without them.
+
+use crate::context::Context;
+use crate::receiver::{FlowIn, Receiver};
+use crate::wire::digest::Span;
+use crate::wire::{Control, FlowKey, SKIPS_MAX, Skips};
+
+impl Receiver {
+    /// Records a skipped message, unless it was acknowledged already.
+    pub(crate) fn skip(&mut self, key: FlowKey, seq: u64) {
+        let flow = self.flows.get_mut(&key);
+        let Some(flow) = flow.filter(|flow| seq > flow.marks.acked) else {
+            return;
+        };
+        flow.skips.insert(seq, seq);
+        // The two oldest runs become one: a false report is better than a missing one.
+        if let Some((first, _)) = flow.skips.pop_excess(SKIPS_MAX) {
+            let (next, _) = flow.skips.runs().next().expect("there are many");
+            flow.skips.insert(first, next);
+        }
+    }
+}
+
+impl FlowIn {
+    /// Tells the origin of the skips among the acknowledged messages above `after`.
+    #[inline]
+    pub(super) fn report_skips(&self, cx: &mut Context, after: u64) {
+        if self.skips.runs().len() > 0 {
+            self.send_skips(cx, after);
+        }
+    }
+
+    #[cold]
+    fn send_skips(&self, cx: &mut Context, after: u64) {
+        let spans = self.skips.runs().map(|(first, last)| Span {
+            first: first.max(after + 1),
+            last: last.min(self.marks.acked),
+        });
+        let spans: Vec<Span> = spans.filter(|span| span.first <= span.last).collect();
+        if !spans.is_empty() {
+            let skips = Skips {
+                to: self.key.epoch,
+                flow: self.key.flow,
+                spans,
+            };
+            cx.send_control_to(self.key.origin, &Control::Skips(skips));
+        }
+    }
+}
