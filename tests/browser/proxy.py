@@ -127,6 +127,14 @@ def check_streamed_body(stack: ExitStack, url: str) -> None:
     passed("contrib/nginx.conf streams a long body, and names the client")
 
 
+def check_slash_in_name(stack: ExitStack, url: str) -> None:
+    """An escaped slash stays part of a role's name."""
+    role = json.loads(body_of(request(stack, url, "GET v1/roles/eu%2Forders")))["role"]
+    if role != "eu/orders":
+        raise Failure(f"the role eu/orders has become {role}")
+    passed("contrib/nginx.conf keeps a slash in a name")
+
+
 def check_long_headers(stack: ExitStack, url: str) -> None:
     """A job's headers pass at their full length, in both directions."""
     fields = {f"Rolecast-Header-h{number:02}": "x" * 253 for number in range(32)}
@@ -187,7 +195,7 @@ def check_proxy(
         location /other/ {{ proxy_pass {locked}; }}
         location /buffered/ {{ proxy_pass {plain}; proxy_ignore_headers X-Accel-Buffering; }}
         """,
-        RECOMMENDED.read_text().replace("http://127.0.0.1:7480/", tuned),
+        RECOMMENDED.read_text().replace("http://127.0.0.1:7480;", f"{tuned.rstrip('/')};"),
     ]
     start_nginx(dict(zip(ports, servers, strict=True)), directory, stack)
 
@@ -206,6 +214,7 @@ def check_proxy(
     check_form(browser, listener, f"{below}/no-slash", "at a path without its slash")
     check_streamed_body(stack, f"{recommended}/mesh/")
     check_long_headers(stack, f"{recommended}/mesh/")
+    check_slash_in_name(stack, f"{recommended}/mesh/")
     check_tokens(browser, below)
 
     send_from_page(browser, f"{below}/plain/", "refused")

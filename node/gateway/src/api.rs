@@ -40,18 +40,19 @@ use crate::http::public_url::PublicUrl;
 use crate::http::query::{Query, WHERE, decode};
 use crate::jobs::tickets::Tickets;
 use crate::jobs::{Handoff, Jobs};
-use crate::metrics::{self, Counters, Evictions, Gauges};
+use crate::metrics::{self, Counters, Gauges, Losses};
 use crate::streams::arrivals::Arrivals;
-use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, event, fair_share};
+use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Reading, event, fair_share};
 use crate::streams::claims::{ClaimOptions, Claims};
-use crate::streams::hub::{Events, Hub, Reading};
-use crate::streams::readers::Readers;
+use crate::streams::hub::{Events, Hub};
+use crate::streams::readers::{Readers, unknown_reader};
 
 /// The longest that a request waits for a job or a ticket.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The limit on the backlogs of all roles together.
 const BACKLOG_BYTES_MAX: usize = 512 << 20;
 
+pub(crate) const EVENT_STREAM: &str = "text/event-stream; charset=utf-8";
 const NODE: HeaderName = HeaderName::from_static("rolecast-node");
 const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -114,11 +115,11 @@ impl Api {
     pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant) -> Self {
         let callers = Arc::clone(&self.callers);
         let is_restricted = tenant.is_restricted;
-        let evictions = Arc::clone(&self.arrivals.evictions);
+        let losses = Arc::clone(&self.arrivals.losses);
         let mut api = Api::with_limits(
             node,
             self.budget.clone(),
-            evictions,
+            losses,
             callers,
             None,
             Some(tenant),
@@ -133,7 +134,7 @@ impl Api {
     fn with_limits(
         node: Node,
         budget: MemoryBudget,
-        evictions: Arc<Evictions>,
+        losses: Arc<Losses>,
         callers: Arc<Semaphore>,
         public_url: Option<PublicUrl>,
         tenant: Option<Tenant>,
@@ -141,7 +142,7 @@ impl Api {
         let base_path = public_url.as_ref().map_or("", PublicUrl::path).to_owned();
         let arrivals = Arc::new(Arrivals::new(
             budget.clone(),
-            evictions,
+            losses,
             tenant.clone(),
             base_path,
         ));
@@ -220,12 +221,20 @@ impl Api {
     /// Keeps the backlogs and the outcomes of tickets within their limits.
     pub(crate) fn prune(&self) {
         let hubs = self.hubs();
-        let sizes = hubs.iter().map(|hub| hub.backlog().bytes()).collect();
-        let share = fair_share(sizes, BACKLOG_BYTES_MAX);
+        let share = || {
+            let sizes = hubs.iter().map(|hub| hub.backlog().bytes()).collect();
+            fair_share(sizes, BACKLOG_BYTES_MAX)
+        };
+        // Roles whose readers keep up leave room for those whose readers lag.
+        let sent_share = share() / 2;
         for hub in &hubs {
             hub.backlog().expire_disconnected(Instant::now());
+            hub.backlog().trim_sent(sent_share);
+        }
+        let share = share();
+        for hub in &hubs {
             hub.backlog().trim(share);
-            self.arrivals.refuse_lost(hub);
+            self.arrivals.settle(hub);
         }
         self.tickets.prune();
     }
@@ -284,9 +293,13 @@ impl Api {
                 no_content()
             }
             ["v1", "roles", role, "messages"] => {
-                let query = query(&["unique", "lease", "renew", "release", WHERE])?;
+                let query = query(&["unique", "lease", "renew", "release", "slow", WHERE])?;
                 let role = sending::role_name_or_pattern(role)?;
                 events(self.read(parts, role, &query).await?)
+            }
+            ["v1", "roles", role, "ack"] => {
+                self.confirm(role, &query(&["upto"])?)?;
+                no_content()
             }
             ["v1", "claims", claim, "renew"] => {
                 query(&[])?;
@@ -398,6 +411,7 @@ impl Api {
         let options = ClaimOptions::parse(query)?;
         let filter = &headers::filter(query)?;
         let releases = query.flag("release")?;
+        let confirms = query.parsed("slow", waits_if_slow)? == Some(true);
         if releases && options.is_some() {
             let detail =
                 "release=true is for ordinary roles: end a claim with DELETE /v1/claims/{claim}";
@@ -422,11 +436,22 @@ impl Api {
             filter,
             last_id,
             releases,
+            confirms,
         };
         match options {
             Some(options) => self.claims.read(role, options, reading).await,
             None => self.readers.read(role, reading).await,
         }
+    }
+
+    /// Records that a reader has handled its events up to an id.
+    fn confirm(&self, role: &str, query: &Query) -> Result<(), Problem> {
+        let role = sending::role_name_or_pattern(role)?;
+        let missing = || Problem::malformed("name the last event that was handled: upto=ID");
+        let id = query.text("upto").ok_or_else(missing)?;
+        let hub = (self.claims.hub(&role, id)).or_else(|| self.readers.hub(&role));
+        let is_known = hub.is_some_and(|hub| hub.backlog().confirm(id));
+        is_known.then_some(()).ok_or_else(unknown_reader)
     }
 
     /// Serves the read-only resources.
@@ -436,12 +461,13 @@ impl Api {
             ["healthz"] => text("ok\n"),
             ["readyz"] => self.readiness().await?,
             ["metrics"] => {
+                self.hubs().iter().for_each(|hub| self.arrivals.settle(hub));
                 let gauges = Gauges {
                     connections: self.clients.count(),
                     readers: self.hubs().iter().map(|hub| hub.readers()).sum(),
                     requests: self.arrivals.requests.count(),
                     tickets: self.tickets.unfinished(),
-                    evictions: &self.arrivals.evictions,
+                    losses: &self.arrivals.losses,
                 };
                 let programs = self.programs.all().await.unwrap_or_default();
                 text(metrics::text(&self.node, &self.counters, gauges, &programs).await)
@@ -604,7 +630,7 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         ["v1", "roles", _, "messages"] => "GET, HEAD, POST, DELETE",
         ["v1", "tickets", _] => "GET, HEAD, DELETE",
         ["v1", "claims", _] => "DELETE",
-        ["v1", "roles", _, "requests"]
+        ["v1", "roles", _, "requests" | "ack"]
         | ["v1", "requests", _, "reply"]
         | ["v1", "claims", _, "renew"]
         | ["v1", "electors", "recover"]
@@ -623,6 +649,14 @@ fn methods(path: &[&str]) -> Option<&'static str> {
 
 pub(crate) fn role_name(text: &str) -> Result<RoleName, Problem> {
     RoleName::new(text).map_err(|error| Problem::malformed(error.to_string()))
+}
+
+fn waits_if_slow(text: &str) -> Result<bool, String> {
+    match text {
+        "wait" => Ok(true),
+        "skip" => Ok(false),
+        _ => Err("it is wait or skip".to_owned()),
+    }
 }
 
 fn number(text: &str) -> Result<u64, Problem> {
@@ -711,7 +745,7 @@ pub(crate) fn raw(payload: Bytes, headers: &Headers) -> Response<Body> {
 fn events(stream: impl Stream<Item = Bytes> + Send + 'static) -> Response<Body> {
     let mut response = Response::new(pieces(stream.map(Ok)));
     let headers = response.headers_mut();
-    let kind = HeaderValue::from_static("text/event-stream; charset=utf-8");
+    let kind = HeaderValue::from_static(EVENT_STREAM);
     headers.insert(CONTENT_TYPE, kind);
     // Otherwise nginx holds events back until its buffer is full.
     headers.insert(ACCEL_BUFFERING, HeaderValue::from_static("no"));

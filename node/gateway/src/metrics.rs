@@ -7,14 +7,16 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
-use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo};
+use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo, RoleName};
 use serde_json::Value;
 
 use self::recorder::{Family, Kind, Registry};
 
 /// How many vanished queues keep their counters.
 const QUEUES_MAX: usize = 10_000;
+const SKIPS_LOGGED_EVERY: Duration = Duration::from_secs(60);
 
 /// The gateway's own counters, and its state between scrapes.
 #[derive(Debug, Default)]
@@ -65,11 +67,28 @@ impl Counters {
     }
 }
 
-/// How often something without a reader was released early, to make room.
+/// What readers have lost.
 #[derive(Debug, Default)]
-pub(crate) struct Evictions {
+pub(crate) struct Losses {
+    /// How often a role without a reader was released early, to make room.
     pub(crate) roles: AtomicU64,
+    /// The same for filters.
     pub(crate) filters: AtomicU64,
+    skipped: AtomicU64,
+    logged_at: Mutex<Option<Instant>>,
+}
+
+impl Losses {
+    /// Counts events that a reader has missed, and logs the first ones in a while.
+    pub(crate) fn count_skipped(&self, role: &RoleName, events: u64) {
+        self.skipped.fetch_add(events, Ordering::Relaxed);
+        // The option is well-formed at every point.
+        let mut logged_at = (self.logged_at.lock()).unwrap_or_else(PoisonError::into_inner);
+        if logged_at.is_none_or(|at| at.elapsed() >= SKIPS_LOGGED_EVERY) {
+            *logged_at = Some(Instant::now());
+            tracing::warn!(%role, events, "a reader over HTTP has missed events, because it is too slow or has gone; with slow=wait, the senders wait for a slow reader");
+        }
+    }
 }
 
 /// The gateway's current load.
@@ -81,7 +100,7 @@ pub(crate) struct Gauges<'a> {
     pub(crate) requests: usize,
     /// Tickets of unfinished jobs.
     pub(crate) tickets: usize,
-    pub(crate) evictions: &'a Evictions,
+    pub(crate) losses: &'a Losses,
 }
 
 /// Renders all metrics in Prometheus's text format.
@@ -110,7 +129,13 @@ pub(crate) async fn text(
         )
     });
     writer.add("rolecast_http_requests_total", Kind::Counter, requests);
-    let Evictions { roles, filters } = gauges.evictions;
+    let Losses { roles, filters, .. } = gauges.losses;
+    let skipped = gauges.losses.skipped.load(Ordering::Relaxed) as f64;
+    writer.add(
+        "rolecast_http_events_skipped_total",
+        Kind::Counter,
+        [(vec![], skipped)],
+    );
     let evictions = [("role", roles), ("filter", filters)].map(|(kind, count)| {
         let count = count.load(Ordering::Relaxed) as f64;
         (vec![("kind", kind.to_owned())], count)
@@ -307,6 +332,7 @@ fn help(name: &str) -> &'static str {
             "Messages that expired while they waited for the consumer."
         }
         "http_requests_total" => "HTTP requests answered, by class of status.",
+        "http_events_skipped_total" => "Events that readers have missed.",
         "http_evictions_total" => "Roles and filters without a reader that were released early.",
         "http_connections" => "Open HTTP connections.",
         "http_readers" => "Event streams of roles.",

@@ -1,6 +1,8 @@
 //! The listeners, their connection limits, and draining.
 
 mod connection;
+#[cfg(target_os = "linux")]
+mod liveness;
 mod socket;
 mod tenants;
 
@@ -17,7 +19,7 @@ use rolecast::Node;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
@@ -25,12 +27,13 @@ use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use self::connection::{Connection, HEADER_TIMEOUT};
-use self::socket::enable_keepalive;
+use self::socket::{ClientSocket, Responding, enable_keepalive};
 use self::tenants::Tenants;
 use crate::api::Api;
 use crate::auth::guard::Guard;
 use crate::daemon::programs::{AskDaemon, LogRefusal, Programs};
 use crate::daemon::tenant::Host;
+use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
 use crate::streams::readers::ROLES_MAX;
 
@@ -264,7 +267,7 @@ impl Listener {
             match self.socket.accept().await {
                 Ok((stream, client)) => match Arc::clone(&slots).try_acquire_owned() {
                     Ok(slot) => self.spawn_connection(stream, client, shared, slot),
-                    Err(_) => refusals.add(stream).await,
+                    Err(_) => refusals.add(stream, self.tls.clone()).await,
                 },
                 // There are too many open files, or the client has gone already.
                 Err(_) => sleep(Duration::from_millis(50)).await,
@@ -291,7 +294,9 @@ impl Listener {
             guard: self.guard.clone(),
             is_private: self.is_private,
             owner: OnceCell::new(),
+            responding: Responding::default(),
         };
+        let stream = ClientSocket::new(stream, &connection.responding);
         let tls = self.tls.clone();
         tokio::spawn(async move {
             match tls {
@@ -375,7 +380,7 @@ struct Refusals(VecDeque<JoinHandle<()>>);
 
 impl Refusals {
     /// Refuses a connection. At the limit, it first closes the oldest one.
-    async fn add(&mut self, stream: TcpStream) {
+    async fn add(&mut self, stream: TcpStream, tls: Option<TlsAcceptor>) {
         self.0.retain(|refusal| !refusal.is_finished());
         if self.0.len() >= REFUSALS_MAX
             && let Some(mut oldest) = self.0.pop_front()
@@ -385,21 +390,32 @@ impl Refusals {
             // Its descriptor is free once the task has ended.
             let _ = oldest.await;
         }
-        self.0.push_back(tokio::spawn(refuse(stream)));
+        self.0.push_back(tokio::spawn(refuse(stream, tls)));
     }
 }
 
 /// Responds with 503 to a connection beyond the limit.
-async fn refuse(mut stream: TcpStream) {
-    let text = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\ntoo many connections are open at once\n";
+async fn refuse(stream: TcpStream, tls: Option<TlsAcceptor>) {
     let responding = async {
-        stream.write_all(text.as_bytes()).await?;
-        stream.shutdown().await?;
-        // Unread input would reset the connection before the client has read the response.
-        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+        match tls {
+            Some(tls) => respond_busy(tls.accept(stream).await?).await,
+            None => respond_busy(stream).await,
+        }
     };
     // The client may not read it.
     let _ = timeout(REFUSAL_TIMEOUT, responding).await;
+}
+
+async fn respond_busy(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<u64> {
+    let body = Problem::busy("too many connections are open at once").body();
+    let response = format!(
+        "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\nContent-Length: {}\r\nRetry-After: 1\r\nConnection: close\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(response.as_bytes()).await?;
+    stream.shutdown().await?;
+    // Unread input would reset the connection before the client has read the response.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
 }
 
 /// Loads a certificate chain and its key.
@@ -436,7 +452,7 @@ mod tests {
         let mut clients = Vec::new();
         for _ in 0..4 * REFUSALS_MAX {
             clients.push(TcpStream::connect(address).await.unwrap());
-            refusals.add(listener.accept().await.unwrap().0).await;
+            refusals.add(listener.accept().await.unwrap().0, None).await;
             let tasks = tokio::runtime::Handle::current()
                 .metrics()
                 .num_alive_tasks();

@@ -5,6 +5,7 @@ mod kept;
 mod names;
 mod pub_sub;
 mod sending;
+mod slow;
 mod tickets;
 mod tokens;
 
@@ -34,6 +35,30 @@ impl Served {
         let node = place.start(&[&node[..], args].concat());
         let url = node.event("started")["http"].as_str().unwrap().to_owned();
         Served { node, url }
+    }
+
+    /// A node that may open 256 files.
+    fn with_few_files(place: &Place, args: &[&str]) -> Self {
+        let mut command = Command::new("sh");
+        command.args([
+            "-c",
+            "ulimit -n 256; exec \"$@\"",
+            "sh",
+            env!("CARGO_BIN_EXE_rolecast"),
+        ]);
+        command.args("node --json --listen 127.0.0.1:0 --http 127.0.0.1:0".split(' '));
+        command.args(["--secret-file", "mesh.secret"]).args(args);
+        command
+            .current_dir(place.path(""))
+            .env("ROLECAST_ATTACH", "");
+        let node = Running::spawn(command);
+        let url = node.event("started")["http"].as_str().unwrap().to_owned();
+        Served { node, url }
+    }
+
+    /// Where it listens for HTTP.
+    fn address(&self) -> &str {
+        self.url.split('/').nth(2).unwrap()
     }
 
     fn curl(&self, path: &str, args: &[&str]) -> Command {
@@ -364,7 +389,7 @@ fn it_speaks_https_with_a_certificate_of_its_own() {
     place.write("http.pem", &made.cert.pem());
     place.write("http.key", &made.signing_key.serialize_pem());
     let certificate = ["--http-cert", "http.pem", "--http-key", "http.key"];
-    let served = Served::start(&place, &certificate);
+    let served = Served::with_few_files(&place, &certificate);
     assert!(
         served.url.starts_with("https://127.0.0.1:"),
         "{}",
@@ -373,6 +398,9 @@ fn it_speaks_https_with_a_certificate_of_its_own() {
     let authority = place.path("http.pem");
     let trusted = served.get("v1/members", &["--cacert", authority.to_str().unwrap()]);
     assert_eq!(trusted.status, 200);
+    let _idle = [(); 128].map(|()| std::net::TcpStream::connect(served.address()).unwrap());
+    let refused = served.get("v1/members", &["--cacert", authority.to_str().unwrap()]);
+    refused.is_problem(503, "busy", false);
     let nowhere = ["node", "--http", "nowhere", "--secret-file", "mesh.secret"];
     place
         .run(&nowhere)
@@ -403,6 +431,25 @@ fn web_pages_and_strangers_are_refused() {
             .get("v1/members", &["-H", header])
             .is_problem(403, "foreign-page", false);
     }
+    let link = |path, dest, host| {
+        let fields = [
+            "Sec-Fetch-Site: cross-site",
+            "Sec-Fetch-Mode: navigate",
+            dest,
+            host,
+        ];
+        served
+            .get(path, &fields.map(|field| ["-H", field]).concat())
+            .status
+    };
+    let document = "Sec-Fetch-Dest: document";
+    assert_eq!(link("", document, "Host: localhost"), 200);
+    assert_eq!(link("", document, "Host: evil.example"), 403);
+    assert_eq!(link("", "Sec-Fetch-Dest: iframe", "Host: localhost"), 403);
+    assert_eq!(
+        link("v1/roles/chat/messages", document, "Host: localhost"),
+        403
+    );
     let wrong = served.get("v1/roles/chat/messages?too=one", &["-d", "hello"]);
     wrong.is_problem(400, "malformed", false);
     assert!(wrong.body.contains("it takes to, timeout"), "{wrong:?}");
@@ -494,34 +541,10 @@ fn waiting_jobs_leave_connections_for_workers() {
     use std::io::{Read as _, Write as _};
 
     let place = Place::new();
-    let mut command = Command::new("sh");
-    command.args([
-        "-c",
-        "ulimit -n 256; exec \"$@\"",
-        "sh",
-        env!("CARGO_BIN_EXE_rolecast"),
-    ]);
-    command.args([
-        "node",
-        "--json",
-        "--listen",
-        "127.0.0.1:0",
-        "--http",
-        "127.0.0.1:0",
-        "--secret-file",
-    ]);
-    command
-        .arg(place.path("mesh.secret"))
-        .env("ROLECAST_ATTACH", "");
-    let node = Running::spawn(command);
-    let url = node.event("started")["http"].as_str().unwrap().to_owned();
-    let address = url
-        .trim_start_matches("http://")
-        .trim_end_matches('/')
-        .to_owned();
-    let served = Served { node, url };
+    let served = Served::with_few_files(&place, &[]);
+    let address = served.address();
     let submit = || {
-        let mut stream = std::net::TcpStream::connect(&address).unwrap();
+        let mut stream = std::net::TcpStream::connect(address).unwrap();
         let request = format!(
             "POST /v1/queues/mail/jobs HTTP/1.1\r\nHost: {address}\r\nContent-Length: 2\r\n\r\nhi"
         );

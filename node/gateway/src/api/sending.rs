@@ -267,6 +267,7 @@ fn sent_to_nobody(is_pattern: bool, wants_ack: bool) -> Value {
     if wants_ack {
         sent["acknowledged"] = 0.into();
         sent["lost"] = json!([]);
+        sent["skipped"] = json!([]);
     }
     sent
 }
@@ -291,6 +292,7 @@ async fn add_acks(sent: &mut Value, receipt: &Receipt, limit: Duration) -> Resul
     let outcome = acked.unwrap_or(Err(Unknown::TimedOut))?;
     sent["acknowledged"] = outcome.acknowledged.into();
     sent["lost"] = outcome.lost.iter().map(|node| node.to_hex()).collect();
+    sent["skipped"] = outcome.skipped.iter().map(|node| node.to_hex()).collect();
     Ok(())
 }
 

@@ -56,35 +56,38 @@ impl Guard {
 
     /// Refuses cross-origin requests from browsers.
     pub(crate) fn check_origin(&self, headers: &HeaderMap) -> Result<(), Problem> {
-        let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-        let refused = |what: String| {
-            let detail = format!(
-                "{what}: only programs and this node's own page may use it; behind a proxy, name the page's address with --http-public-url"
-            );
-            Err(Problem::new(StatusCode::FORBIDDEN, "foreign-page", detail))
-        };
-        if let Some(site) = text(SEC_FETCH_SITE)
+        if let Some(site) = text(headers, SEC_FETCH_SITE)
             && site != "same-origin"
             && site != "none"
         {
-            return refused(format!("the request comes from a web page ({site})"));
+            return Err(foreign(&format!(
+                "the request comes from a web page ({site})"
+            )));
         }
-        let Some(host) = text(HOST) else {
-            return Err(Problem::malformed("the request names no Host"));
-        };
-        // With a token, DNS rebinding gains an attacker nothing.
-        let public = self.public_url.as_ref();
-        if !self.needs_token() && !is_loopback(host) && !public.is_some_and(|url| url.is_host(host))
-        {
-            return refused(format!("the request is for the host {host:?}"));
-        }
-        if let Some(origin) = text(ORIGIN) {
+        let host = self.check_host(headers)?;
+        if let Some(origin) = text(headers, ORIGIN) {
             let authority = origin.split_once("://").map(|(_, authority)| authority);
-            if authority != Some(host) && !public.is_some_and(|url| url.is_origin(origin)) {
-                return refused(format!("the request comes from a web page of {origin:?}"));
+            let is_public = (self.public_url.as_ref()).is_some_and(|url| url.is_origin(origin));
+            if authority != Some(host) && !is_public {
+                return Err(foreign(&format!(
+                    "the request comes from a web page of {origin:?}"
+                )));
             }
         }
         Ok(())
+    }
+
+    /// Refuses a request for a host name that may lead here through DNS rebinding; returns the host.
+    pub(crate) fn check_host<'a>(&self, headers: &'a HeaderMap) -> Result<&'a str, Problem> {
+        let Some(host) = text(headers, HOST) else {
+            return Err(Problem::malformed("the request names no Host"));
+        };
+        let is_public = (self.public_url.as_ref()).is_some_and(|url| url.is_host(host));
+        // With a token, DNS rebinding gains an attacker nothing.
+        if !self.needs_token() && !is_loopback(host) && !is_public {
+            return Err(foreign(&format!("the request is for the host {host:?}")));
+        }
+        Ok(host)
     }
 
     /// Refuses a request without the token, if there is one.
@@ -98,6 +101,17 @@ impl Guard {
             Err(Problem::unauthorized())
         }
     }
+}
+
+fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or("?"))
+}
+
+fn foreign(what: &str) -> Problem {
+    let detail = format!(
+        "{what}: only programs and this node's own page may use it; behind a proxy, name the page's address with --http-public-url"
+    );
+    Problem::new(StatusCode::FORBIDDEN, "foreign-page", detail)
 }
 
 /// A request's bearer token.

@@ -62,7 +62,9 @@ fn need<'a>(method: &Method, path: &[&'a str]) -> Need<'a> {
             Need::Right(Right::Send, role)
         }
         ["v1", "kept", "recover" | "keepers"] | ["v1", "kept", _, "limit"] => Need::Operator,
-        ["v1", "queues", role, "take"] | ["v1", "kept", role, ..] => Need::Right(Right::Hold, role),
+        ["v1", "roles", role, "ack"]
+        | ["v1", "queues", role, "take"]
+        | ["v1", "kept", role, ..] => Need::Right(Right::Hold, role),
         ["v1", "tickets", id] => match id.rsplit_once('@') {
             // Cancelling a kept job purges it.
             Some((queue, _)) if method == Method::DELETE => Need::Right(Right::Hold, queue),

@@ -151,8 +151,8 @@ impl Problem {
         self
     }
 
-    /// Builds the response.
-    pub(crate) fn response(&self) -> Response<Body> {
+    /// The body of the response.
+    pub(crate) fn body(&self) -> String {
         let mut object = json!({
             "type": format!("urn:rolecast:{}", self.name),
             "title": title(self.name),
@@ -168,7 +168,12 @@ impl Problem {
         {
             object[name] = value.clone();
         }
-        let mut response = Response::new(full(object.to_string()));
+        object.to_string()
+    }
+
+    /// Builds the response.
+    pub(crate) fn response(&self) -> Response<Body> {
+        let mut response = Response::new(full(self.body()));
         *response.status_mut() = self.status;
         let kind = HeaderValue::from_static("application/problem+json");
         response.headers_mut().insert(CONTENT_TYPE, kind);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::body::Incoming;
-use hyper::header::{HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -16,12 +16,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OnceCell;
 
 use crate::api::clients::ClientEntry;
-use crate::api::{Api, Handled, no_content};
+use crate::api::{Api, EVENT_STREAM, Handled, no_content};
 use crate::auth::guard::{Guard, bearer};
 use crate::daemon::tenant::Tenant;
 use crate::http::body::{Body, check_encoding};
 use crate::http::problem::Problem;
-use crate::server::socket::{PendingHandoffs, WriteTimeout};
+use crate::server::socket::{Responding, WriteTimeout};
 use crate::server::tenants::{Scope, Tenants};
 
 /// How long a client may take to send a request's headers. It is also the idle timeout.
@@ -35,6 +35,7 @@ pub(crate) struct Connection {
     pub(crate) api: Arc<Api>,
     pub(crate) tenants: Option<Arc<Tenants>>,
     pub(crate) guard: Guard,
+    pub(crate) responding: Responding,
     /// Whether it was accepted by the listener for instances.
     pub(crate) is_private: bool,
     /// The instance that owns the client's end, once that was looked up.
@@ -43,10 +44,9 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
-        let handoffs = PendingHandoffs::default();
-        let stream = WriteTimeout::new(stream, handoffs.clone());
+        let stream = WriteTimeout::new(stream, self.responding.clone());
         let entry = self.api.clients.add(self.client);
-        let service = service_fn(|request| self.handle(request, &handoffs, &entry));
+        let service = service_fn(|request| self.handle(request, &entry));
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEADER_TIMEOUT)
@@ -60,7 +60,6 @@ impl Connection {
     async fn handle(
         &self,
         request: Request<Incoming>,
-        handoffs: &PendingHandoffs,
         entry: &ClientEntry<'_>,
     ) -> Result<Response<Body>, Infallible> {
         let (mut parts, body) = request.into_parts();
@@ -78,7 +77,8 @@ impl Connection {
                 (problem.response(), None)
             }
         };
-        handoffs.add(handoff);
+        let kind = response.headers().get(CONTENT_TYPE);
+        (self.responding).begin(handoff, kind.is_some_and(|kind| kind == EVENT_STREAM));
         self.api.counters.record(response.status());
         let headers = response.headers_mut();
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -139,7 +139,11 @@ impl Connection {
         if matches!(parts.uri.path(), "/healthz" | "/readyz") {
             return Ok(None);
         }
-        self.guard.check_origin(&parts.headers)?;
+        if is_link_to_page(parts) {
+            self.guard.check_host(&parts.headers)?;
+        } else {
+            self.guard.check_origin(&parts.headers)?;
+        }
         let tenant = self.tenants.as_ref().and_then(|tenants| {
             let token = str::from_utf8(bearer(&parts.headers)?).ok()?;
             tenants.host.by_token(token)
@@ -158,6 +162,15 @@ impl Connection {
             .map(|()| None),
         }
     }
+}
+
+/// Whether a browser follows a link to the live page, which may be on any site: that site cannot read the page or act through it.
+fn is_link_to_page(parts: &Parts) -> bool {
+    let has = |name, value| parts.headers.get(name).is_some_and(|given| given == value);
+    parts.method == Method::GET
+        && parts.uri.path() == "/"
+        && has("sec-fetch-mode", "navigate")
+        && has("sec-fetch-dest", "document")
 }
 
 /// The page's relative URLs need the slash at the end of its own.

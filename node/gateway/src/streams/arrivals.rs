@@ -1,15 +1,17 @@
 //! Turns inbox items into events for readers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use rolecast::{Inbox, InboxItem, LargeMessage, Message, RoleName};
 use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
 
 use crate::daemon::tenant::Tenant;
 use crate::describe::{self, MessageLine, is_to_all, unix_ms};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
-use crate::metrics::Evictions;
+use crate::metrics::Losses;
 use crate::streams::backlog::{Recipient, event};
 use crate::streams::hub::Hub;
 use crate::streams::payloads::{Audience, Payloads};
@@ -17,12 +19,16 @@ use crate::streams::requests::Requests;
 
 /// A longer payload, or one of unknown length, is not inlined: the reader fetches it.
 const LARGE_BYTES_MAX: u64 = 8 << 20;
+/// The longest time for which requests are handed back after the last reader has left.
+const HAND_BACK_MAX: Duration = Duration::from_secs(1);
+/// How long a request may still be in flight after its sender has learnt that this node is not ready.
+const IN_FLIGHT_FOR: Duration = Duration::from_millis(50);
 
 /// Holds the requests that readers reply to, and the payloads that they fetch.
 pub(crate) struct Arrivals {
     pub(crate) requests: Arc<Requests>,
     pub(crate) payloads: Arc<Payloads>,
-    pub(crate) evictions: Arc<Evictions>,
+    pub(crate) losses: Arc<Losses>,
     budget: MemoryBudget,
     tenant: Option<Tenant>,
     /// The path under which a proxy serves the gateway; empty without a proxy.
@@ -32,22 +38,50 @@ pub(crate) struct Arrivals {
 impl Arrivals {
     pub(crate) fn new(
         budget: MemoryBudget,
-        evictions: Arc<Evictions>,
+        losses: Arc<Losses>,
         tenant: Option<Tenant>,
         base_path: String,
     ) -> Self {
         Arrivals {
             requests: Arc::new(Requests::new()),
             payloads: Arc::new(Payloads::new()),
-            evictions,
+            losses,
             budget,
             tenant,
             base_path,
         }
     }
 
-    /// Delivers the item that was last taken from this inbox. One that every reader's filter leaves out is dropped, and counts as taken.
-    pub(crate) fn deliver(&self, inbox: &Inbox, hub: &Arc<Hub>, item: InboxItem) {
+    /// Delivers the item that was last taken from this inbox, whose acknowledgements are deferred.
+    pub(crate) fn deliver(&self, inbox: &mut Inbox, hub: &Arc<Hub>, item: InboxItem) {
+        self.push(inbox, hub, item);
+        if let Some(ack) = inbox.take_ack() {
+            hub.backlog().acknowledge(ack);
+        }
+    }
+
+    /// Sends the requests that the last reader has not begun to another holder, if one is ready, and also those that are still in flight.
+    pub(crate) async fn hand_back(&self, inbox: &mut Inbox, hub: &Hub) {
+        if hub.role.is_pattern() || !inbox.has_substitute().await {
+            return;
+        }
+        hub.backlog().refuse_unassigned();
+        self.settle(hub);
+        let announced = inbox.announced();
+        let mut readers = hub.watch_readers();
+        tokio::select! {
+            biased;
+            _ = readers.wait_for(|readers| *readers > 0) => {}
+            never = inbox.hand_back_requests() => match never {},
+            () = async {
+                drop(timeout(HAND_BACK_MAX, announced).await);
+                sleep(IN_FLIGHT_FOR).await;
+            } => {}
+        }
+    }
+
+    /// Turns an item into an event. One that every reader's filter leaves out is dropped, and counts as taken.
+    fn push(&self, inbox: &Inbox, hub: &Arc<Hub>, item: InboxItem) {
         let role = inbox.item_role();
         let now = unix_ms();
         let (is_one_way, filtered_by) = match &item {
@@ -76,7 +110,9 @@ impl Arrivals {
                 role_event("missed", role, now, json!({ "first": first, "last": last }))
             }
             InboxItem::Closed(reason) => {
-                role_event("closed", role, now, json!({ "reason": reason.to_string() }))
+                let reason = json!({ "reason": reason.to_string() });
+                let (name, data) = role_event("closed", role, now, reason);
+                return hub.announce(event(name, &data));
             }
             _ => return,
         };
@@ -85,7 +121,7 @@ impl Arrivals {
 
     fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
         let recipient = if is_to_all(&message) {
-            Recipient::Accepting(message.headers().clone())
+            Recipient::Accepting(message.headers().clone(), message.skip_report())
         } else {
             Recipient::One(None)
         };
@@ -98,10 +134,9 @@ impl Arrivals {
         let line = MessageLine::new(&message, &origin, now).request(Some(number));
         let event = event("message", &line);
         let (_, responder) = message.into_parts();
-        // Beyond the limit, the responder is dropped, which refuses the request.
         if responder.is_some_and(|responder| self.requests.insert(number, responder)) {
             hub.push(event, Recipient::One(Some(number)));
-            self.refuse_lost(hub);
+            self.settle(hub);
         }
     }
 
@@ -115,7 +150,7 @@ impl Arrivals {
             "epoch": large.epoch().0, "seq": seq.map(|seq| seq.0), "bytes": bytes, "unix_ms": unix_ms(),
             "headers": describe::headers(large.headers()),
         });
-        let recipient = Recipient::Accepting(large.headers().clone());
+        let recipient = Recipient::Accepting(large.headers().clone(), None);
         let permit = self.budget.reserve(LARGE_BYTES_MAX as usize);
         let (true, Ok(permit)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), permit)
         else {
@@ -138,11 +173,17 @@ impl Arrivals {
         });
     }
 
-    /// Refuses the requests that no reader will get.
-    pub(crate) fn refuse_lost(&self, hub: &Hub) {
-        let refused = hub.backlog().take_refused();
+    /// Hands back the requests that no reader will get, and counts the events that readers have missed.
+    pub(crate) fn settle(&self, hub: &Hub) {
+        let mut backlog = hub.backlog();
+        let refused = backlog.take_refused();
+        let skipped = backlog.take_skipped();
+        drop(backlog);
         for number in refused {
-            self.requests.refuse(number);
+            self.requests.hand_back(number);
+        }
+        if skipped > 0 {
+            self.losses.count_skipped(&hub.role, skipped);
         }
     }
 

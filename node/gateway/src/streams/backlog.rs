@@ -1,19 +1,25 @@
 //! A role's recent events, and each reader's position in them.
 //!
-//! Readers never block the producer: a slow one falls behind, up to a limit, and is told what it missed.
+//! A slow reader falls behind up to a limit, and then misses events (`overflow.rs`), unless it has asked for back-pressure (`confirming.rs`).
 //! A disconnected reader's position is kept for a while, so that it can resume there.
 //! Readers with the same filter share an [`EventLog`], and succeed each other in it, whatever readers with other filters do.
+
+mod confirming;
+mod overflow;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use rolecast::{Filter, Headers};
+use rolecast::{Filter, Headers, SkipReport};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::streams::event_log::{Audience, BYTES_MAX, EVENTS_MAX, Entry, EventLog};
+use self::confirming::Confirming;
+pub(crate) use self::overflow::fair_share;
+use self::overflow::{append, append_or_skip, note_skips};
+use crate::streams::event_log::{Audience, BYTES_MAX, Entry, EventLog};
 
 /// The interval of keep-alive comments: below the 5 s after which httpx gives up by default.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
@@ -27,13 +33,25 @@ const UNREAD_FILTERS_MAX: usize = 256;
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Which readers get an event.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) enum Recipient {
     All,
     /// Those whose filter accepts these headers.
-    Accepting(Headers),
+    Accepting(Headers, Option<SkipReport>),
     /// One reader, chosen round-robin. It holds the request's number if the event is a request.
     One(Option<u64>),
+}
+
+/// What a client asks for when it connects.
+#[derive(Clone, Copy)]
+pub(crate) struct Reading<'a> {
+    pub(crate) filter: &'a Filter,
+    /// The event after which it resumes.
+    pub(crate) last_id: Option<&'a str>,
+    /// Whether its role and its filter are released as soon as it disconnects.
+    pub(crate) releases: bool,
+    /// Whether it confirms what it has handled, and the senders wait for that.
+    pub(crate) confirms: bool,
 }
 
 /// Identifies one connection of a reader; the backlog keeps its position.
@@ -56,7 +74,7 @@ struct EventId {
 pub(crate) struct Backlog {
     /// Makes the ids of this backlog's events different from those of any other.
     number: u64,
-    /// One for each filter, by the number of the reader that began it.
+    /// One for each filter, and one for each group of readers that has fallen too far behind the others.
     logs: BTreeMap<u64, EventLog>,
     log_by_filter: HashMap<Filter, u64>,
     last_serial: u64,
@@ -65,8 +83,11 @@ pub(crate) struct Backlog {
     unassigned_bytes: usize,
     /// How many unassigned events were dropped at the limit.
     lost: u64,
-    /// Requests that no reader will get.
+    /// Requests that no reader has begun, and none will get.
     refused: Vec<u64>,
+    /// How many events readers have missed, since that was last counted.
+    skipped: u64,
+    confirming: Confirming,
     /// The event that every new reader gets, such as who owns the role.
     announcement: Option<Bytes>,
     readers: BTreeMap<u64, Reader>,
@@ -135,21 +156,19 @@ impl Backlog {
     /// Adds a reader, or resumes one with the same filter after the event with `last_id`.
     ///
     /// Returns its cursor and its first events: the greeting, preceded by a `skipped` without a count if it cannot resume.
-    pub(crate) fn join(
-        &mut self,
-        last_id: Option<&str>,
-        filter: &Filter,
-        greeting: &[u8],
-    ) -> (Cursor, Bytes) {
+    pub(crate) fn join(&mut self, reading: Reading<'_>, greeting: &[u8]) -> (Cursor, Bytes) {
+        let Reading {
+            last_id, filter, ..
+        } = reading;
         let known = last_id.and_then(|id| self.find(id));
-        let known =
-            known.filter(|(reader, _)| Some(self.readers[reader].log) == self.log_of(filter));
+        let known = known.filter(|(reader, _)| self.log_read_by(*reader).filter == *filter);
         self.is_released = false;
         let mut first = BytesMut::new();
         let cursor = match known {
             Some((reader, next)) => self.reconnect(reader, next),
             None => self.add_reader(filter),
         };
+        self.set_confirming(cursor.reader, reading.confirms);
         let next = self.readers[&cursor.reader].next;
         let id = EventId {
             backlog: self.number,
@@ -157,8 +176,7 @@ impl Backlog {
             event: next - 1,
         };
         if last_id.is_some() && known.is_none() {
-            let skipped = json!({ "event": "skipped", "events": null });
-            write(&mut first, id, &event("skipped", &skipped));
+            write(&mut first, id, &skipped_event(None));
         }
         // The greeting has an id, so a reader that disconnects before the first event loses nothing.
         write(&mut first, id, greeting);
@@ -166,8 +184,7 @@ impl Backlog {
             write(&mut first, id, announcement);
         }
         if self.lost > 0 {
-            let skipped = json!({ "event": "skipped", "events": self.lost });
-            write(&mut first, id, &event("skipped", &skipped));
+            write(&mut first, id, &skipped_event(Some(self.lost)));
             self.lost = 0;
         }
         for (event, request) in self.take_unassigned() {
@@ -202,6 +219,7 @@ impl Backlog {
         let next = if self.unread_since(log).is_none() && !self.logs[&log].readers.is_empty() {
             self.logs[&log].end()
         } else {
+            self.relieve(log);
             self.first_unread(log)
         };
         self.readers.insert(
@@ -224,7 +242,7 @@ impl Backlog {
         if self.connected_readers() == 0 {
             for (key, log) in &self.logs {
                 let next = self.first_unread(*key);
-                missed = log.first().saturating_sub(next).max(missed);
+                missed = missed.max(log.first().saturating_sub(next) + log.skipped);
                 unread.extend(log.since(next).map(|entry| (entry.serial, entry)));
             }
         }
@@ -241,6 +259,10 @@ impl Backlog {
         self.log_by_filter.get(filter).copied()
     }
 
+    fn log_read_by(&self, reader: u64) -> &EventLog {
+        &self.logs[&self.readers[&reader].log]
+    }
+
     /// When the last reader of a log disconnected, if it has readers and none is connected.
     fn unread_since(&self, log: u64) -> Option<Instant> {
         let mut readers = self.logs[&log].readers.iter().rev();
@@ -251,33 +273,36 @@ impl Backlog {
 
     /// Forgets a reader, and returns the key of its log. The next reader of that log begins where this one stopped.
     fn remove_reader(&mut self, number: u64) -> u64 {
+        let position = self.position(number);
+        self.give_up_on(number);
         let reader = self.readers.remove(&number).expect("it is known");
         self.away_since.remove(&number);
         let log = self.logs.get_mut(&reader.log).expect("it has a reader");
         log.readers.remove(&number);
-        log.first_unsent = log.first_unsent.max(reader.next);
+        log.first_unsent = log.first_unsent.max(position);
         reader.log
     }
 
     /// Forgets a log and its readers.
     fn remove_log(&mut self, key: u64) {
+        for reader in self.logs[&key].readers.clone() {
+            self.remove_reader(reader);
+        }
         let log = self.logs.remove(&key).expect("it is known");
-        self.log_by_filter.remove(&log.filter);
-        for reader in &log.readers {
-            self.readers.remove(reader);
-            self.away_since.remove(reader);
+        if self.log_of(&log.filter) == Some(key) {
+            self.log_by_filter.remove(&log.filter);
         }
     }
 
     /// Follows the changes of a connected reader's log.
     pub(crate) fn watch(&self, cursor: Cursor) -> watch::Receiver<()> {
-        self.logs[&self.readers[&cursor.reader].log].watch()
+        self.log_read_by(cursor.reader).watch()
     }
 
     /// The number of the first event of a log that none of its readers was given.
     fn first_unread(&self, log: u64) -> u64 {
         let log = &self.logs[&log];
-        let sent = log.readers.iter().map(|reader| self.readers[reader].next);
+        let sent = log.readers.iter().map(|reader| self.position(*reader));
         sent.fold(log.first_unsent, u64::max)
     }
 
@@ -322,13 +347,32 @@ impl Backlog {
     }
 
     /// Ends a reader that has handled nothing after the event with `last_id`, so that the next reader gets the rest unless it `releases` them. Returns false if the id is unknown.
-    pub(crate) fn hand_back(&mut self, now: Instant, last_id: &str, releases: bool) -> bool {
+    ///
+    /// A request that is not `open` was answered or cancelled, and must not run again.
+    pub(crate) fn hand_back(
+        &mut self,
+        now: Instant,
+        last_id: &str,
+        releases: bool,
+        is_open: impl Fn(u64) -> bool,
+    ) -> bool {
         let Some((reader, next)) = self.find(last_id) else {
             return false;
         };
+        self.confirm(last_id);
         // No connection has this cursor, so the reader's own ends.
         let cursor = self.reconnect(reader, next);
+        let unread = self.take_unread(reader);
         self.leave(now, cursor);
+        for (event, request) in unread {
+            if request.is_none_or(&is_open) {
+                self.push(event, Recipient::One(request));
+            }
+        }
+        if self.connected_readers() > 0 {
+            // The others do not wait for a successor.
+            self.give_up_on(reader);
+        }
         if releases {
             self.release(cursor);
         }
@@ -377,84 +421,80 @@ impl Backlog {
 
     /// Adds an event.
     pub(crate) fn push(&mut self, event: Bytes, recipient: Recipient) {
+        self.make_room();
         let (audience, own_log) = match recipient {
             Recipient::All => (Audience::All, None),
-            Recipient::Accepting(headers) => (Audience::Accepting(headers), None),
+            Recipient::Accepting(headers, report) => (Audience::Accepting(headers, report), None),
+            Recipient::One(request) if self.connected_readers() == 0 => {
+                return self.keep_unassigned(event, request);
+            }
             Recipient::One(request) => match self.next_round_robin() {
                 Some(reader) => (
                     Audience::One { reader, request },
                     Some(self.readers[&reader].log),
                 ),
-                None => return self.keep_unassigned(event, request),
+                None => return self.turn_away(request),
             },
         };
-        self.last_serial += 1;
-        let entry = Entry {
+        let entry = self.next_entry(event, audience);
+        for (key, log) in &mut self.logs {
+            if own_log == Some(*key) || log.admits(&entry.audience) {
+                self.skipped += u64::from(!append_or_skip(log, &entry));
+            }
+        }
+        self.settle();
+    }
+
+    /// Sends an event to all readers, however far they lag, and to every later one until the next announcement.
+    pub(crate) fn announce(&mut self, event: Bytes) {
+        self.announcement = Some(event.clone());
+        let entry = self.next_entry(event, Audience::All);
+        for log in self.logs.values_mut() {
+            append(log, entry.clone());
+        }
+    }
+
+    fn next_entry(&mut self, event: Bytes, audience: Audience) -> Entry {
+        // The odd serials are for the notices of skips.
+        self.last_serial += 2;
+        Entry {
             event,
             serial: self.last_serial,
             audience,
-        };
-        for (key, log) in &mut self.logs {
-            if own_log == Some(*key) || log.admits(&entry.audience) {
-                log.push(entry.clone());
-            }
         }
-        self.trim_each(BYTES_MAX);
-    }
-
-    /// Sends an event to all readers, and to every later one until the next announcement.
-    pub(crate) fn announce(&mut self, event: Bytes) {
-        self.announcement = Some(event.clone());
-        self.push(event, Recipient::All);
-    }
-
-    /// Drops the oldest events until all logs together are within this limit, but keeps the last one of each.
-    pub(crate) fn trim(&mut self, bytes_max: usize) {
-        let sizes = self.logs.values().map(EventLog::bytes).collect();
-        let room = bytes_max.saturating_sub(self.unassigned_bytes);
-        self.trim_each(fair_share(sizes, room));
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.unassigned_bytes + self.logs.values().map(EventLog::bytes).sum::<usize>()
     }
 
-    fn trim_each(&mut self, bytes_max: usize) {
-        for log in self.logs.values_mut() {
-            while let Some((number, gone)) = log.pop_excess(bytes_max) {
-                if let Audience::One { reader, request } = gone.audience
-                    && self
-                        .readers
-                        .get(&reader)
-                        .is_none_or(|reader| reader.next <= number)
-                {
-                    self.refused.extend(request);
-                }
+    fn keep_unassigned(&mut self, event: Bytes, request: Option<u64>) {
+        if self.unassigned_bytes >= BYTES_MAX {
+            self.lost += u64::from(request.is_none());
+            self.skipped += u64::from(request.is_none());
+            return self.refused.extend(request);
+        }
+        self.unassigned_bytes += event.len();
+        self.unassigned.push_back((event, request));
+    }
+
+    /// Gives up the requests that wait for the next reader, since another holder can take them.
+    pub(crate) fn refuse_unassigned(&mut self) {
+        for (event, request) in self.take_unassigned() {
+            match request {
+                Some(request) => self.refused.push(request),
+                None => self.keep_unassigned(event, None),
             }
         }
     }
 
-    fn keep_unassigned(&mut self, event: Bytes, request: Option<u64>) {
-        self.unassigned_bytes += event.len();
-        self.unassigned.push_back((event, request));
-        while self.unassigned.len() > 1
-            && (self.unassigned.len() > EVENTS_MAX || self.unassigned_bytes > BYTES_MAX)
-        {
-            let (event, request) = self.unassigned.pop_front().expect("there are two");
-            self.unassigned_bytes -= event.len();
-            self.lost += 1;
-            self.refused.extend(request);
-        }
-    }
-
+    /// Chooses the next connected reader that has room.
     fn next_round_robin(&mut self) -> Option<u64> {
-        let is_connected = |(number, _): &(&u64, &Reader)| !self.away_since.contains_key(number);
-        let after = self
-            .readers
-            .range(self.last_chosen + 1..)
-            .find(is_connected);
-        let first = || self.readers.iter().find(is_connected);
-        let (chosen, _) = after.or_else(first)?;
+        let is_free = |(number, reader): &(&u64, &Reader)| {
+            !self.away_since.contains_key(number) && !self.logs[&reader.log].is_full()
+        };
+        let after = self.readers.range(self.last_chosen + 1..).find(is_free);
+        let (chosen, _) = after.or_else(|| self.readers.iter().find(is_free))?;
         self.last_chosen = *chosen;
         Some(self.last_chosen)
     }
@@ -468,6 +508,9 @@ impl Backlog {
     pub(crate) fn close(&mut self) {
         self.is_closed = true;
         self.logs.values().for_each(EventLog::wake_readers);
+        for reader in Vec::from_iter(self.readers.keys().copied()) {
+            self.give_up_on(reader);
+        }
         if self.connected_readers() == 0 {
             let absent: Vec<u64> = self.readers.keys().copied().collect();
             let unread = absent
@@ -488,7 +531,10 @@ impl Backlog {
         let Some(reader) = reader else {
             return Err(Closed);
         };
-        let log = &self.logs[&reader.log];
+        let log = self.logs.get_mut(&reader.log).expect("it has a reader");
+        if reader.next >= log.end() {
+            note_skips(log, self.last_serial + 1);
+        }
         let first = log.first();
         let id = |event| EventId {
             backlog: self.number,
@@ -499,8 +545,8 @@ impl Backlog {
         let missed = first.saturating_sub(reader.next);
         if missed > 0 {
             reader.next = first;
-            let skipped = json!({ "event": "skipped", "events": missed });
-            write(&mut chunk, id(first - 1), &event("skipped", &skipped));
+            self.skipped += missed;
+            write(&mut chunk, id(first - 1), &skipped_event(Some(missed)));
         }
         for entry in log.since(reader.next) {
             if chunk.len() >= CHUNK_BYTES {
@@ -519,19 +565,6 @@ impl Backlog {
             Ok(None)
         }
     }
-}
-
-/// The size to which the largest of these have to shrink, so that all fit into `room` together.
-pub(crate) fn fair_share(mut sizes: Vec<usize>, mut room: usize) -> usize {
-    sizes.sort_unstable();
-    for (index, &size) in sizes.iter().enumerate() {
-        let share = room / (sizes.len() - index);
-        if size > share {
-            return share;
-        }
-        room -= size;
-    }
-    usize::MAX
 }
 
 /// The number of the backlog to which an event's id belongs.
@@ -557,6 +590,10 @@ pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     format!("event: {name}\ndata: {data}\n\n").into()
 }
 
+fn skipped_event(events: Option<u64>) -> Bytes {
+    event("skipped", &json!({ "event": "skipped", "events": events }))
+}
+
 fn write(chunk: &mut BytesMut, id: EventId, event: &[u8]) {
     let id = format!("id: {}-{}-{}\n", id.backlog, id.reader, id.event);
     chunk.extend_from_slice(id.as_bytes());
@@ -564,295 +601,4 @@ fn write(chunk: &mut BytesMut, id: EventId, event: &[u8]) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The numbers of the events that a reader gets, and those that it is told to have missed.
-    fn read(backlog: &mut Backlog, cursor: Cursor) -> (Vec<u64>, Vec<String>) {
-        let mut events = Vec::new();
-        let mut skipped = Vec::new();
-        while let Ok(Some(chunk)) = backlog.read(cursor) {
-            let text = String::from_utf8(chunk.to_vec()).unwrap();
-            for event in text.split_terminator("\n\n") {
-                let data = event.rsplit("data: ").next().unwrap();
-                match data.parse() {
-                    Ok(number) => events.push(number),
-                    Err(_) => skipped.push(data.to_owned()),
-                }
-            }
-        }
-        (events, skipped)
-    }
-
-    /// A reader, and whether it is told that it missed something.
-    fn join(backlog: &mut Backlog, last_id: Option<&str>) -> (Cursor, bool) {
-        join_where(backlog, last_id, &Filter::new())
-    }
-
-    fn join_where(backlog: &mut Backlog, last_id: Option<&str>, filter: &Filter) -> (Cursor, bool) {
-        let (cursor, first) = backlog.join(last_id, filter, b"event: holding\n\n");
-        let first = String::from_utf8(first.to_vec()).unwrap();
-        assert!(first.ends_with("event: holding\n\n"), "{first}");
-        (cursor, first.contains("skipped"))
-    }
-
-    #[expect(clippy::needless_pass_by_value, reason = "the calls read better")]
-    fn push(backlog: &mut Backlog, numbers: std::ops::Range<u64>, recipient: Recipient) {
-        for number in numbers {
-            backlog.push(event("n", &number), recipient.clone());
-        }
-    }
-
-    fn only(region: &str) -> Filter {
-        Filter::new().matching("region", region).unwrap()
-    }
-
-    fn from(region: &str) -> Recipient {
-        let mut headers = Headers::new();
-        headers.insert("region", region).unwrap();
-        Recipient::Accepting(headers)
-    }
-
-    #[test]
-    fn all_readers_get_everything_and_one_each_what_is_for_one() {
-        let mut backlog = Backlog::new(7);
-        let (a, _) = join(&mut backlog, None);
-        let (b, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..3, Recipient::All);
-        push(&mut backlog, 10..14, Recipient::One(None));
-        assert_eq!(read(&mut backlog, a).0, [0, 1, 2, 10, 12]);
-        assert_eq!(read(&mut backlog, b).0, [0, 1, 2, 11, 13]);
-        let (late, missed) = join(&mut backlog, None);
-        assert!(!missed);
-        assert!(read(&mut backlog, late).0.is_empty());
-    }
-
-    #[test]
-    fn a_reader_that_was_cut_off_resumes_after_the_last_event() {
-        let mut backlog = Backlog::new(7);
-        let now = Instant::now();
-        let (a, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..5, Recipient::All);
-        let chunk = backlog.read(a).unwrap().unwrap();
-        let text = String::from_utf8(chunk.to_vec()).unwrap();
-        let third = text.split("\n\n").nth(2).unwrap();
-        let id = third.lines().next().unwrap().strip_prefix("id: ").unwrap();
-        backlog.leave(now, a);
-        let (back, missed) = join(&mut backlog, Some(id));
-        assert_eq!((missed, read(&mut backlog, back).0), (false, vec![3, 4]));
-        assert_eq!(
-            backlog.read(a),
-            Err(Closed),
-            "it reads over another connection"
-        );
-
-        backlog.leave(now, back);
-        backlog.expire_disconnected(now + RECONNECT_GRACE);
-        let (new, missed) = join(&mut backlog, Some(id));
-        assert!(missed, "it was away for too long");
-        assert!(read(&mut backlog, new).0.is_empty());
-        for id in ["", "7", "7-1-99", "8-1-1", "7-1-1-1", "x-y-z"] {
-            assert!(join(&mut backlog, Some(id)).1, "{id}");
-        }
-    }
-
-    #[test]
-    fn the_next_reader_gets_what_the_only_one_has_left_unread() {
-        let mut backlog = Backlog::new(7);
-        let (old, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..2, Recipient::All);
-        assert_eq!(read(&mut backlog, old).0, [0, 1]);
-        push(&mut backlog, 2..4, Recipient::All);
-        backlog.leave(Instant::now(), old);
-        let (new, _) = join(&mut backlog, None);
-        assert_eq!(read(&mut backlog, new).0, [2, 3]);
-    }
-
-    #[test]
-    fn a_reader_hands_back_what_it_has_not_handled() {
-        let mut backlog = Backlog::new(7);
-        let (old, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..3, Recipient::All);
-        push(&mut backlog, 3..4, Recipient::One(None));
-        assert_eq!(read(&mut backlog, old).0, [0, 1, 2, 3]);
-        assert!(!backlog.hand_back(Instant::now(), "7-2-1", false));
-        assert!(backlog.hand_back(Instant::now(), "7-1-1", false));
-        assert!(backlog.read(old).is_err());
-        let (new, _) = join(&mut backlog, None);
-        assert_eq!(read(&mut backlog, new).0, [1, 2, 3]);
-    }
-
-    #[test]
-    fn an_event_has_no_line_separator_of_unicode() {
-        let sent = event("n", &"é\u{2028}\u{85}");
-        assert_eq!(sent, "event: n\ndata: \"é\\u2028\\u0085\"\n\n");
-    }
-
-    #[test]
-    fn a_slow_reader_hears_what_it_missed() {
-        let mut backlog = Backlog::new(7);
-        let (slow, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..EVENTS_MAX as u64 + 10, Recipient::All);
-        let (events, skipped) = read(&mut backlog, slow);
-        assert_eq!((events.len(), events[0]), (EVENTS_MAX, 10));
-        assert_eq!(skipped, ["{\"event\":\"skipped\",\"events\":10}"]);
-        let large = event("n", &"x".repeat(BYTES_MAX / 2));
-        (0..3).for_each(|_| backlog.push(large.clone(), Recipient::All));
-        assert!(backlog.bytes() <= BYTES_MAX);
-    }
-
-    #[test]
-    fn what_one_has_not_read_goes_to_another_or_waits() {
-        let mut backlog = Backlog::new(7);
-        let now = Instant::now();
-        let (a, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..2, Recipient::One(None));
-        let (b, _) = join(&mut backlog, None);
-        backlog.leave(now, a);
-        assert_eq!(read(&mut backlog, b).0, [0, 1]);
-        push(&mut backlog, 2..3, Recipient::One(None));
-        backlog.leave(now, b);
-        push(&mut backlog, 3..4, Recipient::One(None));
-        // A program that was restarted knows no id.
-        let (new, _) = join(&mut backlog, None);
-        assert_eq!(read(&mut backlog, new).0, [2, 3]);
-        backlog.close();
-        assert_eq!(backlog.read(new), Err(Closed));
-    }
-
-    #[test]
-    fn requests_that_no_reader_will_get_are_refused() {
-        let mut backlog = Backlog::new(7);
-        let now = Instant::now();
-        let (a, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..1, Recipient::One(Some(10)));
-        assert_eq!(read(&mut backlog, a).0, [0]);
-        push(&mut backlog, 1..2, Recipient::One(Some(11)));
-        backlog.trim(0);
-        assert!(backlog.take_refused().is_empty(), "it has the first one");
-        push(&mut backlog, 2..3, Recipient::One(Some(12)));
-        backlog.trim(0);
-        assert_eq!(backlog.take_refused(), [11]);
-        backlog.leave(now, a);
-        push(&mut backlog, 3..4, Recipient::One(Some(13)));
-        backlog.close();
-        assert_eq!(backlog.take_refused(), [12, 13]);
-        assert_eq!(backlog.bytes(), 0);
-    }
-
-    #[test]
-    fn a_new_reader_hears_who_owns_the_role() {
-        let mut backlog = Backlog::new(7);
-        backlog.announce(event("owner", &17));
-        let (_, first) = backlog.join(None, &Filter::new(), b"");
-        assert!(first.ends_with(b"event: owner\ndata: 17\n\n"));
-    }
-
-    #[test]
-    fn what_a_filter_leaves_out_takes_no_room_and_is_not_missed() {
-        let mut backlog = Backlog::new(7);
-        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
-        let (us, _) = join_where(&mut backlog, None, &only("us"));
-        push(&mut backlog, 0..2, from("eu"));
-        assert_eq!(read(&mut backlog, eu).0, [0, 1]);
-        backlog.leave(Instant::now(), eu);
-        push(&mut backlog, 0..EVENTS_MAX as u64 + 10, from("us"));
-        push(&mut backlog, 2..3, from("eu"));
-        let (eu, missed) = join_where(&mut backlog, Some("7-1-1"), &only("eu"));
-        assert_eq!(
-            (missed, read(&mut backlog, eu)),
-            (false, (vec![1, 2], vec![]))
-        );
-        assert_eq!(
-            read(&mut backlog, us).1,
-            ["{\"event\":\"skipped\",\"events\":10}"]
-        );
-        let (_, missed) = join_where(&mut backlog, Some("7-1-1"), &only("e*"));
-        assert!(missed, "nothing was kept for another filter");
-    }
-
-    #[test]
-    fn a_reader_that_restarts_succeeds_the_one_with_its_filter() {
-        let mut backlog = Backlog::new(7);
-        let now = Instant::now();
-        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
-        let (us, _) = join_where(&mut backlog, None, &only("us"));
-        push(&mut backlog, 10..12, Recipient::One(None));
-        backlog.leave(now, eu);
-        push(&mut backlog, 0..2, from("eu"));
-        assert_eq!(read(&mut backlog, us).0, [11, 10]);
-        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
-        assert_eq!(read(&mut backlog, eu).0, [0, 1]);
-        backlog.leave(now, eu);
-        backlog.expire_disconnected(now + RECONNECT_GRACE);
-        assert_eq!(backlog.logs.len(), 1);
-    }
-
-    #[test]
-    fn a_changed_filter_gets_its_part_of_what_nobody_has_read() {
-        let mut backlog = Backlog::new(7);
-        let now = Instant::now();
-        let (all, _) = join(&mut backlog, None);
-        let (west, _) = join_where(&mut backlog, None, &only("eu-west"));
-        for (number, region) in (0..).zip(["eu-west", "us", "eu-north", "eu-west"]) {
-            push(&mut backlog, number..number + 1, from(region));
-        }
-        backlog.leave(now, all);
-        backlog.leave(now, west);
-        let (eu, _) = join_where(&mut backlog, None, &only("eu*"));
-        assert_eq!(read(&mut backlog, eu), (vec![0, 2, 3], vec![]));
-    }
-
-    #[test]
-    fn only_the_oldest_filters_without_a_reader_give_way() {
-        let mut backlog = Backlog::new(7);
-        let now = Instant::now();
-        let (stays, _) = join_where(&mut backlog, None, &only("eu"));
-        let mut evicted = 0;
-        for number in 0..UNREAD_FILTERS_MAX as u64 + 3 {
-            let filter = only(&number.to_string());
-            evicted += backlog.make_room_for(&filter);
-            let (visitor, _) = join_where(&mut backlog, None, &filter);
-            backlog.leave(now + Duration::from_millis(number), visitor);
-        }
-        assert_eq!(evicted, 2);
-        let has = |region| backlog.log_of(&only(region)).is_some();
-        assert_eq!(["0", "1", "2"].map(has), [false, false, true]);
-        push(&mut backlog, 0..1, from("eu"));
-        assert_eq!(read(&mut backlog, stays).0, [0]);
-    }
-
-    #[test]
-    fn a_reader_sleeps_through_what_does_not_concern_it() {
-        let mut backlog = Backlog::new(7);
-        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
-        let changes = backlog.watch(eu);
-        for region in ["eu", "us"] {
-            let (other, _) = join_where(&mut backlog, None, &only(region));
-            push(&mut backlog, 0..1, from("us"));
-            backlog.leave(Instant::now(), other);
-        }
-        assert!(!changes.has_changed().unwrap());
-        push(&mut backlog, 1..2, from("eu"));
-        assert!(changes.has_changed().unwrap());
-    }
-
-    #[test]
-    fn a_reader_releases_nothing_that_another_may_resume() {
-        let mut backlog = Backlog::new(7);
-        let now = Instant::now();
-        let (eu, _) = join_where(&mut backlog, None, &only("eu"));
-        join_where(&mut backlog, None, &only("us"));
-        backlog.leave(now, eu);
-        assert!(backlog.hand_back(now, "7-2-0", true));
-        assert_eq!((backlog.logs.len(), backlog.is_released()), (1, false));
-        backlog.release(eu);
-        assert_eq!((backlog.logs.len(), backlog.is_released()), (0, true));
-    }
-
-    #[test]
-    fn small_backlogs_leave_their_room_to_large_ones() {
-        assert_eq!(fair_share(vec![90, 0, 10, 0], 100), usize::MAX);
-        assert_eq!(fair_share(vec![90, 0, 10, 60], 100), 45);
-    }
-}
+mod tests;

@@ -25,8 +25,8 @@ use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 use crate::streams::arrivals::{Arrivals, role_event};
-use crate::streams::backlog::{Recipient, backlog_id_of, event};
-use crate::streams::hub::{Events, Hub, Next, Reading};
+use crate::streams::backlog::{Reading, backlog_id_of, event};
+use crate::streams::hub::{Events, Hub, Next};
 use crate::streams::readers::retry_while_held;
 
 /// The limit on concurrent claims.
@@ -147,7 +147,7 @@ impl Claims {
             .and_then(|id| self.find(backlog_id_of(id)?).ok());
         if let Some(claim) = resumed.filter(|claim| claim.role == role && claim.options == options)
         {
-            return Ok(claim.hub.join(reading, &self.arrivals.evictions));
+            return Ok(claim.hub.join(reading, &self.arrivals.losses));
         }
         if lock(&self.by_number).len() >= CLAIMS_MAX {
             let detail = format!("at most {CLAIMS_MAX} claims of unique roles exist at once");
@@ -166,9 +166,9 @@ impl Claims {
         });
         let claim = Arc::new(Claim {
             number,
+            hub: Hub::new(role.clone(), number, event("holding", &holding)),
             role,
             options,
-            hub: Hub::new(number, event("holding", &holding)),
             queue,
             state: Mutex::new(ClaimState {
                 owner: None,
@@ -177,7 +177,7 @@ impl Claims {
             }),
             released: Notify::new(),
         });
-        let events = claim.hub.join(reading, &self.arrivals.evictions);
+        let events = claim.hub.join(reading, &self.arrivals.losses);
         lock(&self.by_number).insert(number, Arc::clone(&claim));
         tokio::spawn(Arc::clone(self).run(claim, active));
         Ok(events)
@@ -208,6 +208,12 @@ impl Claims {
         lock(&claim.state).is_closed = true;
         claim.released.notify_one();
         Ok(())
+    }
+
+    /// The hub of the claim to this role to which an event's id belongs.
+    pub(crate) fn hub(&self, role: &RoleName, event_id: &str) -> Option<Arc<Hub>> {
+        let claim = self.find(backlog_id_of(event_id)?).ok()?;
+        (claim.role == *role).then(|| Arc::clone(&claim.hub))
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Hub>> {
@@ -274,9 +280,9 @@ impl Claims {
             unix_ms(),
             json!({ "reason": detail }),
         );
-        claim.hub.push(event(name, &data), Recipient::All);
+        claim.hub.announce(event(name, &data));
         claim.hub.end();
-        self.arrivals.refuse_lost(&claim.hub);
+        self.arrivals.settle(&claim.hub);
         if let Some(active) = active {
             self.arrivals.set_unread(&claim.role, false);
             claim.queue.status.send_replace(None);
@@ -316,6 +322,7 @@ impl Claims {
         // Dropping the inbox would release the role, so it stays even after its end.
         let fence = owner.fence();
         let mut inbox = owner.inbox();
+        inbox.defer_acks();
         let lost = owner.lost();
         lock(&claim.state).owner = Some(owner);
         claim.announce("owner", json!({ "fence": fence }));
@@ -328,11 +335,12 @@ impl Claims {
                     Next::Item(item) => Some(item),
                     // The claim outlasts its connection, and must not hold the senders back.
                     Next::Backpressure => inbox.next().await,
+                    Next::Deserted => continue,
                     Next::End => None,
                 };
                 match item {
                     Some(InboxItem::Closed(_)) | None => pending().await,
-                    Some(item) => self.arrivals.deliver(&inbox, &claim.hub, item),
+                    Some(item) => self.arrivals.deliver(&mut inbox, &claim.hub, item),
                 }
             }
         };

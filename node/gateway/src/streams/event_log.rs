@@ -6,11 +6,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use rolecast::{Filter, Headers};
+use rolecast::{Filter, Headers, SkipReport};
 use tokio::sync::watch;
 
-/// How many events a reader may fall behind.
-pub(crate) const EVENTS_MAX: usize = 4_096;
 /// How many bytes a reader may fall behind.
 pub(crate) const BYTES_MAX: usize = 16 << 20;
 
@@ -24,10 +22,14 @@ pub(crate) struct EventLog {
     pub(crate) readers: BTreeSet<u64>,
     /// Signals that one of them may have something to read.
     changes: watch::Sender<()>,
-    events: VecDeque<Entry>,
+    /// How many events it has left out since its last entry.
+    pub(crate) skipped: u64,
+    /// Each entry with the length of all before it.
+    events: VecDeque<(usize, Entry)>,
     /// The number of the first event that is still there.
     first: u64,
-    bytes: usize,
+    /// The length of all entries that it has ever had.
+    total_bytes: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -43,7 +45,7 @@ pub(crate) struct Entry {
 pub(crate) enum Audience {
     All,
     /// All of them, because their filter accepts these headers.
-    Accepting(Headers),
+    Accepting(Headers, Option<SkipReport>),
     One {
         reader: u64,
         /// The request's number, if the event is a request.
@@ -56,9 +58,16 @@ pub(crate) enum Audience {
 impl Entry {
     pub(crate) fn is_for(&self, reader: u64) -> bool {
         match self.audience {
-            Audience::All | Audience::Accepting(_) => true,
+            Audience::All | Audience::Accepting(..) => true,
             Audience::One { reader: own, .. } => own == reader,
             Audience::Reassigned => false,
+        }
+    }
+
+    /// Tells the sender of a multicast that a reader has not got it, if it is not acknowledged yet.
+    pub(crate) fn report_skip(&self) {
+        if let Audience::Accepting(_, Some(report)) = &self.audience {
+            report.send();
         }
     }
 }
@@ -73,7 +82,21 @@ impl EventLog {
             changes: watch::Sender::new(()),
             events: VecDeque::new(),
             first: 1 + missed,
-            bytes: 0,
+            skipped: 0,
+            total_bytes: 0,
+        }
+    }
+
+    /// Moves some of its readers to a copy of it.
+    pub(crate) fn split_off(&mut self, readers: BTreeSet<u64>) -> Self {
+        self.readers.retain(|reader| !readers.contains(reader));
+        self.wake_readers();
+        EventLog {
+            filter: self.filter.clone(),
+            readers,
+            changes: watch::Sender::new(()),
+            events: self.events.clone(),
+            ..*self
         }
     }
 
@@ -91,14 +114,15 @@ impl EventLog {
     pub(crate) fn admits(&self, audience: &Audience) -> bool {
         match audience {
             Audience::All => true,
-            Audience::Accepting(headers) => self.filter.accepts(headers),
+            Audience::Accepting(headers, _) => self.filter.accepts(headers),
             Audience::One { .. } | Audience::Reassigned => false,
         }
     }
 
     pub(crate) fn push(&mut self, entry: Entry) {
-        self.bytes += entry.event.len();
-        self.events.push_back(entry);
+        let before = self.total_bytes;
+        self.total_bytes = before.wrapping_add(entry.event.len());
+        self.events.push_back((before, entry));
         self.wake_readers();
     }
 
@@ -113,17 +137,17 @@ impl EventLog {
 
     /// The entries from this number on, as far as they are still there.
     pub(crate) fn since(&self, number: u64) -> impl Iterator<Item = &Entry> {
-        self.events.range(self.index(number)..)
+        let entries = self.events.range(self.index(number)..);
+        entries.map(|(_, entry)| entry)
     }
 
     /// Removes the events from this number on that were assigned to this reader alone; each comes with its request.
     pub(crate) fn take_assigned(&mut self, from: u64, number: u64) -> Vec<(Bytes, Option<u64>)> {
         let mut taken = Vec::new();
-        for entry in self.events.range_mut(self.index(number)..) {
+        for (_, entry) in self.events.range_mut(self.index(number)..) {
             if let Audience::One { reader, request } = entry.audience
                 && reader == from
             {
-                self.bytes -= entry.event.len();
                 entry.audience = Audience::Reassigned;
                 taken.push((std::mem::take(&mut entry.event), request));
             }
@@ -131,20 +155,25 @@ impl EventLog {
         taken
     }
 
-    /// Drops the oldest entry if the log exceeds its limits, and returns it with its number. The last one stays.
-    pub(crate) fn pop_excess(&mut self, bytes_max: usize) -> Option<(u64, Entry)> {
-        let is_over = self.events.len() > EVENTS_MAX || self.bytes > bytes_max;
-        if !is_over || self.events.len() < 2 {
-            return None;
-        }
-        let gone = self.events.pop_front()?;
-        self.bytes -= gone.event.len();
+    /// Drops the oldest entry, and returns it with its number.
+    pub(crate) fn pop(&mut self) -> Option<(u64, Entry)> {
+        let (_, gone) = self.events.pop_front()?;
         self.first += 1;
         Some((self.first - 1, gone))
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes_since(self.first)
+    }
+
+    /// The length of the entries from this number on.
+    pub(crate) fn bytes_since(&self, number: u64) -> usize {
+        let first = self.events.get(self.index(number));
+        first.map_or(0, |(before, _)| self.total_bytes.wrapping_sub(*before))
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes() >= BYTES_MAX
     }
 
     fn index(&self, number: u64) -> usize {

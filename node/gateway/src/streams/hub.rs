@@ -1,19 +1,21 @@
 //! One held role, or one claim, and the connections that read it.
 
+use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use rolecast::{Filter, Inbox, InboxItem};
+use rolecast::{Inbox, InboxItem, RoleName};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::metrics::Evictions;
+use crate::metrics::Losses;
 use crate::streams::backlog::{
-    Backlog, Closed, Cursor, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Recipient,
+    Backlog, Closed, Cursor, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Reading, Recipient,
 };
+use crate::streams::requests::Requests;
 
 /// How many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
 const UNREAD_BYTES_MAX: usize = 2 << 20;
@@ -21,23 +23,16 @@ const UNREAD_BYTES_MAX: usize = 2 << 20;
 /// The encoded events of one connection.
 pub(crate) type Events = BoxStream<'static, Bytes>;
 
-/// What a client asks for when it connects.
-#[derive(Clone, Copy)]
-pub(crate) struct Reading<'a> {
-    pub(crate) filter: &'a Filter,
-    /// The event after which it resumes.
-    pub(crate) last_id: Option<&'a str>,
-    /// Whether its role and its filter are released as soon as it disconnects.
-    pub(crate) releases: bool,
-}
-
 /// A [`Backlog`] that tasks share.
 pub(crate) struct Hub {
+    pub(crate) role: RoleName,
     backlog: Mutex<Backlog>,
     /// How many readers are connected. It changes under the backlog's lock.
     readers: watch::Sender<usize>,
     /// What senders were last told about the inbox.
     is_ready: AtomicBool,
+    /// Whether a reader has left since [`Next::Deserted`] was last returned.
+    has_lost_reader: AtomicBool,
     greeting: Bytes,
 }
 
@@ -48,31 +43,34 @@ pub(crate) enum Next {
     End,
     /// No reader is connected, and the inbox is about to hold its senders back.
     Backpressure,
+    /// The last reader has left, or has handed events back.
+    Deserted,
 }
 
 impl Hub {
     /// The ids of its events begin with `number`, and each connection with `greeting`.
-    pub(crate) fn new(number: u64, greeting: Bytes) -> Arc<Self> {
+    pub(crate) fn new(role: RoleName, number: u64, greeting: Bytes) -> Arc<Self> {
         Arc::new(Hub {
             backlog: Mutex::new(Backlog::new(number)),
             readers: watch::Sender::new(0),
             is_ready: AtomicBool::new(true),
+            has_lost_reader: AtomicBool::new(false),
             greeting,
+            role,
         })
     }
 
     /// Connects a reader.
-    pub(crate) fn join(self: &Arc<Self>, reading: Reading<'_>, evictions: &Evictions) -> Events {
+    pub(crate) fn join(self: &Arc<Self>, reading: Reading<'_>, losses: &Losses) -> Events {
         let mut backlog = self.backlog();
         let evicted = backlog.make_room_for(reading.filter);
-        evictions.filters.fetch_add(evicted, Ordering::Relaxed);
-        let (cursor, first) = backlog.join(reading.last_id, reading.filter, &self.greeting);
+        losses.filters.fetch_add(evicted, Ordering::Relaxed);
+        let (cursor, first) = backlog.join(reading, &self.greeting);
         self.readers.send_replace(backlog.connected_readers());
         let subscription = Subscription {
             hub: Arc::clone(self),
             cursor,
             releases: reading.releases,
-            changes: backlog.watch(cursor),
         };
         drop(backlog);
         let rest = stream::unfold(subscription, |mut subscription| async {
@@ -83,13 +81,20 @@ impl Hub {
     }
 
     /// See [`Backlog::hand_back`].
-    pub(crate) fn hand_back(&self, last_id: &str, releases: bool) -> bool {
+    pub(crate) fn hand_back(&self, last_id: &str, releases: bool, requests: &Requests) -> bool {
         let mut backlog = self.backlog();
-        let is_known = backlog.hand_back(Instant::now(), last_id, releases);
+        let is_open = |request| requests.is_open(request);
+        let is_known = backlog.hand_back(Instant::now(), last_id, releases, is_open);
         if is_known {
-            self.readers.send_replace(backlog.connected_readers());
+            self.on_left(&backlog);
         }
         is_known
+    }
+
+    fn on_left(&self, backlog: &Backlog) {
+        let keeps_role = !backlog.is_released();
+        (self.has_lost_reader).store(keeps_role, Ordering::Relaxed);
+        self.readers.send_replace(backlog.connected_readers());
     }
 
     pub(crate) fn readers(&self) -> usize {
@@ -110,7 +115,7 @@ impl Hub {
         self.backlog().close();
     }
 
-    /// Takes the next item, but only while a reader is connected or `takes_ahead` says so: taking a message acknowledges it to its sender. Cancel safe.
+    /// Takes the next item, but only while a reader is connected or `takes_ahead` says so, and no reader has to confirm events first. Cancel safe.
     ///
     /// While no reader is connected, the inbox is marked as not ready, so that requests go to other holders.
     /// The result of `on_waiting` is kept for as long as multicasts then wait in the inbox.
@@ -121,15 +126,23 @@ impl Hub {
         on_waiting: impl Fn() -> Guard,
     ) -> Next {
         let mut readers = self.readers.subscribe();
+        let mut is_behind = self.backlog().watch_behind();
         loop {
             let has_reader = *readers.borrow_and_update() > 0;
             if self.is_ready.swap(has_reader, Ordering::Relaxed) != has_reader {
                 inbox.set_ready(has_reader);
             }
-            let takes = has_reader || takes_ahead();
+            if !has_reader && self.has_lost_reader.swap(false, Ordering::Relaxed) {
+                return Next::Deserted;
+            }
+            let has_room = !*is_behind.borrow_and_update();
+            let takes = has_room && (has_reader || takes_ahead());
             let next = async {
                 if takes {
                     return inbox.next().await.map_or(Next::End, Next::Item);
+                }
+                if has_reader {
+                    return pending().await;
                 }
                 inbox.wait_for_unread(0).await;
                 let _waiting = on_waiting();
@@ -140,6 +153,7 @@ impl Hub {
                 biased;
                 _ = readers.changed() => {}
                 next = next => return next,
+                _ = is_behind.changed() => {}
             }
         }
     }
@@ -172,22 +186,22 @@ struct Subscription {
     hub: Arc<Hub>,
     cursor: Cursor,
     releases: bool,
-    changes: watch::Receiver<()>,
 }
 
 impl Subscription {
     async fn next(&mut self) -> Option<Bytes> {
         let keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         loop {
-            self.changes.mark_unchanged();
-            let read = self.hub.backlog().read(self.cursor);
-            match read {
-                Ok(Some(chunk)) => return Some(chunk),
-                Ok(None) => {}
-                Err(Closed) => return None,
-            }
+            let mut changes = {
+                let mut backlog = self.hub.backlog();
+                match backlog.read(self.cursor) {
+                    Ok(Some(chunk)) => return Some(chunk),
+                    Ok(None) => backlog.watch(self.cursor),
+                    Err(Closed) => return None,
+                }
+            };
             tokio::select! {
-                _ = self.changes.changed() => {}
+                _ = changes.changed() => {}
                 () = sleep_until(keep_alive_at) => return Some(KEEP_ALIVE),
             }
         }
@@ -201,6 +215,6 @@ impl Drop for Subscription {
         if self.releases {
             backlog.release(self.cursor);
         }
-        self.hub.readers.send_replace(backlog.connected_readers());
+        self.hub.on_left(&backlog);
     }
 }

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 use crate::streams::arrivals::Arrivals;
-use crate::streams::backlog::{RECONNECT_GRACE, event};
-use crate::streams::hub::{Events, Hub, Next, Reading};
+use crate::streams::backlog::{RECONNECT_GRACE, Reading, event};
+use crate::streams::hub::{Events, Hub, Next};
 
 /// The limit on roles that are held for readers. At the limit, the role that has been without a reader for longest is released.
 pub(crate) const ROLES_MAX: usize = 16_384;
@@ -132,17 +132,18 @@ impl Readers {
             Arc::clone(opening.entry(role.clone()).or_default())
         };
         let _opening = lock.lock().await;
-        let evictions = &self.arrivals.evictions;
+        let losses = &self.arrivals.losses;
         if let Some(held) = self.roles().held.get(&role) {
-            return Ok(held.hub.join(reading, evictions));
+            return Ok(held.hub.join(reading, losses));
         }
-        let inbox = self.take_up(&role).await?;
+        let mut inbox = self.take_up(&role).await?;
+        inbox.defer_acks();
         // The role is held in any case, and a closed node ends the stream.
         let _ = timeout(ANNOUNCE_TIMEOUT, inbox.announced()).await;
         let holding =
             json!({ "event": "holding", "role": role.as_str(), "node": self.node.id().to_hex() });
-        let hub = Hub::new(next_id(), event("holding", &holding));
-        let events = hub.join(reading, evictions);
+        let hub = Hub::new(role.clone(), next_id(), event("holding", &holding));
+        let events = hub.join(reading, losses);
         let (keeps, released) = oneshot::channel();
         let mut roles = self.roles();
         let task = tokio::spawn(Arc::clone(self).feed(Arc::clone(&hub), inbox, released));
@@ -178,10 +179,7 @@ impl Readers {
         let Some(oldest) = self.roles().take_oldest_unread() else {
             return false;
         };
-        self.arrivals
-            .evictions
-            .roles
-            .fetch_add(1, Ordering::Relaxed);
+        self.arrivals.losses.roles.fetch_add(1, Ordering::Relaxed);
         oldest.release().await;
         true
     }
@@ -193,12 +191,13 @@ impl Readers {
         last_id: &str,
         releases: bool,
     ) -> Result<(), Problem> {
+        let requests = &self.arrivals.requests;
         let released = {
             let mut roles = self.roles();
             let held = roles.held.get(role);
-            let Some(held) = held.filter(|held| held.hub.hand_back(last_id, releases)) else {
-                let detail = "this node knows no reader with that event id";
-                return Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail));
+            let Some(held) = held.filter(|held| held.hub.hand_back(last_id, releases, requests))
+            else {
+                return Err(unknown_reader());
             };
             let is_released = held.hub.backlog().is_released();
             is_released.then(|| roles.take_unread(role)).flatten()
@@ -207,6 +206,11 @@ impl Readers {
             held.release().await;
         }
         Ok(())
+    }
+
+    /// The hub of a role that is held.
+    pub(crate) fn hub(&self, role: &RoleName) -> Option<Arc<Hub>> {
+        Some(Arc::clone(&self.roles().held.get(role)?.hub))
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Hub>> {
@@ -255,7 +259,7 @@ impl Readers {
             self.arrivals.set_unread(&role, false);
         }
         hub.end();
-        self.arrivals.refuse_lost(&hub);
+        self.arrivals.settle(&hub);
         // A closed node holds no role.
         let _ = inbox.unregister().await;
     }
@@ -282,8 +286,8 @@ impl Readers {
             && let Some((_, oldest)) = roles.waiting.pop_first()
             && roles.take_unread(&oldest).is_some()
         {
-            let evictions = &self.arrivals.evictions.roles;
-            evictions.fetch_add(1, Ordering::Relaxed);
+            let losses = &self.arrivals.losses.roles;
+            losses.fetch_add(1, Ordering::Relaxed);
         }
         Unread { readers: self, key }
     }
@@ -298,6 +302,7 @@ impl Readers {
                 biased;
                 next = hub.next_item(inbox, takes_ahead, || self.note_waiting(&role)) => match next {
                     Next::Item(item) => self.arrivals.deliver(inbox, hub, item),
+                    Next::Deserted => self.arrivals.hand_back(inbox, hub).await,
                     Next::End => return true,
                     Next::Backpressure => return false,
                 },
@@ -321,6 +326,11 @@ impl Readers {
         // A panic while the lock is held leaves maps that are still well-formed.
         self.roles.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+pub(crate) fn unknown_reader() -> Problem {
+    let detail = "this node knows no reader with that event id";
+    Problem::new(StatusCode::NOT_FOUND, "gone", detail)
 }
 
 /// Registers a role, retrying briefly while this node is still releasing it.
@@ -360,6 +370,7 @@ mod tests {
             filter: &Filter::new(),
             last_id: None,
             releases: false,
+            confirms: false,
         };
         let read = async |role: &str| readers.read(role.parse().unwrap(), reading).await;
         let _stays = read("a").await.unwrap();
@@ -378,6 +389,6 @@ mod tests {
         );
         let _fifth = read("e").await.unwrap();
         assert!(read("f").await.is_err(), "all three have a reader");
-        assert_eq!(readers.arrivals.evictions.roles.load(Ordering::Relaxed), 2);
+        assert_eq!(readers.arrivals.losses.roles.load(Ordering::Relaxed), 2);
     }
 }

@@ -21,7 +21,8 @@ struct Reply {
 /// The waiting requests, by number.
 #[derive(Debug)]
 pub(crate) struct Requests {
-    open: Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>,
+    /// `None` hands a request back.
+    open: Mutex<BTreeMap<u64, oneshot::Sender<Option<Reply>>>>,
 }
 
 impl Requests {
@@ -37,6 +38,7 @@ impl Requests {
         {
             let mut open = self.open();
             if open.len() >= REQUESTS_MAX {
+                responder.hand_back();
                 return false;
             }
             open.insert(number, replies);
@@ -49,14 +51,14 @@ impl Requests {
                 () = responder.cancelled() => None,
             };
             requests.open().remove(&number);
-            if let Some(Reply {
-                payload,
-                headers,
-                outcome_tx,
-            }) = reply
-            {
-                // The client that answered may have gone.
-                let _ = outcome_tx.send(responder.reply(payload).headers(&headers).await);
+            match reply {
+                Some(Some(reply)) => {
+                    let replying = responder.reply(reply.payload).headers(&reply.headers);
+                    // The client that answered may have gone.
+                    let _ = reply.outcome_tx.send(replying.await);
+                }
+                Some(None) => responder.hand_back(),
+                None => {}
             }
         });
         true
@@ -72,11 +74,11 @@ impl Requests {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let request = self.open().remove(&number)?;
         request
-            .send(Reply {
+            .send(Some(Reply {
                 payload,
                 headers,
                 outcome_tx,
-            })
+            }))
             .ok()?;
         outcome_rx.await.ok()
     }
@@ -86,16 +88,24 @@ impl Requests {
         self.open().len()
     }
 
-    /// Refuses a request; its sender is told at once.
-    pub(crate) fn refuse(&self, number: u64) {
-        drop(self.open().remove(&number));
+    /// Whether a request still waits for an answer.
+    pub(crate) fn is_open(&self, number: u64) -> bool {
+        self.open().contains_key(&number)
+    }
+
+    /// Refuses a request that no reader has begun, so that its sender tries another holder.
+    pub(crate) fn hand_back(&self, number: u64) {
+        if let Some(request) = self.open().remove(&number) {
+            // Its sender may just have stopped waiting.
+            let _ = request.send(None);
+        }
     }
 
     pub(crate) fn refuse_all(&self) {
         self.open().clear();
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<Reply>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<Option<Reply>>>> {
         // A panic while the lock is held leaves a map that is still well-formed.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,0 +1,120 @@
+//! Back-pressure: readers with `slow=wait` confirm what they have handled, and only that is acknowledged.
+//!
+//! While such a reader is behind, nothing is taken from the role's inbox, so its senders wait as they do for a program in Rust.
+//! A reader that is away still counts, until a successor takes over its events or its time to resume is over.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use rolecast::DeferredAck;
+use tokio::sync::watch;
+
+use super::Backlog;
+
+/// How many bytes of events a reader may have without confirming them.
+const UNCONFIRMED_BYTES_MAX: usize = 256 << 10;
+
+#[derive(Debug, Default)]
+pub(super) struct Confirming {
+    /// For each reader that confirms, the number of the first event that it has not.
+    readers: BTreeMap<u64, u64>,
+    /// Acknowledgements, each with the serial of the last event that it covers.
+    acks: VecDeque<(u64, DeferredAck)>,
+    is_behind: watch::Sender<bool>,
+}
+
+impl Backlog {
+    /// Sends an acknowledgement as soon as all events so far are confirmed.
+    pub(crate) fn acknowledge(&mut self, ack: DeferredAck) {
+        if !self.confirming.readers.is_empty() {
+            self.confirming.acks.push_back((self.last_serial, ack));
+            self.settle();
+        }
+    }
+
+    /// Records that a reader has handled all events up to this id. Returns false if the id is unknown.
+    pub(crate) fn confirm(&mut self, id: &str) -> bool {
+        let Some((reader, next)) = self.find(id) else {
+            return false;
+        };
+        if let Some(unconfirmed) = self.confirming.readers.get_mut(&reader) {
+            *unconfirmed = next.max(*unconfirmed);
+            self.settle();
+        }
+        true
+    }
+
+    /// Follows whether a reader has to confirm events before further ones are added.
+    pub(crate) fn watch_behind(&self) -> watch::Receiver<bool> {
+        self.confirming.is_behind.subscribe()
+    }
+
+    /// Records whether a reader that has just connected confirms its events.
+    pub(super) fn set_confirming(&mut self, reader: u64, confirms: bool) {
+        let next = self.readers[&reader].next;
+        if confirms {
+            let unconfirmed = self.confirming.readers.entry(reader).or_insert(next);
+            *unconfirmed = next.min(*unconfirmed);
+        } else {
+            self.confirming.readers.remove(&reader);
+        }
+        self.settle();
+    }
+
+    /// The number of the first event that a reader has not been given, or has to confirm.
+    pub(super) fn position(&self, reader: u64) -> u64 {
+        let next = self.readers[&reader].next;
+        let unconfirmed = self.confirming.readers.get(&reader);
+        unconfirmed.map_or(next, |unconfirmed| next.min(*unconfirmed))
+    }
+
+    pub(super) fn is_oldest_unconfirmed(&self, log: u64) -> bool {
+        let mut readers = self.confirming.readers.iter();
+        readers.any(|(reader, unconfirmed)| {
+            self.readers[reader].log == log && *unconfirmed <= self.logs[&log].first()
+        })
+    }
+
+    /// Leaves what the absent readers of a log have not confirmed to their successor.
+    pub(super) fn relieve(&mut self, log: u64) {
+        for number in self.logs[&log].readers.clone() {
+            let position = self.position(number);
+            self.readers.get_mut(&number).expect("it is known").next = position;
+            self.confirming.readers.remove(&number);
+        }
+    }
+
+    /// Stops waiting for a reader, and reports what it has not confirmed as skipped.
+    pub(super) fn give_up_on(&mut self, reader: u64) {
+        let Some(unconfirmed) = self.confirming.readers.remove(&reader) else {
+            return;
+        };
+        let log = &self.logs[&self.readers[&reader].log];
+        for entry in log.since(unconfirmed).filter(|entry| entry.is_for(reader)) {
+            entry.report_skip();
+            self.skipped += 1;
+        }
+        self.settle();
+    }
+
+    /// Sends the acknowledgements that no reader holds up any more.
+    pub(super) fn settle(&mut self) {
+        let mut first_serial = u64::MAX;
+        let mut is_behind = false;
+        for (reader, unconfirmed) in &mut self.confirming.readers {
+            let log = &self.logs[&self.readers[reader].log];
+            *unconfirmed = log.first().max(*unconfirmed);
+            // It cannot confirm the events of other readers.
+            let foreign = log.since(*unconfirmed);
+            *unconfirmed += foreign.take_while(|entry| !entry.is_for(*reader)).count() as u64;
+            if let Some(entry) = log.since(*unconfirmed).next() {
+                first_serial = first_serial.min(entry.serial);
+            }
+            is_behind |= log.bytes_since(*unconfirmed) >= UNCONFIRMED_BYTES_MAX;
+        }
+        let acks = &mut self.confirming.acks;
+        let confirmed = acks.partition_point(|(serial, _)| *serial < first_serial);
+        acks.drain(..confirmed);
+        (self.confirming.is_behind)
+            .send_if_modified(|was| std::mem::replace(was, is_behind) != is_behind);
+    }
+}
