@@ -1,0 +1,112 @@
+"""Waiting for a connection, and for a node that cannot answer for the moment."""
+
+import json
+import threading
+import time
+import unittest
+from unittest import mock
+
+from rolecast import MayHaveArrived, NotSent
+from rolecast.pool import Permit, Quota
+
+from .clients import ClientCase, in_thread
+from .mock_node import BreakOff, MockNode, Respond, document, problem
+
+TICKET = "GET /v1/tickets/q%405"
+ASK = "POST /v1/roles/db/requests"
+
+
+class Held:
+    """An answer that waits for the test."""
+
+    def __init__(self):
+        self.released = threading.Event()
+
+    def send(self, handler):
+        self.released.wait(20)
+        Respond().send(handler)
+
+
+def outcome(status, name, phase):
+    answer = problem(status, name)
+    answer.body = json.dumps({**json.loads(answer.body), "phase": phase}).encode()
+    return answer
+
+
+class Waiting(ClientCase):
+    def setUp(self):
+        self.node = MockNode()
+        self.addCleanup(self.node.close)
+        self.mesh = self.connect(self.node.url, patience=0)
+
+    def test_trouble_in_asking_is_neither_the_outcome_nor_not_sent(self):
+        ticket = self.mesh.ticket("q@5")
+        troubles = [problem(503, name) for name in ["closed", "busy", "no-quorum", "needs-upgrade"]]
+        troubles += [problem(504, "no-answer"), Respond(503), outcome(503, "closed", "failed")]
+        self.node.on(TICKET, *(answer for answer in troubles for _ in range(2)))
+        self.node.on("DELETE /v1/tickets/q%405", problem(503, "closed"))
+        for ask in [ticket.state, ticket.status] * len(troubles) + [ticket.cancel]:
+            with self.assertRaises(MayHaveArrived) as caught:
+                ask()
+            self.assertGreaterEqual(caught.exception.status, 503)
+
+    def test_a_job_that_no_worker_began_in_time_has_ended(self):
+        self.node.on("GET /v1/tickets/5", problem(503, "no-worker"))
+        self.assertEqual(self.mesh.ticket(5).state(), "failed")
+        with self.assertRaises(NotSent):
+            self.mesh.ticket(5).result()
+
+    def test_a_stored_job_is_awaited_and_never_submitted_again(self):
+        self.node.on("POST /v1/queues/q/jobs", document({"ticket": "q@5"}, 202))
+        done, refused = Respond(body=b"done"), problem(401, "unauthorized")
+        self.node.on(TICKET, problem(503, "closed"), BreakOff(), done, refused)
+        with self.assertLogs("rolecast"):
+            self.assertEqual(self.mesh.submit("q", "x", keep=60).text, "done")
+        self.assertEqual(len(self.node.of("POST /v1/queues/q/jobs")), 1)
+        with self.assertRaises(MayHaveArrived):
+            self.mesh.submit("q", "x", keep=60)
+
+    def test_the_result_of_a_function_outlasts_a_busy_node(self):
+        job = Respond(headers={"Rolecast-Job": "1"})
+        self.node.on("POST /v1/queues/q/take", job, problem(401, "unauthorized"))
+        self.node.on("POST /v1/jobs/1/alive", Held())
+        self.node.on("POST /v1/jobs/1/done", problem(503, "busy"), BreakOff(), Respond(204))
+        with self.assertRaises(NotSent):
+            self.mesh.work("q", lambda _: "done")
+        self.assertEqual(len(self.node.of("POST /v1/jobs/1/done")), 3)
+
+    @mock.patch("rolecast.pool._descriptors_max", return_value=8)
+    def test_the_wait_for_a_connection_counts_towards_the_timeout(self, descriptors_max):
+        mesh, held = self.connect(self.node.url), Held()
+        self.node.on(ASK, held)
+        first = in_thread(mesh.request, "db", "first")
+        self.node.wait_for(ASK)
+        later = in_thread(mesh.request, "db", "later", timeout=20)
+        with self.assertRaises(NotSent) as caught:
+            mesh.request("db", "never", timeout=0.2)
+        self.assertEqual((caught.exception.type, len(self.node.of(ASK))), ("busy", 1))
+        time.sleep(0.1)
+        held.released.set()
+        first(), later()
+        self.assertLess(float(self.node.of(ASK)[1].query["timeout"]), 20)
+
+
+class AioWaiting(Waiting):
+    is_aio = True
+
+
+class Quotas(unittest.TestCase):
+    def test_it_is_shared_and_forgets_its_calls(self):
+        quota = Quota(8)
+        for _ in range(2):
+            permits = [Permit(name) for name in "a" * 9 + "b" * 9 + "cdef"]
+            for permit in permits:
+                quota.request(permit)
+            granted = "".join(permit.destination for permit in permits if permit.is_granted)
+            self.assertEqual(granted, "aaaabbcd")
+            quota.release(permits.pop())
+            while held := [permit for permit in permits if permit.is_granted]:
+                self.assertLessEqual(len(held), 8)
+                permits.remove(held[0])
+                quota.release(held[0])
+            self.assertEqual((permits, quota._used, quota._waiting), ([], {}, {}))
