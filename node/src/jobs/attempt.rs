@@ -254,7 +254,7 @@ impl KeptWorker {
 
 /// Removes [`JobReply::Leaving`] from the front of a reply; returns whether it was there.
 fn strip_leaving(reply: &mut Result<Bytes, SendError>) -> bool {
-    let Some((JobReply::Leaving, rest)) = reply.as_ref().ok().and_then(unpack) else {
+    let Some((JobReply::Leaving, rest)) = reply.as_ref().ok().cloned().and_then(unpack) else {
         return false;
     };
     *reply = Ok(rest);
@@ -263,7 +263,7 @@ fn strip_leaving(reply: &mut Result<Bytes, SendError>) -> bool {
 
 fn outcome_of(reply: Result<Bytes, SendError>) -> Outcome {
     match reply {
-        Ok(reply) => outcome_in(&reply),
+        Ok(reply) => outcome_in(reply),
         Err(error) if !error.may_have_arrived() => Outcome::Returned,
         Err(error) if is_dropped(&error) => Outcome::Failed(DROPPED.to_owned()),
         Err(error) if error.is_timeout() => Outcome::Interrupted { is_counted: false },

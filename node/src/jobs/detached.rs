@@ -181,7 +181,7 @@ impl Detached {
                 .timeout(ADOPTED_WITHIN)
                 .await
             {
-                Ok(reply) if matches!(unpack(&reply.payload), Some((JobReply::Done, _))) => {
+                Ok(reply) if matches!(unpack(reply.payload.clone()), Some((JobReply::Done, _))) => {
                     return true;
                 }
                 // If two workers adopted the job, it could exceed its attempts.

@@ -2,7 +2,7 @@
 //!
 //! A worker of an earlier release drops a request whose variant it does not know, so the client falls back to one that it does.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use rolecast_membership::NodeId;
 use rolecast_queue::{
     AttemptId, BackOff, FailedWorkers, Fence, JobKey, Outcome, RunId, or_default, truncate,
@@ -205,9 +205,11 @@ pub(super) fn pack(header: &impl Serialize, payload: &[u8]) -> Bytes {
 }
 
 /// Splits a packet into its header and its payload; `None` if it is malformed.
-pub(super) fn unpack<T: DeserializeOwned>(packet: &Bytes) -> Option<(T, Bytes)> {
-    let (header, payload) = postcard::take_from_bytes(packet).ok()?;
-    Some((header, packet.slice(packet.len() - payload.len()..)))
+pub(super) fn unpack<T: DeserializeOwned>(mut packet: Bytes) -> Option<(T, Bytes)> {
+    let (header, payload) = postcard::take_from_bytes(&packet).ok()?;
+    // A slice would allocate a reference count.
+    packet.advance(packet.len() - payload.len());
+    Some((header, packet))
 }
 
 /// Sends a reply without a payload, and does not wait.
@@ -232,7 +234,7 @@ pub(super) fn reply_of(outcome: &Outcome) -> Bytes {
 }
 
 /// Undoes [`reply_of`].
-pub(super) fn outcome_in(reply: &Bytes) -> Outcome {
+pub(super) fn outcome_in(reply: Bytes) -> Outcome {
     match unpack(reply) {
         Some((JobReply::Done, result)) => Outcome::Done(result),
         Some((JobReply::Failed(reason), rest)) => {
@@ -270,11 +272,8 @@ mod tests {
         let header = WorkerRequest::Job(header);
         let packet = pack(&header, b"photo");
         assert!(packet.len() <= HEADER_BYTES_MAX + 5);
-        assert_eq!(
-            unpack(&packet),
-            Some((header, Bytes::from_static(b"photo")))
-        );
-        assert_eq!(unpack::<JobReply>(&Bytes::from_static(&[9])), None);
+        assert_eq!(unpack(packet), Some((header, Bytes::from_static(b"photo"))));
+        assert_eq!(unpack::<JobReply>(Bytes::from_static(&[9])), None);
     }
 
     #[test]
@@ -290,7 +289,7 @@ mod tests {
             Outcome::Interrupted { is_counted: false },
             Outcome::Returned,
         ] {
-            assert_eq!(outcome_in(&reply_of(&outcome)), outcome);
+            assert_eq!(outcome_in(reply_of(&outcome)), outcome);
         }
     }
 }

@@ -459,8 +459,8 @@ impl WorkerState {
         let from = message.origin();
         let headers = message.headers().clone();
         let (packet, responder) = message.into_parts();
-        let (marks, (mut request, payload)) = match unpack(&packet)? {
-            (WorkerRequest::Marked(marks), rest) => (marks, unpack(&rest)?),
+        let (marks, (mut request, payload)) = match unpack(packet)? {
+            (WorkerRequest::Marked(marks), rest) => (marks, unpack(rest)?),
             unmarked => (Marks::default(), unmarked),
         };
         self.authorize(from, &mut request)?;

@@ -83,6 +83,8 @@ pub(crate) struct Stream {
     pub(super) is_gathering: bool,
     /// The bundle that takes further entries. Its frame is the last one of the queue, and still lacks this body.
     open: Option<OpenBundle>,
+    /// The length of the last bundle, as an estimate for the next one.
+    last_bundle_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -182,6 +184,7 @@ impl Stream {
             peer_generation: 0,
             is_gathering: false,
             open: None,
+            last_bundle_bytes: 0,
         }
     }
 
@@ -226,7 +229,7 @@ impl Stream {
             body: Bytes::new(),
             cargo,
         });
-        let mut body = Vec::with_capacity(BUNDLE_CAPACITY);
+        let mut body = Vec::with_capacity(BUNDLE_CAPACITY_MIN.max(self.last_bundle_bytes * 5 / 4));
         entry.write(&mut body);
         self.open = Some(OpenBundle { head, body });
         number
@@ -248,6 +251,7 @@ impl Stream {
         let (Some(open), Some(last)) = (self.open.take(), self.queue.back_mut()) else {
             return;
         };
+        self.last_bundle_bytes = open.body.len();
         self.bytes += open.body.len();
         if last.frame.cargo == Cargo::Plain {
             self.plain_bytes += open.body.len();
@@ -617,7 +621,7 @@ impl Runs {
 }
 
 /// The allocator serves this size from its fastest cache.
-const BUNDLE_CAPACITY: usize = 1_000;
+const BUNDLE_CAPACITY_MIN: usize = 1_000;
 
 #[cfg(test)]
 mod tests {

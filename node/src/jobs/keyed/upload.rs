@@ -275,7 +275,7 @@ async fn await_outcome(
                 Poll::Pending => request.await,
             };
             match reply {
-                Ok(reply) => match unpack::<JobReply>(&reply.payload) {
+                Ok(reply) => match unpack::<JobReply>(reply.payload.clone()) {
                     Some((JobReply::Confirm, _)) => {
                         has_sent.store(true, Ordering::Relaxed);
                         continue;
@@ -286,7 +286,7 @@ async fn await_outcome(
                         sleep(PAUSE).await;
                         return Outcome::Returned;
                     }
-                    _ => return outcome_in(&reply.payload),
+                    _ => return outcome_in(reply.payload),
                 },
                 Err(SendError::NotSent(NotSent::Closed(_))) => return Outcome::Lost,
                 Err(_) if !wait_for_worker(&workers, worker).await => return Outcome::Lost,

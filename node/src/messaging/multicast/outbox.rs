@@ -192,25 +192,25 @@ impl Outbox {
         room: SemaphorePermit<'_>,
     ) -> Result<(Arc<Sequence>, Seq), NotSent> {
         let keeps_last = self.policy == SlowMembers::KeepLast;
-        let key = if keeps_last {
-            key.clone()
-        } else {
-            Bytes::new()
-        };
+        let key = keeps_last.then_some(key);
         let mut buffered = self.lock();
         if let Some(why) = &buffered.refused {
             return Err(why.clone());
         }
         if payload.len() >= SINGLE_BYTES_MIN {
             buffered.seal();
-            let batch = Batch::single(payload.clone(), None).keyed(key);
+            let batch =
+                Batch::single(payload.clone(), None).keyed(key.cloned().unwrap_or_default());
             let content = Content::Batch(batch.with_headers(headers.clone()));
             buffered.entries.push_back(OutboxEntry {
                 content,
                 cost: room.num_permits(),
             });
         } else {
-            buffered.builder.push_keyed(payload, key);
+            match key {
+                Some(key) => buffered.builder.push_keyed(payload, key.clone()),
+                None => buffered.builder.push(payload, None),
+            }
             buffered.builder.set_headers(headers);
             buffered.builder_cost += room.num_permits();
             if buffered.builder.len_bytes() >= BATCH_BYTES_FULL {
