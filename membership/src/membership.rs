@@ -230,6 +230,7 @@ impl Membership {
     }
 
     /// What is to be done next; drain to `None` after every call that takes `now`.
+    #[inline]
     pub fn poll_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front();
         if output.is_none() {

@@ -126,6 +126,7 @@ impl Context {
 
     /// Hands a delivery to an inbox.
     /// The driver continues in `Driver::on_output`, which calls `Driver::deliver`.
+    #[inline]
     pub(crate) fn deliver(&mut self, inbox: InboxId, delivery: Delivery) {
         if let Delivery::Messages { origin, batch, .. } = &delivery
             && batch.has_requests()

@@ -142,6 +142,7 @@ impl Engine {
     /// The next output for the driver to carry out; `None` if there is none.
     ///
     /// Short calls and answers to one peer share frames, if they are made before the outputs are drained.
+    #[inline]
     pub fn poll_output(&mut self) -> Option<Output> {
         debug_assert!(
             self.cx.notices.is_empty(),

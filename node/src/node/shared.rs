@@ -232,6 +232,7 @@ impl Shared {
     }
 
     /// Hands a command to the driver.
+    #[inline]
     pub(crate) fn submit(&self, command: Command) -> Result<(), ClosedReason> {
         let mut queue = self.queue();
         if queue.closed {

@@ -30,6 +30,7 @@ impl<T> Queue<T> {
     }
 
     /// Appends an item; gives it back if the queue is closed.
+    #[inline]
     pub(crate) fn push(&self, item: T) -> Result<(), T> {
         let mut state = self.lock();
         if state.closed {

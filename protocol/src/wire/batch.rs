@@ -349,6 +349,7 @@ impl BatchBuilder {
     }
 
     /// Appends a message, copying its payload.
+    #[inline]
     pub fn push(&mut self, payload: &[u8], call: Option<CallId>) {
         if self.count == 0 {
             // One allocation instead of a series of ever larger ones.

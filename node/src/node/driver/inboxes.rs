@@ -55,6 +55,7 @@ impl Inboxes {
 
 impl Driver {
     /// Puts a delivery into its inbox. For the inbox of a pattern, `role` says which role it concerns.
+    #[inline]
     pub(super) fn deliver(&mut self, inbox: InboxId, role: Option<RoleName>, delivery: Delivery) {
         let sight = || Sight::Delivered {
             inbox,
