@@ -14,6 +14,7 @@ pub(crate) mod explain;
 pub(crate) mod relay;
 #[cfg(test)]
 pub(crate) mod strategies;
+mod varint;
 
 use std::fmt;
 use std::marker::PhantomData;

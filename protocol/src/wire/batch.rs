@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::headers::Headers;
 use crate::api::{CallId, FlowId};
+use crate::wire::varint;
 
 /// The frame that carries the messages `first..=last` of a flow.
 #[derive(Clone, Copy, Debug)]
@@ -466,19 +467,13 @@ impl Iterator for Messages {
 
 impl ExactSizeIterator for Messages {}
 
-/// Writes the varints that precede a payload, a byte at a time. Bytes that were just put on the stack are slow to copy as a block.
+/// Writes the varints that precede a payload.
 #[inline]
 fn write_prefix(payload_bytes: usize, call: Option<CallId>, mut put: impl FnMut(u8)) {
-    let mut put_varint = |mut value: u64| {
-        while value >= 0x80 {
-            put(value as u8 | 0x80);
-            value >>= 7;
-        }
-        put(value as u8);
-    };
-    put_varint((payload_bytes as u64) << 1 | u64::from(call.is_some()));
+    let head = (payload_bytes as u64) << 1 | u64::from(call.is_some());
+    varint::write(head, &mut put);
     if let Some(CallId(call)) = call {
-        put_varint(call);
+        varint::write(call, put);
     }
 }
 
@@ -511,32 +506,13 @@ fn take_note(bytes: &[u8]) -> Option<Note> {
 
 #[inline]
 fn take_prefix(rest: &mut &[u8]) -> Option<(usize, Option<CallId>)> {
-    let head = take_varint(rest)?;
+    let head = varint::take(rest)?;
     let call = if head & 1 == 1 {
-        Some(CallId(take_varint(rest)?))
+        Some(CallId(varint::take(rest)?))
     } else {
         None
     };
     Some((usize::try_from(head >> 1).ok()?, call))
-}
-
-/// Takes an unsigned LEB128 number off the front; `None` if it is cut short or above 64 bits.
-#[inline]
-fn take_varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0u64;
-    for shift in (0..64).step_by(7) {
-        let (&byte, tail) = rest.split_first()?;
-        *rest = tail;
-        let bits = u64::from(byte & 0x7f);
-        if shift == 63 && bits > 1 {
-            return None;
-        }
-        value |= bits << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
 }
 
 /// The call number that marks a note; no call has it.

@@ -2,12 +2,10 @@
 //!
 //! The head says what they have in common. The body is a list of [`Entry`]s, without a count.
 
-use serde::Deserialize;
-
-use crate::wire::{DataHead, VARINT_BYTES_MAX};
+use crate::wire::{DataHead, VARINT_BYTES_MAX, varint};
 
 /// One call or answer of a bundle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry<'a> {
     pub(crate) call: u64,
     /// Encoded, and not validated.
@@ -24,9 +22,9 @@ impl Entry<'_> {
     /// Appends it to the body of a bundle.
     #[inline]
     pub(crate) fn write(&self, body: &mut Vec<u8>) {
-        write_varint(self.call, body);
+        varint::write(self.call, |byte| body.push(byte));
         for part in [self.headers, self.payload] {
-            write_varint(part.len() as u64, body);
+            varint::write(part.len() as u64, |byte| body.push(byte));
             body.extend_from_slice(part);
         }
     }
@@ -35,29 +33,27 @@ impl Entry<'_> {
 /// The entries in the body of a bundle; an error ends them.
 pub(crate) fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, &'static str>> {
     std::iter::from_fn(move || {
-        let unread = Some(std::mem::take(&mut body)).filter(|unread| !unread.is_empty())?;
-        let Ok((entry, rest)) = postcard::take_from_bytes(unread) else {
+        let mut unread = Some(std::mem::take(&mut body)).filter(|unread| !unread.is_empty())?;
+        let Some(entry) = take_entry(&mut unread) else {
             return Some(Err("a malformed bundle"));
         };
-        body = rest;
+        body = unread;
         Some(Ok(entry))
     })
 }
 
 #[inline]
-fn write_varint(number: u64, body: &mut Vec<u8>) {
-    if number < 0x80 {
-        body.push(number as u8);
-        return;
-    }
-    // All bytes are written and the surplus is cut off, which needs no loop that depends on the number.
-    let length = (u64::BITS - number.leading_zeros()).div_ceil(7) as usize;
-    let bytes: [u8; VARINT_BYTES_MAX] =
-        std::array::from_fn(|index| (number >> (7 * index)) as u8 | 0x80);
-    let end = body.len() + length;
-    body.extend_from_slice(&bytes);
-    body.truncate(end);
-    body[end - 1] &= 0x7f;
+fn take_entry<'a>(rest: &mut &'a [u8]) -> Option<Entry<'a>> {
+    let call = varint::take(rest)?;
+    let mut take_part = || {
+        let length = usize::try_from(varint::take(rest)?).ok()?;
+        rest.split_off(..length)
+    };
+    Some(Entry {
+        call,
+        headers: take_part()?,
+        payload: take_part()?,
+    })
 }
 
 impl DataHead {

@@ -1,0 +1,52 @@
+//! Unsigned LEB128 numbers, as postcard writes them, for the lists that are too hot to go through serde.
+
+/// Writes a number, a byte at a time. Bytes that were just put on the stack are slow to copy as a block.
+#[inline]
+pub(super) fn write(mut value: u64, mut put: impl FnMut(u8)) {
+    while value >= 0x80 {
+        put(value as u8 | 0x80);
+        value >>= 7;
+    }
+    put(value as u8);
+}
+
+/// Takes a number off the front; `None` if it is cut short or above 64 bits.
+#[inline]
+pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
+    match **rest {
+        [low @ ..0x80, ref tail @ ..] => {
+            *rest = tail;
+            Some(u64::from(low))
+        }
+        [low, high @ ..0x80, ref tail @ ..] => {
+            *rest = tail;
+            Some(u64::from(low & 0x7f) | u64::from(high) << 7)
+        }
+        _ => {
+            let (value, tail) = postcard::take_from_bytes(rest).ok()?;
+            *rest = tail;
+            Some(value)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn it_agrees_with_postcard(number: u64, shift in 0..64, bytes in vec(any::<u8>(), 0..12)) {
+            let number = number >> shift;
+            let mut written = Vec::new();
+            write(number, |byte| written.push(byte));
+            prop_assert_eq!(written, postcard::to_stdvec(&number)?);
+            let mut rest = &bytes[..];
+            let taken = take(&mut rest).map(|number| (number, rest));
+            prop_assert_eq!(taken, postcard::take_from_bytes(&bytes).ok());
+        }
+    }
+}
