@@ -25,8 +25,8 @@ use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::RoleName;
 use rolecast_protocol::{
-    Delivery, Filter, FlowId, Gap, Headers, InboxId, Lagged, Messages, Origin, Refusal, ReplyTo,
-    Seq, Started, Ticket,
+    BatchMessage, Delivery, Filter, FlowId, Gap, Headers, InboxId, Lagged, Messages, Origin,
+    Refusal, ReplyTo, Seq, Started, Ticket,
 };
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -112,6 +112,21 @@ struct CurrentBatch {
     source: Arc<Source>,
     next: Seq,
     ticket: Ticket,
+}
+
+impl CurrentBatch {
+    #[inline]
+    fn next(&mut self) -> Option<Message> {
+        let BatchMessage { payload, call } = self.messages.next()?;
+        let seq = self.next;
+        self.next.0 += 1;
+        Some(Message {
+            payload,
+            source: Arc::clone(&self.source),
+            seq: Some(seq),
+            responder: call.map(|call| Responder::new(Arc::clone(&self.source), call)),
+        })
+    }
 }
 
 impl Inbox {
@@ -362,7 +377,12 @@ impl Inbox {
                 self.poll_item(cx)
             };
             match next {
-                Poll::Ready(Some(item)) => into.push(item),
+                Poll::Ready(Some(item)) => {
+                    into.push(item);
+                    let taken = into.len() - before;
+                    let upto = limit.min(taken.next_multiple_of(ITEMS_PER_BUDGET_UNIT));
+                    self.take_from_batch(into, upto.saturating_sub(taken));
+                }
                 Poll::Ready(None) => break,
                 Poll::Pending if into.len() == before => return Poll::Pending,
                 Poll::Pending => break,
@@ -430,23 +450,22 @@ impl Inbox {
         }
     }
 
+    /// Appends up to `limit` messages of the batch that is being unpacked, and leaves its last one to [`Self::next_of_batch`].
+    #[inline]
+    fn take_from_batch(&mut self, into: &mut Vec<InboxItem>, limit: usize) {
+        let Some(current) = &mut self.current else {
+            return;
+        };
+        let count = limit.min(current.messages.len().saturating_sub(1));
+        let messages = (0..count).map(|_| current.next().expect("the batch has so many"));
+        into.extend(messages.map(InboxItem::Message));
+    }
+
     /// The next message of the batch that is being unpacked.
     #[inline]
     fn next_of_batch(&mut self) -> Option<Message> {
         let current = self.current.as_mut()?;
-        let seq = current.next;
-        current.next.0 += 1;
-        let next = current.messages.next();
-        let responder = next.as_ref().and_then(|next| {
-            next.call
-                .map(|call| Responder::new(Arc::clone(&current.source), call))
-        });
-        let message = next.map(|next| Message {
-            payload: next.payload,
-            source: Arc::clone(&current.source),
-            seq: Some(seq),
-            responder,
-        });
+        let message = current.next();
         if current.messages.len() == 0 {
             let ticket = current.ticket;
             self.current = None;
