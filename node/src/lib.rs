@@ -139,6 +139,6 @@ pub use rolecast_transport::{
 };
 pub use typed::{
     DecodeError, TypedAnswer, TypedAnswers, TypedChannel, TypedInbox, TypedItem, TypedJob,
-    TypedJobError, TypedMessage, TypedNoAnswer, TypedQueue, TypedReply, TypedRequest,
-    TypedRequestAll, TypedRequestError, TypedSubmit, TypedWorker,
+    TypedJobError, TypedKeptChannel, TypedMessage, TypedNoAnswer, TypedQueue, TypedReply,
+    TypedRequest, TypedRequestAll, TypedRequestError, TypedSubmit, TypedWorker,
 };

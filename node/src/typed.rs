@@ -1,23 +1,25 @@
-//! Channels, inboxes and queues of values instead of bytes, encoded with postcard.
+//! Channels, inboxes and queues of values instead of bytes, encoded with postcard or as JSON.
 //!
-//! This file has the entry points on [`Node`] and the codec.
+//! This file has the entry points on [`Node`], and `encoding.rs` the codecs.
 //! `channel.rs`, `request.rs`, `inbox.rs` and `queue.rs` each wrap the untyped API of the same name.
 
 mod channel;
+mod encoding;
 mod inbox;
 mod queue;
 mod request;
 
 use std::marker::PhantomData;
 
-use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use self::encoding::Encoding;
 use crate::Node;
-use crate::error::{NotSent, RegisterError};
+use crate::error::RegisterError;
 
-pub use channel::TypedChannel;
+pub use channel::{TypedChannel, TypedKeptChannel};
+pub use encoding::DecodeError;
 pub use inbox::{TypedInbox, TypedItem, TypedMessage};
 pub use queue::{TypedJob, TypedJobError, TypedQueue, TypedSubmit, TypedWorker};
 pub use request::{
@@ -52,6 +54,7 @@ impl Node {
     pub fn channel_of<T: Serialize>(&self, role: impl AsRef<str>) -> TypedChannel<T> {
         TypedChannel {
             channel: self.channel(role),
+            encoding: Encoding::Postcard,
             marker: PhantomData,
         }
     }
@@ -87,6 +90,7 @@ impl Node {
     pub fn queue_of<T: Serialize>(&self, name: impl AsRef<str>) -> TypedQueue<T> {
         TypedQueue {
             queue: self.queue(name),
+            encoding: Encoding::Postcard,
             marker: PhantomData,
         }
     }
@@ -101,42 +105,5 @@ impl Node {
         role: impl AsRef<str>,
     ) -> Result<TypedInbox<T>, RegisterError> {
         Ok(self.register(role).await?.of())
-    }
-}
-
-/// Bytes that are not a value of the expected type.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the payload is not a valid {expected}: {why}")]
-pub struct DecodeError {
-    expected: &'static str,
-    why: Why,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Why {
-    #[error(transparent)]
-    Malformed(postcard::Error),
-    #[error("{0} bytes are left over, as when the sender knows more fields")]
-    LeftOver(usize),
-}
-
-/// Writes a value with postcard.
-fn encode<T: Serialize>(value: &T) -> Result<Bytes, NotSent> {
-    postcard::to_stdvec(value)
-        .map(Bytes::from)
-        .map_err(NotSent::Encode)
-}
-
-/// A value must use up all of the payload: left-over bytes mean another type.
-fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
-    let error = |why| DecodeError {
-        expected: std::any::type_name::<T>(),
-        why,
-    };
-    let (value, rest) =
-        postcard::take_from_bytes(payload).map_err(|malformed| error(Why::Malformed(malformed)))?;
-    match rest.len() {
-        0 => Ok(value),
-        left => Err(error(Why::LeftOver(left))),
     }
 }

@@ -194,6 +194,9 @@ pub enum NotSent {
     /// The value cannot be encoded.
     #[error("the value cannot be encoded: {0}")]
     Encode(postcard::Error),
+    /// The value cannot be written as JSON, for this reason.
+    #[error("the value cannot be written as JSON: {0}")]
+    EncodeJson(String),
     /// The node is closed.
     #[error(transparent)]
     Closed(#[from] ClosedReason),

@@ -54,6 +54,8 @@ pub struct Job {
     limit: Option<TimeLimit>,
     /// Whether the program has ended the job.
     has_ended: bool,
+    /// Whether a typed worker writes its result as JSON.
+    pub(crate) wants_json: bool,
     /// Delays shutdown for a job that no client awaits, since it has no open request to do so.
     _unfinished: Option<ShutdownGuard>,
     _busy: Busy,
@@ -92,6 +94,7 @@ impl Job {
             kept_attempt,
             reply_to,
             has_ended: false,
+            wants_json: false,
         }
     }
 

@@ -2,22 +2,52 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::time::Duration;
 
+use bytes::Bytes;
 use rolecast_membership::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::encode;
+use super::Encoding;
 use super::request::{TypedRequest, TypedRequestAll};
-use crate::{Anycast, Channel, Multicast, Request, RequestAll, WaitForHolders};
+use crate::{
+    Anycast, Channel, KeptChannel, KeptMulticast, Multicast, NotSent, Request, RequestAll,
+    WaitForHolders,
+};
 
 /// A [`Channel`] for values of type `T`.
 pub struct TypedChannel<T> {
     pub(super) channel: Channel,
+    pub(super) encoding: Encoding,
     pub(super) marker: PhantomData<fn(&T)>,
 }
 
 impl<T: Serialize> TypedChannel<T> {
+    /// The same channel with values and replies in JSON, which programs in any language can read and write.
+    ///
+    /// Its messages have the header `content-type: application/json`. The receivers need [`TypedInbox::json`](crate::TypedInbox::json).
+    #[cfg(feature = "json")]
+    #[must_use]
+    pub fn json(mut self) -> Self {
+        self.encoding = Encoding::Json;
+        self
+    }
+
+    /// A channel that stores its values on disk; see [`Channel::keep`].
+    #[must_use]
+    pub fn keep(self, time_to_live: Duration) -> TypedKeptChannel<T> {
+        TypedKeptChannel {
+            channel: self.channel.keep(time_to_live),
+            encoding: self.encoding,
+            marker: PhantomData,
+        }
+    }
+
+    fn encode(&self, value: &T) -> Result<Bytes, NotSent> {
+        Ok(self.encoding.encode(value)?)
+    }
+
     /// The channel of bytes underneath, with its options.
     #[must_use]
     pub fn untyped(&self) -> &Channel {
@@ -29,6 +59,7 @@ impl<T: Serialize> TypedChannel<T> {
     pub fn with(self, change: impl FnOnce(Channel) -> Channel) -> Self {
         TypedChannel {
             channel: change(self.channel),
+            encoding: self.encoding,
             marker: PhantomData,
         }
     }
@@ -48,7 +79,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// # Errors
     /// As [`Channel::multicast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn multicast(&self, value: &T) -> Multicast<'_> {
-        Multicast::new(&self.channel, encode(value))
+        Multicast::new(&self.channel, self.encode(value)).headers(self.encoding.headers())
     }
 
     /// Sends a value to every holder, if there is any; see [`Channel::publish`].
@@ -66,7 +97,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// # Errors
     /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn anycast(&self, value: &T) -> Anycast<'_> {
-        Anycast::new(&self.channel, encode(value))
+        Anycast::new(&self.channel, self.encode(value)).headers(self.encoding.headers())
     }
 
     /// Sends a value to one given node; see [`Channel::unicast`].
@@ -105,9 +136,11 @@ impl<T: Serialize> TypedChannel<T> {
     /// - [`TypedRequestError::Send`](crate::TypedRequestError::Send): as [`Channel::request`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     /// - [`TypedRequestError::Decode`](crate::TypedRequestError::Decode): the holder has acted, but its reply is not an `R`.
     pub fn request<R: DeserializeOwned>(&self, value: &T) -> TypedRequest<'_, R> {
-        let request = Request::new(&self.channel, encode(value));
+        let request =
+            Request::new(&self.channel, self.encode(value)).headers(self.encoding.headers());
         TypedRequest {
             request,
+            encoding: self.encoding,
             marker: PhantomData,
         }
     }
@@ -117,11 +150,53 @@ impl<T: Serialize> TypedChannel<T> {
     /// # Errors
     /// As [`Channel::request_all`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn request_all<R: DeserializeOwned>(&self, value: &T) -> TypedRequestAll<'_, R> {
-        let request = RequestAll::new(&self.channel, encode(value));
+        let request =
+            RequestAll::new(&self.channel, self.encode(value)).headers(self.encoding.headers());
         TypedRequestAll {
             request,
+            encoding: self.encoding,
             marker: PhantomData,
         }
+    }
+}
+
+/// A [`KeptChannel`] for values of type `T`. A consumer reads them with [`Worker::of`](crate::Worker::of).
+pub struct TypedKeptChannel<T> {
+    channel: KeptChannel,
+    encoding: Encoding,
+    marker: PhantomData<fn(&T)>,
+}
+
+impl<T: Serialize> TypedKeptChannel<T> {
+    /// The same channel with another channel underneath: `typed.with(KeptChannel::history)`.
+    #[must_use]
+    pub fn with(mut self, change: impl FnOnce(KeptChannel) -> KeptChannel) -> Self {
+        self.channel = change(self.channel);
+        self
+    }
+
+    /// Encodes a value, which is stored when the result is awaited; see [`KeptChannel::multicast`].
+    ///
+    /// # Errors
+    /// The value cannot be encoded.
+    pub fn multicast(&self, value: &T) -> Result<KeptMulticast<'_>, NotSent> {
+        let message = self.channel.multicast(self.encoding.encode(value)?);
+        Ok(message.headers(self.encoding.headers()))
+    }
+}
+
+impl<T> Clone for TypedKeptChannel<T> {
+    fn clone(&self) -> Self {
+        TypedKeptChannel {
+            channel: self.channel.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<T> fmt::Debug for TypedKeptChannel<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.channel.fmt(f)
     }
 }
 
@@ -129,6 +204,7 @@ impl<T> Clone for TypedChannel<T> {
     fn clone(&self) -> Self {
         TypedChannel {
             channel: self.channel.clone(),
+            encoding: self.encoding,
             marker: PhantomData,
         }
     }

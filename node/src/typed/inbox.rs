@@ -13,7 +13,7 @@ use rolecast_protocol::{Gap, Headers, Lagged, Seq, Started};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{DecodeError, decode};
+use super::{DecodeError, Encoding};
 use crate::error::{ClosedReason, ReplyError};
 use crate::messaging::headers::header_getter;
 use crate::messaging::inbox::message::{Message, MessageId, Source};
@@ -26,7 +26,7 @@ use crate::{Inbox, InboxItem};
 pub enum TypedItem<T> {
     /// A value.
     Message(TypedMessage<T>),
-    /// A message that cannot be decoded as a `T`.
+    /// A message that cannot be decoded as a `T`, or whose header `content-type` names another encoding.
     Undecodable {
         /// The message.
         message: Message,
@@ -69,6 +69,7 @@ pub struct TypedMessage<T> {
     /// The value.
     pub value: T,
     message: Message,
+    encoding: Encoding,
 }
 
 impl<T> TypedMessage<T> {
@@ -128,7 +129,9 @@ impl<T> TypedMessage<T> {
     /// # Errors
     /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
     pub async fn reply<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
-        self.message.reply_with(value).await
+        let payload = self.encoding.encode(value)?;
+        let replying = self.message.reply(payload);
+        replying.headers(self.encoding.headers()).await
     }
 
     /// As [`Message::cancelled`].
@@ -151,7 +154,7 @@ impl Message {
     /// # Errors
     /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
     pub async fn reply_with<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
-        let payload = postcard::to_stdvec(value).map_err(ReplyError::Encode)?;
+        let payload = Encoding::Postcard.encode(value)?;
         self.reply(payload).await
     }
 }
@@ -194,6 +197,7 @@ impl Message {
 /// ```
 pub struct TypedInbox<T> {
     inbox: Inbox,
+    encoding: Encoding,
     /// The item that comes next, if it is large: whatever comes after it waits until it is whole.
     large: Option<Large>,
     marker: PhantomData<fn() -> T>,
@@ -205,6 +209,7 @@ impl Inbox {
     pub fn of<T: DeserializeOwned>(self) -> TypedInbox<T> {
         TypedInbox {
             inbox: self,
+            encoding: Encoding::Postcard,
             large: None,
             marker: PhantomData,
         }
@@ -212,6 +217,14 @@ impl Inbox {
 }
 
 impl<T: DeserializeOwned> TypedInbox<T> {
+    /// The same inbox for values and replies in JSON; see [`TypedChannel::json`](crate::TypedChannel::json).
+    #[cfg(feature = "json")]
+    #[must_use]
+    pub fn json(mut self) -> Self {
+        self.encoding = Encoding::Json;
+        self
+    }
+
     /// The next item; `None` after the end.
     ///
     /// Cancel safe.
@@ -246,11 +259,11 @@ impl<T: DeserializeOwned> Stream for TypedInbox<T> {
                     return Poll::Pending;
                 };
                 let large = self.large.take().expect("it was just found");
-                return Poll::Ready(Some(large.into_item(gathered)));
+                return Poll::Ready(Some(large.into_item(gathered, self.encoding)));
             }
             return Poll::Ready(match ready!(Pin::new(&mut self.inbox).poll_next(cx)) {
                 None => None,
-                Some(InboxItem::Message(message)) => Some(decoded(message)),
+                Some(InboxItem::Message(message)) => Some(decoded(message, self.encoding)),
                 Some(InboxItem::Large(large)) => {
                     self.large = Some(Large::new(large));
                     continue;
@@ -265,9 +278,13 @@ impl<T: DeserializeOwned> Stream for TypedInbox<T> {
     }
 }
 
-fn decoded<T: DeserializeOwned>(message: Message) -> TypedItem<T> {
-    match decode(message.payload()) {
-        Ok(value) => TypedItem::Message(TypedMessage { value, message }),
+fn decoded<T: DeserializeOwned>(message: Message, encoding: Encoding) -> TypedItem<T> {
+    match encoding.decode(message.payload(), message.headers()) {
+        Ok(value) => TypedItem::Message(TypedMessage {
+            value,
+            message,
+            encoding,
+        }),
         Err(error) => TypedItem::Undecodable { message, error },
     }
 }
@@ -288,15 +305,22 @@ impl Large {
         }
     }
 
-    fn into_item<T: DeserializeOwned>(self, gathered: Result<Bytes, PayloadError>) -> TypedItem<T> {
+    fn into_item<T: DeserializeOwned>(
+        self,
+        gathered: Result<Bytes, PayloadError>,
+        encoding: Encoding,
+    ) -> TypedItem<T> {
         let Large { source, seq, .. } = self;
         match gathered {
-            Ok(payload) => decoded(Message {
-                payload,
-                source,
-                seq,
-                responder: None,
-            }),
+            Ok(payload) => decoded(
+                Message {
+                    payload,
+                    source,
+                    seq,
+                    responder: None,
+                },
+                encoding,
+            ),
             Err(error) => TypedItem::Incomplete {
                 origin: source.origin().node,
                 error,

@@ -4,28 +4,40 @@ use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::time::Duration;
 
 use rolecast_membership::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{DecodeError, decode, encode};
-use crate::Headers;
+use super::{DecodeError, Encoding};
 use crate::error::{NotSent, ReplyError};
 use crate::jobs::{Job, JobError, Queue, Submit, Worker};
 use crate::node::layer::header_getter;
+use crate::{Headers, KeptSubmit};
 
 /// A handle on a queue whose jobs are values of type `T`; see [`Node::queue_of`](crate::Node::queue_of).
 pub struct TypedQueue<T> {
     pub(super) queue: Queue,
+    pub(super) encoding: Encoding,
     pub(super) marker: PhantomData<fn(T)>,
 }
 
 impl<T: Serialize> TypedQueue<T> {
+    /// The same queue with jobs and results in JSON. The workers need [`TypedWorker::json`].
+    #[cfg(feature = "json")]
+    #[must_use]
+    pub fn json(mut self) -> Self {
+        self.encoding = Encoding::Json;
+        self
+    }
+
     /// Submits a job, and gives its result of type `R` once a worker has done it; as [`Queue::submit`].
     pub fn submit<R: DeserializeOwned>(&self, job: &T) -> TypedSubmit<R> {
+        let payload = self.encoding.encode(job).map_err(NotSent::from);
         TypedSubmit {
-            submit: encode(job).map(|job| self.queue.submit(job)),
+            submit: payload.map(|job| self.queue.submit(job).headers(self.encoding.headers())),
+            encoding: self.encoding,
             marker: PhantomData,
         }
     }
@@ -35,6 +47,7 @@ impl<T> Clone for TypedQueue<T> {
     fn clone(&self) -> Self {
         TypedQueue {
             queue: self.queue.clone(),
+            encoding: self.encoding,
             marker: PhantomData,
         }
     }
@@ -52,6 +65,7 @@ impl<T> fmt::Debug for TypedQueue<T> {
 #[must_use = "nothing is submitted before this is awaited"]
 pub struct TypedSubmit<R> {
     submit: Result<Submit, NotSent>,
+    encoding: Encoding,
     marker: PhantomData<fn() -> R>,
 }
 
@@ -66,10 +80,19 @@ impl<R> TypedSubmit<R> {
         self.with(|submit| submit.headers(headers))
     }
 
+    /// Stores the job on disk; see [`Submit::keep`]. Its result comes as bytes, as it does from its ticket.
+    ///
+    /// # Errors
+    /// The value cannot be encoded.
+    pub fn keep(self, time_to_live: Duration) -> Result<KeptSubmit, NotSent> {
+        Ok(self.submit?.keep(time_to_live))
+    }
+
     /// Sets the options of the untyped job: its priority, its deadline, its attempts.
     pub fn with(self, change: impl FnOnce(Submit) -> Submit) -> Self {
         TypedSubmit {
             submit: self.submit.map(change),
+            encoding: self.encoding,
             marker: PhantomData,
         }
     }
@@ -81,10 +104,12 @@ impl<R: DeserializeOwned> IntoFuture for TypedSubmit<R> {
 
     fn into_future(self) -> Self::IntoFuture {
         let submit = self.submit;
+        let encoding = self.encoding;
         Box::pin(async move {
             let result = submit.map_err(JobError::NotSent)?.await?;
             let worker = result.worker;
-            decode(&result.payload).map_err(|error| TypedJobError::Decode { worker, error })
+            let decoded = encoding.decode(&result.payload, &Headers::new());
+            decoded.map_err(|error| TypedJobError::Decode { worker, error })
         })
     }
 }
@@ -117,6 +142,7 @@ impl Worker {
     pub fn of<T: DeserializeOwned>(self) -> TypedWorker<T> {
         TypedWorker {
             worker: self,
+            encoding: Encoding::Postcard,
             marker: PhantomData,
         }
     }
@@ -146,17 +172,26 @@ impl Worker {
 #[must_use = "dropped, it takes no jobs"]
 pub struct TypedWorker<T> {
     worker: Worker,
+    encoding: Encoding,
     marker: PhantomData<fn() -> T>,
 }
 
 impl<T: DeserializeOwned> TypedWorker<T> {
+    /// The same worker for jobs and results in JSON; see [`TypedQueue::json`].
+    #[cfg(feature = "json")]
+    pub fn json(mut self) -> Self {
+        self.encoding = Encoding::Json;
+        self
+    }
+
     /// The next job, as [`Worker::next`]. A job that is not a `T` fails, with the decoding error as the reason.
     ///
     /// Cancel safe.
     pub async fn next(&mut self) -> Option<TypedJob<T>> {
         loop {
-            let job = self.worker.next().await?;
-            match decode(job.payload()) {
+            let mut job = self.worker.next().await?;
+            job.wants_json = self.encoding != Encoding::Postcard;
+            match self.encoding.decode(job.payload(), job.headers()) {
                 Ok(value) => return Some(TypedJob { value, job }),
                 // Its client may have gone.
                 Err(error) => drop(job.failed(error).await),
@@ -203,11 +238,19 @@ impl<T> TypedJob<T> {
     /// # Errors
     /// As for [`Job::done`], and [`ReplyError::Encode`] if the value cannot be encoded: then the job has failed.
     pub async fn done<R: Serialize>(self, result: &R) -> Result<(), ReplyError> {
-        match postcard::to_stdvec(result) {
+        #[cfg(feature = "json")]
+        if self.job.wants_json {
+            return self.end(Encoding::Json, result).await;
+        }
+        self.end(Encoding::Postcard, result).await
+    }
+
+    async fn end<R: Serialize>(self, encoding: Encoding, result: &R) -> Result<(), ReplyError> {
+        match encoding.encode(result).map_err(ReplyError::from) {
             Ok(result) => self.job.done(result).await,
             Err(error) => {
                 self.job.failed(&error).await?;
-                Err(ReplyError::Encode(error))
+                Err(error)
             }
         }
     }

@@ -12,7 +12,7 @@ use rolecast_membership::{Epoch, NodeId};
 use rolecast_protocol::Pick;
 use serde::de::DeserializeOwned;
 
-use super::{DecodeError, decode};
+use super::{DecodeError, Encoding};
 use crate::error::{NoAnswer, SendError};
 use crate::messaging::headers::header_getters;
 use crate::{Answers, Headers, MessageId, Request, RequestAll};
@@ -22,6 +22,7 @@ use crate::{Answers, Headers, MessageId, Request, RequestAll};
 #[must_use = "nothing is sent before this is awaited"]
 pub struct TypedRequest<'a, R> {
     pub(super) request: Request<'a>,
+    pub(super) encoding: Encoding,
     pub(super) marker: PhantomData<fn() -> R>,
 }
 
@@ -72,6 +73,7 @@ impl<'a, R> TypedRequest<'a, R> {
     fn with(self, change: impl FnOnce(Request<'a>) -> Request<'a>) -> Self {
         TypedRequest {
             request: change(self.request),
+            encoding: self.encoding,
             marker: PhantomData,
         }
     }
@@ -134,9 +136,10 @@ impl<'a, R: DeserializeOwned> IntoFuture for TypedRequest<'a, R> {
 
     fn into_future(self) -> Self::IntoFuture {
         let request = self.request;
+        let encoding = self.encoding;
         Box::pin(async move {
             let reply = request.await?;
-            match decode(&reply.payload) {
+            match encoding.decode(&reply.payload, reply.headers()) {
                 Ok(value) => Ok(TypedReply {
                     node: reply.node,
                     epoch: reply.epoch,
@@ -186,6 +189,7 @@ impl<'a, R: DeserializeOwned> IntoFuture for TypedRequest<'a, R> {
 #[must_use = "nothing is sent before this is awaited"]
 pub struct TypedRequestAll<'a, R> {
     pub(super) request: RequestAll<'a>,
+    pub(super) encoding: Encoding,
     pub(super) marker: PhantomData<fn() -> R>,
 }
 
@@ -207,6 +211,7 @@ impl<R> TypedRequestAll<'_, R> {
         let request = self.request.timeout(timeout);
         TypedRequestAll {
             request,
+            encoding: self.encoding,
             marker: PhantomData,
         }
     }
@@ -218,9 +223,11 @@ impl<'a, R: DeserializeOwned> IntoFuture for TypedRequestAll<'a, R> {
 
     fn into_future(self) -> Self::IntoFuture {
         let request = self.request;
+        let encoding = self.encoding;
         Box::pin(async move {
             Ok(TypedAnswers {
                 answers: request.await?,
+                encoding,
                 marker: PhantomData,
             })
         })
@@ -258,6 +265,7 @@ pub enum TypedNoAnswer {
 #[must_use = "dropping the answers gives the request up"]
 pub struct TypedAnswers<R> {
     answers: Answers,
+    pub(super) encoding: Encoding,
     pub(super) marker: PhantomData<fn() -> R>,
 }
 
@@ -274,10 +282,13 @@ impl<R: DeserializeOwned> Stream for TypedAnswers<R> {
     type Item = TypedAnswer<R>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<TypedAnswer<R>>> {
+        let encoding = self.encoding;
         Pin::new(&mut self.answers).poll_next(cx).map(|answer| {
             let answer = answer?;
             let result = match answer.result {
-                Ok(payload) => decode(&payload).map_err(TypedNoAnswer::from),
+                Ok(payload) => encoding
+                    .decode(&payload, &answer.headers)
+                    .map_err(TypedNoAnswer::from),
                 Err(why) => Err(why.into()),
             };
             Some(TypedAnswer {

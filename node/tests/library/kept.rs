@@ -42,7 +42,7 @@ async fn start(secret: &MeshSecret, directories: &[&Path]) -> Vec<Node> {
     nodes
 }
 
-async fn one_keeper() -> (Node, tempfile::TempDir) {
+pub(crate) async fn one_keeper() -> (Node, tempfile::TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = keepers(&MeshSecret::generate(), &[directory.path()]).await;
     (nodes.remove(0), directory)

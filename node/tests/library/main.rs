@@ -12,6 +12,7 @@ mod evicted_large;
 mod flow;
 mod headers;
 mod jobs;
+mod json;
 mod kept;
 mod keyed;
 mod large;

@@ -67,6 +67,8 @@ impl Inbox {
     }
 
     /// Hands back the requests to one holder that wait in the inbox, and those that arrive until this is dropped.
+    ///
+    /// Cancel safe: a request is either handed back or still in the inbox.
     #[doc(hidden)]
     pub async fn hand_back_requests(&mut self) -> Infallible {
         poll_fn(|cx| {

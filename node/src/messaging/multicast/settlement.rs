@@ -386,6 +386,7 @@ mod tests {
                 lost,
                 evicted: Vec::new(),
                 superseded: Vec::new(),
+                skipped: vec![],
             };
             assert_eq!(settlement.outcome(Seq(seq)), Some(outcome), "message {seq}");
         }

@@ -1,0 +1,143 @@
+//! How values become payloads, and which header says so.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::Headers;
+use crate::error::{NotSent, ReplyError};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Encoding {
+    Postcard,
+    #[cfg(feature = "json")]
+    Json,
+}
+
+/// Bytes that are not a value of the expected type.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the payload is not a valid {expected}: {why}")]
+pub struct DecodeError {
+    expected: &'static str,
+    why: Why,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum Why {
+    #[error(transparent)]
+    Malformed(postcard::Error),
+    #[cfg(feature = "json")]
+    #[error("{0}")]
+    MalformedJson(String),
+    #[error("{0} bytes are left over, as when the sender knows more fields")]
+    LeftOver(usize),
+    #[error("its content-type is {0:?}, and this receiver reads {1}")]
+    OtherEncoding(String, &'static str),
+}
+
+/// A value that cannot be encoded.
+pub(super) enum EncodeError {
+    Postcard(postcard::Error),
+    #[cfg(feature = "json")]
+    Json(String),
+}
+
+impl Encoding {
+    pub(super) fn encode<T: Serialize>(self, value: &T) -> Result<Bytes, EncodeError> {
+        let encoded = match self {
+            Encoding::Postcard => postcard::to_stdvec(value).map_err(EncodeError::Postcard),
+            #[cfg(feature = "json")]
+            Encoding::Json => {
+                serde_json::to_vec(value).map_err(|error| EncodeError::Json(error.to_string()))
+            }
+        };
+        encoded.map(Bytes::from)
+    }
+
+    /// The headers with which its payloads are sent. Postcard has none, so that nodes without headers get them too.
+    pub(super) fn headers(self) -> &'static Headers {
+        static NONE: Headers = Headers::new();
+        static JSON: LazyLock<Headers> = LazyLock::new(|| {
+            let mut headers = Headers::new();
+            (headers.insert(CONTENT_TYPE, "application/json")).expect("it is a valid header");
+            headers
+        });
+        if self == Encoding::Postcard {
+            &NONE
+        } else {
+            &JSON
+        }
+    }
+
+    /// A value must use up all of the payload: left-over bytes mean another type.
+    pub(super) fn decode<T: DeserializeOwned>(
+        self,
+        payload: &[u8],
+        headers: &Headers,
+    ) -> Result<T, DecodeError> {
+        let decoded = match (self, headers.get(CONTENT_TYPE)) {
+            (_, Some(other)) if !self.may_read(other) => {
+                Err(Why::OtherEncoding(other.to_owned(), self.name()))
+            }
+            (Encoding::Postcard, _) => match postcard::take_from_bytes(payload) {
+                Ok((value, [])) => Ok(value),
+                Ok((_, rest)) => Err(Why::LeftOver(rest.len())),
+                Err(error) => Err(Why::Malformed(error)),
+            },
+            #[cfg(feature = "json")]
+            (Encoding::Json, _) => {
+                // A function in Python that returns nothing has an empty result.
+                let text = if payload.is_empty() { b"null" } else { payload };
+                serde_json::from_slice(text).map_err(|error| Why::MalformedJson(error.to_string()))
+            }
+        };
+        decoded.map_err(|why| DecodeError {
+            expected: std::any::type_name::<T>(),
+            why,
+        })
+    }
+
+    /// Whether a payload of this media type may have this encoding.
+    fn may_read(self, content_type: &str) -> bool {
+        let media_type = content_type.split(';').next().unwrap_or_default();
+        let media_type = media_type.trim().to_ascii_lowercase();
+        let is_own = match self {
+            Encoding::Postcard => media_type.ends_with("postcard"),
+            #[cfg(feature = "json")]
+            Encoding::Json => media_type.ends_with("json") || media_type == "text/plain",
+        };
+        is_own || matches!(&*media_type, "" | "application/octet-stream")
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Encoding::Postcard => "postcard; with the feature `json`, `.json()` makes it read JSON",
+            #[cfg(feature = "json")]
+            Encoding::Json => "JSON",
+        }
+    }
+}
+
+impl From<EncodeError> for NotSent {
+    fn from(error: EncodeError) -> Self {
+        match error {
+            EncodeError::Postcard(error) => NotSent::Encode(error),
+            #[cfg(feature = "json")]
+            EncodeError::Json(reason) => NotSent::EncodeJson(reason),
+        }
+    }
+}
+
+impl From<EncodeError> for ReplyError {
+    fn from(error: EncodeError) -> Self {
+        match error {
+            EncodeError::Postcard(error) => ReplyError::Encode(error),
+            #[cfg(feature = "json")]
+            EncodeError::Json(reason) => ReplyError::EncodeJson(reason),
+        }
+    }
+}
+
+const CONTENT_TYPE: &str = "content-type";
