@@ -465,7 +465,9 @@ mod tests {
     use proptest::test_runner::TestRunner;
 
     use super::*;
-    use crate::wire::strategies::{control, data_head, frame, released_data_head};
+    use crate::wire::strategies::{
+        control, data_head, frame, released_control, released_data_head,
+    };
 
     /// A change of format needs another major version, so that other versions refuse the link instead of misreading its frames.
     #[test]
@@ -474,7 +476,7 @@ mod tests {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for _ in 0..400 {
             let head = released_data_head().new_tree(&mut runner).expect("a head");
-            let control_frame = control().new_tree(&mut runner).expect("a frame");
+            let control_frame = released_control().new_tree(&mut runner).expect("a frame");
             let frames = [
                 encode_head(&head.current()),
                 encode_control(&control_frame.current()),
@@ -571,7 +573,7 @@ mod tests {
         );
         let unknown = Bytes::from_static(&[2, 17, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
-        assert_eq!(decode_control(&[8, 1, 2, 3]), Some(Control::Later));
+        assert_eq!(decode_control(&[9, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);
     }
 }

@@ -291,6 +291,17 @@ fn forwarded_claims() -> impl Strategy<Value = Vec<ForwardedClaim>> {
 
 /// A frame on the control stream, except those of the membership layer.
 pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
+    prop_oneof![
+        10 => released_control(),
+        1 => (epoch(), 0..4_u32, 0..8_u64, any::<u64>()).prop_map(|(to, flow, first, last)| {
+            let spans = vec![Span { first, last }];
+            Control::Skips(Skips { to, flow: FlowId(flow), spans })
+        }),
+    ]
+}
+
+/// The control frames that release `59d13e95` knows.
+pub(super) fn released_control() -> impl Strategy<Value = Control<'static>> {
     let flow_ack = || {
         (flow(), number(), number(), number()).prop_map(|(flow, registration, upto, waiting)| {
             FlowAck {
@@ -345,10 +356,6 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
         1 => pull().prop_map(Control::Pull),
         1 => (epoch(), epoch()).prop_map(|(from, to)| Control::Idle { from, to }),
         1 => epoch().prop_map(|epoch| Control::Stopping { epoch }),
-        1 => (epoch(), 0..4_u32, any::<u64>(), any::<u64>()).prop_map(|(to, flow, first, last)| {
-            let spans = vec![Span { first: first % 8, last }];
-            Control::Skips(Skips { to, flow: FlowId(flow), spans })
-        }),
         1 => (pull(), why).prop_map(|(pull, why)| Control::Gone(Gone { pull, why })),
     ]
 }
