@@ -87,7 +87,9 @@ def check_roles(client: Client, stack: ExitStack, url: str) -> None:
     answer = send.sync(role, client=client, body=file(BINARY), ack=True)
     same(sent(models.SentToAll, answer).acknowledged, 1)
     answer = send.sync("orders:*", client=client, body=file(BINARY))
-    same(sent(models.SentToAll, answer).roles, [models.SentToRole(role, 1)])
+    same(
+        sent(models.SentToAll, answer).roles, [models.SentToRole(role=role, holders=1)]
+    )
     sent(models.SentToOne, send.sync(role, client=client, body=file(BINARY), to="one"))
     answer = send.sync("unheld", client=client, body=file(BINARY), order=total)
     expect(models.SentInOrder, answer)

@@ -195,7 +195,9 @@ def check_proxy(
         location /other/ {{ proxy_pass {locked}; }}
         location /buffered/ {{ proxy_pass {plain}; proxy_ignore_headers X-Accel-Buffering; }}
         """,
-        RECOMMENDED.read_text().replace("http://127.0.0.1:7480;", f"{tuned.rstrip('/')};"),
+        RECOMMENDED.read_text().replace(
+            "http://127.0.0.1:7480;", f"{tuned.rstrip('/')};"
+        ),
     ]
     start_nginx(dict(zip(ports, servers, strict=True)), directory, stack)
 

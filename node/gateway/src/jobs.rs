@@ -11,10 +11,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
 use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::parts::PartReader;
 use self::pollers::{Offer, Poller, serve};
@@ -27,6 +28,10 @@ const JOBS_MAX: usize = 4_096;
 /// The shortest wait for a job, which also applies without `wait`.
 pub(crate) const WAIT_MIN: Duration = Duration::from_millis(200);
 
+/// How long the first job of a batch waits for further ones.
+const BATCH_WITHIN: Duration = Duration::from_millis(2);
+/// A batch whose payloads have this length takes no further job.
+const BATCH_BYTES_FULL: usize = 1 << 20;
 /// How long a worker has to end a kept job that was cancelled.
 const WINDS_UP_WITHIN: Duration = Duration::from_secs(10);
 /// Avoids a busy loop while the node is leaving and ends each of its workers at once.
@@ -50,6 +55,8 @@ pub(crate) struct Jobs {
 /// The parameters of a worker's request for a job.
 #[derive(Clone, Copy)]
 pub(crate) struct TakeOptions {
+    /// The most jobs that it takes.
+    pub(crate) count: usize,
     pub(crate) wait: Duration,
     /// The job fails after this long without a heartbeat.
     pub(crate) heartbeat_timeout: Duration,
@@ -149,30 +156,72 @@ impl Jobs {
         had_jobs
     }
 
-    /// Takes the next job of a queue, if one arrives in time; `describe` builds the response for the worker.
+    /// Takes the next jobs of a queue, if one arrives in time; `describe` says what the worker gets of each.
     ///
-    /// The `presence` of a consumer's worker lasts until the job ends. Cancel safe.
+    /// The `presence` of a consumer's worker lasts until the jobs end. Cancel safe.
     pub(crate) async fn take<T>(
         self: &Arc<Self>,
         queue: &RoleName,
         options: TakeOptions,
-        presence: impl Send + 'static,
-        describe: impl FnOnce(u64, &Job) -> T,
-    ) -> Result<Option<(Handoff, T)>, Problem> {
-        if self.taken().len() >= JOBS_MAX {
+        presence: impl Clone + Send + 'static,
+        describe: impl Fn(u64, &Job) -> T,
+    ) -> Result<Vec<(Handoff, T)>, Problem> {
+        let room = JOBS_MAX.saturating_sub(self.taken().len());
+        if room == 0 {
             let detail = format!("workers have {JOBS_MAX} jobs, and none of these has ended");
             return Err(Problem::busy(detail));
         }
-        let offer = tokio::select! {
+        let offers = tokio::select! {
             biased;
             () = self.draining() => return Err(Problem::draining()),
-            offer = timeout(options.wait.max(WAIT_MIN), self.poll_queue(queue, options)) => offer,
+            offers = self.gather_offers(queue, options, options.count.min(room)) => offers?,
         };
-        let Ok(offer) = offer else {
-            return Ok(None);
-        };
+        let mut taken = Vec::new();
+        for offer in offers {
+            match self.accept(offer, options, presence.clone(), &describe) {
+                Ok(job) => taken.push(job),
+                Err(problem) if taken.is_empty() => return Err(problem),
+                // Dropping the other offers requeues their jobs.
+                Err(_) => break,
+            }
+        }
+        Ok(taken)
+    }
+
+    /// Waits for a job, and adds those that follow it at once. Cancel safe.
+    async fn gather_offers(
+        &self,
+        queue: &RoleName,
+        options: TakeOptions,
+        count: usize,
+    ) -> Result<Vec<Offer>, Problem> {
+        let mut polls =
+            FuturesUnordered::from_iter((0..count).map(|_| self.poll_queue(queue, options)));
+        let mut offers = Vec::new();
+        let mut bytes = 0;
+        let mut until = Instant::now() + options.wait.max(WAIT_MIN);
+        while bytes < BATCH_BYTES_FULL
+            && let Ok(Some(offer)) = timeout_at(until, polls.next()).await
+        {
+            let offer = offer?;
+            if offers.is_empty() {
+                until = Instant::now() + BATCH_WITHIN;
+            }
+            bytes += offer.job().payload().len();
+            offers.push(offer);
+        }
+        Ok(offers)
+    }
+
+    /// Hands a job to a worker, and supervises it.
+    fn accept<T>(
+        self: &Arc<Self>,
+        offer: Offer,
+        options: TakeOptions,
+        presence: impl Send + 'static,
+        describe: impl FnOnce(u64, &Job) -> T,
+    ) -> Result<(Handoff, T), Problem> {
         // Counted before the check, so that a drain that begins meanwhile waits for it.
-        let offer = offer?;
         let unfinished = self.unfinished.subscribe();
         if self.is_draining() {
             return Err(Problem::draining());
@@ -208,7 +257,7 @@ impl Jobs {
             updates,
             is_delivered: false,
         };
-        Ok(Some((handoff, described)))
+        Ok((handoff, described))
     }
 
     /// Cancel safe.

@@ -9,7 +9,7 @@ type Layers = &'static [&'static [&'static [&'static str]]];
 
 /// The layers of `protocol/src`, lowest first, as in ARCHITECTURE.md.
 const ENGINE: Layers = &[
-    &[&["canary"], &["due"], &["vec_map"]],
+    &[&["canary"], &["due"], &["runs"], &["vec_map"]],
     &[&["api", "wire"]],
     &[&["flow"], &["group"]],
     &[&["link", "context"]],
@@ -40,7 +40,8 @@ const MEMBERSHIP: Layers = &[
 
 /// The same for `node/gateway/src`.
 const GATEWAY: Layers = &[
-    &[&["http"], &["describe"]],
+    &[&["describe"]],
+    &[&["http"]],
     &[&["auth"], &["daemon"], &["metrics"]],
     &[&["streams"], &["jobs"]],
     &[&["api"]],

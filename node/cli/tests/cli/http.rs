@@ -1,5 +1,7 @@
 //! A node that serves HTTP, with curl as any program might use it.
 
+mod addressing;
+mod batches;
 mod holders;
 mod kept;
 mod names;

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hyper::header::{HeaderName, USER_AGENT};
 use hyper::http::request::Parts;
-use serde_json::{Value, json};
 
+use crate::describe::mesh::Connection;
 use crate::describe::unix_ms;
 
 /// Client-supplied strings are truncated to this length.
@@ -67,17 +67,20 @@ impl Clients {
         lock(&self.0).by_number.len()
     }
 
-    pub(crate) fn describe(&self) -> Vec<Value> {
+    pub(crate) fn describe(&self) -> Vec<Connection> {
         let all: Vec<_> = lock(&self.0).by_number.values().cloned().collect();
         let text =
             |bytes: &[u8]| (!bytes.is_empty()).then(|| String::from_utf8_lossy(bytes).into_owned());
         let describe = |client: &Arc<Mutex<Client>>| {
             let client = lock(client);
-            json!({
-                "address": client.address, "forwarded_for": text(&client.forwarded_for),
-                "agent": text(&client.agent), "since_ms": client.since_ms,
-                "requests": client.requests, "last_request": text(&client.last_request),
-            })
+            Connection {
+                address: client.address.to_string(),
+                forwarded_for: text(&client.forwarded_for),
+                agent: text(&client.agent),
+                since_ms: client.since_ms,
+                requests: client.requests,
+                last_request: text(&client.last_request),
+            }
         };
         all.iter().map(describe).collect()
     }

@@ -21,8 +21,7 @@ use rolecast::{Kept, KeptError};
 use tokio::time::{Instant, timeout};
 
 pub(crate) use self::consumers::ConsumerTake;
-pub(crate) use self::resources::methods;
-pub(crate) use self::storing::{keep_options, message_options};
+pub(crate) use self::storing::{Storing, keep_options, message_options, unchecked_message_options};
 use crate::api::Api;
 
 /// How long a request waits for the keepers to answer at all: longer than they take to replace a leader.

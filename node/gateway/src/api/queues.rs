@@ -1,59 +1,92 @@
-//! The resources with which a worker takes a job and ends it.
+//! The resources with which a worker takes jobs and ends them, and the state of the queues.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
-use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
-use rolecast::{Job, Part, RoleName};
+use rolecast::{Job, Part};
 use rolecast_usage::units::{parse_duration, parse_rate};
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::kept;
 use crate::api::kept::ConsumerTake;
-use crate::api::{Api, Handled, NODE, WAIT_MAX, accepts, no_content, object, raw};
-use crate::describe;
+use crate::api::{Answer, Api, Call, NODE, accepts, no_content, object, raw};
+use crate::describe::jobs::{ListedJob, ListedJobs, Queue, Queues, TakenJob, TakenJobs};
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
 use crate::http::problem::Problem;
-use crate::http::query::{Query, WHERE};
 use crate::jobs::parts::NextPart;
 use crate::jobs::{EndJob, Handoff, TakeOptions, WAIT_MIN};
 
 /// The heartbeat timeout of a worker that does not set `alive`.
 const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The parameters of a `take`.
-pub(crate) const PARAMETERS: [&str; 13] = [
-    "wait",
-    "parts",
-    "alive",
-    "time_limit",
-    "rate",
-    "as",
-    WHERE,
-    "attempts",
-    "back_off",
-    "in_order",
-    "from",
-    "since",
-    "new",
-];
+/// The most jobs that one call takes.
+const COUNT_MAX: usize = 1_000;
 
 const JOB: HeaderName = HeaderName::from_static("rolecast-job");
 const ATTEMPT: HeaderName = HeaderName::from_static("rolecast-attempt");
 
+/// How a worker ends a job.
+#[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum End {
+    Done,
+    Failed,
+    Reject,
+    Back,
+}
+
 impl Api {
-    pub(crate) async fn take(
+    pub(super) async fn queues(&self, _: Call<'_>) -> Answer {
+        let queues = self.node.queues().await.iter().map(Queue::from).collect();
+        Ok(object(&Queues { queues }))
+    }
+
+    pub(super) async fn queue(&self, call: Call<'_>) -> Answer {
+        let name = call.role()?;
+        let queues = self.node.queues().await;
+        let Some(queue) = queues.iter().find(|queue| queue.name == name.as_str()) else {
+            let detail = format!("the queue {name} has no worker and no waiting job");
+            return Err(Problem::not_found(detail));
+        };
+        Ok(object(&Queue::from(queue)))
+    }
+
+    pub(super) async fn take(&self, call: Call<'_>) -> Answer {
+        let wants_bytes = accepts(&call.parts.headers, "application/octet-stream");
+        let describe = |number, job: &Job| job_response(number, job, wants_bytes);
+        self.take_jobs(call, 1, describe, |mut one| one.remove(0))
+            .await
+    }
+
+    pub(super) async fn take_many(&self, call: Call<'_>) -> Answer {
+        let count = call.query.number("count")?;
+        let Some(count @ 1..=COUNT_MAX) = count else {
+            let detail = format!("say how many jobs to take at most: count is 1 to {COUNT_MAX}");
+            return Err(Problem::malformed(detail));
+        };
+        let respond = |jobs| object(&TakenJobs { jobs });
+        self.take_jobs(call, count, TakenJob::new, respond).await
+    }
+
+    /// Takes up to `count` jobs. If there is any, `respond` makes the response from what `describe` says of each.
+    async fn take_jobs<T>(
         &self,
-        headers: &HeaderMap,
-        queue: RoleName,
-        query: &Query,
-    ) -> Result<Handled, Problem> {
+        call: Call<'_>,
+        count: usize,
+        describe: impl Fn(u64, &Job) -> T + Copy,
+        respond: impl FnOnce(Vec<T>) -> Response<Body>,
+    ) -> Answer {
+        let queue = call.role()?;
+        let query = &call.query;
         let options = TakeOptions {
-            wait: query.duration("wait")?.unwrap_or_default().min(WAIT_MAX),
+            count,
+            wait: call.wait()?,
             heartbeat_timeout: query
                 .duration("alive")?
                 .unwrap_or(DEFAULT_HEARTBEAT_TIMEOUT),
@@ -61,10 +94,10 @@ impl Api {
             interval: query.parsed("rate", parse_rate)?,
             reads_parts: query.flag("parts")?,
         };
+        // With a body unread, it would not be noticed that the client goes.
+        drop(body::read(call.body, BODY_BYTES_MAX, &self.budget).await?);
         let mut consumer = self.consumer_take(&queue, query).await?;
         let until = Instant::now() + options.wait;
-        let wants_bytes = accepts(headers, "application/octet-stream");
-        let describe = |number, job: &Job| job_response(number, job, wants_bytes);
         let taken = async {
             match &mut consumer {
                 Some(consumer) => self.take_kept(consumer, options, describe).await,
@@ -79,16 +112,19 @@ impl Api {
         let Some(taken) = taken.filter(|taken| taken.is_ok() || !self.is_stopping()) else {
             // To an instance that is being stopped, the queue is empty.
             sleep_until(until).await;
-            return Ok((no_content(), None));
+            return Ok(no_content());
         };
-        let (mut response, handoff) = match taken? {
-            Some((handoff, response)) => (response, Some(handoff)),
-            None => (no_content(), None),
+        let (handoffs, jobs): (Vec<_>, Vec<_>) = taken?.into_iter().unzip();
+        call.handoffs.extend(handoffs);
+        let mut response = if jobs.is_empty() {
+            no_content()
+        } else {
+            respond(jobs)
         };
         if let Some(consumer) = consumer {
             consumer.add_fields(response.headers_mut());
         }
-        Ok((response, handoff))
+        Ok(response)
     }
 
     /// Takes a consumer's next message. It polls the queue only while the take is admitted.
@@ -97,7 +133,7 @@ impl Api {
         consumer: &mut ConsumerTake,
         mut options: TakeOptions,
         describe: impl Fn(u64, &Job) -> T + Copy,
-    ) -> Result<Option<(Handoff, T)>, Problem> {
+    ) -> Result<Vec<(Handoff, T)>, Problem> {
         let until = Instant::now() + options.wait.max(WAIT_MIN);
         let queue = consumer.queue().clone();
         loop {
@@ -107,7 +143,7 @@ impl Api {
                 presence = consumer.admitted(until) => presence?,
             };
             if presence.is_none() {
-                return Ok(None);
+                return Ok(Vec::new());
             }
             options.wait = until.saturating_duration_since(Instant::now());
             tokio::select! {
@@ -118,25 +154,17 @@ impl Api {
         }
     }
 
-    pub(crate) async fn heartbeat(
-        &self,
-        number: u64,
-        query: &Query,
-    ) -> Result<Response<Body>, Problem> {
-        let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
-        self.jobs.heartbeat(number, wait).await?;
+    pub(super) async fn heartbeat(&self, call: Call<'_>) -> Answer {
+        self.jobs.heartbeat(call.number(0)?, call.wait()?).await?;
         Ok(no_content())
     }
 
-    pub(crate) async fn read_part(
-        &self,
-        number: u64,
-        index: u64,
-        query: &Query,
-    ) -> Result<Response<Body>, Problem> {
-        let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
+    pub(super) async fn read_part(&self, call: Call<'_>) -> Answer {
+        let part = self
+            .jobs
+            .part(call.number(0)?, call.number(1)?, call.wait()?);
         let mut response = no_content();
-        match self.jobs.part(number, index, wait).await? {
+        match part.await? {
             NextPart::Arrived(part) => response = part_response(part),
             NextPart::NotYet => *response.status_mut() = StatusCode::ACCEPTED,
             NextPart::Complete => {}
@@ -144,31 +172,34 @@ impl Api {
         Ok(response)
     }
 
-    pub(crate) async fn list_jobs(&self, queue: &RoleName) -> Result<Response<Body>, Problem> {
+    pub(super) async fn list_jobs(&self, call: Call<'_>) -> Answer {
+        let queue = call.role()?;
         let jobs = self.node.queue(queue.as_str()).jobs().await?;
-        let jobs = jobs.iter().map(|job| describe::job(queue.as_str(), job));
-        Ok(object(&json!({ "jobs": Vec::from_iter(jobs) })))
+        let jobs = Vec::from_iter(jobs.iter().map(|job| ListedJob::new(queue.as_str(), job)));
+        Ok(object(&ListedJobs { jobs }))
     }
 
-    pub(crate) async fn end_job(
-        &self,
-        number: u64,
-        end: &str,
-        body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.budget).await?;
+    pub(super) async fn end_job(&self, call: Call<'_>, end: End) -> Answer {
+        let number = call.number(0)?;
+        let (payload, _permit) = body::read(call.body, BODY_BYTES_MAX, &self.budget).await?;
+        self.jobs.end(number, end.with(payload)).await?;
+        Ok(no_content())
+    }
+}
+
+impl End {
+    /// `payload` is the result or the reason.
+    pub(super) fn with(self, payload: Bytes) -> EndJob {
         let reason = |payload: &[u8]| String::from_utf8_lossy(payload).into_owned();
-        let end: EndJob = match end {
-            "done" => Box::new(move |job| job.done(payload).boxed()),
-            "reject" => Box::new(move |job| job.reject(reason(&payload)).boxed()),
-            "back" => Box::new(|job| {
+        match self {
+            End::Done => Box::new(move |job| job.done(payload).boxed()),
+            End::Failed => Box::new(move |job| job.failed(reason(&payload)).boxed()),
+            End::Reject => Box::new(move |job| job.reject(reason(&payload)).boxed()),
+            End::Back => Box::new(|job| {
                 job.give_back();
                 std::future::ready(Ok(())).boxed()
             }),
-            _ => Box::new(move |job| job.failed(reason(&payload)).boxed()),
-        };
-        self.jobs.end(number, end).await?;
-        Ok(no_content())
+        }
     }
 }
 
@@ -194,21 +225,7 @@ fn job_response(number: u64, job: &Job, wants_bytes: bool) -> Response<Body> {
     let mut response = if wants_bytes {
         raw(job.payload().clone(), job.headers())
     } else {
-        let mut taken = json!({
-            "job": number, "attempt": job.attempt(), "priority": job.priority(),
-            "origin": job.origin().to_hex(), "headers": describe::headers(job.headers()),
-        });
-        if let Some(kept) = job.kept() {
-            taken["position"] = kept.position.into();
-            taken["id"] = json!(kept.id);
-            taken["key"] = json!(kept.key);
-            taken["group"] = json!(kept.group);
-        }
-        if let Some(key) = job.key() {
-            taken["job_key"] = key.into();
-        }
-        describe::add_payload(&mut taken, job.payload());
-        object(&taken)
+        object(&TakenJob::new(number, job))
     };
     let headers = response.headers_mut();
     headers.insert(JOB, number.into());

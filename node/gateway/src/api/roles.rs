@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rolecast::{MemberInfo, RoleName};
-use serde_json::{Value, json};
+
+use crate::describe::mesh::Role;
+use crate::describe::values::Hex;
 
 /// The names that the members have registered, each with the indices of these members.
 pub(super) struct Registrations<'a> {
@@ -29,25 +31,26 @@ impl<'a> Registrations<'a> {
         }
     }
 
-    pub(super) fn describe_all(&self) -> Vec<Value> {
+    pub(super) fn describe_all(&self) -> Vec<Role> {
         Vec::from_iter(self.by_name.keys().map(|role| self.describe(role)))
     }
 
     /// The nodes that have registered this very name, and those with a pattern that covers it.
-    pub(super) fn describe(&self, role: &RoleName) -> Value {
+    pub(super) fn describe(&self, role: &RoleName) -> Role {
         let text = role.prefix().unwrap_or(role.as_str());
         let prefixes = (0..=text.len()).filter_map(|end| text.get(..end));
         let patterns = prefixes.filter_map(|prefix| self.patterns.get(prefix).copied());
         let covering = patterns.filter(|pattern| role.is_pattern() || pattern.subscribes_to(role));
-        json!({
-            "role": role.as_str(), "holders": self.nodes_with([role]),
-            "subscribers": self.nodes_with(covering),
-        })
+        Role {
+            role: role.as_str().to_owned(),
+            holders: self.nodes_with([role]),
+            subscribers: self.nodes_with(covering),
+        }
     }
 
-    fn nodes_with<'b>(&self, names: impl IntoIterator<Item = &'b RoleName>) -> Vec<String> {
+    fn nodes_with<'b>(&self, names: impl IntoIterator<Item = &'b RoleName>) -> Vec<Hex> {
         let lists = names.into_iter().filter_map(|name| self.by_name.get(name));
         let indices = BTreeSet::from_iter(lists.flatten().copied());
-        Vec::from_iter(indices.iter().map(|&index| self.members[index].id.to_hex()))
+        Vec::from_iter(indices.iter().map(|&index| Hex(self.members[index].id)))
     }
 }

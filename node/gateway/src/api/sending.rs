@@ -5,20 +5,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
-use hyper::http::request::Parts;
-use hyper::{Response, StatusCode};
-use rolecast::{
-    Answer, Channel, Headers, NoAnswer, NodeId, NotSent, Receipt, Refusal, RoleName, SendError,
-    Unknown,
-};
-use serde_json::{Value, json};
+use rolecast::{Channel, Headers, NodeId, NotSent, Pick, Receipt, RoleName, SendError, Unknown};
 use tokio::time::{Instant, timeout};
 
-use crate::api::{Api, object, payload_response};
-use crate::describe;
-use crate::http::body::BODY_BYTES_MAX;
-use crate::http::body::{self, Body};
+use crate::api::submitting::set;
+use crate::api::{Answer, Api, Call, accepts, from_node, kept, object, raw};
+use crate::describe::sending::{
+    Acks, Answers, Reply, SentInOrder, SentToAll, SentToOne, SentToRole,
+};
+use crate::describe::values::{HeaderObject, Hex, Payload};
+use crate::http::body::{self, BODY_BYTES_MAX};
 use crate::http::headers::from_fields;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
@@ -30,69 +28,95 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a multicast's id before responding without it.
 const ID_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The parameters of a message.
-pub(crate) const PARAMETERS: [&str; 13] = [
-    "to",
-    "timeout",
-    "order",
-    "ack",
-    "if_nobody",
-    "keep",
-    "id",
-    "key",
-    "message_key",
-    "group",
-    "replace",
-    "delay",
-    "history",
-];
+/// The parameters that say which of the holders are meant.
+pub(super) const PLACE: [&str; 4] = ["site", "host", "service", "instance"];
+/// The parameters that say how one holder is chosen.
+pub(super) const CHOICE: [&str; 2] = ["prefer_site", "sticky"];
+
+/// What a request says about its multicasts.
+#[derive(Clone, Copy)]
+pub(super) struct Multicasting {
+    pub(super) is_pattern: bool,
+    pub(super) wants_ack: bool,
+    /// Whether a message without a receiver is dropped.
+    pub(super) publishes: bool,
+    pub(super) limit: Duration,
+}
 
 impl Api {
-    pub(crate) async fn send(
+    pub(super) async fn post_message(&self, call: Call<'_>) -> Answer {
+        let role = call.role_or_pattern()?;
+        let headers = from_fields(&call.parts.headers)?;
+        let Call { query, body, .. } = call;
+        if let Some(keep) = kept::message_options(&query, &call.parts.headers)? {
+            return Box::pin(self.keep_message(&role, keep, &query, &headers, body)).await;
+        }
+        match self.send(&role, &query, &headers, body).await {
+            Err(problem) => Err(Box::pin(self.explain(problem, &role)).await),
+            sent => sent,
+        }
+    }
+
+    /// The channel to the holders that a request means.
+    pub(super) fn channel(&self, role: &RoleName, query: &Query) -> Result<Channel, Problem> {
+        let instance = query.number("instance")?;
+        let channel = if query.flag("service")? {
+            self.node.service(role.as_str())
+        } else if instance.is_none() {
+            self.node.channel(role.as_str())
+        } else {
+            return Err(Problem::malformed(
+                "only a service has instances: add service=true",
+            ));
+        };
+        let channel = set(channel, query.text("site"), Channel::in_site);
+        let channel = set(channel, query.text("host"), Channel::on_host);
+        let channel = set(channel, instance, Channel::instance);
+        let channel = set(channel, query.text("prefer_site"), Channel::prefer_site);
+        let sticky = |key: &str| Pick::Sticky(key.to_owned().into());
+        Ok(set(
+            channel,
+            query.text("sticky").map(sticky),
+            Channel::pick,
+        ))
+    }
+
+    async fn send(
         &self,
-        role: RoleName,
+        role: &RoleName,
         query: &Query,
         headers: &Headers,
         body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        let channel = self.node.channel(role.as_str());
+    ) -> Answer {
+        let channel = self.channel(role, query)?;
         let _caller = self.admit_caller()?;
-        let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
+        let options = Multicasting::parse(role, query)?;
+        let limit = options.limit;
         let to = query.text("to").filter(|to| *to != "all");
-        let wants_ack = query.flag("ack")?;
-        let publishes = query.parsed("if_nobody", drops_if_nobody)? == Some(true);
+        check_choice(query, to == Some("one"))?;
         let refusal = match (query.text("order"), to) {
             (None, None) => {
                 let began = Instant::now();
-                let receipt = multicast(&channel, limit, headers, body, publishes).await?;
-                let Some(receipt) = receipt else {
-                    return Ok(object(&sent_to_nobody(role.is_pattern(), wants_ack)));
-                };
-                let mut sent = sent(&receipt, role.is_pattern()).await;
-                if wants_ack {
-                    add_acks(&mut sent, &receipt, limit.saturating_sub(began.elapsed())).await?;
-                }
-                return Ok(object(&sent));
+                let receipt = multicast(&channel, limit, headers, body, options.publishes).await?;
+                return Ok(object(&options.outcome(&receipt, began).await?));
             }
-            _ if wants_ack => {
+            _ if options.wants_ack => {
                 "ack=true is for multicasts without an order: leave out `to` and `order`"
             }
-            (None, Some(_)) if publishes => "if_nobody=drop is for multicasts: leave out `to`",
+            (None, Some(_)) if options.publishes => {
+                "if_nobody=drop is for multicasts: leave out `to`"
+            }
             (None, Some(to)) => return self.send_to_one(&channel, to, limit, headers, body).await,
-            (Some("total"), None) => {
+            (Some("total"), None) if query.first_of(&PLACE).is_none() => {
                 let (payload, _permit) =
                     body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
                 let ordered = channel.total_order();
-                let sent = ordered
-                    .multicast(payload)
-                    .headers(headers)
-                    .timeout(limit)
-                    .await;
-                let receipt = sent.map_err(not_ordered)?;
-                return Ok(object(&json!({ "position": receipt.position() })));
+                let sending = ordered.multicast(payload).headers(headers).timeout(limit);
+                let position = sending.await.map_err(not_ordered)?.position();
+                return Ok(object(&SentInOrder { position }));
             }
-            (Some("total"), Some(_)) => {
-                "a message in total order goes to every holder: leave out `to`"
+            (Some("total"), _) => {
+                "a message in total order goes to every holder: leave out `to`, `site`, `host` and `service`"
             }
             (Some(_), _) => "the only order is order=total",
         };
@@ -106,7 +130,7 @@ impl Api {
         limit: Duration,
         headers: &Headers,
         body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
+    ) -> Answer {
         let node = (to != "one").then(|| node_id(to)).transpose()?;
         let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
         let sending = match node {
@@ -114,28 +138,29 @@ impl Api {
             None => channel.anycast(payload),
         };
         let sending = sending.headers(headers).timeout(limit);
-        let id = sending.id();
-        let taken = sending.await?;
-        let sent = json!({ "id": id.to_string(), "node": taken.node.to_hex() });
-        Ok(object(&sent))
+        let id = sending.id().to_string();
+        let node = Hex(sending.await?.node);
+        Ok(object(&SentToOne { id, node }))
     }
 
-    pub(crate) async fn request(
-        &self,
-        parts: &Parts,
-        role: &str,
-        body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        let query = Query::parse(parts.uri.query(), &["to", "timeout"])?;
-        let channel = self.node.channel(role);
-        let to = query.text("to");
-        let is_to_all = to == Some("all");
-        if channel.role().is_none() {
-            role_name_or_pattern(role)?;
+    pub(super) async fn request(&self, call: Call<'_>) -> Answer {
+        let role = call.role_or_pattern()?;
+        match self.ask(&role, call).await {
+            Err(problem) => Err(Box::pin(self.explain(problem, &role)).await),
+            answered => answered,
         }
+    }
+
+    async fn ask(&self, role: &RoleName, call: Call<'_>) -> Answer {
+        let Call {
+            parts, query, body, ..
+        } = call;
+        let channel = self.channel(role, &query)?;
         let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
-        let to = to.filter(|to| *to != "one" && !is_to_all);
-        let to = to.map(node_id).transpose()?;
+        let to = query.text("to").filter(|to| *to != "one");
+        check_choice(&query, to.is_none())?;
+        let is_to_all = to == Some("all");
+        let to = to.filter(|_| !is_to_all).map(node_id).transpose()?;
         let headers = from_fields(&parts.headers)?;
         let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
@@ -147,25 +172,27 @@ impl Api {
             request = request.to(node);
         }
         let reply = request.await?;
-        let headers = reply.headers().clone();
-        let details = json!({});
-        Ok(payload_response(
-            &parts.headers,
-            reply.payload,
-            Some(&headers),
-            reply.node,
-            details,
-        ))
+        let node = reply.node;
+        let response = if accepts(&parts.headers, "application/json") {
+            object(&Reply {
+                node: Hex(node),
+                headers: HeaderObject(reply.headers().clone()),
+                payload: Payload::new(&reply.payload),
+            })
+        } else {
+            raw(reply.payload.clone(), reply.headers())
+        };
+        Ok(from_node(response, node))
     }
 
     /// Adds to "no holder" why the subscribers of a pattern do not count, if there are any.
-    pub(crate) async fn explain(&self, problem: Problem, role: &str) -> Problem {
-        let (true, Ok(role)) = (problem.is_no_holder(), RoleName::address(role)) else {
+    async fn explain(&self, problem: Problem, role: &RoleName) -> Problem {
+        if !problem.is_no_holder() {
             return problem;
-        };
+        }
         let is_related = |held: &&RoleName| match (held.prefix(), role.prefix()) {
             (Some(one), Some(other)) => one.starts_with(other) || other.starts_with(one),
-            _ => held.subscribes_to(&role),
+            _ => held.subscribes_to(role),
         };
         let members = self.node.members().await;
         let mut held = members.iter().flat_map(|member| &member.roles);
@@ -186,7 +213,7 @@ impl Api {
         payload: Bytes,
         headers: &Headers,
         limit: Duration,
-    ) -> Result<Response<Body>, Problem> {
+    ) -> Answer {
         let mut answers = channel
             .request_all(payload)
             .headers(headers)
@@ -197,21 +224,76 @@ impl Api {
         while let Some(answer) = answers.next().await {
             let permit = self.budget.reserve(answer_bytes(&answer));
             held.merge(permit.map_err(|problem| problem.may_have_arrived(true))?);
-            all.push(describe_answer(&answer));
+            all.push((&answer).into());
         }
-        Ok(object(&json!({ "answers": all })))
+        Ok(object(&Answers { answers: all }))
     }
 }
 
-/// Sends a short body as one message, and streams a longer one. There is no receipt if it `publishes` to nobody.
+impl Multicasting {
+    pub(super) fn parse(role: &RoleName, query: &Query) -> Result<Self, Problem> {
+        Ok(Multicasting {
+            is_pattern: role.is_pattern(),
+            wants_ack: query.flag("ack")?,
+            publishes: query.parsed("if_nobody", drops_if_nobody)? == Some(true),
+            limit: query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT),
+        })
+    }
+
+    /// Describes a multicast whose request `began` then; with `ack`, once every holder has taken it or is lost.
+    pub(super) async fn outcome(
+        self,
+        receipt: &Receipt,
+        began: Instant,
+    ) -> Result<SentToAll, SendError> {
+        let is_to_nobody = receipt.seq().0 == 0;
+        let roles = receipt
+            .each()
+            .filter(|_| !is_to_nobody)
+            .map(|each| SentToRole {
+                role: each.role().as_str().to_owned(),
+                holders: each.holders(),
+            });
+        let roles = Vec::from_iter(roles);
+        // Behind a slow holder, its number is not known yet.
+        let id = timeout(ID_TIMEOUT, receipt.id()).await.ok().flatten();
+        let mut acks = None;
+        if self.wants_ack {
+            let acked = timeout(self.limit.saturating_sub(began.elapsed()), receipt.acked());
+            let outcome = acked.await.unwrap_or(Err(Unknown::TimedOut))?;
+            acks = Some(Acks {
+                acknowledged: outcome.acknowledged,
+                lost: Hex::all(&outcome.lost),
+                skipped: Hex::all(&outcome.skipped),
+            });
+        }
+        Ok(SentToAll {
+            id: id.map(|id| id.to_string()),
+            holders: roles.iter().map(|role| role.holders).sum(),
+            roles: self.is_pattern.then_some(roles),
+            acks,
+        })
+    }
+}
+
+/// Refuses a preference among the holders, unless the node chooses one of them.
+fn check_choice(query: &Query, is_chosen: bool) -> Result<(), Problem> {
+    match query.first_of(&CHOICE).filter(|_| !is_chosen) {
+        Some(name) => Err(Problem::malformed(format!(
+            "{name} says how one holder is chosen: it needs to=one"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Sends a short body as one message, and streams a longer one.
 async fn multicast(
     channel: &Channel,
     limit: Duration,
     headers: &Headers,
     mut body: Incoming,
     publishes: bool,
-) -> Result<Option<Receipt>, Problem> {
-    let receipt_of = |receipt: Receipt| (receipt.seq().0 > 0).then_some(receipt);
+) -> Result<Receipt, Problem> {
     let length = body.size_hint().exact();
     let mut start = Vec::new();
     while start.len() <= BUFFERED_BYTES_MAX {
@@ -225,7 +307,7 @@ async fn multicast(
                 } else {
                     channel.multicast(start)
                 };
-                return Ok(receipt_of(sending.headers(headers).timeout(limit).await?));
+                return Ok(sending.headers(headers).timeout(limit).await?);
             }
         }
     }
@@ -243,8 +325,8 @@ async fn multicast(
     if publishes {
         sending = sending.published();
     }
-    let receipt = receipt_of(sending.await?);
-    if receipt.is_none() {
+    let receipt = sending.await?;
+    if receipt.seq().0 == 0 {
         // A client that is still writing would not read the response.
         pieces.count().await;
     }
@@ -259,66 +341,10 @@ fn drops_if_nobody(text: &str) -> Result<bool, String> {
     }
 }
 
-fn sent_to_nobody(is_pattern: bool, wants_ack: bool) -> Value {
-    let mut sent = json!({ "id": null, "holders": 0 });
-    if is_pattern {
-        sent["roles"] = json!([]);
-    }
-    if wants_ack {
-        sent["acknowledged"] = 0.into();
-        sent["lost"] = json!([]);
-        sent["skipped"] = json!([]);
-    }
-    sent
-}
-
-async fn sent(receipt: &Receipt, is_pattern: bool) -> Value {
-    // Behind a slow holder, its number is not known yet.
-    let id = timeout(ID_TIMEOUT, receipt.id()).await;
-    let id = id.ok().flatten().map(|id| id.to_string());
-    let holders: usize = receipt.each().map(Receipt::holders).sum();
-    let mut sent = json!({ "id": id, "holders": holders });
-    if is_pattern {
-        let role =
-            |each: &Receipt| json!({ "role": each.role().as_str(), "holders": each.holders() });
-        sent["roles"] = receipt.each().map(role).collect();
-    }
-    sent
-}
-
-/// Waits until every holder has taken a message or is lost.
-async fn add_acks(sent: &mut Value, receipt: &Receipt, limit: Duration) -> Result<(), SendError> {
-    let acked = timeout(limit, receipt.acked()).await;
-    let outcome = acked.unwrap_or(Err(Unknown::TimedOut))?;
-    sent["acknowledged"] = outcome.acknowledged.into();
-    sent["lost"] = outcome.lost.iter().map(|node| node.to_hex()).collect();
-    sent["skipped"] = outcome.skipped.iter().map(|node| node.to_hex()).collect();
-    Ok(())
-}
-
-fn answer_bytes(answer: &Answer) -> usize {
+fn answer_bytes(answer: &rolecast::Answer) -> usize {
     let headers = answer.headers().iter();
     let header_bytes: usize = headers.map(|(name, value)| name.len() + value.len()).sum();
     header_bytes + answer.result.as_ref().map_or(0, Bytes::len)
-}
-
-fn describe_answer(answer: &Answer) -> Value {
-    let mut object = json!({ "node": answer.node.to_hex() });
-    match &answer.result {
-        Ok(payload) => {
-            object["headers"] = describe::headers(answer.headers());
-            describe::add_payload(&mut object, payload);
-        }
-        Err(why) => {
-            let did_nothing = matches!(
-                why,
-                NoAnswer::NotSent | NoAnswer::Refused(Refusal::Busy | Refusal::NotHolder)
-            );
-            object["problem"] = why.to_string().into();
-            object["may_have_arrived"] = (!did_nothing).into();
-        }
-    }
-    object
 }
 
 /// A timeout of a message in total order is the electors' doing, not a slow holder's.
@@ -330,11 +356,6 @@ fn not_ordered(error: SendError) -> Problem {
         }
         error => error.into(),
     }
-}
-
-/// The destination of a message: a role, or a pattern such as `orders:*`.
-pub(crate) fn role_name_or_pattern(text: &str) -> Result<RoleName, Problem> {
-    RoleName::address(text).map_err(|error| Problem::malformed(error.to_string()))
 }
 
 fn node_id(text: &str) -> Result<NodeId, Problem> {

@@ -9,21 +9,21 @@ use std::{future, io};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{BoxStream, StreamExt as _};
+use hyper::Response;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
-use hyper::{Response, StatusCode};
-use rolecast::{
-    Headers, JobOptions, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Spelling, Submit,
-};
+use rolecast::{Headers, JobOptions, JobPhase, JobStatus, KeyedJob, Queue, Spelling, Submit};
 use rolecast_usage::units::parse_back_off;
-use serde_json::{Value, json};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::api::kept::keep_options;
-use crate::api::{Api, WAIT_MAX, object, payload_response};
-use crate::describe;
+use crate::api::{
+    Answer, Api, Call, WAIT_MAX, accepted, accepts, from_node, no_content, object, raw,
+};
+use crate::describe::jobs::{JobResult, Ticket, TicketId};
+use crate::describe::values::{Hex, Payload};
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
 use crate::http::headers::from_fields;
@@ -39,26 +39,6 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
 const DUPLICATE: HeaderName = HeaderName::from_static("rolecast-duplicate");
 
-/// The parameters of a submission.
-pub(crate) const PARAMETERS: [&str; 16] = [
-    "priority",
-    "attempts",
-    "back_off",
-    "deadline",
-    "timeout",
-    "wait",
-    "key",
-    "parts",
-    "part",
-    "keep",
-    "id",
-    "message_key",
-    "group",
-    "replace",
-    "reschedule",
-    "delay",
-];
-
 /// What a request says about its job.
 pub(crate) struct Submission {
     pub(crate) options: JobOptions,
@@ -68,14 +48,13 @@ pub(crate) struct Submission {
 }
 
 impl Api {
-    pub(crate) async fn submit(
-        &self,
-        headers: &HeaderMap,
-        queue: RoleName,
-        query: &Query,
-        body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        let submission = Submission::parse(query, headers)?;
+    pub(super) async fn submit(&self, call: Call<'_>) -> Answer {
+        let queue = call.role()?;
+        let Call {
+            parts, query, body, ..
+        } = call;
+        let headers = &parts.headers;
+        let submission = Submission::parse(&query, headers)?;
         if let Some(time_to_live) = submission.options.keep.time_to_live {
             return Box::pin(self.keep_job(headers, &queue, &submission, time_to_live, body)).await;
         }
@@ -118,18 +97,25 @@ impl Api {
         }
     }
 
-    /// Returns a ticket's result, or its state if the job does not end within the query's `wait`.
-    pub(crate) async fn follow_ticket(
-        &self,
-        headers: &HeaderMap,
-        number: u64,
-        query: &Query,
-    ) -> Result<Response<Body>, Problem> {
-        let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
+    /// Returns a ticket's result, or its state if the job does not end within `wait`.
+    pub(super) async fn follow_ticket(&self, call: Call<'_>) -> Answer {
+        let headers = &call.parts.headers;
+        let wait = call.wait()?;
+        if let Some(id) = kept_ticket(&call) {
+            return self.follow_kept_ticket(headers, id, wait).await;
+        }
+        let number = call.number(0)?;
         let _caller = (!wait.is_zero()).then(|| self.admit_caller()).transpose()?;
         match self.tickets.find(number, wait).await? {
             TicketStatus::Ended(outcome, phase) => ended(headers, outcome, phase),
-            TicketStatus::Unfinished(status) => Ok(accepted(number, &status)),
+            TicketStatus::Unfinished(status) => Ok(unfinished(number, &status)),
+        }
+    }
+
+    pub(super) async fn cancel_ticket(&self, call: Call<'_>) -> Answer {
+        match kept_ticket(&call) {
+            Some(id) => self.cancel_kept_ticket(id).await,
+            None => self.tickets.delete(call.number(0)?).map(|()| no_content()),
         }
     }
 
@@ -203,7 +189,7 @@ impl Api {
             }
         };
         unissued.number = None;
-        let mut response = accepted(number, &status);
+        let mut response = unfinished(number, &status);
         // It is relative, so that it also holds under a proxy's path.
         let location = HeaderValue::try_from(format!("../../tickets/{number}"));
         let location = location.expect("it is plain text");
@@ -267,11 +253,17 @@ pub(crate) fn set<Builder, T>(
 
 pub(crate) fn result(headers: &HeaderMap, outcome: Outcome) -> Result<Response<Body>, Problem> {
     let done = outcome?;
-    let mut details = json!({ "attempts": done.attempts });
-    if done.is_duplicate {
-        details["duplicate"] = true.into();
-    }
-    let mut response = payload_response(headers, done.payload, None, done.worker, details);
+    let response = if accepts(headers, "application/json") {
+        object(&JobResult {
+            node: Hex(done.worker),
+            attempts: done.attempts,
+            duplicate: done.is_duplicate,
+            payload: Payload::new(&done.payload),
+        })
+    } else {
+        raw(done.payload, &Headers::new())
+    };
+    let mut response = from_node(response, done.worker);
     let attempts = done.attempts.into();
     response.headers_mut().insert(ATTEMPTS, attempts);
     if done.is_duplicate {
@@ -287,25 +279,16 @@ fn ended(
     outcome: Outcome,
     phase: JobPhase,
 ) -> Result<Response<Body>, Problem> {
-    result(headers, outcome).map_err(|problem| problem.with("phase", phase.as_str()))
+    result(headers, outcome).map_err(|problem| problem.in_phase(phase))
 }
 
-/// A ticket with its job's phase. Its `state` tells only a job that runs from all others.
-pub(crate) fn ticket_state(ticket: impl Into<Value>, status: &JobStatus) -> Value {
-    let state = if status.phase == JobPhase::Running {
-        "running"
-    } else {
-        "waiting"
-    };
-    let mut described = json!({ "ticket": ticket.into(), "state": state });
-    describe::add_job_status(&mut described, status);
-    described
+/// The ticket in a request's path if it is that of a kept job, such as `resize@17`. A number is one of this node.
+fn kept_ticket<'a>(call: &'a Call<'_>) -> Option<&'a str> {
+    Some(&*call.names[0]).filter(|id| id.contains('@'))
 }
 
-fn accepted(number: u64, status: &JobStatus) -> Response<Body> {
-    let mut response = object(&ticket_state(number, status));
-    *response.status_mut() = StatusCode::ACCEPTED;
-    response
+fn unfinished(number: u64, status: &JobStatus) -> Response<Body> {
+    accepted(&Ticket::new(TicketId::Local(number), Some(status)))
 }
 
 /// A request's body as a reader.

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use crate::describe::mesh;
 use crate::http::problem::Problem;
 use crate::http::query::decode;
 
@@ -70,9 +71,13 @@ impl Programs {
     }
 
     /// The resource `/v1/programs`.
-    pub(crate) async fn list(&self) -> Result<Value, Problem> {
+    pub(crate) async fn list(&self) -> Result<mesh::Programs, Problem> {
         let may_change = self.has_token && self.is_allowed && self.daemon.is_some();
-        Ok(json!({ "programs": self.all().await?, "may_change": may_change }))
+        let programs = self.all().await?;
+        Ok(mesh::Programs {
+            programs,
+            may_change,
+        })
     }
 
     pub(crate) async fn one(&self, name: &str) -> Result<Value, Problem> {

@@ -1,82 +1,265 @@
-//! JSON descriptions of kept messages, their roles and their keepers.
+//! Kept messages, their roles and their keepers.
 
-use std::time::Duration;
+use rolecast::{ConsumerInfo, KeeperInfo, KeptInfo};
+use schemars::JsonSchema;
+use serde::Serialize;
 
-use rolecast::{ConsumerInfo, DeadLetter, KeeperInfo, KeptInfo, KeptMessage, StoreRecovery};
-use serde_json::{Value, json};
-
-use super::{add_payload, headers};
+use super::ms;
+use super::values::{HeaderObject, Hex, Payload};
 
 /// What a role has on disk.
-#[must_use]
-pub fn kept(info: &KeptInfo) -> Value {
-    json!({
-        "event": "kept", "role": info.role.as_str(), "messages": info.messages,
-        "waiting": info.waiting, "bytes": info.bytes, "oldest_ms": info.oldest.map(ms),
-        "dead": info.dead, "next_position": info.next_position, "keys": info.keys,
-        "bytes_max": info.bytes_max, "expired": info.expired,
-        "consumers": info.consumers.iter().map(consumer).collect::<Vec<_>>(),
-    })
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct KeptRole {
+    #[schemars(extend("const" = "kept"))]
+    pub(crate) event: &'static str,
+    pub(crate) role: String,
+    /// Stored messages, with history and dead letters.
+    pub(crate) messages: u64,
+    /// Those that some consumer has not finished; all of them without a consumer.
+    pub(crate) waiting: u64,
+    pub(crate) bytes: u64,
+    /// The age of the oldest waiting message.
+    pub(crate) oldest_ms: Option<u64>,
+    pub(crate) dead: u64,
+    /// The sum of `expired` over its consumers.
+    pub(crate) expired: u64,
+    /// The role's limit for `bytes`.
+    pub(crate) bytes_max: Option<u64>,
+    pub(crate) next_position: u64,
+    pub(crate) keys: u64,
+    pub(crate) consumers: Vec<Consumer>,
 }
 
-fn consumer(info: &ConsumerInfo) -> Value {
-    let conditions = info.filter.conditions();
-    let conditions: Vec<String> = conditions
-        .map(|(name, value)| format!("{name}={value}"))
-        .collect();
-    json!({
-        "name": info.name, "waiting": info.waiting, "dead": info.dead, "expired": info.expired,
-        "oldest_ms": info.oldest.map(ms), "where": conditions,
-        "attempts": info.attempts, "in_order": info.is_in_order,
-    })
+/// A consumer of kept messages.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Consumer {
+    pub(crate) name: String,
+    /// The messages that it has not finished, without dead letters.
+    pub(crate) waiting: u64,
+    pub(crate) dead: u64,
+    /// The messages that expired while they waited for it.
+    pub(crate) expired: u64,
+    /// The age of its oldest waiting message.
+    pub(crate) oldest_ms: Option<u64>,
+    pub(crate) r#where: Vec<String>,
+    pub(crate) attempts: Option<u32>,
+    pub(crate) in_order: bool,
+}
+
+/// The roles with kept messages or consumers.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct KeptRoles {
+    pub(crate) kept: Vec<KeptRole>,
+}
+
+/// A stored message.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct KeptMessage {
+    pub(crate) position: u64,
+    /// The id that its sender gave it, or `ROLE@POSITION`.
+    pub(crate) id: String,
+    pub(crate) key: Option<String>,
+    /// The node that sent it.
+    pub(crate) origin: Hex,
+    /// How long ago it was stored.
+    pub(crate) age_ms: u64,
+    /// How long it has left to live.
+    pub(crate) left_ms: u64,
+    pub(crate) headers: HeaderObject,
+    #[serde(flatten)]
+    pub(crate) payload: Payload,
+}
+
+/// A page of stored messages.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct KeptMessages {
+    pub(crate) messages: Vec<KeptMessage>,
+    /// `from` of the next page, if there is one.
+    pub(crate) next: Option<u64>,
+}
+
+/// A message that a consumer has given up.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct DeadLetter {
+    #[serde(flatten)]
+    pub(crate) message: KeptMessage,
+    pub(crate) consumer: String,
+    /// The number of its last attempt.
+    pub(crate) attempts: u32,
+    /// Why that attempt failed.
+    pub(crate) reason: String,
+}
+
+/// A page of dead letters.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct DeadLetters {
+    pub(crate) dead: Vec<DeadLetter>,
+    /// `from` of the next page, if there is one.
+    pub(crate) next: Option<u64>,
+}
+
+/// How many dead letters are delivered again.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct SentAgain {
+    pub(crate) again: u64,
+}
+
+/// How many messages wait again.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Rewound {
+    pub(crate) rewound: u64,
+}
+
+/// How many messages were removed.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Purged {
+    pub(crate) purged: u64,
 }
 
 /// A keeper's state, and its use of the disk.
-#[must_use]
-pub fn keeper(keeper: &KeeperInfo) -> Value {
-    let state = match keeper {
-        KeeperInfo { seats: 0, .. } => "silent",
-        KeeperInfo {
-            is_leader: true, ..
-        } => "leads",
-        KeeperInfo { trouble: None, .. } => "follows",
-        _ => "waits",
-    };
-    json!({
-        "event": "keeper", "seat": keeper.seat, "seats": keeper.seats, "node": keeper.node.to_hex(),
-        "state": state, "reason": keeper.trouble, "bytes": keeper.bytes, "bytes_max": keeper.bytes_max,
-        "room_bytes": keeper.room_bytes, "missing": keeper.missing, "commit_index": keeper.commit_index,
-    })
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Keeper {
+    #[schemars(extend("const" = "keeper"))]
+    pub(crate) event: &'static str,
+    pub(crate) seat: u8,
+    /// 0 if it is silent.
+    pub(crate) seats: u8,
+    pub(crate) node: Hex,
+    #[schemars(extend("enum" = ["leads", "follows", "waits", "silent"]))]
+    pub(crate) state: &'static str,
+    /// Why it is no member of a working group.
+    pub(crate) reason: Option<String>,
+    /// The size of its files.
+    pub(crate) bytes: u64,
+    pub(crate) bytes_max: u64,
+    /// How many more bytes of messages it accepts.
+    pub(crate) room_bytes: u64,
+    /// The messages of which it has no intact copy yet.
+    pub(crate) missing: u64,
+    pub(crate) commit_index: u64,
 }
 
-pub(crate) fn kept_message(message: &KeptMessage) -> Value {
-    let mut object = json!({
-        "position": message.position, "id": message.id, "key": message.key,
-        "origin": message.origin.to_hex(), "age_ms": ms(message.age),
-        "left_ms": ms(message.time_left), "headers": headers(message.headers()),
-    });
-    add_payload(&mut object, &message.payload);
-    object
-}
-
-pub(crate) fn dead_letter(letter: &DeadLetter) -> Value {
-    let mut object = kept_message(&letter.message);
-    object["consumer"] = letter.consumer.as_str().into();
-    object["attempts"] = letter.attempts.into();
-    object["reason"] = letter.reason.as_str().into();
-    object
+/// All keepers.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Keepers {
+    pub(crate) keepers: Vec<Keeper>,
 }
 
 /// What a recovery has kept, or would keep.
-#[must_use]
-pub fn store_recovery(recovery: &StoreRecovery, is_dry_run: bool) -> Value {
-    json!({
-        "dry_run": is_dry_run, "seat": recovery.seat, "was_stopped": recovery.was_stopped,
-        "messages": recovery.messages, "unreadable": recovery.unreadable,
-        "has_gaps": recovery.has_gaps, "lost_since_ms": recovery.lost_since.map(ms),
-    })
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct StoreRecovery {
+    pub(crate) dry_run: bool,
+    /// The seat whose copy is kept.
+    pub(crate) seat: u8,
+    pub(crate) was_stopped: bool,
+    /// The messages in that copy.
+    pub(crate) messages: u64,
+    /// Those of them that are damaged.
+    pub(crate) unreadable: u64,
+    /// Whether parts of its log are damaged, and left out.
+    pub(crate) has_gaps: bool,
+    /// The age of its last entry, if later ones may have been confirmed.
+    pub(crate) lost_since_ms: Option<u64>,
 }
 
-fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+impl From<&KeptInfo> for KeptRole {
+    fn from(info: &KeptInfo) -> Self {
+        KeptRole {
+            event: "kept",
+            role: info.role.as_str().to_owned(),
+            messages: info.messages,
+            waiting: info.waiting,
+            bytes: info.bytes,
+            oldest_ms: info.oldest.map(ms),
+            dead: info.dead,
+            expired: info.expired,
+            bytes_max: info.bytes_max,
+            next_position: info.next_position,
+            keys: info.keys,
+            consumers: info.consumers.iter().map(Consumer::from).collect(),
+        }
+    }
+}
+
+impl From<&ConsumerInfo> for Consumer {
+    fn from(info: &ConsumerInfo) -> Self {
+        let conditions = info.filter.conditions();
+        let conditions = conditions.map(|(name, value)| format!("{name}={value}"));
+        Consumer {
+            name: info.name.clone(),
+            waiting: info.waiting,
+            dead: info.dead,
+            expired: info.expired,
+            oldest_ms: info.oldest.map(ms),
+            r#where: conditions.collect(),
+            attempts: info.attempts,
+            in_order: info.is_in_order,
+        }
+    }
+}
+
+impl From<&rolecast::KeptMessage> for KeptMessage {
+    fn from(message: &rolecast::KeptMessage) -> Self {
+        KeptMessage {
+            position: message.position,
+            id: message.id.clone(),
+            key: message.key.clone(),
+            origin: Hex(message.origin),
+            age_ms: ms(message.age),
+            left_ms: ms(message.time_left),
+            headers: HeaderObject(message.headers().clone()),
+            payload: Payload::new(&message.payload),
+        }
+    }
+}
+
+impl From<&rolecast::DeadLetter> for DeadLetter {
+    fn from(letter: &rolecast::DeadLetter) -> Self {
+        DeadLetter {
+            message: KeptMessage::from(&letter.message),
+            consumer: letter.consumer.clone(),
+            attempts: letter.attempts,
+            reason: letter.reason.clone(),
+        }
+    }
+}
+
+impl From<&KeeperInfo> for Keeper {
+    fn from(keeper: &KeeperInfo) -> Self {
+        let state = match keeper {
+            KeeperInfo { seats: 0, .. } => "silent",
+            KeeperInfo {
+                is_leader: true, ..
+            } => "leads",
+            KeeperInfo { trouble: None, .. } => "follows",
+            _ => "waits",
+        };
+        Keeper {
+            event: "keeper",
+            seat: keeper.seat,
+            seats: keeper.seats,
+            node: Hex(keeper.node),
+            state,
+            reason: keeper.trouble.clone(),
+            bytes: keeper.bytes,
+            bytes_max: keeper.bytes_max,
+            room_bytes: keeper.room_bytes,
+            missing: keeper.missing,
+            commit_index: keeper.commit_index,
+        }
+    }
+}
+
+impl StoreRecovery {
+    pub(crate) fn new(recovery: &rolecast::StoreRecovery, is_dry_run: bool) -> Self {
+        StoreRecovery {
+            dry_run: is_dry_run,
+            seat: recovery.seat,
+            was_stopped: recovery.was_stopped,
+            messages: recovery.messages,
+            unreadable: recovery.unreadable,
+            has_gaps: recovery.has_gaps,
+            lost_since_ms: recovery.lost_since.map(ms),
+        }
+    }
 }

@@ -9,8 +9,11 @@ use rolecast::{
     JobError, JobPhase, KeptError, NotSent, OwnersError, RecoverError, Refusal, RegisterError,
     ReplyError, SendError, Unknown,
 };
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
+use crate::describe;
+use crate::describe::values::Hex;
 use crate::http::body::{Body, full};
 
 /// The error of a streamed part that would have to be read a second time.
@@ -25,8 +28,49 @@ pub(crate) struct Problem {
     detail: String,
     may_have_arrived: bool,
     header: Option<Box<(HeaderName, HeaderValue)>>,
-    /// Further members of its object.
-    extensions: Option<Box<Value>>,
+    job: Option<Box<JobDetails>>,
+}
+
+/// Why a request failed (RFC 9457).
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub(crate) struct ProblemObject {
+    /// What went wrong, for programs.
+    #[schemars(pattern("^urn:rolecast:[a-z-]+$"))]
+    r#type: String,
+    /// The same for people.
+    title: String,
+    /// The HTTP status.
+    status: u16,
+    /// What exactly went wrong.
+    detail: String,
+    /// If false, nothing reached a program, and trying again is safe.
+    may_have_arrived: bool,
+    #[serde(flatten)]
+    job: JobDetails,
+}
+
+/// What a problem says about the job whose end it is.
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+pub(crate) struct JobDetails {
+    /// Of a kept job that was stored: its ticket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ticket: Option<String>,
+    /// Of a kept job that was stored: whether one with its id was stored before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) duplicate: Option<bool>,
+    /// Of a job that has ended: `done`, `failed`, `cancelled` or `expired`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    phase: Option<&'static str>,
+    /// Of a job that has `failed`: how often it was begun.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attempts: Option<u32>,
+    /// Of a job that has `failed`: its last worker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<Hex>,
+    /// Of a job that has `failed`: the worker's own words.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
 }
 
 impl Problem {
@@ -38,7 +82,7 @@ impl Problem {
             detail: detail.into(),
             may_have_arrived: false,
             header: None,
-            extensions: None,
+            job: None,
         }
     }
 
@@ -79,9 +123,10 @@ impl Problem {
     }
 
     /// The resource allows only these methods.
-    pub(crate) fn method(allowed: &'static str) -> Self {
+    pub(crate) fn method(allowed: &str) -> Self {
         let detail = format!("this resource takes {allowed}");
-        let header = (ALLOW, HeaderValue::from_static(allowed));
+        let allowed = HeaderValue::from_str(allowed).expect("methods are plain text");
+        let header = (ALLOW, allowed);
         Problem {
             header: Some(Box::new(header)),
             ..Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method", detail)
@@ -145,30 +190,31 @@ impl Problem {
         Problem { detail, ..self }
     }
 
-    /// Adds a member to its object.
-    pub(crate) fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
-        self.extensions.get_or_insert_default()[name] = value.into();
+    pub(crate) fn in_phase(self, phase: JobPhase) -> Self {
+        self.with(|job| job.phase = Some(phase.as_str()))
+    }
+
+    /// Says more about the job whose end it is.
+    pub(crate) fn with(mut self, add: impl FnOnce(&mut JobDetails)) -> Self {
+        add(self.job.get_or_insert_default());
         self
     }
 
     /// The body of the response.
-    pub(crate) fn body(&self) -> String {
-        let mut object = json!({
-            "type": format!("urn:rolecast:{}", self.name),
-            "title": title(self.name),
-            "status": self.status.as_u16(),
-            "detail": self.detail,
-            "may_have_arrived": self.may_have_arrived,
-        });
-        for (name, value) in self
-            .extensions
-            .iter()
-            .filter_map(|more| more.as_object())
-            .flatten()
-        {
-            object[name] = value.clone();
+    pub(crate) fn object(&self) -> ProblemObject {
+        ProblemObject {
+            r#type: format!("urn:rolecast:{}", self.name),
+            title: title(self.name),
+            status: self.status.as_u16(),
+            detail: self.detail.clone(),
+            may_have_arrived: self.may_have_arrived,
+            job: self.job.as_deref().cloned().unwrap_or_default(),
         }
-        object.to_string()
+    }
+
+    /// The same as text.
+    pub(crate) fn body(&self) -> String {
+        describe::value(&self.object()).to_string()
     }
 
     /// Builds the response.
@@ -235,7 +281,7 @@ impl From<SendError> for Problem {
 impl From<JobError> for Problem {
     fn from(error: JobError) -> Self {
         let may_have_run = error.may_have_run();
-        let mut extensions = None;
+        let mut job = None;
         let (status, name) = match error {
             JobError::NotSent(error) => return error.into(),
             JobError::Failed {
@@ -243,9 +289,12 @@ impl From<JobError> for Problem {
                 attempts,
                 ref reason,
             } => {
-                let failure =
-                    json!({ "node": worker.to_hex(), "attempts": attempts, "reason": reason });
-                extensions = Some(Box::new(failure));
+                job = Some(Box::new(JobDetails {
+                    node: Some(Hex(worker)),
+                    attempts: Some(attempts),
+                    reason: Some(reason.clone()),
+                    ..JobDetails::default()
+                }));
                 (StatusCode::BAD_GATEWAY, "failed")
             }
             JobError::SendAgain { .. } => (StatusCode::CONFLICT, "send-again"),
@@ -262,7 +311,7 @@ impl From<JobError> for Problem {
             _ => (StatusCode::BAD_GATEWAY, "unknown"),
         };
         Problem {
-            extensions,
+            job,
             ..Problem::new(status, name, error.to_string()).may_have_arrived(may_have_run)
         }
     }
@@ -290,12 +339,14 @@ impl From<KeptError> for Problem {
             Problem::new(status, name, error.to_string()).may_have_arrived(error.may_be_stored());
         match error {
             KeptError::Dead { attempts, reason } => {
-                let problem = problem.with("phase", JobPhase::Failed.as_str());
-                problem.with("attempts", attempts).with("reason", reason)
+                problem.in_phase(JobPhase::Failed).with(|job| {
+                    job.attempts = Some(attempts);
+                    job.reason = Some(reason);
+                })
             }
-            KeptError::Expired => problem.with("phase", JobPhase::Expired.as_str()),
-            KeptError::Purged => problem.with("phase", JobPhase::Cancelled.as_str()),
-            KeptError::ResultDropped => problem.with("phase", JobPhase::Done.as_str()),
+            KeptError::Expired => problem.in_phase(JobPhase::Expired),
+            KeptError::Purged => problem.in_phase(JobPhase::Cancelled),
+            KeptError::ResultDropped => problem.in_phase(JobPhase::Done),
             _ => problem,
         }
     }

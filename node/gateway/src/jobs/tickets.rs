@@ -138,7 +138,7 @@ impl Tickets {
             (Some(job), _) => Ok(TicketStatus::Unfinished(job.status())),
             (None, Some(Ended { outcome, phase })) => match outcome {
                 Some(outcome) => Ok(TicketStatus::Ended(outcome.clone(), *phase)),
-                None => Err(gone().with("phase", phase.as_str())),
+                None => Err(gone().in_phase(*phase)),
             },
             (None, None) => Err(gone()),
         }

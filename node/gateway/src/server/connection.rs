@@ -16,13 +16,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OnceCell;
 
 use crate::api::clients::ClientEntry;
-use crate::api::{Api, EVENT_STREAM, Handled, no_content};
+use crate::api::route::{Need, Route, Scope};
+use crate::api::routes::resolve;
+use crate::api::{Answer, Api, Call, EVENT_STREAM, no_content};
 use crate::auth::guard::{Guard, bearer};
+use crate::auth::rights::Token;
 use crate::daemon::tenant::Tenant;
 use crate::http::body::{Body, check_encoding};
 use crate::http::problem::Problem;
+use crate::jobs::Handoff;
 use crate::server::socket::{Responding, WriteTimeout};
-use crate::server::tenants::{Scope, Tenants};
+use crate::server::tenants::Tenants;
 
 /// How long a client may take to send a request's headers. It is also the idle timeout.
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,6 +44,14 @@ pub(crate) struct Connection {
     pub(crate) is_private: bool,
     /// The instance that owns the client's end, once that was looked up.
     pub(crate) owner: OnceCell<Option<Tenant>>,
+}
+
+/// Who a request's token says that its client is.
+enum Client<'a> {
+    Instance(Box<Tenant>),
+    Limited(&'a Token),
+    /// The operator, or anyone where no token is needed.
+    Other,
 }
 
 impl Connection {
@@ -70,15 +82,16 @@ impl Connection {
             parts.uri = url.strip(&parts.uri).unwrap_or(parts.uri);
         }
         entry.record(&parts);
-        let (mut response, handoff) = match self.route(&parts, body).await {
-            Ok(handled) => handled,
+        let mut handoffs = Vec::new();
+        let mut response = match self.route(&parts, body, &mut handoffs).await {
+            Ok(response) => response,
             Err(problem) => {
                 self.api.programs.on_problem(self.client, &parts, &problem);
-                (problem.response(), None)
+                problem.response()
             }
         };
         let kind = response.headers().get(CONTENT_TYPE);
-        (self.responding).begin(handoff, kind.is_some_and(|kind| kind == EVENT_STREAM));
+        (self.responding).begin(handoffs, kind.is_some_and(|kind| kind == EVENT_STREAM));
         self.api.counters.record(response.status());
         let headers = response.headers_mut();
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -87,32 +100,40 @@ impl Connection {
         Ok(response)
     }
 
-    async fn route(&self, parts: &Parts, body: Incoming) -> Result<Handled, Problem> {
-        let by_token = self.check(parts)?;
+    async fn route(&self, parts: &Parts, body: Incoming, handoffs: &mut Vec<Handoff>) -> Answer {
+        let resolved = resolve(parts);
+        let route = resolved.as_ref().ok().map(|resolved| resolved.route);
+        let client = self.authenticate(parts, route)?;
+        let call = Call::new(resolved?, parts, body, handoffs)?;
+        if let Client::Limited(token) = client {
+            token.authorize(&call).inspect_err(|problem| {
+                tracing::warn!(client = %self.client, "refused over HTTP: {}", problem.refusal().unwrap_or("a malformed request"));
+            })?;
+        }
         if parts.method == Method::POST {
             check_encoding(&parts.headers)?;
         }
         let api = match &self.tenants {
-            Some(tenants) => Box::pin(self.tenant_api(tenants, by_token, parts)).await?,
+            Some(tenants) => Box::pin(self.tenant_api(tenants, &client, call.route.scope)).await?,
             None => None,
         };
-        api.as_ref().unwrap_or(&self.api).handle(parts, body).await
+        api.as_ref().unwrap_or(&self.api).handle(call).await
     }
 
     /// The resources of the instance for which a request acts, if it acts for one.
     async fn tenant_api(
         &self,
         tenants: &Arc<Tenants>,
-        by_token: Option<Tenant>,
-        parts: &Parts,
+        client: &Client<'_>,
+        scope: Scope,
     ) -> Result<Option<Arc<Api>>, Problem> {
-        let tenant = match (Scope::of(parts.uri.path()), &by_token) {
-            (Scope::Operator, Some(_)) => {
+        let tenant = match (scope, client) {
+            (Scope::Operator, Client::Instance(_)) => {
                 let detail = "a program's token does not allow that: it needs the token of `http-token-file`, at the address of `http`";
                 return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
             }
-            (Scope::Instance, Some(tenant)) => Some(tenant),
-            (Scope::Instance, None) if self.server.ip().to_canonical().is_loopback() => {
+            (Scope::Instance, Client::Instance(tenant)) => Some(&**tenant),
+            (Scope::Instance, _) if self.server.ip().to_canonical().is_loopback() => {
                 let find = || tenants.by_connection(self.client, self.server);
                 self.owner.get_or_try_init(find).await?.as_ref()
             }
@@ -124,8 +145,8 @@ impl Connection {
         }
     }
 
-    /// Authorizes a request; returns the instance whose token it carries.
-    fn check(&self, parts: &Parts) -> Result<Option<Tenant>, Problem> {
+    /// Checks where a request comes from, and its token. Its path may have no route.
+    fn authenticate(&self, parts: &Parts, route: Option<&Route>) -> Result<Client<'_>, Problem> {
         let bytes = parts
             .headers
             .iter()
@@ -135,11 +156,12 @@ impl Connection {
             let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
             return Err(Problem::new(status, "too-large", detail));
         }
+        let is_page = route.is_some_and(|route| route.is_for_people);
         // Load balancers send any `Host`, or none.
-        if matches!(parts.uri.path(), "/healthz" | "/readyz") {
-            return Ok(None);
+        if !is_page && route.is_some_and(|route| route.need == Need::NoToken) {
+            return Ok(Client::Other);
         }
-        if is_link_to_page(parts) {
+        if is_page && is_navigation(parts) {
             self.guard.check_host(&parts.headers)?;
         } else {
             self.guard.check_origin(&parts.headers)?;
@@ -148,29 +170,27 @@ impl Connection {
             let token = str::from_utf8(bearer(&parts.headers)?).ok()?;
             tenants.host.by_token(token)
         });
-        match parts.uri.path() {
-            _ if tenant.is_some() => Ok(tenant),
-            _ if self.is_private => Err(Problem::no_instance()),
-            // The page asks for the token itself.
-            "/" => Ok(None),
-            _ => match self.guard.limited(&parts.headers) {
-                Some(token) => token.authorize(parts).inspect_err(|problem| {
-                    tracing::warn!(client = %self.client, "refused over HTTP: {}", problem.refusal().unwrap_or("a malformed path"));
-                }),
-                None => self.guard.check_token(&parts.headers),
-            }
-            .map(|()| None),
+        if let Some(tenant) = tenant {
+            return Ok(Client::Instance(Box::new(tenant)));
+        }
+        if self.is_private {
+            return Err(Problem::no_instance());
+        }
+        // The page asks for the token itself.
+        if is_page {
+            return Ok(Client::Other);
+        }
+        match self.guard.limited(&parts.headers) {
+            Some(token) => Ok(Client::Limited(token)),
+            None => (self.guard.check_token(&parts.headers)).map(|()| Client::Other),
         }
     }
 }
 
-/// Whether a browser follows a link to the live page, which may be on any site: that site cannot read the page or act through it.
-fn is_link_to_page(parts: &Parts) -> bool {
+/// Whether a browser follows a link. The site that has the link cannot read the page, or act through it.
+fn is_navigation(parts: &Parts) -> bool {
     let has = |name, value| parts.headers.get(name).is_some_and(|given| given == value);
-    parts.method == Method::GET
-        && parts.uri.path() == "/"
-        && has("sec-fetch-mode", "navigate")
-        && has("sec-fetch-dest", "document")
+    has("sec-fetch-mode", "navigate") && has("sec-fetch-dest", "document")
 }
 
 /// The page's relative URLs need the slash at the end of its own.

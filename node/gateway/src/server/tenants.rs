@@ -14,42 +14,11 @@ use tokio::time::timeout;
 use crate::api::Api;
 use crate::daemon::tenant::{Host, Tenant};
 use crate::http::problem::Problem;
-use crate::http::query::decode;
 use crate::metrics::recorder;
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node of an instance that has ended waits for acknowledgements.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// On whose behalf a request acts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scope {
-    /// It sends, receives or names a node, which is the instance's own.
-    Instance,
-    /// It changes programs, revokes a credential, or recovers electors or a store, which an instance's token does not allow.
-    Operator,
-    /// It is read-only.
-    Anyone,
-}
-
-impl Scope {
-    pub(crate) fn of(path: &str) -> Self {
-        let segments = path.split('/').filter(|part| !part.is_empty());
-        let segments: Vec<_> = segments.map_while(|part| decode(part).ok()).collect();
-        match segments.iter().map(AsRef::as_ref).collect::<Vec<&str>>()[..] {
-            ["v1", "programs", _, _, ..]
-            | ["v1", "electors" | "revocations", _, ..]
-            | ["v1", "kept", "recover"] => Scope::Operator,
-            ["v1", "roles" | "queues", _, _, ..]
-            | [
-                "v1",
-                "requests" | "jobs" | "payloads" | "claims" | "tickets" | "node" | "kept",
-                ..,
-            ] => Scope::Instance,
-            _ => Scope::Anyone,
-        }
-    }
-}
 
 /// The instances that have a node.
 pub(crate) struct Tenants {
@@ -130,19 +99,5 @@ impl Tenants {
     fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Api>>> {
         // A panic while the lock is held leaves a map that is still well-formed.
         self.by_mark.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_spelling_of_a_path_takes_a_request_out_of_its_scope() {
-        assert_eq!(Scope::of("//v1/%72oles/a//requests"), Scope::Instance);
-        assert_eq!(Scope::of("/v%31/programs/a/stop/"), Scope::Operator);
-        assert_eq!(Scope::of("/v1/queues/a"), Scope::Anyone);
-        assert_eq!(Scope::of("/v1/k%65pt/recover/"), Scope::Operator);
-        assert_eq!(Scope::of("/v1/kept/recover/purge"), Scope::Instance);
     }
 }

@@ -3,16 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use rolecast::{Inbox, InboxItem, LargeMessage, Message, RoleName};
-use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::daemon::tenant::Tenant;
-use crate::describe::{self, MessageLine, is_to_all, unix_ms};
+use crate::describe::events::{LargeContent, NoticeKind};
+use crate::describe::values::{HeaderObject, Hex, Payload};
+use crate::describe::{MessageLine, is_to_all, unix_ms};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
 use crate::metrics::Losses;
-use crate::streams::backlog::{Recipient, event};
+use crate::streams::backlog::{Recipient, event, named_event};
 use crate::streams::hub::Hub;
 use crate::streams::payloads::{Audience, Payloads};
 use crate::streams::requests::Requests;
@@ -96,27 +98,24 @@ impl Arrivals {
         if is_one_way {
             self.set_unread(inbox.role(), true);
         }
-        let (name, data) = match item {
-            InboxItem::Message(message) => {
-                return self.deliver_message(hub, message, now);
-            }
+        let notice = |kind: NoticeKind| named_event(&kind.at(role, now));
+        let kind = match item {
+            InboxItem::Message(message) => return self.deliver_message(hub, message, now),
             InboxItem::Large(large) => return self.deliver_large(hub, large, inbox.role()),
-            InboxItem::Gap(gap) => ("gap", describe::gap(role, &gap, now)),
-            InboxItem::Lagged(lagged) => ("lagged", describe::lagged(role, lagged, now)),
-            InboxItem::Started(started) => ("started", describe::started(role, started, now)),
-            InboxItem::Missed(positions) => {
-                let first = positions.start;
-                let last = positions.end.saturating_sub(1);
-                role_event("missed", role, now, json!({ "first": first, "last": last }))
-            }
+            InboxItem::Gap(gap) => NoticeKind::from(&gap),
+            InboxItem::Lagged(lagged) => lagged.into(),
+            InboxItem::Started(started) => started.into(),
+            InboxItem::Missed(positions) => NoticeKind::Missed {
+                first: positions.start,
+                last: positions.end.saturating_sub(1),
+            },
             InboxItem::Closed(reason) => {
-                let reason = json!({ "reason": reason.to_string() });
-                let (name, data) = role_event("closed", role, now, reason);
-                return hub.announce(event(name, &data));
+                let reason = reason.to_string();
+                return hub.announce(notice(NoticeKind::Closed { reason }));
             }
             _ => return,
         };
-        hub.push(event(name, &data), Recipient::All);
+        hub.push(notice(kind), Recipient::All);
     }
 
     fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
@@ -142,14 +141,8 @@ impl Arrivals {
 
     /// Reads a large payload in the background and emits it when it is complete. One that is too long to inline is kept for the readers to fetch.
     fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage, held: &RoleName) {
-        let origin = large.origin();
         let bytes = large.length();
-        let seq = large.seq();
-        let mut data = json!({
-            "event": "large", "role": large.role().as_str(), "origin": origin.to_hex(),
-            "epoch": large.epoch().0, "seq": seq.map(|seq| seq.0), "bytes": bytes, "unix_ms": unix_ms(),
-            "headers": describe::headers(large.headers()),
-        });
+        let describe = describer(&large);
         let recipient = Recipient::Accepting(large.headers().clone(), None);
         let permit = self.budget.reserve(LARGE_BYTES_MAX as usize);
         let (true, Ok(permit)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), permit)
@@ -159,16 +152,20 @@ impl Arrivals {
                 is_holder: !held.is_pattern(),
             };
             let number = self.payloads.insert(large, audience, &self.budget);
-            data["payload_at"] = format!("{}/v1/payloads/{number}", self.base_path).into();
-            return hub.push(event("large", &data), recipient);
+            let content = LargeContent {
+                payload_at: Some(format!("{}/v1/payloads/{number}", self.base_path)),
+                ..LargeContent::default()
+            };
+            return hub.push(describe(content), recipient);
         };
         let hub = Arc::clone(hub);
         tokio::spawn(async move {
+            let mut content = LargeContent::default();
             match large.into_bytes().await {
-                Ok(payload) => describe::add_payload(&mut data, &payload),
-                Err(problem) => data["problem"] = problem.to_string().into(),
+                Ok(payload) => content.payload = Payload::new(&payload),
+                Err(problem) => content.problem = Some(problem.to_string()),
             }
-            hub.push(event("large", &data), recipient);
+            hub.push(describe(content), recipient);
             drop(permit);
         });
     }
@@ -195,15 +192,24 @@ impl Arrivals {
     }
 }
 
-/// Builds an event about a role, other than a message.
-pub(crate) fn role_event(
-    name: &'static str,
-    role: &RoleName,
-    unix_ms: u64,
-    mut details: Value,
-) -> (&'static str, Value) {
-    details["event"] = name.into();
-    details["role"] = role.as_str().into();
-    details["unix_ms"] = unix_ms.into();
-    (name, details)
+/// Makes the event of a large message, once it is known where its payload is.
+fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Bytes + use<> {
+    let role = large.role().clone();
+    let origin = Hex(large.origin());
+    let epoch = large.epoch().0;
+    let seq = large.seq().map(|seq| seq.0);
+    let bytes = large.length();
+    let headers = HeaderObject(large.headers().clone());
+    let arrived_ms = unix_ms();
+    move |content| {
+        let kind = NoticeKind::Large {
+            origin,
+            epoch,
+            seq,
+            bytes,
+            headers,
+            content,
+        };
+        named_event(&kind.at(&role, arrived_ms))
+    }
 }

@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use rolecast::{Filter, Headers, SkipReport};
-use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::confirming::Confirming;
 pub(crate) use self::overflow::fair_share;
 use self::overflow::{append, append_or_skip, note_skips};
+use crate::describe;
+use crate::describe::events::{Notice, NoticeKind};
 use crate::streams::event_log::{Audience, BYTES_MAX, Entry, EventLog};
 
 /// The interval of keep-alive comments: below the 5 s after which httpx gives up by default.
@@ -590,8 +591,18 @@ pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     format!("event: {name}\ndata: {data}\n\n").into()
 }
 
+/// Formats an event whose data has its name in `event`.
+pub(crate) fn named_event(data: &impl serde::Serialize) -> Bytes {
+    let data = describe::value(data);
+    event(data["event"].as_str().expect("it has a name"), &data)
+}
+
 fn skipped_event(events: Option<u64>) -> Bytes {
-    event("skipped", &json!({ "event": "skipped", "events": events }))
+    named_event(&Notice {
+        kind: NoticeKind::Skipped { events },
+        role: None,
+        unix_ms: None,
+    })
 }
 
 fn write(chunk: &mut BytesMut, id: EventId, event: &[u8]) {

@@ -16,16 +16,18 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use rolecast::{InboxItem, Node, NodeId, Owner, Ownership, RegisterError, RoleName, UniqueRole};
-use serde_json::{Value, json};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::describe::{self, unix_ms};
+use crate::describe::events::NoticeKind;
+use crate::describe::mesh::Renewal;
+use crate::describe::values::Hex;
+use crate::describe::{self, ms, unix_ms};
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
-use crate::streams::arrivals::{Arrivals, role_event};
-use crate::streams::backlog::{Reading, backlog_id_of, event};
+use crate::streams::arrivals::Arrivals;
+use crate::streams::backlog::{Reading, backlog_id_of, named_event};
 use crate::streams::hub::{Events, Hub, Next};
 use crate::streams::readers::retry_while_held;
 
@@ -160,13 +162,14 @@ impl Claims {
             Err(_) => None,
         };
         let number = next_id();
-        let holding = json!({
-            "event": "holding", "role": role.as_str(), "node": self.node.id().to_hex(),
-            "claim": number, "lease_ms": options.lease.as_millis() as u64,
-        });
+        let holding = NoticeKind::Holding {
+            node: Hex(self.node.id()),
+            claim: Some(number),
+            lease_ms: Some(ms(options.lease)),
+        };
         let claim = Arc::new(Claim {
             number,
-            hub: Hub::new(role.clone(), number, event("holding", &holding)),
+            hub: Hub::new(role.clone(), number, named_event(&holding.at(&role, None))),
             role,
             options,
             queue,
@@ -184,7 +187,7 @@ impl Claims {
     }
 
     /// Extends a renewed claim, and says for how long its program owns the role.
-    pub(crate) fn renew(&self, number: u64) -> Result<Value, Problem> {
+    pub(crate) fn renew(&self, number: u64) -> Result<Renewal, Problem> {
         let claim = self.find(number)?;
         if !claim.options.is_renewed {
             let detail = "this claim lasts as long as its connection: to renew one, open its stream with renew=true";
@@ -199,7 +202,11 @@ impl Claims {
         let valid = remaining.unwrap_or_default().min(claim.options.lease);
         let fence = state.owner.as_ref().map(Owner::fence);
         let fence = fence.filter(|_| !valid.is_zero());
-        Ok(json!({ "claim": number, "fence": fence, "valid_ms": valid.as_millis() as u64 }))
+        Ok(Renewal {
+            claim: number,
+            fence,
+            valid_ms: ms(valid),
+        })
     }
 
     /// Releases a claim's role, or withdraws the claim.
@@ -274,13 +281,7 @@ impl Claims {
             EndReason::Refused(error) => ("closed", error.to_string()),
         };
         claim.lose(reason);
-        let (name, data) = role_event(
-            "closed",
-            &claim.role,
-            unix_ms(),
-            json!({ "reason": detail }),
-        );
-        claim.hub.announce(event(name, &data));
+        claim.announce(NoticeKind::Closed { reason: detail });
         claim.hub.end();
         self.arrivals.settle(&claim.hub);
         if let Some(active) = active {
@@ -325,7 +326,7 @@ impl Claims {
         inbox.defer_acks();
         let lost = owner.lost();
         lock(&claim.state).owner = Some(owner);
-        claim.announce("owner", json!({ "fence": fence }));
+        claim.announce(NoticeKind::Owner { fence });
         let by = self.node.id();
         let status = RoleStatus::Taken { by, fence };
         claim.queue.status.send_replace(Some(status));
@@ -391,25 +392,25 @@ impl Claim {
     }
 
     fn announce_status(&self, status: RoleStatus) {
-        match status {
-            RoleStatus::Taken { by, fence } => {
-                self.announce("taken", json!({ "by": by.to_hex(), "fence": fence }));
-            }
-            RoleStatus::NoQuorum => self.announce("no-quorum", json!({})),
-        }
+        self.announce(match status {
+            RoleStatus::Taken { by, fence } => NoticeKind::Taken { by: Hex(by), fence },
+            RoleStatus::NoQuorum => NoticeKind::NoQuorum,
+        });
     }
 
     /// Ends its ownership, if it has one.
     fn lose(&self, reason: &str) {
         let owner = lock(&self.state).owner.take();
         if let Some(owner) = owner {
-            self.announce("lost", json!({ "fence": owner.fence(), "reason": reason }));
+            self.announce(NoticeKind::Lost {
+                fence: owner.fence(),
+                reason: reason.to_owned(),
+            });
         }
     }
 
-    fn announce(&self, name: &'static str, details: Value) {
-        let (name, data) = role_event(name, &self.role, unix_ms(), details);
-        self.hub.announce(event(name, &data));
+    fn announce(&self, kind: NoticeKind) {
+        (self.hub).announce(named_event(&kind.at(&self.role, unix_ms())));
     }
 }
 

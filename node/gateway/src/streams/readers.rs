@@ -14,15 +14,16 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use rolecast::{Inbox, Node, RegisterError, RoleName};
-use serde_json::json;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::describe::events::NoticeKind;
+use crate::describe::values::Hex;
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 use crate::streams::arrivals::Arrivals;
-use crate::streams::backlog::{RECONNECT_GRACE, Reading, event};
+use crate::streams::backlog::{RECONNECT_GRACE, Reading, named_event};
 use crate::streams::hub::{Events, Hub, Next};
 
 /// The limit on roles that are held for readers. At the limit, the role that has been without a reader for longest is released.
@@ -140,9 +141,16 @@ impl Readers {
         inbox.defer_acks();
         // The role is held in any case, and a closed node ends the stream.
         let _ = timeout(ANNOUNCE_TIMEOUT, inbox.announced()).await;
-        let holding =
-            json!({ "event": "holding", "role": role.as_str(), "node": self.node.id().to_hex() });
-        let hub = Hub::new(role.clone(), next_id(), event("holding", &holding));
+        let holding = NoticeKind::Holding {
+            node: Hex(self.node.id()),
+            claim: None,
+            lease_ms: None,
+        };
+        let hub = Hub::new(
+            role.clone(),
+            next_id(),
+            named_event(&holding.at(&role, None)),
+        );
         let events = hub.join(reading, losses);
         let (keeps, released) = oneshot::channel();
         let mut roles = self.roles();

@@ -50,6 +50,23 @@ fn a_limited_token_has_its_rights_and_no_others() {
         ("POST", "v1/electors/recover", Some("http-token-file")),
         ("POST", "v1/revocations/1", Some("http-token-file")),
         ("GET", "v1/clients", Some("http-token-file")),
+        (
+            "POST",
+            "v1/roles/orders:new/messages?service=true",
+            Some("http-token-file"),
+        ),
+        (
+            "POST",
+            "v1/roles/mail/messages/batch",
+            Some("right to send to mail"),
+        ),
+        ("POST", "v1/queues/db/take/batch", Some("right to hold db")),
+        ("POST", "v1/roles/db/ack", Some("right to hold db")),
+        (
+            "DELETE",
+            "v1/tickets/orders:new@1",
+            Some("right to hold orders:new"),
+        ),
     ] {
         let got = served.get(
             path,

@@ -2,26 +2,30 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{HeaderMap, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rolecast::{
-    DEFAULT_TIMEOUT, Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeepOptions, KeptError,
-    KeptTicket, RoleName, Spelling,
+    DEFAULT_TIMEOUT, Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeepOptions, KeptChannel,
+    KeptError, KeptTicket, RoleName, Spelling,
 };
-use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::PATIENCE;
-use crate::api::submitting::{Submission, result, ticket_state};
-use crate::api::{Api, WAIT_MAX, no_content, object};
-use crate::describe;
+use crate::api::sending::{CHOICE, PLACE};
+use crate::api::submitting::{Submission, result};
+use crate::api::{Api, accepted, no_content, object};
+use crate::describe::jobs::{Ticket, TicketId};
+use crate::describe::sending::SentToKeepers;
 use crate::http::body::{self, Body};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// The outcome of a message that was not taken in time.
+const WAITING: &str = "waiting";
 
 /// The parameters that kept messages and kept jobs have, unchecked. Clients add `Idempotency-Key` unasked, so that counts only with `keep`.
 pub(crate) fn keep_options(query: &Query, fields: &HeaderMap) -> Result<KeepOptions, Problem> {
@@ -56,8 +60,27 @@ pub(crate) fn message_options(
     query: &Query,
     fields: &HeaderMap,
 ) -> Result<Option<KeepOptions>, Problem> {
+    let options = unchecked_message_options(query, fields)?;
+    options.check(Spelling::Http).map_err(Problem::malformed)?;
+    Ok(options.time_to_live.is_some().then_some(options))
+}
+
+/// The options of a message, to which those of a batch add their own.
+pub(crate) fn unchecked_message_options(
+    query: &Query,
+    fields: &HeaderMap,
+) -> Result<KeepOptions, Problem> {
     let mut options = keep_options(query, fields)?;
     let is_kept = options.time_to_live.is_some();
+    if let Some(name) = query
+        .first_of(&PLACE)
+        .or(query.first_of(&CHOICE))
+        .filter(|_| is_kept)
+    {
+        return Err(Problem::malformed(format!(
+            "a kept message goes to every consumer, wherever it is: leave out `{name}`"
+        )));
+    }
     if let Some(name) = query.first_of(&["key", "history"]).filter(|_| !is_kept) {
         return Err(Problem::malformed(format!(
             "{name} is for kept messages: add a time to live, such as keep=7d"
@@ -70,12 +93,89 @@ pub(crate) fn message_options(
         ));
     }
     options.key = either(options.key, query.text("key"), "key and message_key")?;
-    options.check(Spelling::Http).map_err(Problem::malformed)?;
-    Ok(is_kept.then_some(options))
+    Ok(options)
+}
+
+/// What the kept messages of one request have in common.
+pub(crate) struct Storing {
+    role: RoleName,
+    channel: KeptChannel,
+    wants_ack: bool,
+    began: Instant,
+    limit: Duration,
+}
+
+impl Storing {
+    /// Fails if the keepers do not answer.
+    pub(crate) async fn begin(
+        api: &Api,
+        role: &RoleName,
+        options: &KeepOptions,
+        query: &Query,
+    ) -> Result<Self, Problem> {
+        let mut channel = api
+            .node
+            .channel(role.as_str())
+            .keep(options.time_to_live.unwrap_or_default());
+        if query.flag("history")? {
+            channel = channel.history();
+        }
+        let storing = Storing {
+            role: role.clone(),
+            channel,
+            wants_ack: query.flag("ack")?,
+            began: Instant::now(),
+            limit: query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT),
+        };
+        api.reach_keepers(&api.node.kept(role.as_str()), storing.limit)
+            .await?;
+        Ok(storing)
+    }
+
+    /// Stores a message, and then drops `permit`. With `ack`, it also waits until the message is taken.
+    pub(crate) async fn store(
+        &self,
+        payload: Bytes,
+        headers: &Headers,
+        options: KeepOptions,
+        permit: impl Send,
+    ) -> Result<SentToKeepers, Problem> {
+        let left = || self.limit.saturating_sub(self.began.elapsed());
+        let message = self.channel.multicast(payload).headers(headers);
+        let id = options.id.clone();
+        let receipt = message.options(options).timeout(left()).await?;
+        drop(permit);
+        let position = receipt.position();
+        let mut stored = SentToKeepers {
+            id: id.unwrap_or_else(|| format!("{}@{position}", self.role)),
+            position,
+            duplicate: receipt.is_duplicate(),
+            evicted_id: receipt.has_evicted_id(),
+            outcome: None,
+            attempts: None,
+            reason: None,
+        };
+        if !self.wants_ack {
+            return Ok(stored);
+        }
+        // The message is stored, so no outcome is an error of the request.
+        stored.outcome = Some(match timeout(left(), receipt.taken()).await {
+            Err(_) => WAITING,
+            Ok(Ok(())) => "taken",
+            Ok(Err(KeptError::Expired)) => "expired",
+            Ok(Err(KeptError::Purged)) => "purged",
+            Ok(Err(KeptError::Dead { attempts, reason })) => {
+                stored.attempts = Some(attempts);
+                stored.reason = Some(reason);
+                "dead"
+            }
+            Ok(Err(_)) => "unknown",
+        });
+        Ok(stored)
+    }
 }
 
 impl Api {
-    /// Stores a message; with `ack`, also waits until it is taken.
     pub(crate) async fn keep_message(
         &self,
         role: &RoleName,
@@ -84,56 +184,15 @@ impl Api {
         headers: &Headers,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
-        let wants_ack = query.flag("ack")?;
-        let is_history = query.flag("history")?;
-        let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
         let (payload, permit) = body::read(body, KEPT_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
-        let began = Instant::now();
-        let left = || limit.saturating_sub(began.elapsed());
-        self.reach_keepers(&self.node.kept(role.as_str()), limit)
-            .await?;
-        let channel = self
-            .node
-            .channel(role.as_str())
-            .keep(options.time_to_live.unwrap_or_default());
-        let channel = if is_history {
-            channel.history()
+        let storing = Storing::begin(self, role, &options, query).await?;
+        let stored = storing.store(payload, headers, options, permit).await?;
+        if stored.outcome == Some(WAITING) {
+            Ok(accepted(&stored))
         } else {
-            channel
-        };
-        let message = channel.multicast(payload).headers(headers);
-        let id = options.id.clone();
-        let receipt = message.options(options).timeout(left()).await?;
-        drop(permit);
-        let position = receipt.position();
-        let id = id.unwrap_or_else(|| format!("{role}@{position}"));
-        let mut stored =
-            json!({ "id": id, "position": position, "duplicate": receipt.is_duplicate() });
-        if receipt.has_evicted_id() {
-            stored["evicted_id"] = true.into();
+            Ok(object(&stored))
         }
-        if !wants_ack {
-            return Ok(object(&stored));
-        }
-        // The message is stored, so no outcome is an error of the request.
-        let Ok(taken) = timeout(left(), receipt.taken()).await else {
-            stored["outcome"] = "waiting".into();
-            return Ok(accepted(&stored));
-        };
-        stored["outcome"] = match taken {
-            Ok(()) => "taken",
-            Err(KeptError::Expired) => "expired",
-            Err(KeptError::Purged) => "purged",
-            Err(KeptError::Dead { attempts, reason }) => {
-                stored["attempts"] = attempts.into();
-                stored["reason"] = reason.into();
-                "dead"
-            }
-            Err(_) => "unknown",
-        }
-        .into();
-        Ok(object(&stored))
     }
 
     /// Stores a job, and answers with its result, or with its ticket after `wait`.
@@ -172,23 +231,22 @@ impl Api {
             let problem = Problem::new(StatusCode::GATEWAY_TIMEOUT, "no-answer", detail);
             return Err(of_stored_job(problem, &ticket));
         }
-        let mut state = json!({ "ticket": ticket.id(), "state": "waiting" });
-        if ticket.is_duplicate() || !wait.is_zero() {
+        let status = if ticket.is_duplicate() || !wait.is_zero() {
             // The job is stored, so the answer is its ticket in any case.
-            if let Ok(Ok(status)) = timeout(PATIENCE, ticket.job_status()).await {
-                state = ticket_state(ticket.id(), &status);
-            }
+            let status = timeout(PATIENCE, ticket.job_status()).await;
+            status.ok().and_then(Result::ok)
         } else {
             let due_in = options.keep.delay.filter(|delay| !delay.is_zero());
             let mut status =
                 JobStatus::of(due_in.map_or(JobPhase::Waiting, |_| JobPhase::Scheduled));
             status.due_in = due_in;
-            describe::add_job_status(&mut state, &status);
-        }
-        state["duplicate"] = ticket.is_duplicate().into();
-        if ticket.has_evicted_id() {
-            state["evicted_id"] = true.into();
-        }
+            Some(status)
+        };
+        let state = Ticket {
+            duplicate: Some(ticket.is_duplicate()),
+            evicted_id: ticket.has_evicted_id(),
+            ..Ticket::new(TicketId::Kept(ticket.id().to_owned()), status.as_ref())
+        };
         let mut response = accepted(&state);
         // It is relative, so that it also holds under a proxy's path.
         let location = format!(
@@ -200,14 +258,13 @@ impl Api {
         Ok(response)
     }
 
-    /// Returns a kept job's result, or its state if it does not end within the query's `wait`.
+    /// Returns a kept job's result, or its state if it does not end within `wait`.
     pub(crate) async fn follow_kept_ticket(
         &self,
         fields: &HeaderMap,
         id: &str,
-        query: &Query,
+        wait: Duration,
     ) -> Result<Response<Body>, Problem> {
-        let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
         let _caller = self.admit_caller()?;
         let ticket = self.node.ticket(id);
         if let Some(done) = self.ask_keepers(PATIENCE, ticket.try_result()).await? {
@@ -222,7 +279,10 @@ impl Api {
         {
             return result(fields, Ok(done));
         }
-        Ok(accepted(&ticket_state(id, &status)))
+        Ok(accepted(&Ticket::new(
+            TicketId::Kept(id.to_owned()),
+            Some(&status),
+        )))
     }
 
     /// Removes a kept job, or its result.
@@ -254,14 +314,10 @@ async fn result_within(
 }
 
 fn of_stored_job(problem: Problem, ticket: &KeptTicket) -> Problem {
-    let problem = problem.may_have_arrived(true).with("ticket", ticket.id());
-    problem.with("duplicate", ticket.is_duplicate())
-}
-
-fn accepted(state: &Value) -> Response<Body> {
-    let mut response = object(state);
-    *response.status_mut() = StatusCode::ACCEPTED;
-    response
+    problem.may_have_arrived(true).with(|job| {
+        job.ticket = Some(ticket.id().to_owned());
+        job.duplicate = Some(ticket.is_duplicate());
+    })
 }
 
 /// A value that has two spellings.

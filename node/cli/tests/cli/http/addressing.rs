@@ -1,0 +1,69 @@
+//! Sending to the holders in a site, on a host or of a service, and by a sticky key.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::Served;
+use crate::process::{Place, eventually};
+
+#[test]
+fn holders_are_chosen_by_place_service_and_key() {
+    let place = Place::new();
+    let ams = Served::start(&place, &["--site", "ams", "--host", "a1"]);
+    let fra = Served::start(
+        &place,
+        &["--site", "fra", "--host", "f1", "--seed", &ams.addr()],
+    );
+    let _db = place.start(&[
+        "listen",
+        "--own-service",
+        "--listen",
+        "127.0.0.1:0",
+        "--seed",
+        &ams.addr(),
+        "--service",
+        "db",
+        "--instance",
+        "2",
+    ]);
+    let _readers = [&ams, &fra].map(|served| served.read("cache", None));
+    let [in_ams, in_fra] = [&ams, &fra].map(|served| served.json("v1/node")["node"].clone());
+    let try_send = |target: &str| ams.get(&format!("v1/roles/{target}"), &["-d", "x"]);
+    let send = |target: &str| serde_json::from_str::<Value>(&try_send(target).body).unwrap();
+    eventually("all are known", || {
+        send("cache/messages")["holders"] == 2 && send("db/messages?service=true")["holders"] == 1
+    });
+
+    assert_eq!(send("cache/messages?site=fra")["holders"], 1);
+    for _ in 0..3 {
+        assert_eq!(send("cache/messages?to=one&site=fra")["node"], in_fra);
+        assert_eq!(send("cache/messages?to=one&host=a1")["node"], in_ams);
+        assert_eq!(
+            send("cache/messages?to=one&prefer_site=fra")["node"],
+            in_fra
+        );
+    }
+    assert!(send("cache/messages?to=one&prefer_site=oslo")["node"].is_string());
+    let holder_of = |key| send(&format!("cache/messages?to=one&sticky={key}"))["node"].to_string();
+    let holders = Vec::from_iter((0..24).map(holder_of));
+    assert_eq!(BTreeSet::from_iter(&holders).len(), 2);
+    assert!((0..24).rev().all(|key| holder_of(key) == holders[key]));
+    assert_eq!(send("db/messages?service=true&instance=2")["holders"], 1);
+
+    for target in [
+        "cache/requests?site=oslo",
+        "db/messages?service=true&instance=1",
+        "db/messages",
+    ] {
+        try_send(target).is_problem(503, "no-holder", false);
+    }
+    for query in [
+        "instance=2",
+        "sticky=17",
+        "site=fra&order=total",
+        "site=fra&keep=1h",
+    ] {
+        try_send(&format!("cache/messages?{query}")).is_problem(400, "malformed", false);
+    }
+}

@@ -1,0 +1,287 @@
+//! The resources that do in one call what others do for one message or job.
+//!
+//! A batch is checked as a whole before anything is done. After that, each of its items has a result of its own.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use rolecast::{Channel, Headers, KeepOptions, RoleName, Spelling};
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::kept::{Storing, unchecked_message_options};
+use super::queues::End;
+use super::sending::Multicasting;
+use super::{Answer, Api, Call, object};
+use crate::describe::sending::{SentToAll, SentToKeepers};
+use crate::http::body::{self, BODY_BYTES_MAX};
+use crate::http::budget::{MemoryBudget, Permit};
+use crate::http::problem::{Problem, ProblemObject};
+use crate::http::query::Query;
+
+/// The most items in one batch.
+const ITEMS_MAX: usize = 10_000;
+
+/// Messages to one role.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct OutgoingMessages {
+    #[serde(deserialize_with = "bounded")]
+    #[schemars(length(max = ITEMS_MAX))]
+    messages: Vec<OutgoingMessage>,
+}
+
+/// One message of a batch. Without a payload, it is empty.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct OutgoingMessage {
+    /// The payload, if it is text.
+    payload: Option<String>,
+    /// The payload otherwise, in hexadecimal digits.
+    payload_hex: Option<String>,
+    headers: Option<BTreeMap<String, String>>,
+    /// With `keep`: it is stored once, however often it is sent with this id within 24 hours.
+    id: Option<String>,
+    /// With `keep`: its key.
+    key: Option<String>,
+    /// With `keep`: its group.
+    group: Option<String>,
+}
+
+/// A result for each message, in their order.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct SendResults {
+    results: Vec<SendResult>,
+}
+
+/// What sending the message alone would have answered.
+#[derive(Serialize, JsonSchema)]
+#[serde(untagged)]
+enum SendResult {
+    Failed(ProblemObject),
+    Stored(SentToKeepers),
+    Sent(SentToAll),
+}
+
+/// The ends of jobs that a worker has taken.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct JobEnds {
+    #[serde(deserialize_with = "bounded")]
+    #[schemars(length(max = ITEMS_MAX))]
+    jobs: Vec<JobEnd>,
+}
+
+/// The end of one job. Its payload is the result or the reason.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct JobEnd {
+    job: u64,
+    end: End,
+    /// The payload, if it is text.
+    payload: Option<String>,
+    /// The payload otherwise, in hexadecimal digits.
+    payload_hex: Option<String>,
+}
+
+/// A result for each job, in their order: null if it has ended.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct EndResults {
+    results: Vec<Option<ProblemObject>>,
+}
+
+/// A message of a batch that was checked.
+struct Checked {
+    payload: Bytes,
+    headers: Headers,
+    options: KeepOptions,
+}
+
+impl Api {
+    pub(super) async fn send_many(&self, call: Call<'_>) -> Answer {
+        let role = call.role_or_pattern()?;
+        // One `Idempotency-Key` cannot be the id of several messages.
+        let keep = unchecked_message_options(&call.query, &hyper::HeaderMap::new())?;
+        let (batch, _permit) = read::<OutgoingMessages>(call.body, &self.new_work_budget).await?;
+        let messages = each_checked(batch.messages, |message| message.check(&keep))?;
+        let _caller = self.admit_caller()?;
+        let results = if keep.time_to_live.is_some() {
+            self.keep_all(&role, &call.query, &keep, messages).await?
+        } else {
+            let options = Multicasting::parse(&role, &call.query)?;
+            multicast_all(&self.channel(&role, &call.query)?, options, messages).await
+        };
+        Ok(object(&SendResults { results }))
+    }
+
+    async fn keep_all(
+        &self,
+        role: &RoleName,
+        query: &Query,
+        keep: &KeepOptions,
+        messages: Vec<Checked>,
+    ) -> Result<Vec<SendResult>, Problem> {
+        let storing = Storing::begin(self, role, keep, query).await?;
+        let store = async |message: Checked| match storing
+            .store(message.payload, &message.headers, message.options, ())
+            .await
+        {
+            Ok(stored) => SendResult::Stored(stored),
+            Err(problem) => SendResult::Failed(problem.object()),
+        };
+        Ok(join_all(messages.into_iter().map(store)).await)
+    }
+
+    pub(super) async fn end_many(&self, call: Call<'_>) -> Answer {
+        let (batch, _permit) = read::<JobEnds>(call.body, &self.budget).await?;
+        let ends = each_checked(batch.jobs, |end| {
+            Ok((
+                end.job,
+                end.end.with(payload(end.payload, end.payload_hex)?),
+            ))
+        })?;
+        let ended = join_all(ends.into_iter().map(|(job, end)| self.jobs.end(job, end))).await;
+        let results = ended.into_iter().map(|ended| Some(ended.err()?.object()));
+        let results = results.collect();
+        Ok(object(&EndResults { results }))
+    }
+}
+
+/// Sends in order, and nothing after a message that has failed.
+async fn multicast_all(
+    channel: &Channel,
+    options: Multicasting,
+    messages: Vec<Checked>,
+) -> Vec<SendResult> {
+    let began = Instant::now();
+    let count = messages.len();
+    let mut receipts = Vec::with_capacity(count);
+    let mut failure = None;
+    for Checked {
+        payload, headers, ..
+    } in messages
+    {
+        let sending = if options.publishes {
+            channel.publish(payload)
+        } else {
+            channel.multicast(payload)
+        };
+        let left = options.limit.saturating_sub(began.elapsed());
+        match sending.headers(&headers).timeout(left).await {
+            Ok(receipt) => receipts.push(receipt),
+            Err(error) => {
+                failure = Some(Problem::from(error));
+                break;
+            }
+        }
+    }
+    let outcomes = join_all(
+        receipts
+            .iter()
+            .map(|receipt| options.outcome(receipt, began)),
+    );
+    let mut results = Vec::from_iter(outcomes.await.into_iter().map(|outcome| match outcome {
+        Ok(sent) => SendResult::Sent(sent),
+        Err(error) => SendResult::Failed(Problem::from(error).object()),
+    }));
+    if let Some(problem) = failure {
+        results.push(SendResult::Failed(problem.object()));
+        let later = problem
+            .may_have_arrived(false)
+            .with_hint("that was an earlier message of the batch");
+        results.resize_with(count, || SendResult::Failed(later.object()));
+    }
+    results
+}
+
+impl OutgoingMessage {
+    fn check(self, keep: &KeepOptions) -> Result<Checked, String> {
+        let mut headers = Headers::new();
+        for (name, value) in self.headers.iter().flatten() {
+            if headers.get(name).is_some() {
+                return Err(format!("the header {name} is given twice"));
+            }
+            (headers.insert(name, value)).map_err(|error| error.to_string())?;
+        }
+        let options = KeepOptions {
+            id: self.id,
+            key: self.key,
+            group: self.group,
+            ..keep.clone()
+        };
+        options.check(Spelling::Http)?;
+        Ok(Checked {
+            payload: payload(self.payload, self.payload_hex)?,
+            headers,
+            options,
+        })
+    }
+}
+
+fn payload(text: Option<String>, hex: Option<String>) -> Result<Bytes, String> {
+    match (text, hex) {
+        (text, None) => Ok(text.unwrap_or_default().into()),
+        (None, Some(hex)) => match data_encoding::HEXLOWER_PERMISSIVE.decode(hex.as_bytes()) {
+            Ok(bytes) => Ok(bytes.into()),
+            Err(error) => Err(format!("payload_hex: {error}")),
+        },
+        (Some(_), Some(_)) => Err("it has both payload and payload_hex".to_owned()),
+    }
+}
+
+/// Checks all items, and names the first one that is malformed.
+fn each_checked<T, U>(
+    items: Vec<T>,
+    check: impl Fn(T) -> Result<U, String>,
+) -> Result<Vec<U>, Problem> {
+    let checked = items.into_iter().enumerate().map(|(index, item)| {
+        check(item)
+            .map_err(|why| Problem::malformed(format!("nothing was done: at index {index}, {why}")))
+    });
+    checked.collect()
+}
+
+/// Reads a body of JSON, and returns it with the permit for its memory.
+async fn read<T: DeserializeOwned>(
+    body: hyper::body::Incoming,
+    budget: &MemoryBudget,
+) -> Result<(T, Permit), Problem> {
+    let (text, permit) = body::read(body, BODY_BYTES_MAX, budget).await?;
+    let malformed =
+        |error| Problem::malformed(format!("nothing was done: the body is no batch: {error}"));
+    Ok((serde_json::from_slice(&text).map_err(malformed)?, permit))
+}
+
+/// Reads a list, and stops at [`ITEMS_MAX`]: an item may take far more memory than its text.
+fn bounded<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    list: D,
+) -> Result<Vec<T>, D::Error> {
+    struct Items<T>(Vec<T>);
+
+    impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Items<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a list")
+        }
+
+        fn visit_seq<A: serde::de::SeqAccess<'de>>(
+            mut self,
+            mut items: A,
+        ) -> Result<Vec<T>, A::Error> {
+            while let Some(item) = items.next_element()? {
+                if self.0.len() == ITEMS_MAX {
+                    let limit = format_args!("a batch has at most {ITEMS_MAX} items");
+                    return Err(serde::de::Error::custom(limit));
+                }
+                self.0.push(item);
+            }
+            Ok(self.0)
+        }
+    }
+
+    list.deserialize_seq(Items(Vec::new()))
+}

@@ -1,0 +1,214 @@
+//! The resources that show this node and the mesh, and those with which an operator changes them.
+
+use bytes::Bytes;
+use futures_util::stream::{self, Stream, StreamExt as _};
+use hyper::StatusCode;
+use rolecast::{CredentialId, ElectorState, LinkState, Node, Revocation};
+use tokio::time::Instant;
+
+use super::roles::Registrations;
+use super::{Answer, Api, Call, events, object, openapi, page, text, with_type};
+use crate::describe::events::{MeshEvent, MeshEventKind};
+use crate::describe::mesh::{
+    Connections, Elector, Electors, Member, Members, OwnNode, Owners, Recovered, Revocations,
+    Revoked, RoleOwner, Roles,
+};
+use crate::describe::unix_ms;
+use crate::describe::values::Hex;
+use crate::http::problem::Problem;
+use crate::metrics::{self, Gauges};
+use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
+
+impl Api {
+    pub(super) async fn page(&self, _: Call<'_>) -> Answer {
+        Ok(page::page())
+    }
+
+    /// The OpenAPI document, with the public URL as its server if there is one.
+    pub(super) async fn openapi(&self, _: Call<'_>) -> Answer {
+        let url = self.public_url.as_ref().map(ToString::to_string);
+        let document = openapi::text(url.as_deref().unwrap_or(".."));
+        Ok(with_type("application/json", document))
+    }
+
+    pub(super) async fn liveness(&self, _: Call<'_>) -> Answer {
+        Ok(text("ok\n"))
+    }
+
+    pub(super) async fn readiness(&self, _: Call<'_>) -> Answer {
+        let not_ready = |detail| Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", detail);
+        let members = self.node.members().await;
+        if members.is_empty() {
+            return Err(not_ready("the node is closed".to_owned()));
+        }
+        if self.is_draining() {
+            return Err(not_ready("the node is stopping".to_owned()));
+        }
+        let is_alone = members
+            .iter()
+            .all(|member| member.link == LinkState::Myself);
+        let elector = self.node.own_elector();
+        if let Some(elector) = elector.as_ref().filter(|elector| !elector.is_ready) {
+            let why = elector.reason.as_deref().unwrap_or_default();
+            return Err(not_ready(format!(
+                "this node's elector is not ready: {why}"
+            )));
+        }
+        if let Some(keeper) = self.node.own_keeper().filter(|keeper| !keeper.is_ready) {
+            let why = keeper
+                .trouble
+                .as_deref()
+                .unwrap_or("it is fetching messages");
+            return Err(not_ready(format!("this node's keeper is not ready: {why}")));
+        }
+        // The first elector of an ordered start is alone until it is ready.
+        let is_first = elector.is_some_and(|elector| elector.state == ElectorState::Waits);
+        if is_alone && self.expects_others && !is_first {
+            let why = self.node.why_alone();
+            let why = why.map_or_else(|| "no answer yet".to_owned(), |why| why.to_string());
+            return Err(not_ready(format!(
+                "this node has not found the mesh: {why}"
+            )));
+        }
+        Ok(text("ready\n"))
+    }
+
+    pub(super) async fn metrics(&self, _: Call<'_>) -> Answer {
+        let hubs = self.hubs();
+        hubs.iter().for_each(|hub| self.arrivals.settle(hub));
+        let gauges = Gauges {
+            connections: self.clients.count(),
+            readers: hubs.iter().map(|hub| hub.readers()).sum(),
+            requests: self.arrivals.requests.count(),
+            tickets: self.tickets.unfinished(),
+            losses: &self.arrivals.losses,
+        };
+        let programs = self.programs.all().await.unwrap_or_default();
+        Ok(text(
+            metrics::text(&self.node, &self.counters, gauges, &programs).await,
+        ))
+    }
+
+    pub(super) async fn own_node(&self, _: Call<'_>) -> Answer {
+        Ok(object(&OwnNode {
+            node: Hex(self.node.id()),
+            addr: self.node.addr().to_string(),
+            epoch: self.node.epoch().0,
+            version: env!("CARGO_PKG_VERSION"),
+        }))
+    }
+
+    pub(super) async fn connections(&self, _: Call<'_>) -> Answer {
+        let clients = self.clients.describe();
+        Ok(object(&Connections { clients }))
+    }
+
+    pub(super) async fn members(&self, _: Call<'_>) -> Answer {
+        Ok(object(&Members {
+            seen_by: Hex(self.node.id()),
+            members: self.node.members().await.iter().map(Member::from).collect(),
+        }))
+    }
+
+    pub(super) async fn watch_mesh(&self, _: Call<'_>) -> Answer {
+        Ok(events(mesh_events(&self.node)))
+    }
+
+    pub(super) async fn roles(&self, _: Call<'_>) -> Answer {
+        let roles = Registrations::of(&self.node.members().await).describe_all();
+        Ok(object(&Roles { roles }))
+    }
+
+    pub(super) async fn role(&self, call: Call<'_>) -> Answer {
+        let role = call.role_or_pattern()?;
+        let members = self.node.members().await;
+        Ok(object(&Registrations::of(&members).describe(&role)))
+    }
+
+    pub(super) async fn electors(&self, _: Call<'_>) -> Answer {
+        let electors = self.node.electors().await;
+        let members = self.node.members().await;
+        let electors = electors.iter().map(|elector| {
+            let member = members.iter().find(|member| member.id == elector.node);
+            let addr = member.map_or_else(|| "-".to_owned(), |member| member.addr.to_string());
+            Elector::new(elector, &addr)
+        });
+        let electors = electors.collect();
+        Ok(object(&Electors { electors }))
+    }
+
+    pub(super) async fn recover_electors(&self, _: Call<'_>) -> Answer {
+        self.programs.authorize("electors are recovered")?;
+        Ok(object(&Recovered {
+            event: "recovered",
+            seats: self.node.recover_electors().await?,
+        }))
+    }
+
+    pub(super) async fn owners(&self, _: Call<'_>) -> Answer {
+        let owners = self.node.owners().await?;
+        let owners = owners.iter().map(RoleOwner::from).collect();
+        Ok(object(&Owners { owners }))
+    }
+
+    pub(super) async fn revocations(&self, _: Call<'_>) -> Answer {
+        let revocations = self.node.revocations().await?;
+        let revocations = revocations.iter().map(Revoked::from).collect();
+        Ok(object(&Revocations { revocations }))
+    }
+
+    pub(super) async fn revoke(&self, call: Call<'_>) -> Answer {
+        self.programs.authorize("credentials are revoked")?;
+        let id = call.names[0].parse::<CredentialId>();
+        let id = id.map_err(|error| Problem::malformed(error.to_string()))?;
+        let revocation = Revocation::new(id, "");
+        let unconfirmed = self.node.revoke(revocation.clone()).await?.unconfirmed;
+        Ok(object(&Revoked {
+            unconfirmed: Some(Hex::all(&unconfirmed)),
+            ..Revoked::from(&revocation)
+        }))
+    }
+
+    pub(super) async fn list_programs(&self, _: Call<'_>) -> Answer {
+        Ok(object(&self.programs.list().await?))
+    }
+
+    pub(super) async fn program(&self, call: Call<'_>) -> Answer {
+        Ok(object(&self.programs.one(&call.names[0]).await?))
+    }
+
+    pub(super) async fn change_program(&self, call: Call<'_>) -> Answer {
+        let action = &*call.names[1];
+        if !PROGRAM_ACTIONS.contains(&action) {
+            let detail = format!("a program can {}", PROGRAM_ACTIONS.join(", "));
+            return Err(Problem::not_found(detail));
+        }
+        Ok(object(&self.programs.change(&call.names[0], action).await?))
+    }
+}
+
+pub(super) const PROGRAM_ACTIONS: &[&str] = &["start", "stop", "restart", "revert"];
+
+/// The membership events, as an event stream.
+fn mesh_events(node: &Node) -> impl Stream<Item = Bytes> + Send + 'static {
+    let hello = MeshEvent {
+        kind: MeshEventKind::Watching {
+            node: Hex(node.id()),
+        },
+        unix_ms: None,
+    };
+    let events = stream::unfold(node.watch(), |mut events| async {
+        let keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
+        loop {
+            let next = tokio::time::timeout_at(keep_alive_at, events.next()).await;
+            let Ok(next) = next else {
+                return Some((KEEP_ALIVE, events));
+            };
+            if let Some(kind) = MeshEventKind::of(next?) {
+                let unix_ms = Some(unix_ms());
+                return Some((named_event(&MeshEvent { kind, unix_ms }), events));
+            }
+        }
+    });
+    stream::iter([named_event(&hello)]).chain(events)
+}

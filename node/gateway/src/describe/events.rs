@@ -1,0 +1,293 @@
+//! The data of events: messages, notices about a role, and what happens in the mesh.
+
+use rolecast::{Gap, LagReason, Lagged, Message, RoleName, Started};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::mesh::Identity;
+use super::values::{HeaderObject, Hex, Payload};
+use super::{hex, kind};
+
+/// One message, as a JSON object.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct MessageLine<'a> {
+    #[schemars(extend("const" = "message"))]
+    event: &'static str,
+    #[schemars(extend("enum" = ["multicast", "single", "request"]))]
+    kind: &'static str,
+    role: &'a str,
+    /// The sender.
+    origin: &'a str,
+    /// The sender's incarnation.
+    epoch: u64,
+    /// Its number among the sender's multicasts.
+    seq: Option<u64>,
+    /// Its position, if it was sent in total order.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<u64>,
+    /// The number under which a reader replies over HTTP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    request: Option<u64>,
+    headers: HeaderObject,
+    /// The payload, if it is UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload: Option<&'a str>,
+    /// The payload in hexadecimal, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload_hex: Option<String>,
+    /// When it arrived, in milliseconds since 1970.
+    unix_ms: u64,
+}
+
+impl<'a> MessageLine<'a> {
+    /// Describes a message. `origin` is the sender's id in hexadecimal, which callers can reuse for consecutive messages.
+    #[must_use]
+    pub fn new(message: &'a Message, origin: &'a str, unix_ms: u64) -> Self {
+        let text = std::str::from_utf8(message.payload()).ok();
+        MessageLine {
+            event: "message",
+            kind: kind(message),
+            role: message.role().as_str(),
+            origin,
+            epoch: message.epoch().0,
+            seq: message.seq().map(|seq| seq.0),
+            position: message.position(),
+            request: None,
+            headers: HeaderObject(message.headers().clone()),
+            payload: text,
+            payload_hex: text.is_none().then(|| hex(message.payload())),
+            unix_ms,
+        }
+    }
+
+    /// Sets the number under which a reader replies.
+    #[must_use]
+    pub fn request(self, request: Option<u64>) -> Self {
+        MessageLine { request, ..self }
+    }
+}
+
+/// An event of a role other than a short message.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Notice {
+    #[serde(flatten)]
+    pub(crate) kind: NoticeKind,
+    /// Only `skipped` has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) role: Option<String>,
+    /// When it happened, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unix_ms: Option<u64>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(tag = "event", rename_all = "kebab-case")]
+pub(crate) enum NoticeKind {
+    /// The role is held, or claimed, from here on.
+    Holding {
+        node: Hex,
+        /// With `unique`: the number with which the claim is renewed and released.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        claim: Option<u64>,
+        /// With `unique`: the length of the lease.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lease_ms: Option<u64>,
+    },
+    /// A message that came in pieces.
+    Large {
+        origin: Hex,
+        epoch: u64,
+        seq: Option<u64>,
+        bytes: Option<u64>,
+        headers: HeaderObject,
+        #[serde(flatten)]
+        content: LargeContent,
+    },
+    /// Messages that will never come.
+    Gap {
+        #[schemars(extend("enum" = ["lost", "declared down"]))]
+        why: &'static str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        origin: Option<Hex>,
+        epoch: u64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        first: Option<u64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        last: Option<u64>,
+    },
+    /// Messages that a sender left out because this node was slow.
+    Lagged {
+        origin: Hex,
+        epoch: u64,
+        first: u64,
+        last: u64,
+        superseded: bool,
+    },
+    /// From where on a sender's messages come.
+    Started {
+        origin: Hex,
+        epoch: u64,
+        first: u64,
+        /// How many of them were sent before.
+        replayed: u64,
+    },
+    /// Positions in the one order that will never come.
+    Missed { first: u64, last: u64 },
+    /// This reader owns the role from here on.
+    Owner { fence: u64 },
+    /// Another claimant owns the role, at the node `by`, which may be this one.
+    Taken { by: Hex, fence: u64 },
+    /// This reader has lost the role.
+    Lost {
+        fence: u64,
+        /// `released`, `expired` or `closed` if the claim has ended; `lease` if the node has lost the electors, and the claim waits again.
+        reason: String,
+    },
+    /// No majority of the electors answers.
+    NoQuorum,
+    /// This reader was too slow, or away for too long, for these events.
+    Skipped {
+        /// How many, if that is known.
+        events: Option<u64>,
+    },
+    /// Nothing more comes.
+    Closed { reason: String },
+}
+
+/// A large payload, where it is, or why it is missing.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+pub(crate) struct LargeContent {
+    #[serde(flatten)]
+    pub(crate) payload: Payload,
+    /// The path at which a payload of more than 8 MiB is fetched.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) payload_at: Option<String>,
+    /// Why the payload is not here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) problem: Option<String>,
+}
+
+/// What `data` holds in the events of the mesh.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct MeshEvent {
+    #[serde(flatten)]
+    pub(crate) kind: MeshEventKind,
+    /// When it happened, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unix_ms: Option<u64>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(tag = "event", rename_all = "kebab-case")]
+pub(crate) enum MeshEventKind {
+    /// The stream has begun; `node` is this node.
+    Watching { node: Hex },
+    /// A member has joined.
+    Joined(Identity),
+    /// A member has come back with another epoch.
+    Restarted(Identity),
+    /// A member has changed its roles or its description.
+    Roles(Identity),
+    /// A member does not answer.
+    Suspect { node: Hex },
+    /// A member answers again.
+    Alive { node: Hex },
+    /// A member has left.
+    Left { node: Hex },
+    /// A member was declared down.
+    Down { node: Hex },
+    /// This node has a link to a member.
+    LinkUp { node: Hex },
+    /// This node has lost its link to a member.
+    LinkDown { node: Hex },
+    /// The mesh had declared this node down, and it goes on with a new epoch.
+    Renewed { epoch: u64 },
+    /// The reader was too slow for so many events.
+    Lagged { events: u64 },
+    /// Nothing more comes.
+    Closed { reason: String },
+}
+
+impl MeshEventKind {
+    /// `None` for an event that the stream leaves out.
+    pub(crate) fn of(event: rolecast::MeshEvent) -> Option<Self> {
+        use rolecast::MeshEvent as Event;
+        Some(match event {
+            Event::Joined(member) => Self::Joined(Identity::from(&member)),
+            Event::Restarted(member) => Self::Restarted(Identity::from(&member)),
+            Event::Updated(member) => Self::Roles(Identity::from(&member)),
+            Event::Suspected(node) => Self::Suspect { node: Hex(node) },
+            Event::AliveAgain(node) => Self::Alive { node: Hex(node) },
+            Event::Left(node) => Self::Left { node: Hex(node) },
+            Event::Down(node) => Self::Down { node: Hex(node) },
+            Event::LinkUp(node) => Self::LinkUp { node: Hex(node) },
+            Event::LinkDown(node) => Self::LinkDown { node: Hex(node) },
+            Event::Renewed(epoch) => Self::Renewed { epoch: epoch.0 },
+            Event::Lagged(events) => Self::Lagged { events },
+            Event::Closed(reason) => Self::Closed {
+                reason: reason.to_string(),
+            },
+            _ => return None,
+        })
+    }
+}
+
+impl NoticeKind {
+    /// The notice that this has happened to a role.
+    pub(crate) fn at(self, role: &RoleName, unix_ms: impl Into<Option<u64>>) -> Notice {
+        Notice {
+            kind: self,
+            role: Some(role.as_str().to_owned()),
+            unix_ms: unix_ms.into(),
+        }
+    }
+}
+
+impl From<&Gap> for NoticeKind {
+    fn from(gap: &Gap) -> Self {
+        match gap {
+            Gap::Range {
+                origin,
+                first,
+                last,
+                ..
+            } => NoticeKind::Gap {
+                why: "lost",
+                origin: Some(Hex(origin.node)),
+                epoch: origin.epoch.0,
+                first: Some(first.0),
+                last: Some(last.0),
+            },
+            Gap::DeclaredDown { epoch } => NoticeKind::Gap {
+                why: "declared down",
+                origin: None,
+                epoch: epoch.0,
+                first: None,
+                last: None,
+            },
+        }
+    }
+}
+
+impl From<Lagged> for NoticeKind {
+    fn from(lagged: Lagged) -> Self {
+        NoticeKind::Lagged {
+            origin: Hex(lagged.origin.node),
+            epoch: lagged.origin.epoch.0,
+            first: lagged.first.0,
+            last: lagged.last.0,
+            superseded: lagged.reason == LagReason::Superseded,
+        }
+    }
+}
+
+impl From<Started> for NoticeKind {
+    fn from(started: Started) -> Self {
+        NoticeKind::Started {
+            origin: Hex(started.origin.node),
+            epoch: started.origin.epoch.0,
+            first: started.first.0,
+            replayed: started.replayed,
+        }
+    }
+}

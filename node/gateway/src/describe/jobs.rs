@@ -1,0 +1,302 @@
+//! Queues, jobs and tickets.
+
+use rolecast::{Job, JobInfo, JobPhase, JobStatus, QueueInfo};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::values::{HeaderObject, Hex, Payload};
+use super::{last_failure, ms, rate};
+
+/// A queue and its workers.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Queue {
+    #[schemars(extend("const" = "queue"))]
+    pub(crate) event: &'static str,
+    /// Its name.
+    pub(crate) queue: String,
+    /// Jobs that wait.
+    pub(crate) waiting: u64,
+    /// Jobs that workers have.
+    pub(crate) running: u64,
+    /// Jobs that were done.
+    pub(crate) done: u64,
+    /// Jobs that have failed.
+    pub(crate) failed: u64,
+    /// Jobs that pause before their next attempt.
+    pub(crate) retrying: u64,
+    /// Jobs that wait, in memory and on disk together.
+    pub(crate) all_waiting: u64,
+    /// Jobs that pause, in memory and on disk together.
+    pub(crate) all_retrying: u64,
+    /// Kept jobs whose delay is not over.
+    pub(crate) scheduled: u64,
+    /// Its kept jobs; null if the keepers know no such queue, or do not answer.
+    pub(crate) kept: Option<KeptCounts>,
+    /// Whether no dispatcher has answered, so that the workers' counts are unknown.
+    pub(crate) partial: bool,
+    /// How long the oldest job has waited.
+    pub(crate) oldest_ms: u64,
+    /// Jobs that ended a second.
+    pub(crate) rate: f64,
+    /// Why a job has failed, if one has.
+    pub(crate) last_failure: Option<String>,
+    pub(crate) workers: Vec<QueueWorker>,
+}
+
+/// The kept jobs of a queue.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct KeptCounts {
+    /// Jobs that wait for a worker, or for an earlier job of their group.
+    pub(crate) waiting: u64,
+    /// Jobs whose delay is not over.
+    pub(crate) scheduled: u64,
+    /// Jobs that pause before their next attempt.
+    pub(crate) retrying: u64,
+    /// Jobs that workers have.
+    pub(crate) running: u64,
+    /// Dead letters.
+    pub(crate) dead: u64,
+    /// The age of the oldest job that has not ended.
+    pub(crate) oldest_ms: u64,
+}
+
+/// A worker of a queue.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct QueueWorker {
+    pub(crate) node: Hex,
+    /// Jobs that it has.
+    pub(crate) running: u32,
+    /// Jobs that it has done.
+    pub(crate) done: u64,
+    /// Jobs that have failed there.
+    pub(crate) failed: u64,
+    pub(crate) last_failure: Option<String>,
+}
+
+/// All queues.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Queues {
+    pub(crate) queues: Vec<Queue>,
+}
+
+/// How far a job has come.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Progress {
+    /// Where a job is in its life.
+    #[schemars(extend("enum" = ["scheduled", "waiting", "running", "retrying", "done", "failed", "cancelled", "expired"]))]
+    pub(crate) phase: &'static str,
+    /// The attempt that runs, or else the last one, from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) attempt: Option<u32>,
+    /// The worker's node, while the job runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) node: Option<Hex>,
+    /// What is left of its delay or its back-off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) due_in_ms: Option<u64>,
+    /// Why its last failed attempt has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) last_error: Option<String>,
+}
+
+/// A job in the list of its queue.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct ListedJob {
+    #[schemars(extend("const" = "job"))]
+    pub(crate) event: &'static str,
+    pub(crate) queue: String,
+    #[serde(flatten)]
+    pub(crate) progress: Progress,
+    /// Larger ones go first.
+    pub(crate) priority: u8,
+    /// The node that submitted it.
+    pub(crate) origin: Option<Hex>,
+    /// Of a kept job: its ticket.
+    pub(crate) ticket: Option<String>,
+    /// The id of a kept job, or the key of a keyed one.
+    pub(crate) name: Option<String>,
+}
+
+/// The jobs of a queue.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct ListedJobs {
+    pub(crate) jobs: Vec<ListedJob>,
+}
+
+/// A job that has not ended.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Ticket {
+    pub(crate) ticket: TicketId,
+    #[schemars(extend("enum" = ["waiting", "running"]))]
+    pub(crate) state: &'static str,
+    #[serde(flatten)]
+    pub(crate) progress: Option<Progress>,
+    /// Of a kept job: whether one with its id was stored before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) duplicate: Option<bool>,
+    /// Present if storing its id made the keepers forget an older id of the role before its 24 hours were over. Sending that older message again would store it twice.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) evicted_id: bool,
+}
+
+/// A number that only one node knows, or the ticket of a kept job, which all nodes know.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub(crate) enum TicketId {
+    Local(u64),
+    Kept(String),
+}
+
+/// The result of a job.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Result")]
+pub(crate) struct JobResult {
+    /// The worker's node.
+    pub(crate) node: Hex,
+    /// How often the job was begun.
+    pub(crate) attempts: u32,
+    /// Present if a kept job with this id was stored before, whose result this is.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) duplicate: bool,
+    #[serde(flatten)]
+    pub(crate) payload: Payload,
+}
+
+/// A job that a worker has taken.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Job")]
+pub(crate) struct TakenJob {
+    /// With this number it is ended.
+    pub(crate) job: u64,
+    /// Which attempt it is, from 1.
+    pub(crate) attempt: u32,
+    pub(crate) priority: u8,
+    /// The node that submitted it.
+    pub(crate) origin: Hex,
+    #[serde(flatten)]
+    pub(crate) kept: Option<KeptOrigin>,
+    /// Of a keyed job: its key. Its payload is empty, and its parts are read one by one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) job_key: Option<String>,
+    pub(crate) headers: HeaderObject,
+    #[serde(flatten)]
+    pub(crate) payload: Payload,
+}
+
+/// The kept message that a job stands for.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct KeptOrigin {
+    /// Of a kept message: its position.
+    pub(crate) position: u64,
+    /// Of a kept message: its id, or `ROLE@POSITION`.
+    pub(crate) id: String,
+    /// Of a kept message: its key.
+    pub(crate) key: Option<String>,
+    /// Of a kept message: its group.
+    pub(crate) group: Option<String>,
+}
+
+/// The jobs that a worker has taken at once.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct TakenJobs {
+    pub(crate) jobs: Vec<TakenJob>,
+}
+
+impl From<&QueueInfo> for Queue {
+    fn from(queue: &QueueInfo) -> Self {
+        let workers = queue.workers.iter().map(|worker| QueueWorker {
+            node: Hex(worker.node),
+            running: worker.running,
+            done: worker.done,
+            failed: worker.failed,
+            last_failure: Some(worker.last_failure.clone()).filter(|text| !text.is_empty()),
+        });
+        let kept = queue.kept.map(|kept| KeptCounts {
+            waiting: kept.waiting,
+            scheduled: kept.scheduled,
+            retrying: kept.retrying,
+            running: kept.running,
+            dead: kept.dead,
+            oldest_ms: ms(kept.oldest),
+        });
+        Queue {
+            event: "queue",
+            queue: queue.name.clone(),
+            waiting: queue.waiting,
+            running: queue.running,
+            done: queue.done,
+            failed: queue.failed,
+            retrying: queue.retrying,
+            all_waiting: queue.all_waiting(),
+            all_retrying: queue.all_retrying(),
+            scheduled: queue.kept.map_or(0, |kept| kept.scheduled),
+            kept,
+            partial: queue.is_partial,
+            oldest_ms: ms(queue.oldest),
+            rate: rate(queue),
+            last_failure: last_failure(queue).map(str::to_owned),
+            workers: workers.collect(),
+        }
+    }
+}
+
+impl From<&JobStatus> for Progress {
+    fn from(status: &JobStatus) -> Self {
+        Progress {
+            phase: status.phase.as_str(),
+            attempt: Some(status.attempt).filter(|attempt| *attempt > 0),
+            node: status.worker.map(Hex),
+            due_in_ms: status.due_in.map(ms),
+            last_error: status.last_error.clone(),
+        }
+    }
+}
+
+impl ListedJob {
+    pub(crate) fn new(queue: &str, job: &JobInfo) -> Self {
+        ListedJob {
+            event: "job",
+            queue: queue.to_owned(),
+            progress: Progress::from(&job.status),
+            priority: job.priority,
+            origin: job.origin.map(Hex),
+            ticket: job.ticket.clone(),
+            name: job.name.clone(),
+        }
+    }
+}
+
+impl Ticket {
+    /// Its `state` tells only a job that runs from all others.
+    pub(crate) fn new(ticket: TicketId, status: Option<&JobStatus>) -> Self {
+        let is_running = status.is_some_and(|status| status.phase == JobPhase::Running);
+        Ticket {
+            ticket,
+            state: if is_running { "running" } else { "waiting" },
+            progress: status.map(Progress::from),
+            duplicate: None,
+            evicted_id: false,
+        }
+    }
+}
+
+impl TakenJob {
+    pub(crate) fn new(number: u64, job: &Job) -> Self {
+        let kept = job.kept().map(|kept| KeptOrigin {
+            position: kept.position,
+            id: kept.id.clone(),
+            key: kept.key.clone(),
+            group: kept.group.clone(),
+        });
+        TakenJob {
+            job: number,
+            attempt: job.attempt(),
+            priority: job.priority(),
+            origin: Hex(job.origin()),
+            kept,
+            job_key: job.key().map(str::to_owned),
+            headers: HeaderObject(job.headers().clone()),
+            payload: Payload::new(job.payload()),
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! Members, roles, electors, credentials and programs.
+
+use std::collections::BTreeMap;
+
+use rolecast::{
+    CredentialInfo, ElectorInfo, LinkState, MemberInfo, OwnerInfo, Revocation, Right, RoleName,
+};
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::values::Hex;
+use super::{elector_state, liveness, ms, unix_ms};
+
+/// The node that answers.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Node")]
+pub(crate) struct OwnNode {
+    pub(crate) node: Hex,
+    /// Where others reach it.
+    pub(crate) addr: String,
+    pub(crate) epoch: u64,
+    /// The version of Rolecast.
+    pub(crate) version: &'static str,
+}
+
+/// Who a member is, and what it holds.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Identity {
+    pub(crate) node: Hex,
+    /// Where others reach it.
+    pub(crate) addr: String,
+    pub(crate) epoch: u64,
+    pub(crate) site: String,
+    pub(crate) host: String,
+    pub(crate) service: String,
+    pub(crate) instance: u32,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// The roles that it holds.
+    pub(crate) roles: Vec<String>,
+}
+
+/// A member, and how this node reaches it.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Member {
+    #[schemars(extend("const" = "member"))]
+    pub(crate) event: &'static str,
+    #[serde(flatten)]
+    pub(crate) identity: Identity,
+    /// The ids of the mesh secrets that it trusts, the signing one first.
+    pub(crate) secrets: Vec<String>,
+    /// Its credential, if it has one: `id`, `name`, `expires_unix_ms`, and the lists `send` and `hold`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) credential: Option<Credential>,
+    /// Whether it answers.
+    #[schemars(extend("enum" = ["alive", "suspect"]))]
+    pub(crate) state: &'static str,
+    /// How this node reaches it; `self` is this node.
+    #[schemars(extend("enum" = ["self", "direct", "via", "daemon", "resting", "unreachable"]))]
+    pub(crate) link: &'static str,
+    /// The round trip time, if the link is direct.
+    pub(crate) rtt_ms: Option<f64>,
+    /// The node that forwards, if the link is `via` or `daemon`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) via: Option<Hex>,
+    /// The daemon to which it is attached, if it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) daemon: Option<Hex>,
+}
+
+/// All members.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Members {
+    /// This node.
+    pub(crate) seen_by: Hex,
+    pub(crate) members: Vec<Member>,
+}
+
+/// A role, and who receives its messages.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Role {
+    /// Its name.
+    pub(crate) role: String,
+    /// The nodes that hold it; for a pattern, those that subscribe to this very pattern.
+    pub(crate) holders: Vec<Hex>,
+    /// The nodes with a pattern that covers it, which get multicasts and no requests.
+    pub(crate) subscribers: Vec<Hex>,
+}
+
+/// All roles.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Roles {
+    pub(crate) roles: Vec<Role>,
+}
+
+/// The public part of a credential.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Credential {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) expires_unix_ms: u64,
+    pub(crate) send: Vec<String>,
+    pub(crate) hold: Vec<String>,
+}
+
+/// A credential that is revoked.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Revoked {
+    pub(crate) event: &'static str,
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) expires_unix_ms: u64,
+    /// The nodes that have not confirmed that in time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unconfirmed: Option<Vec<Hex>>,
+}
+
+/// All credentials that are revoked.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Revocations {
+    pub(crate) revocations: Vec<Revoked>,
+}
+
+/// An elector.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Elector {
+    #[schemars(extend("const" = "elector"))]
+    pub(crate) event: &'static str,
+    /// Its seat, from 1.
+    pub(crate) seat: u8,
+    /// How many seats it was told that there are; 0 if it is silent.
+    pub(crate) seats: u8,
+    pub(crate) node: Hex,
+    pub(crate) addr: String,
+    /// What it does.
+    #[schemars(extend("enum" = ["leads", "votes", "no-quorum", "waits", "silent"]))]
+    pub(crate) state: &'static str,
+    /// Decisions that it knows.
+    pub(crate) decided: u64,
+    /// Processes that use it.
+    pub(crate) clients: usize,
+    /// Claims to unique roles.
+    pub(crate) claims: usize,
+    /// Roles with messages in total order.
+    pub(crate) channels: usize,
+    /// Why it does not vote with a majority.
+    pub(crate) reason: Option<String>,
+}
+
+/// All electors.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Electors {
+    pub(crate) electors: Vec<Elector>,
+}
+
+/// A new group of electors.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Recovered {
+    #[schemars(extend("const" = "recovered"))]
+    pub(crate) event: &'static str,
+    /// The seats of the new group.
+    pub(crate) seats: Vec<u8>,
+}
+
+/// A unique role and its owner.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct RoleOwner {
+    #[schemars(extend("const" = "owner"))]
+    pub(crate) event: &'static str,
+    pub(crate) role: String,
+    pub(crate) node: Hex,
+    /// Larger than that of every earlier owner.
+    pub(crate) fence: u64,
+    /// When the role was granted, in Unix time.
+    pub(crate) since_ms: u64,
+    pub(crate) lease_ms: u64,
+    /// Other claims that wait for the role.
+    pub(crate) waiting: usize,
+}
+
+/// All unique roles that have an owner.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Owners {
+    pub(crate) owners: Vec<RoleOwner>,
+}
+
+/// A claim that was renewed.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Renewal {
+    pub(crate) claim: u64,
+    /// The fence with which the program owns the role; null while it waits.
+    pub(crate) fence: Option<u64>,
+    /// For how long it owns the role, counted from when it sent this request; 0 while it waits.
+    pub(crate) valid_ms: u64,
+}
+
+/// An open connection. The client has chosen `forwarded_for`, `agent` and `last_request`.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Connection {
+    /// Where the connection comes from.
+    pub(crate) address: String,
+    /// Its `X-Forwarded-For`.
+    pub(crate) forwarded_for: Option<String>,
+    /// Its `User-Agent`.
+    pub(crate) agent: Option<String>,
+    /// When it was opened, in milliseconds since 1970.
+    pub(crate) since_ms: u64,
+    /// How many requests it has carried.
+    pub(crate) requests: u64,
+    pub(crate) last_request: Option<String>,
+}
+
+/// All open connections.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Connections {
+    pub(crate) clients: Vec<Connection>,
+}
+
+/// A program, as from `rolecast programs --json`.
+#[derive(JsonSchema)]
+#[expect(
+    dead_code,
+    reason = "the daemon makes these objects, and this is their schema"
+)]
+pub(crate) struct Program {
+    /// Its name.
+    pub(crate) program: String,
+    #[schemars(extend("enum" = ["waiting", "starting", "ready", "replacing", "failing", "stopping", "idle", "stopped"]))]
+    pub(crate) state: String,
+    /// How many should run.
+    pub(crate) instances: u64,
+    /// How many are ready.
+    pub(crate) ready: u64,
+    pub(crate) version: u64,
+    /// Since when it is in this state, in milliseconds since 1970.
+    pub(crate) since_ms: u64,
+    /// Failures since the daemon started.
+    pub(crate) restarts: u64,
+    /// The last failure: `reason`, `output` and `at_ms`.
+    pub(crate) last_exit: Option<BTreeMap<String, Value>>,
+    pub(crate) roles: Vec<String>,
+    /// Each with `instance`, `pid`, `state`, `version` and `since_ms`.
+    pub(crate) processes: Vec<BTreeMap<String, Value>>,
+}
+
+/// The programs of a daemon.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Programs {
+    #[schemars(with = "Vec<Program>")]
+    pub(crate) programs: Vec<Value>,
+    /// Whether this node changes programs over HTTP.
+    pub(crate) may_change: bool,
+}
+
+impl From<&MemberInfo> for Identity {
+    fn from(member: &MemberInfo) -> Self {
+        Identity {
+            node: Hex(member.id),
+            addr: member.addr.to_string(),
+            epoch: member.epoch.0,
+            site: member.site.clone(),
+            host: member.host.clone(),
+            service: member.service.name.clone(),
+            instance: member.service.instance,
+            labels: member.labels.clone(),
+            roles: names(&member.roles),
+        }
+    }
+}
+
+impl From<&MemberInfo> for Member {
+    fn from(member: &MemberInfo) -> Self {
+        let (link, rtt, via) = match member.link {
+            LinkState::Myself => ("self", None, None),
+            LinkState::Direct { rtt } => ("direct", Some(rtt), None),
+            LinkState::Via(relay) => ("via", None, Some(relay)),
+            LinkState::Daemon(relay) => ("daemon", None, Some(relay)),
+            LinkState::Resting => ("resting", None, None),
+            _ => ("unreachable", None, None),
+        };
+        Member {
+            event: "member",
+            identity: member.into(),
+            secrets: member.secrets.iter().map(ToString::to_string).collect(),
+            credential: member.credential.as_ref().map(Credential::from),
+            state: liveness(member.liveness),
+            link,
+            rtt_ms: rtt.map(|rtt| rtt.as_secs_f64() * 1_000.0),
+            via: via.map(Hex),
+            daemon: member.daemon.map(Hex),
+        }
+    }
+}
+
+impl From<&CredentialInfo> for Credential {
+    fn from(info: &CredentialInfo) -> Self {
+        Credential {
+            id: info.id.to_string(),
+            name: info.name.clone(),
+            expires_unix_ms: info.id.expires_unix_s() * 1_000,
+            send: names(info.rights.of(Right::Send)),
+            hold: names(info.rights.of(Right::Hold)),
+        }
+    }
+}
+
+impl From<&Revocation> for Revoked {
+    fn from(revocation: &Revocation) -> Self {
+        Revoked {
+            event: "revoked",
+            id: revocation.id.to_string(),
+            name: revocation.name.clone(),
+            expires_unix_ms: revocation.id.expires_unix_s() * 1_000,
+            unconfirmed: None,
+        }
+    }
+}
+
+impl Elector {
+    pub(crate) fn new(elector: &ElectorInfo, addr: &str) -> Self {
+        Elector {
+            event: "elector",
+            seat: elector.seat,
+            seats: elector.seats,
+            node: Hex(elector.node),
+            addr: addr.to_owned(),
+            state: elector_state(elector.state),
+            decided: elector.decided,
+            clients: elector.clients,
+            claims: elector.claims,
+            channels: elector.channels,
+            reason: elector.reason.clone(),
+        }
+    }
+}
+
+impl From<&OwnerInfo> for RoleOwner {
+    fn from(owner: &OwnerInfo) -> Self {
+        RoleOwner {
+            event: "owner",
+            role: owner.role.as_str().to_owned(),
+            node: Hex(owner.node),
+            fence: owner.fence,
+            since_ms: unix_ms().saturating_sub(ms(owner.age)),
+            lease_ms: ms(owner.lease),
+            waiting: owner.waiting,
+        }
+    }
+}
+
+fn names<'a>(roles: impl IntoIterator<Item = &'a RoleName>) -> Vec<String> {
+    let roles = roles.into_iter();
+    roles.map(|role| role.as_str().to_owned()).collect()
+}
