@@ -20,7 +20,7 @@ TOKENS = {"admin": "admin-" + 32 * "a", "shop": "shop-" + 32 * "s"}
 
 _FLAGS = {
     "main": ["--elector", "1/1", "--store", "store"],
-    "edge": [],
+    "edge": ["--site", "fra", "--host", "edge-1"],
     "guarded": ["--http-token-file", "token", "--http-tokens", "tokens.toml"],
 }
 

@@ -13,15 +13,16 @@ import os
 import re
 import socket
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import Iterator
 from http.client import HTTPConnection, HTTPException, HTTPResponse
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from . import operations
 from .caller import Caller, answer_of
-from .calls import Answer, Call, Endpoint, Query, segment
+from .calls import Answer, Call, Endpoint, Query, Steps, segment
 from .connection import Interrupt, shut_down
 from .errors import MayHaveArrived, RolecastError, reason_of
 from .retry import Retry
@@ -30,11 +31,16 @@ from .wildcards import warn_of_foreign_wildcard
 Arrival: TypeAlias = tuple[str, dict[str, Any]]
 """The name and the data of an event."""
 
+Slow: TypeAlias = Literal["skip", "wait"]
+"""What happens when a listener is too slow: it misses messages, or their senders wait."""
+
 SILENT_MAX_S = 20.0
 """A stream is broken after so much silence: the node sends a comment every 4 s."""
 
 _READ_BYTES = 256 * 1024
 _HAND_BACK_WITHIN_S = 1.0
+# How long a busy listener with `slow="wait"` collects confirmations. This is a guess.
+_CONFIRMED_EVERY_S = 0.02
 # An event as the node writes it, which is read in one step.
 _USUAL = re.compile(rb"id: ([-0-9]+)\nevent: ([-a-z]+)\ndata: (.*)\n\n")
 _decode = json.JSONDecoder().raw_decode
@@ -118,6 +124,11 @@ class Cursor:
         # The ids of the events that the program has not taken, if it can hand them back.
         self._untaken: deque[str] | None = None
         self._taken_id = ""
+        self._is_taken_repeatable = False
+        # With `slow="wait"`: the last event after which the program has asked for another.
+        self._confirms = False
+        self._handled_id = self._confirmed_id = ""
+        self._confirmed_at = 0.0
         self._process = os.getpid()
         self._handing_back = threading.RLock()
 
@@ -131,6 +142,7 @@ class Cursor:
         waits: bool = False,
         where: list[str] | None = None,
         release: bool = False,
+        confirms: bool = False,
     ) -> Cursor:
         """Read a role; with `waits`, also wait for ever for a node that was never reached."""
         query: Query = {
@@ -139,6 +151,7 @@ class Cursor:
             "lease": lease,
             "where": where,
             "release": release or None,
+            "slow": "wait" if confirms else None,
         }
         cursor = cls(
             endpoint,
@@ -146,7 +159,8 @@ class Cursor:
             None if waits else endpoint.stream_patience,
         )
         warn_of_foreign_wildcard(role)
-        cursor._untaken = None if unique or release else deque()
+        cursor._untaken = None if unique or (release and not confirms) else deque()
+        cursor._confirms = confirms
         return cursor
 
     @classmethod
@@ -182,10 +196,43 @@ class Cursor:
                 self._untaken.extend(event.id for event in events)
         return arrivals
 
-    def note_taken(self) -> None:
+    def note_taken(self, arrival: Arrival) -> None:
         """Record that the program has got the next event."""
         if self._untaken:
             self._taken_id = self._untaken.popleft()
+            self._is_taken_repeatable = self._confirms and arrival[1].get("kind") == "multicast"
+
+    def confirm(self) -> Steps[None] | None:
+        """Record that the program has handled its events; give the steps that say so, if that is due."""
+        if not self._confirms:
+            return None
+        self._handled_id = self._taken_id
+        is_due = not self._untaken or time.monotonic() >= self._confirmed_at + _CONFIRMED_EVERY_S
+        return self._confirm() if is_due and self._handled_id != self._confirmed_id else None
+
+    def _confirm(self) -> Steps[None]:
+        """Raise if the node may still wait for it. The greeting of the next connection repeats it."""
+        handled_id = self._handled_id
+        path = f"{self.call.path.removesuffix('messages')}ack"
+        query: Query = {"upto": handled_id}
+        try:
+            yield Call("POST", path, query, timeout=SILENT_MAX_S, patience=0, kind=None)
+        except RolecastError as error:
+            if error.type != "gone":
+                raise
+        finally:
+            self._confirmed_at = time.monotonic()
+        self._confirmed_id = handled_id
+
+    def note_interrupted(self) -> None:
+        """Record that the program may not have finished its last event, so a multicast comes again."""
+        if self._is_taken_repeatable and self._handled_id:
+            self._taken_id = self._taken_id and self._handled_id
+
+    def abandon(self) -> None:
+        """Hand back for a program that has not closed its stream. It blocks."""
+        self.note_interrupted()
+        self.hand_back()
 
     def hand_back(self) -> None:
         """Leave the events that the program has not taken to the role's next reader. It blocks."""
@@ -223,7 +270,7 @@ class EventSource(Iterator[Arrival]):
         self._connection: HTTPConnection | None = None
         self._sock: socket.socket | None = None
         self._response: HTTPResponse | None = None
-        weakref.finalize(self, cursor.hand_back)
+        weakref.finalize(self, cursor.abandon)
 
     @property
     def is_closed(self) -> bool:
@@ -236,6 +283,11 @@ class EventSource(Iterator[Arrival]):
         return self._sock is not None and not self.is_closed
 
     def __next__(self) -> Arrival:
+        if confirming := self._cursor.confirm():
+            try:
+                self._caller.run(confirming)
+            except RolecastError as error:
+                self._recover(error)
         while not self.is_closed:
             if not self._ready:
                 self._ready.extend(self.read())
@@ -243,7 +295,7 @@ class EventSource(Iterator[Arrival]):
             # It stays in line during a fetch, so that Ctrl-C there ends in `Unread`, not in a gap.
             arrival = self.complete(self._ready[0])
             self._ready.popleft()
-            self._cursor.note_taken()
+            self._cursor.note_taken(arrival)
             return arrival
         self.finish()
         raise StopIteration
@@ -287,8 +339,10 @@ class EventSource(Iterator[Arrival]):
             if (sock := self._sock) is not None:
                 shut_down(sock, socket.SHUT_RDWR)
 
-    def finish(self) -> None:
+    def finish(self, is_interrupted: bool = False) -> None:
         """Disconnect for good, and hand back the events that were not read."""
+        if is_interrupted:
+            self._cursor.note_interrupted()
         self.disconnect()
         self._cursor.hand_back()
 
@@ -324,6 +378,15 @@ class EventSource(Iterator[Arrival]):
         except (OSError, HTTPException) as error:
             raise self._caller.broken(error) from error
         self._cursor.handle_answer(answer)
+
+
+def waits_if(slow: Slow, unique: bool) -> bool:
+    """Check the argument `slow`, and say whether it asks for back-pressure."""
+    if slow not in ("skip", "wait"):
+        raise ValueError(f"slow is 'skip' or 'wait', and not {slow!r}")
+    if slow == "wait" and unique:
+        raise ValueError("slow='wait' is for ordinary roles: leave out unique=True")
+    return slow == "wait"
 
 
 def stream_broke(error: BaseException) -> RolecastError:

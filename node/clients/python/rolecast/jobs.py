@@ -213,7 +213,7 @@ class BaseJob(Readable):
         except BaseException:
             self.has_ended = False
             raise
-        self.is_lost = not was_taken
+        self.is_lost |= not was_taken
         self._is_end_settled = True
         return was_taken
 
@@ -291,7 +291,8 @@ class BaseJob(Readable):
             return False
         try:
             path = f"{self._path}/alive"
-            yield Call("POST", path, {"wait": wait}, timeout=_TELL_WITHIN_S, patience=0, kind=None)
+            timeout = wait or _TELL_WITHIN_S
+            yield Call("POST", path, {"wait": wait}, timeout=timeout, patience=0, kind=None)
         except RolecastError as error:
             if not error.is_temporary and not self.has_ended:
                 self.is_lost = True
@@ -327,9 +328,12 @@ class BaseWorker:
         self.is_draining = True
 
     def give_back(self) -> None:
-        """Give the job in hand back to its queue, which counts as no attempt."""
-        if (job := self.job) is not None:
+        """Give the jobs in hand back to their queue, which counts as no attempt."""
+        for job in self._jobs_in_hand():
             self.blocking.run(job._leave("back"))
+
+    def _jobs_in_hand(self) -> list[BaseJob]:
+        return [] if (job := self.job) is None else [job]
 
     def _poll_call(self) -> Call:
         """Describe the call that waits for a job. A node of release `59d13e95` hands out no parts."""
@@ -351,9 +355,9 @@ class BaseWorker:
             return interval
         return 0.0 if is_heard else min(interval, 2 * WATCHED_AFTER_S)
 
-    def _has_job(self, answer: Answer) -> bool:
-        """Say whether the answer to a poll is a job."""
-        if answer.status != 204 and "rolecast-job" not in answer.headers:
+    def _has_job(self, answer: Answer, is_batch: bool = False) -> bool:
+        """Say whether the answer to a poll has a job."""
+        if answer.status != 204 and "rolecast-job" not in answer.headers and not is_batch:
             raise self.blocking.endpoint.foreign("it sends no jobs", answer.status)
         self._retry.worked()
         self._log_warnings(answer)

@@ -8,7 +8,7 @@ from typing import Any
 
 from .caller import Caller
 from .claimant import BaseOwnership, Claimant
-from .event_source import Arrival, Cursor, EventSource
+from .event_source import Arrival, Cursor, EventSource, Slow, waits_if
 from .events import Event, Message, RoleParser, log_event, mesh_event
 from .lease import Lease
 
@@ -32,9 +32,9 @@ class Events(Iterator[Event]):
     def __enter__(self) -> Events:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error: object = None, *_: object) -> None:
         self.close()
-        self._source.finish()
+        self._source.finish(is_interrupted=error is not None)
 
     def close(self) -> None:
         """Read no more. Without `unique` or `release`, the role waits 30 s for its next reader."""
@@ -61,8 +61,8 @@ class Messages(Iterator[Message]):
     def __enter__(self) -> Messages:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._events.__exit__()
+    def __exit__(self, error: object = None, *_: object) -> None:
+        self._events.__exit__(error)
 
     def close(self) -> None:
         """Read no more. Without `unique` or `release`, the role waits 30 s for its next reader."""
@@ -127,18 +127,27 @@ class _ClaimSource(Iterator[Arrival]):
     def close(self) -> None:
         self._claimant.close()
 
-    def finish(self) -> None:
+    def finish(self, is_interrupted: bool) -> None:
         """Do nothing: the claimant's thread frees the connection."""
 
 
 def events_of_role(
-    caller: Caller, role: str, unique: bool, lease: float | None, where: list[str], release: bool
+    caller: Caller,
+    role: str,
+    unique: bool,
+    lease: float | None,
+    where: list[str],
+    release: bool,
+    slow: Slow,
 ) -> Events:
     """Hold a role, and read all that comes."""
     parse = RoleParser(Message, caller.reply)
+    confirms = waits_if(slow, unique)
     if unique:
         return Events(_ClaimSource(Claimant(caller, role, lease, where=where)), parse)
-    cursor = Cursor.of_role(caller.endpoint, role, lease=lease, where=where, release=release)
+    cursor = Cursor.of_role(
+        caller.endpoint, role, lease=lease, where=where, release=release, confirms=confirms
+    )
     return Events(EventSource(caller, cursor), parse)
 
 

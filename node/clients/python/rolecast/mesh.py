@@ -5,22 +5,26 @@ from __future__ import annotations
 from collections.abc import Generator, Mapping
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from . import listening, operations
+from . import batches, listening, operations
+from .batches import Batch, BatchOptions, Outcomes
 from .caller import Caller
 from .client import BaseMesh
+from .event_source import Slow
 from .headers import conditions_of
 from .jobs import ConsumerOptions, WorkerConfig
 from .kept import Kept, keepers, recover
 from .listening import Events, Messages, Ownership
 from .operations import (
+    Addressing,
     BaseTicket,
     JobOptions,
     JobState,
     JobStatus,
-    KeepOptions,
     NoReply,
+    Place,
     Reply,
     Result,
+    SendOptions,
     Sent,
     Submission,
 )
@@ -97,13 +101,17 @@ class Mesh(BaseMesh):
         headers: Mapping[str, str] | None = None,
         order: Literal["total"] | None = None,
         ack: bool = False,
-        **kept: Unpack[KeepOptions],
+        **options: Unpack[SendOptions],
     ) -> Sent:
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node.
 
         - `headers`: up to 32 names with text as values, and 8 KiB together.
         - `order="total"`: every holder gets the messages of all senders in the same order.
         - `ack=True`: wait until every holder has acknowledged the message, or has lost it.
+        - `site`, `host`: only the holders there. `service=True`: `role` names a service, and
+          `instance` one of its instances.
+        - `prefer_site`, `sticky`: with `to="one"`, a holder in this site if there is any, or always
+          the same one for this key.
         - `keep`: store it on disk for at most this long, until every consumer has finished with it;
           `ack=True` then waits for that. These need it:
         - `id`: a message with the same id is stored once, so a call that fails can be repeated.
@@ -116,8 +124,8 @@ class Mesh(BaseMesh):
         `NotSent` says that nobody got it, and `MayHaveArrived` that nobody knows.
         """
         call = self._role_call(role, "messages", to, timeout)
-        body = with_headers(body_of(payload, json), headers, kept.get("group"))
-        return self._blocking.run(operations.send(self._endpoint, call, body, order, ack, kept))
+        body = with_headers(body_of(payload, json), headers, options.get("group"))
+        return self._blocking.run(operations.send(self._endpoint, call, body, order, ack, options))
 
     def publish(
         self,
@@ -128,6 +136,7 @@ class Mesh(BaseMesh):
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
         ack: bool = False,
+        **place: Unpack[Place],
     ) -> Sent:
         """Send a message to every holder and subscriber of a role, if there is any.
 
@@ -135,7 +144,39 @@ class Mesh(BaseMesh):
         """
         call = self._role_call(role, "messages", None, timeout)
         body = with_headers(body_of(payload, json), headers)
-        return self._blocking.run(operations.publish(self._endpoint, call, body, ack))
+        return self._blocking.run(operations.publish(self._endpoint, call, body, ack, place))
+
+    def send_many(
+        self,
+        role: str,
+        messages: Batch,
+        timeout: float | None = None,
+        *,
+        ack: bool = False,
+        **options: Unpack[BatchOptions],
+    ) -> Outcomes:
+        """Send up to 10,000 messages to every holder in one call, in order.
+
+        A message is a payload, or a dict with `payload` or `json`, and any of `headers`, `id`, `key`
+        and `group`. The options are those of `send`.
+        The result has a `Sent` or an error for each message, which is not raised. Without `keep`,
+        nothing is sent after a message that has failed.
+        """
+        call = self._role_call(role, "messages", None, timeout)
+        return self._blocking.run(batches.send_many(self._endpoint, call, messages, ack, options))
+
+    def publish_many(
+        self,
+        role: str,
+        messages: Batch,
+        timeout: float | None = None,
+        *,
+        ack: bool = False,
+        **place: Unpack[Place],
+    ) -> Outcomes:
+        """Do what `send_many` does, but drop the messages if the role has no receiver."""
+        call = self._role_call(role, "messages", None, timeout)
+        return self._blocking.run(batches.publish_many(self._endpoint, call, messages, ack, place))
 
     def request(
         self,
@@ -146,13 +187,15 @@ class Mesh(BaseMesh):
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
+        **addressing: Unpack[Addressing],
     ) -> Reply:
         """Ask one holder of a role, or the node `to`, and wait for its reply.
 
         `NotSent` says that nobody was asked, and `MayHaveArrived` that somebody may have acted on
-        it, but has not replied.
+        it, but has not replied. The holder is addressed as for `send`.
         """
         call = self._role_call(role, "requests", to, timeout)
+        call = operations.addressed(call, "request", addressing, Addressing)
         answer = self._blocking.call(call, with_headers(body_of(payload, json), headers))
         return operations.reply_of(answer)
 
@@ -164,9 +207,11 @@ class Mesh(BaseMesh):
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
+        **place: Unpack[Place],
     ) -> list[Reply | NoReply]:
         """Ask every holder of a role or pattern, and give what each has answered in time."""
         call = self._role_call(role, "requests", "all", timeout)
+        call = operations.addressed(call, "request_all", place, Place)
         body = with_headers(body_of(payload, json), headers)
         return self._blocking.run(operations.request_all(self._endpoint, call, body))
 
@@ -178,6 +223,7 @@ class Mesh(BaseMesh):
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
+        slow: Slow = "skip",
     ) -> Messages:
         """Hold a role, and give the messages to it; requests among them wait for `reply`.
 
@@ -190,6 +236,9 @@ class Mesh(BaseMesh):
         With `release=True` it gives the role up as soon as the connection ends: use that for names that
         do not come back.
 
+        A listener that lags by 16 MiB misses messages. With `slow="wait"` the senders wait for it
+        instead: a message is acknowledged when the program asks for the next one.
+
         With `unique`, the node holds the role when this program's turn comes, and messages come only
         while the program has a valid lease.
         `lease` is for how many seconds the program owns it without a renewal: 1 to 60, and 2 by
@@ -198,7 +247,9 @@ class Mesh(BaseMesh):
         It waits for a node that is away; there is an error only if the node refuses it, or cannot be
         reached at the start within `patience`.
         """
-        return Messages(self.events(role, unique, lease, where=where, release=release), role)
+        return Messages(
+            self.events(role, unique, lease, where=where, release=release, slow=slow), role
+        )
 
     def events(
         self,
@@ -208,10 +259,11 @@ class Mesh(BaseMesh):
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
+        slow: Slow = "skip",
     ) -> Events:
         """Hold a role, and give all that comes: messages, gaps, changes of the owner and so on."""
         return listening.events_of_role(
-            self._blocking, role, unique, lease, conditions_of(where), release
+            self._blocking, role, unique, lease, conditions_of(where), release, slow
         )
 
     def own(

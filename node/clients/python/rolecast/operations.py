@@ -53,6 +53,11 @@ _LATER_PARAMETERS = {
     "where": ("filters", "where="),
     "if_nobody": ("publishing to nobody", "publish()"),
     "release": ("early release", "release="),
+    "slow": ("back-pressure", "slow="),
+    **{
+        name: ("addressing", f"{name}=")
+        for name in ("site", "host", "service", "instance", "prefer_site", "sticky")
+    },
 }
 
 
@@ -85,6 +90,8 @@ class Sent:
 
     Sending that older message again would store it twice.
     """
+    skipped: tuple[str, ...] = ()
+    """With `ack=True`: the nodes at which a listener was too slow for it."""
 
 
 @dataclass(frozen=True)
@@ -146,6 +153,26 @@ class KeepOptions(TypedDict, total=False):
     replace: bool
     delay: Seconds | None
     history: bool
+
+
+class Place(TypedDict, total=False):
+    """The keyword arguments that say which of a role's holders are meant."""
+
+    site: str | None
+    host: str | None
+    service: bool
+    instance: int | None
+
+
+class Addressing(Place, total=False):
+    """The same, and how one holder is chosen."""
+
+    prefer_site: str | None
+    sticky: str | None
+
+
+class SendOptions(KeepOptions, Addressing, total=False):
+    """The further keyword arguments of `Mesh.send`."""
 
 
 class JobOptions(TypedDict, total=False):
@@ -406,16 +433,30 @@ class BaseTicket:
 
 
 def send(
-    endpoint: Endpoint, call: Call, body: Body, order: str | None, ack: bool, kept: KeepOptions
+    endpoint: Endpoint, call: Call, body: Body, order: str | None, ack: bool, options: SendOptions
 ) -> Steps[Sent]:
     """Send a message with a call from `role_call`."""
     query = {**call.query, "order": order, "ack": ack or None}
-    if kept:
-        check_keywords("send", kept, KeepOptions)
-        query |= cast(Query, kept)
-        query |= {"history": kept.get("history") or None, "replace": kept.get("replace") or None}
+    if options:
+        query |= query_of("send", options, SendOptions)
     kind = CallKind.REQUEST if ack else CallKind.SHORT
-    said = endpoint.parse((yield replace(call, query=query, body=body, kind=kind)))
+    try:
+        answer = yield replace(call, query=query, body=body, kind=kind)
+    except RolecastError as error:
+        if (better := explained(error)) is not error:
+            raise better from None
+        raise
+    return sent_of(endpoint.parse(answer))
+
+
+def publish(endpoint: Endpoint, call: Call, body: Body, ack: bool, place: Place) -> Steps[Sent]:
+    """Send a message that needs no receiver, with a call from `role_call`."""
+    query = {**call.query, "if_nobody": "drop", **query_of("publish", place, Place)}
+    return send(endpoint, replace(call, query=query), body, None, ack, {})
+
+
+def sent_of(said: Mapping[str, Any]) -> Sent:
+    """Read what the node says of a message."""
     return Sent(
         id=said.get("id"),
         holders=said.get("holders", 0 if "position" in said else 1),
@@ -424,6 +465,7 @@ def send(
         roles={role["role"]: role["holders"] for role in said.get("roles", ())},
         acknowledged=said.get("acknowledged"),
         lost=tuple(said.get("lost", ())),
+        skipped=tuple(said.get("skipped", ())),
         is_duplicate=said.get("duplicate", False),
         outcome=said.get("outcome"),
         reason=said.get("reason"),
@@ -431,15 +473,15 @@ def send(
     )
 
 
-def publish(endpoint: Endpoint, call: Call, body: Body, ack: bool) -> Steps[Sent]:
-    """Send a message that needs no receiver, with a call from `role_call`."""
-    call = replace(call, query={**call.query, "if_nobody": "drop"})
-    try:
-        return (yield from send(endpoint, call, body, None, ack, {}))
-    except RolecastError as error:
-        if (better := explained(error)) is not error:
-            raise better from None
-        raise
+def query_of(function: str, given: Mapping[str, object], known: type) -> Query:
+    """Check keyword arguments that are parameters of the same name. False is left out."""
+    check_keywords(function, given, known)
+    return cast(Query, {name: value for name, value in given.items() if value is not False})
+
+
+def addressed(call: Call, function: str, given: Mapping[str, object], known: type) -> Call:
+    """Add to a call from `role_call` which holders it is for."""
+    return replace(call, query=call.query | query_of(function, given, known)) if given else call
 
 
 def explained(error: RolecastError) -> RolecastError:

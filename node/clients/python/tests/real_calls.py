@@ -6,7 +6,6 @@ import os
 import pickle
 import shutil
 import ssl
-import subprocess
 import threading
 
 import rolecast.aio
@@ -36,27 +35,6 @@ class Calls(RealCase):
         mesh = mesh or self.mesh
         self.addCleanup(in_thread(mesh.work, self.name, function, **options))
         self.addCleanup(mesh.drain)
-
-    def test_a_listener_that_is_closed_leaves_the_rest_to_the_next_one(self):
-        with self.mesh.listen(self.name) as messages:
-            for text in "abc":
-                self.mesh.send(self.name, text, ack=True)
-            self.assertEqual(next(messages).text, "a")
-        with self.mesh.listen(self.name) as messages:
-            self.mesh.send(self.name, "d")
-            self.assertEqual(next(messages).text, "b")
-
-    def test_a_result_that_is_a_dict_is_json(self):
-        self.work(lambda _: {"ok": 1})
-        self.assertEqual(self.mesh.submit(self.name, "x", attempts=1).json(), {"ok": 1})
-
-    def test_long_and_streamed_payloads_are_fetched(self):
-        pipe = subprocess.Popen(["head", "-c", "100000", "/dev/zero"], stdout=subprocess.PIPE)
-        with pipe, self.mesh.listen(self.name) as messages:
-            for payload, whole in [(pipe.stdout, bytes(100_000)), (os.urandom(9 << 20),) * 2]:
-                sent = in_thread(self.mesh.send, self.name, payload)
-                self.assertTrue(next_of(Message, messages).payload == whole)
-                sent()
 
     def test_a_file_is_sent_at_the_length_that_it_had(self):
         path = self.lab.folder / "log"
@@ -194,27 +172,6 @@ class AioCalls(Calls):
         results = [in_thread(self.mesh.submit, self.name, "x", attempts=1) for _ in range(3)]
         self.assertEqual([result().attempts for result in results], [1] * 3)
 
-    def test_cancelling_withdraws_a_job_but_loses_no_message(self):
-        async def main():
-            async with rolecast.aio.Mesh(self.node.url) as mesh, mesh.listen("kept") as messages:
-                jobs = mesh.work(self.name)
-                submitting = asyncio.create_task(mesh.submit(self.name, "x"))
-                job = await anext(jobs)
-                submitting.cancel()
-                await asyncio.to_thread(eventually, lambda: self.is_gone(job), 5)
-                with self.assertLogs("rolecast", "WARNING"):
-                    await jobs.aclose()
-                sending = asyncio.create_task(mesh.send("kept", bytes(9 << 20)))
-                while True:
-                    reading = asyncio.ensure_future(anext(messages))
-                    await asyncio.wait([reading], timeout=0.001)
-                    if not reading.cancel():
-                        await sending
-                        return reading.result().payload
-                    await asyncio.wait([reading])
-
-        self.assertEqual(len(on_loop(main)), 9 << 20)
-
     def test_a_busy_loop_answers_without_waiting_for_each_reply(self):
         async def main():
             async with rolecast.aio.Mesh(self.node.url) as mesh, mesh.listen("busy") as messages:
@@ -230,7 +187,3 @@ class AioCalls(Calls):
                 return at_once
 
         self.assertGreater(on_loop(main), 0)
-
-    def is_gone(self, job):
-        Mesh(self.node.url)._blocking.run(job._heartbeat(None))
-        return job.is_lost

@@ -1,7 +1,6 @@
 """Headers, patterns and filters of both clients against a real node."""
 
 import pickle
-import time
 
 from rolecast import Message, NotSent
 
@@ -34,15 +33,6 @@ class Headers(RealCase):
                     reply = asked()[0] if isinstance(asked(), list) else asked()
                     self.assertEqual((reply.text, reply.headers), ("!", headers))
                     self.assertEqual(hash(pickle.loads(pickle.dumps(reply))), hash(reply))
-
-    def test_publish_needs_no_receiver_and_a_reader_can_release_its_role(self):
-        self.assertEqual(self.mesh.publish(self.name, "lost", ack=True).acknowledged, 0)
-        with self.mesh.listen(self.name, release=True) as messages:
-            self.assertEqual(self.mesh.publish(self.name, json=17).holders, 1)
-            self.assertEqual(next_of(Message, messages).json(), 17)
-        deadline = time.monotonic() + 5
-        while self.mesh.publish(self.name, "lost").holders:
-            self.assertLess(time.monotonic(), deadline)
 
     def test_a_wildcard_of_another_system_is_warned_of_once(self):
         with self.assertLogs("rolecast", "WARNING") as logs:
@@ -80,26 +70,6 @@ class Headers(RealCase):
                     self.assertEqual(raised.exception.type, "malformed")
             self.mesh.send(self.name, "good")
             self.assertEqual(next_of(Message, messages).text, "good")
-
-    def test_listeners_of_a_pattern_have_their_own_filters(self):
-        pattern, where = f"{self.name}:*", {"Region": "eu*", "note": "a+b &é"}
-        with self.mesh.listen(pattern) as every, self.mesh.listen(pattern, where=where) as europe:
-            for region in ("us", "eu-west"):
-                headers = {"region": region, "note": where["note"]}
-                self.mesh.send(f"{self.name}:{region}", "x", headers=headers)
-                self.assertEqual(next_of(Message, every).headers["REGION"], region)
-            self.assertEqual(next_of(Message, europe).role, f"{self.name}:eu-west")
-        for wrong in ({"unique": True}, {"where": {"a=b": "c"}}):
-            with self.assertRaises(NotSent):
-                self.mesh.listen(pattern, **wrong)
-
-    def test_an_owner_has_a_filter(self):
-        with self.mesh.listen(self.name, unique=True, where={"region": "eu"}) as messages:
-            first = in_thread(next, messages)
-            patient = self.connect(self.node.url, patience=20)
-            for region in ("us", "eu"):
-                patient.send(self.name, region, headers={"region": region})
-            self.assertEqual(first().text, "eu")
 
 
 class AioHeaders(Headers):

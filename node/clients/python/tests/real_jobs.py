@@ -25,32 +25,6 @@ class Lives(RealCase):
         self.addCleanup(jobs.aclose if self.is_aio else jobs.close)
         return jobs
 
-    def test_a_ticket_and_the_list_show_each_phase(self):
-        jobs = self.jobs()
-        for keep in [None, "1h"]:
-            ticket = self.mesh.submit(self.name, "x", keep=keep, back_off=(600, 600), wait=False)
-            self.assertEqual(ticket.status().phase, "waiting")
-            job = next(jobs)
-            eventually(lambda ticket=ticket: ticket.status().phase == "running")
-            job.failed(ODD)
-            eventually(lambda ticket=ticket: ticket.status().phase == "retrying")
-            status = ticket.status()
-            self.assertEqual((ticket.state(), status.last_error), ("waiting", ODD))
-            self.assertGreater(status.due_in, 500)
-            eventually(lambda: [job["last_error"] for job in self.mesh.jobs(self.name)] == [ODD])
-            ticket.cancel()
-            eventually(lambda: not self.mesh.jobs(self.name))
-
-    def test_a_running_worker_learns_of_a_cancellation_long_before_its_next_heartbeat(self):
-        jobs = self.jobs(alive=600)
-        for keep in [None, "1h"]:
-            ticket = self.mesh.submit(self.name, "x", keep=keep, wait=False)
-            job = next(jobs)
-            time.sleep(0.2)
-            self.assertFalse(job.is_lost)
-            ticket.cancel()
-            eventually(lambda job=job: job.is_lost, within=5)
-
     def test_the_successor_of_a_cancelled_job_waits_until_its_worker_has_ended_it(self):
         options = {"keep": "1h", "group": "a", "wait": False}
         first, _ = (self.mesh.submit(self.name, text, **options) for text in ["first", "second"])
@@ -85,32 +59,6 @@ class Lives(RealCase):
     def metrics(self):
         with urlopen(f"{self.node.url}/metrics") as response:
             return response.read().decode()
-
-    def test_a_failing_group_holds_up_only_itself(self):
-        for text, group in [("first", ODD), ("second", ODD), ("other", "b")]:
-            self.mesh.send(self.name, text, keep="1h", group=group)
-        jobs = self.jobs(kept_as="billing", back_off=(600, 600))
-        job = next(jobs)
-        self.assertEqual((job.text, job.group), ("first", ODD))
-        job.failed("no")
-        job = next(jobs)
-        self.assertEqual(job.text, "other")
-        job.done()
-
-    def test_a_worker_reads_the_parts_of_a_keyed_job_as_they_arrive(self):
-        def send(part, payload):
-            return in_thread(self.mesh.submit, self.name, payload, key=ODD, parts=2, part=part)
-
-        large = b"\xff" * 3_000_000
-        north = send(ODD, large)
-        job = next(self.jobs())
-        parts = job.parts()
-        first = next(parts)
-        self.assertEqual((job.job_key, first.name, first.payload), (ODD, ODD, large))
-        south = send("south", "pears")
-        self.assertEqual([part.text for part in parts], ["pears"])
-        job.done("report")
-        self.assertEqual((north().text, south().text), ("report", "report"))
 
 
 class AioLives(Lives):

@@ -2,7 +2,7 @@
 
 from datetime import datetime, timedelta
 
-from rolecast import JobFailed, Mesh, NotSent
+from rolecast import Mesh, NotSent
 
 from .clients import RealCase, in_thread
 from .processes import eventually
@@ -38,57 +38,6 @@ class KeptMessages(RealCase):
         waiting = in_thread(self.mesh.send, self.name, b"\xff", ack=True, **options)
         job.done()
         self.assertEqual(waiting().outcome, "taken")
-
-    def test_a_dead_letter_is_read_and_sent_again(self):
-        kept, jobs = self.mesh.kept(self.name), self.jobs(kept_as="billing", attempts=1)
-        sending = in_thread(self.mesh.send, self.name, "17 shoes", keep=60, ack=True)
-        next(jobs).failed(ODD)
-        self.assertEqual((sending().outcome, sending().reason), ("dead", ODD))
-        (letter,) = kept.dead()
-        self.assertEqual(
-            (letter.text, letter.consumer, letter.reason), ("17 shoes", "billing", ODD)
-        )
-        self.assertEqual(kept.again(consumer="billing", position=letter.position), 1)
-        next(jobs).done()
-        self.assertEqual((kept.forget("billing"), kept.forget("billing")), (True, False))
-
-    def test_history_is_read_in_pages_and_purged(self):
-        kept = self.mesh.kept(self.name)
-        self.assertIsNone(kept.status())
-        for number in range(105):
-            self.mesh.send(self.name, json=number, keep=600, key=f"k{number % 2}", history=True)
-        self.assertEqual([message.json() for message in kept.read()], list(range(105)))
-        self.assertEqual((kept.last("k1").json(), kept.last("k2")), (103, None))
-        self.assertEqual(kept.status()["waiting"], 105)
-        self.assertEqual((kept.purge(older="1h"), kept.purge()), (0, 105))
-
-    def test_a_kept_job_has_a_ticket_and_any_worker_does_it(self):
-        tickets = [self.mesh.submit(self.name, "x", keep="1h", wait=False) for _ in range(2)]
-        self.assertEqual(tickets[0].state(), "waiting")
-        jobs = self.jobs()
-        next(jobs).done("small")
-        next(jobs).reject("no photo")
-        self.assertEqual(self.mesh.ticket(tickets[0].id).result().text, "small")
-        with self.assertRaises(JobFailed) as failure:
-            tickets[1].result()
-        self.assertEqual((failure.exception.reason, tickets[1].state()), ("no photo", "failed"))
-
-    def test_a_key_is_replaced_and_a_role_is_limited(self):
-        kept = self.mesh.kept(self.name)
-        for price in ("80", "75"):
-            sent = self.mesh.send(self.name, price, keep=600, key="shoes", replace=True)
-        self.assertFalse(sent.has_evicted_id)
-        self.assertEqual([message.text for message in kept.read()], ["75"])
-        self.mesh.submit(self.name, "70", keep=600, message_key="shoes", replace=True, wait=False)
-        self.assertEqual([message.text for message in kept.read()], ["70"])
-
-        kept.limit(1)
-        self.assertEqual((kept.status()["bytes_max"], kept.status()["expired"]), (1, 0))
-        with self.assertRaises(NotSent) as refusal:
-            self.mesh.send(self.name, "x", keep=600)
-        self.assertEqual(refusal.exception.type, "role-full")
-        kept.limit(None)
-        self.mesh.send(self.name, "x", keep=600)
 
     def test_a_consumer_starts_at_a_position_and_is_rewound(self):
         kept = self.mesh.kept(self.name)

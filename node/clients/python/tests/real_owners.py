@@ -1,10 +1,7 @@
 """Unique roles against real nodes."""
 
-import signal
-import time
-
 import rolecast.aio
-from rolecast import Holding, Lost, Mesh, NotSent, Owner, Taken
+from rolecast import Holding, Mesh, NotSent, Owner, Taken
 
 from .clients import RealCase, in_thread, next_of
 
@@ -52,20 +49,6 @@ class Owners(RealCase):
         with client(self.node.url).own(self.name) as owner:
             self.assertFalse(owner.lost)
         self.assertTrue(owner.lost)
-
-    def test_an_owner_whose_node_stalls_is_told_first(self):
-        node = self.lab.node("--seed", self.node.address).start()
-        self.addCleanup(node.process.kill)
-        with self.connect(node.url).events(self.name, unique=True, lease=1) as events:
-            first = next_of(Owner, events)
-            told = in_thread(lambda: (next_of(Lost, events), time.monotonic()))
-            node.process.signal(signal.SIGSTOP)
-            with Mesh(self.node.url).own(self.name, timeout=20) as second:
-                owned_at = time.monotonic()
-                self.assertLess(told()[1], owned_at)
-                node.process.signal(signal.SIGCONT)
-            self.assertGreater(next_of(Owner, events).fence, second.fence)
-            self.assertGreater(second.fence, first.fence)
 
     def test_exit_and_garbage_collection_release(self):
         for rest in ["print('ready')", "del owner; gc.collect(); print('ready'); input()"]:

@@ -3,8 +3,6 @@
 import signal
 from urllib.request import urlopen
 
-from rolecast import Mesh
-
 from .clients import RealCase
 from .processes import eventually
 
@@ -66,18 +64,6 @@ class Workers(RealCase):
         self.assertEqual(ticket.result(10).text, "SLOW")
         self.assertEqual(worker.wait(), 0)
 
-    def test_a_second_signal_gives_the_job_back(self):
-        worker = self.worker()
-        ticket = self.slow_job(worker)
-        # Signals that are pending at the same time count as one.
-        eventually(lambda: worker.signal(signal.SIGTERM) or worker.popen.poll())
-        self.assertEqual(worker.wait(), 143)
-        jobs = Mesh(self.node.url).work(self.name)
-        self.addCleanup(jobs.close)
-        eventually(lambda: ticket.state() == "waiting", 5)
-        next(jobs).done()
-        self.assertEqual(ticket.result(10).attempts, 1)
-
     def test_a_forked_child_does_not_keep_its_parent_connected(self):
         listen = "messages = rolecast.Mesh(url).listen(queue)\n"
         parent = self.worker(listen + "os.fork() and print('forked'); os.read(0, 1)")
@@ -90,17 +76,6 @@ class Workers(RealCase):
         self.assertTrue(is_connected())
         parent.signal(signal.SIGKILL)
         eventually(lambda: not is_connected(), 5)
-
-    def test_a_job_is_lost_when_its_node_has_been_gone_for_its_time_without_heartbeats(self):
-        node = self.lab.node().start()
-        mesh = self.connect(node.url)
-        mesh.submit(self.name, "a", wait=False)
-        jobs = mesh.work(self.name, alive=1)
-        self.addCleanup(jobs.aclose if self.is_aio else jobs.close)
-        job = next(jobs)
-        node.stop(signal.SIGKILL)
-        self.assertFalse(job.is_lost)
-        eventually(lambda: job.is_lost, 5)
 
     def test_a_worker_and_a_listener_wait_for_their_node_from_the_start(self):
         node = self.lab.node()

@@ -5,17 +5,13 @@ import signal
 import threading
 import time
 import unittest
-from functools import partial
 
 from rolecast import (
     Event,
     Gap,
     Mesh,
-    MeshEvent,
     Message,
-    NotSent,
     Skipped,
-    Unreachable,
     Unread,
 )
 from rolecast.event_source import EventParser
@@ -116,31 +112,11 @@ class Listening(NodeCase):
         ids = [request.headers.get("Last-Event-ID") for request in self.node.of(READ)]
         self.assertEqual(ids, [None] + ["1-1-2"] * 4)
 
-    def test_a_refusal_is_an_error_at_once(self):
-        self.node.on(READ, problem(409, "held"))
-        with self.assertRaises(NotSent) as caught:
-            self.mesh.listen("chat")
-        self.assertEqual(caught.exception.type, "held")
-
-    def test_the_mesh_is_watched(self):
-        self.node.on("GET /v1/events", Stream([event("down", node="f")]))
-        with self.mesh.watch() as events:
-            down = next(events)
-        self.assertEqual((type(down), down.name, down.node), (MeshEvent, "down", "f"))
-
     def test_another_thread_ends_it(self):
         self.node.on(READ, Stream([b":\n\n"]))
         messages = self.mesh.listen("chat")
         threading.Timer(0.05, messages.close).start()
         self.assertEqual(list(messages), [])
-
-    def test_a_wrong_address_is_an_error(self):
-        node = MockNode()
-        node.close()
-        with Mesh(node.url, patience=0) as mesh:
-            for start in (mesh.listen, partial(mesh.listen, unique=True), mesh.work):
-                with self.assertRaises(Unreachable):
-                    next(start("chat"))
 
     def test_closing_ends_the_wait_for_a_node_too(self):
         node = MockNode()

@@ -3,10 +3,10 @@
 import itertools
 import threading
 
-from rolecast import MayHaveArrived, Mesh, NotSent
+from rolecast import NotSent
 
 from .case import NodeCase
-from .mock_node import BreakOff, Respond, problem
+from .mock_node import Respond, problem
 
 SUBMIT = "POST /v1/queues/resize/jobs"
 TAKE = "POST /v1/queues/resize/take"
@@ -24,16 +24,6 @@ class Jobs(NodeCase):
     def accept(self, *numbers):
         for number, how in itertools.product(numbers, ["done", "failed", "alive"]):
             self.node.on(f"POST /v1/jobs/{number}/{how}", Respond(204))
-
-    def test_a_job_is_submitted(self):
-        headers = {"Rolecast-Node": "f", "Rolecast-Attempts": "2"}
-        self.node.on(SUBMIT, Respond(body=b"small", headers=headers), problem(502, "failed", True))
-        result = self.mesh.submit("resize", b"photo", priority=9, deadline=0.5)
-        self.assertEqual((result.payload, result.node, result.attempts), (b"small", "f", 2))
-        self.assertEqual(self.node.of(SUBMIT)[0].query, {"priority": "9", "deadline": "0.500"})
-        with self.assertRaises(MayHaveArrived) as caught:
-            self.mesh.submit("resize", b"photo")
-        self.assertEqual(caught.exception.type, "failed")
 
     def test_a_worker_that_waits_for_another_filter_warns_once(self):
         standby = Respond(204, headers={"Rolecast-Warning": "another filter"})
@@ -107,21 +97,3 @@ class Jobs(NodeCase):
         jobs.close()
         names = [thread.name for thread in threading.enumerate()]
         self.assertLessEqual(names.count("rolecast-alive"), 1, "it ends with the worker")
-
-    def test_a_worker_outlives_its_node(self):
-        self.node.on(TAKE, job(1), BreakOff(), problem(503, "closed"), job(2))
-        self.accept(1, 2)
-        jobs = self.mesh.work("resize")
-        next(jobs).done()
-        with self.assertLogs("rolecast", "WARNING"):
-            next(jobs).done()
-        jobs.close()
-        self.assertEqual(self.ended(2, "done"), [b""])
-
-    def test_a_worker_waits_for_a_node_that_restarts_during_its_first_poll(self):
-        self.node.on(TAKE, BreakOff(), problem(503, "closed"), job(1))
-        self.accept(1)
-        with Mesh(self.node.url, patience=0) as mesh, self.assertLogs("rolecast", "WARNING"):
-            jobs = mesh.work("resize")
-            self.assertTrue(next(jobs).done())
-            jobs.close()

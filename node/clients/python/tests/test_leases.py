@@ -99,14 +99,6 @@ class Leases(ClientCase):
             self.mesh.own("cron", timeout=0.1)
         self.node.wait_for(RELEASE)
 
-    def test_a_broken_stream_does_not_end_the_claim(self):
-        self.node.on(READ, Stream([holding()], stays=False), Stream([holding(), message(1)]))
-        self.node.on(RENEW, valid(2000))
-        with self.assertLogs("rolecast", "WARNING"), self.mesh.own("cron") as owner:
-            self.assertEqual(next_of(Message, owner.messages()).fence, 7)
-            self.assertFalse(owner.lost)
-        self.assertEqual(self.node.of(READ)[1].headers["Last-Event-ID"], "1-1-0")
-
     def test_a_claim_that_the_node_forgot_is_lost(self):
         self.node.on(READ, Stream([holding()]))
         self.node.on(RENEW, valid(1000), problem(404, "gone"))

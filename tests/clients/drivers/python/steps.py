@@ -24,6 +24,8 @@ _LITERAL_BYTES_MAX = 16 * 1024
 _OF_MESH = {
     "send",
     "publish",
+    "send-many",
+    "publish-many",
     "request",
     "request-all",
     "submit",
@@ -143,6 +145,8 @@ def describe(value: Any) -> Any:
         return _describe_payload(value)
     if value is None or isinstance(value, str | int | float):
         return value
+    if isinstance(value, Exception):
+        return describe_error(value)
     if isinstance(value, BaseJob):
         names = ["attempt", "headers", "job_key", "position", "id", "key", "group"]
         return _attributes(value, names if value.job_key else [*names, "payload"])

@@ -67,11 +67,18 @@ class EventSource:
 
     async def next(self) -> Arrival | None:
         """Give the next event, or None after `close`. It may be cancelled."""
+        if confirming := self._cursor.confirm():
+            try:
+                await self._caller.run(confirming)
+            except RolecastError as error:
+                if self._connection is not None and self._task is None:
+                    self._connection.close()
+                    self._reconnect(error)
         while not self._is_closed:
             if self._task is not None or (self._ready and "payload_at" in self._ready[0][1]):
                 await self._finish(self._fetch)
             elif self._ready:
-                self._cursor.note_taken()
+                self._cursor.note_taken(self._ready[0])
                 return self._ready.popleft()
             elif self._connection is None:
                 await self.open()
@@ -107,7 +114,11 @@ class EventSource:
             call_soon(self._task.get_loop(), self._disconnect)
         elif self._connection is not None:
             call_soon(self._connection.loop, self._disconnect)
-        self._cursor.hand_back()
+        self._cursor.abandon()
+
+    def note_interrupted(self) -> None:
+        """Record that the program may not have finished its last event."""
+        self._cursor.note_interrupted()
 
     async def _finish(self, start: Callable[[], Awaitable[None]]) -> None:
         """Wait for the task, which is started unless there is one."""
@@ -212,7 +223,9 @@ class _Stream:
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, error: object = None, *_: object) -> None:
+        if error is not None and isinstance(self._source, EventSource):
+            self._source.note_interrupted()
         try:
             await self._caller.flush()
         finally:

@@ -7,23 +7,26 @@ from collections.abc import AsyncGenerator, Awaitable, Coroutine, Mapping
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from .. import operations
+from .. import batches, operations
+from ..batches import Batch, BatchOptions, Outcomes
 from ..claimant import Claimant
 from ..client import BaseMesh
-from ..event_source import Cursor
+from ..event_source import Cursor, Slow, waits_if
 from ..events import RoleParser, mesh_event
 from ..headers import conditions_of
 from ..jobs import ConsumerOptions, WorkerConfig
 from ..kept import keepers, recover
 from ..operations import (
+    Addressing,
     BaseTicket,
     JobOptions,
     JobState,
     JobStatus,
-    KeepOptions,
     NoReply,
+    Place,
     Reply,
     Result,
+    SendOptions,
     Sent,
     Submission,
 )
@@ -31,7 +34,7 @@ from ..payload import NO_JSON, Payload, body_of, with_headers
 from .caller import Caller
 from .kept import Kept
 from .listening import ClaimSource, Events, EventSource, Message, Messages, Owning
-from .working import Handler, Job, Poller, Worker, run_all
+from .working import Handler, Job, Worker
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -93,12 +96,14 @@ class Mesh(BaseMesh):
         headers: Mapping[str, str] | None = None,
         order: Literal["total"] | None = None,
         ack: bool = False,
-        **kept: Unpack[KeepOptions],
+        **options: Unpack[SendOptions],
     ) -> Sent:
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node."""
         call = self._role_call(role, "messages", to, timeout)
-        body = with_headers(body_of(payload, json), headers, kept.get("group"))
-        return await self._caller.run(operations.send(self._endpoint, call, body, order, ack, kept))
+        body = with_headers(body_of(payload, json), headers, options.get("group"))
+        return await self._caller.run(
+            operations.send(self._endpoint, call, body, order, ack, options)
+        )
 
     async def publish(
         self,
@@ -109,11 +114,42 @@ class Mesh(BaseMesh):
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
         ack: bool = False,
+        **place: Unpack[Place],
     ) -> Sent:
         """Send a message to every holder and subscriber of a role, if there is any."""
         call = self._role_call(role, "messages", None, timeout)
         body = with_headers(body_of(payload, json), headers)
-        return await self._caller.run(operations.publish(self._endpoint, call, body, ack))
+        return await self._caller.run(operations.publish(self._endpoint, call, body, ack, place))
+
+    async def send_many(
+        self,
+        role: str,
+        messages: Batch,
+        timeout: float | None = None,
+        *,
+        ack: bool = False,
+        **options: Unpack[BatchOptions],
+    ) -> Outcomes:
+        """Send many messages to every holder in one call, and give a `Sent` or an error for each."""
+        call = self._role_call(role, "messages", None, timeout)
+        return await self._caller.run(
+            batches.send_many(self._endpoint, call, messages, ack, options)
+        )
+
+    async def publish_many(
+        self,
+        role: str,
+        messages: Batch,
+        timeout: float | None = None,
+        *,
+        ack: bool = False,
+        **place: Unpack[Place],
+    ) -> Outcomes:
+        """Do what `send_many` does, but drop the messages if the role has no receiver."""
+        call = self._role_call(role, "messages", None, timeout)
+        return await self._caller.run(
+            batches.publish_many(self._endpoint, call, messages, ack, place)
+        )
 
     async def request(
         self,
@@ -124,9 +160,11 @@ class Mesh(BaseMesh):
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
+        **addressing: Unpack[Addressing],
     ) -> Reply:
         """Ask one holder of a role, or the node `to`, and wait for its reply."""
         call = self._role_call(role, "requests", to, timeout)
+        call = operations.addressed(call, "request", addressing, Addressing)
         answer = await self._caller.call(call, with_headers(body_of(payload, json), headers))
         return operations.reply_of(answer)
 
@@ -138,9 +176,11 @@ class Mesh(BaseMesh):
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
+        **place: Unpack[Place],
     ) -> list[Reply | NoReply]:
         """Ask every holder of a role or pattern, and give what each has answered in time."""
         call = self._role_call(role, "requests", "all", timeout)
+        call = operations.addressed(call, "request_all", place, Place)
         body = with_headers(body_of(payload, json), headers)
         return await self._caller.run(operations.request_all(self._endpoint, call, body))
 
@@ -152,12 +192,13 @@ class Mesh(BaseMesh):
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
+        slow: Slow = "skip",
     ) -> Messages:
         """Give the messages to a role or pattern, for `async for`.
 
         The role is held from the first read on; after `async with` or `await`, it is held already.
         """
-        source = self._source(role, unique, lease, conditions_of(where), release)
+        source = self._source(role, unique, lease, conditions_of(where), release, slow)
         return Messages(self._caller, source, self._parser(source), role)
 
     def events(
@@ -168,9 +209,10 @@ class Mesh(BaseMesh):
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
+        slow: Slow = "skip",
     ) -> Events:
         """Give all that comes to a role: messages, gaps, changes of the owner and so on."""
-        source = self._source(role, unique, lease, conditions_of(where), release)
+        source = self._source(role, unique, lease, conditions_of(where), release, slow)
         return Events(self._caller, source, self._parser(source))
 
     def own(self, role: str, *, lease: float | None = None, timeout: float | None = None) -> Owning:
@@ -267,12 +309,8 @@ class Mesh(BaseMesh):
         if at_once < 1 or (function is None and at_once > 1):
             raise ValueError("at_once is at least 1, and more than 1 needs a function")
         config = WorkerConfig(queue, alive, time_limit, rate, consumer)
-        poller = Poller(self._endpoint)
-        workers = [
-            Worker(self._caller, self._blocking, poller, config, self._workers)
-            for _ in range(at_once)
-        ]
-        return workers[0].jobs() if function is None else run_all(workers, function)
+        worker = Worker(self._caller, self._blocking, config, self._workers, at_once)
+        return worker.jobs() if function is None else worker.run(function)
 
     async def node(self) -> dict[str, Any]:
         """Describe the node itself: `node`, `addr`, `epoch`, `version`."""
@@ -339,13 +377,22 @@ class Mesh(BaseMesh):
         self._blocking.connections.close()
 
     def _source(
-        self, role: str, unique: bool, lease: float | None, where: list[str], release: bool
+        self,
+        role: str,
+        unique: bool,
+        lease: float | None,
+        where: list[str],
+        release: bool,
+        slow: Slow,
     ) -> EventSource | ClaimSource:
+        confirms = waits_if(slow, unique)
         if unique:
             return ClaimSource(partial(Claimant, self._blocking, role, lease, where=where))
         return EventSource(
             self._caller,
-            Cursor.of_role(self._endpoint, role, lease=lease, where=where, release=release),
+            Cursor.of_role(
+                self._endpoint, role, lease=lease, where=where, release=release, confirms=confirms
+            ),
         )
 
     def _parser(self, source: EventSource | ClaimSource) -> RoleParser:

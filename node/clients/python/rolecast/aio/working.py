@@ -1,9 +1,4 @@
-"""Doing the jobs of a queue, with asyncio.
-
-A job may block the program's event loop, so another loop in a thread sends the heartbeats. That loop
-also takes the jobs, because one that arrived at the blocked loop would lie unread and get no
-heartbeats. It sends the result of a function too, so that a job crosses between the loops only twice.
-"""
+"""Doing the jobs of a queue, with asyncio: the part that runs on the program's event loop."""
 
 from __future__ import annotations
 
@@ -12,18 +7,15 @@ import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import cached_property, partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, cast
 
 from .. import caller as blocking_caller
 from .. import working as blocking_working
-from ..calls import Answer, Endpoint, Steps
+from ..calls import Answer, Steps
 from ..draining import drained_on_sigterm, echo_wait_s
-from ..errors import RolecastError
 from ..jobs import (
     LEAVE_WITHIN_S,
-    WATCHED_AFTER_S,
     BaseJob,
-    BaseWorker,
     Part,
     Returned,
     WorkerConfig,
@@ -32,10 +24,9 @@ from ..jobs import (
     is_failure,
 )
 from ..payload import NO_JSON, Payload, body_of
-from .caller import Caller, Withdrawal
-from .threads import Background, LoopThread, call_soon
-
-J = TypeVar("J", bound=BaseJob)
+from .caller import Caller
+from .polling import End, MakeJob, Poller
+from .threads import Background
 
 # A cancelled worker may have to end a job, withdraw a poll, and give back another job.
 _CANCELLED_WITHIN_S = 3 * LEAVE_WITHIN_S
@@ -76,211 +67,138 @@ Handler: TypeAlias = (
 )
 
 
-class Poller(LoopThread):
-    """The loop and the connections on which the workers of one `work` poll and send heartbeats."""
-
-    def __init__(self, endpoint: Endpoint) -> None:
-        self.caller = Caller(endpoint)
-        super().__init__("rolecast-poller", self.caller.abort)
-
-
-class Worker(BaseWorker):
-    """Does one job at a time on the program's loop."""
+class Worker:
+    """Does up to `at_once` jobs at a time, which a `Poller` takes and ends."""
 
     def __init__(
         self,
         caller: Caller,
         blocking: blocking_caller.Caller,
-        poller: Poller,
         config: WorkerConfig,
         workers: Workers,
+        at_once: int,
     ) -> None:
-        super().__init__(blocking, config)
         self._caller = caller
-        self._poller = poller
         self._workers = workers
-        # These belong to the poller's loop.
-        self._withdrawal = Withdrawal()
-        self._has_news = asyncio.Event()
-        self._woken: asyncio.Future[None] | None = None
+        self._poller = Poller(blocking, config, at_once)
+        self._tasks: set[asyncio.Task[Steps[None]]] = set()
+        self._ends: list[End] = []
+        self._is_leaving = False
+        self._error: BaseException | None = None
 
     async def jobs(self) -> AsyncGenerator[Job, None]:
         """Give jobs, one after the other, for as long as they are wanted."""
-        async with self._working():
-            while job := await self._next_job(partial(Job, self._caller), None):
-                yield job
-                await self._let_go()
+        arrived: asyncio.Queue[BaseJob | None] = asyncio.Queue()
+        async with self._working(partial(Job, self._caller), arrived.put_nowait) as polling:
+            polling.add_done_callback(lambda _: arrived.put_nowait(None))
+            try:
+                while job := await arrived.get():
+                    if not self._is_wanted(job):
+                        self._end(job, job._leave("back"))
+                        continue
+                    try:
+                        yield cast(Job, job)
+                    finally:
+                        self._end(job, job._abandon())
+            finally:
+                self._poller.drain()
+                while not arrived.empty():
+                    if job := arrived.get_nowait():
+                        self._end(job, job._leave("back"))
 
     async def run(self, function: Callable[[Any], Any]) -> None:
         """Do jobs with a function. A plain one runs in a thread, and gets a job with plain methods."""
         is_async = any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
-        make: Callable[[str, Answer], BaseJob] = (
-            partial(Job, self._caller) if is_async else partial(blocking_working.Job, self.blocking)
+        make: MakeJob = (
+            partial(Job, self._caller)
+            if is_async
+            else partial(blocking_working.Job, self._poller.blocking)
         )
-        async with self._working():
-            end = None
-            while job := await self._next_job(make, end):
-                end = await self._attempt(job, function, is_async)
 
-    def drain(self) -> None:
-        """Take no more jobs. Any thread and any signal handler may call this."""
-        super().drain()
-        if self._woken is not None:
-            call_soon(self._woken.get_loop(), self._woken.cancel)
+        def begin(job: BaseJob) -> None:
+            # With a task for the function, its cancellation is told apart from that of the worker.
+            task = asyncio.create_task(self._attempt(job, function, is_async))
+            self._tasks.add(task)
+            task.add_done_callback(partial(self._on_attempted, job))
+
+        async with self._working(make, begin) as polling:
+            await asyncio.wait([polling])
 
     @asynccontextmanager
-    async def _working(self) -> AsyncIterator[None]:
-        with self._poller, drained_on_sigterm(self):
-            heartbeats = self._poller.start(self._send_heartbeats(asyncio.get_running_loop()))
-            self._workers.add(self)
+    async def _working(
+        self, make: MakeJob, begin: Callable[[BaseJob], None]
+    ) -> AsyncIterator[asyncio.Future[None]]:
+        """Run the poller. Its future is done when it is drained, and all its jobs have ended."""
+
+        def on_jobs(jobs: list[BaseJob]) -> None:
+            for job in jobs:
+                if self._is_leaving:
+                    self._end(job, job._leave("back"))
+                else:
+                    begin(job)
+
+        poller = self._poller
+        with poller.thread, drained_on_sigterm(poller):
+            self._workers.add(poller)
+            polling = poller.start(make, on_jobs)
             try:
-                yield
+                yield polling
+                polling.result()
+                if self._error is not None:
+                    raise self._error
                 await asyncio.sleep(echo_wait_s())
             finally:
-                try:
-                    await self._let_go()
-                finally:
-                    self._workers.running.discard(self)
-                    heartbeats.cancel()
+                self._workers.running.discard(poller)
+                await self._leave(polling)
 
-    async def _let_go(self) -> None:
-        """Fail the job in hand, unless it has ended."""
-        if (job := self.job) is not None:
-            await self._caller.run(job._abandon())
-            self.job = None
+    async def _leave(self, polling: asyncio.Future[None]) -> None:
+        """Cancel the running jobs, and give the poller a moment to tell the node."""
+        self._is_leaving = True
+        self._poller.drain()
+        for task in self._tasks:
+            task.cancel()
+        try:
+            if self._tasks:
+                await asyncio.wait(self._tasks)
+            await asyncio.wait([polling], timeout=_CANCELLED_WITHIN_S)
+        finally:
+            if not polling.cancel() and not polling.cancelled():
+                polling.exception()
+
+    def _is_wanted(self, job: BaseJob) -> bool:
+        """Say whether to begin a job. It may have been lost while this loop was blocked."""
+        return not self._poller.is_draining and not job.is_lost
 
     async def _attempt(
         self, job: BaseJob, function: Callable[[Any], Any], is_async: bool
     ) -> Steps[None]:
         """Run the function, and give the steps that end its job."""
-        # With a task for the function, its cancellation is told apart from that of the worker.
-        task = asyncio.create_task(self._call(job, function, is_async))
-        try:
-            await asyncio.wait([task])
-        except asyncio.CancelledError:
-            super().drain()
-            task.cancel()
-            await asyncio.wait([task])
-            if not task.cancelled():
-                await self._caller.run(_end_of(job, task))
-            raise
-        return _end_of(job, task)
-
-    async def _call(
-        self, job: BaseJob, function: Callable[[Any], Any], is_async: bool
-    ) -> Steps[None]:
+        if not self._is_wanted(job):
+            return job._leave("back")
+        config = self._poller.config
         result = function(job) if is_async else await Background(partial(function, job))
         if inspect.isawaitable(result):
-            result = await await_result(job, result, self.config.time_limit)
-        return job._finish(result, self.config)
+            result = await await_result(job, result, config.time_limit)
+        return job._finish(result, config)
 
-    async def _next_job(
-        self, make: Callable[[str, Answer], J], end: Steps[None] | None
-    ) -> J | None:
-        """Have the poller end the last job and take the next one; None once the worker is drained."""
-        while end is not None or not self.is_draining:
-            taking = asyncio.wrap_future(self._poller.start(self._take_job(make, end)))
-            end = None
-            try:
-                job = await asyncio.shield(taking)
-            except asyncio.CancelledError:
-                await self._cancel(taking)
-                raise
-            if job is not None:
-                # While this loop was blocked, the job may have been cancelled or have run out of time.
-                if not self.is_draining and not job.is_lost:
-                    return job
-                await self._caller.run(job._leave("back"))
-                self.job = None
-        return None
-
-    async def _cancel(self, taking: asyncio.Future[J | None]) -> None:
-        """Let the poller finish what it has begun, and give back a job that it has taken."""
-        self.drain()
+    def _on_attempted(self, job: BaseJob, task: asyncio.Task[Steps[None]]) -> None:
+        self._tasks.discard(task)
         try:
-            await asyncio.wait([taking], timeout=_CANCELLED_WITHIN_S)
-        finally:
-            is_unfinished = taking.cancel()
-        if not is_unfinished and not taking.exception() and (job := taking.result()):
-            await self._caller.run(job._leave("back"))
+            steps = task.result()
+        except BaseException as error:
+            if not is_failure(error):
+                self._error = self._error or error
+                self._poller.drain()
+            is_own = is_failure(error) and not (self._is_leaving and task.cancelled())
+            steps = job._fail(error) if is_own else job._abandon()
+        self._end(job, steps)
 
-    # The methods below run on the poller's loop.
+    def _end(self, job: BaseJob, steps: Steps[None]) -> None:
+        """Have the poller run these steps, together with the others of this turn of the loop."""
+        self._ends.append(End(job, steps))
+        if len(self._ends) == 1:
+            asyncio.get_running_loop().call_soon(self._hand_over)
 
-    async def _take_job(
-        self, make: Callable[[str, Answer], J], end: Steps[None] | None
-    ) -> J | None:
-        if end is not None:
-            await self._poller.caller.run(end)
-            self.job = None
-        if self._woken is None:
-            self._woken = asyncio.get_running_loop().create_future()
-        answer = await self._next_answer(self._woken)
-        if answer is None:
-            return None
-        self._begin(job := make(self.config.queue, answer))
-        self._has_news.set()
-        return job
-
-    async def _next_answer(self, woken: asyncio.Future[None]) -> Answer | None:
-        while not self.is_draining:
-            poll = asyncio.create_task(
-                self._poller.caller.call(self._poll_call(), withdrawal=self._withdrawal)
-            )
-            either: list[asyncio.Future[Any]] = [poll, woken]
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-            if self.is_draining:
-                await self._withdraw(poll)
-                break
-            try:
-                if self._has_job(answer := poll.result()):
-                    return answer
-            except RolecastError as error:
-                await asyncio.wait([woken], timeout=self._pause_after(error))
-        return None
-
-    async def _withdraw(self, poll: asyncio.Task[Answer]) -> None:
-        """End a poll, and give back a job that was already on its way."""
-        self._withdrawal.request()
-        try:
-            await asyncio.wait([poll], timeout=LEAVE_WITHIN_S)
-        finally:
-            is_unfinished = poll.cancel()
-        if is_unfinished or poll.cancelled() or poll.exception():
-            return
-        if "rolecast-job" in poll.result().headers:
-            await self._poller.caller.run(BaseJob(self.config.queue, poll.result())._leave("back"))
-
-    async def _send_heartbeats(self, home: asyncio.AbstractEventLoop) -> None:
-        while await self._has_news.wait():
-            self._has_news.clear()
-            job = self.job
-            await asyncio.sleep(min(WATCHED_AFTER_S, self.config.heartbeat_s))
-            while job is not None and job is self.job and not home.is_closed():
-                await asyncio.sleep(await self._poller.caller.run(self._heartbeat(job)))
-
-
-def _end_of(job: BaseJob, task: asyncio.Task[Steps[None]]) -> Steps[None]:
-    """Give the steps that end a job whose function has returned or raised."""
-    try:
-        return task.result()
-    except BaseException as error:
-        if not is_failure(error):
-            raise
-        return job._fail(error)
-
-
-async def run_all(workers: list[Worker], function: Handler) -> None:
-    """Run workers until all have returned. An error of one drains the others, and is then raised."""
-    tasks = [asyncio.create_task(worker.run(function)) for worker in workers]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
-        for worker in workers:
-            worker.drain()
-        await asyncio.wait(tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-    for outcome in outcomes:
-        if outcome is not None:
-            raise outcome
+    def _hand_over(self) -> None:
+        ends, self._ends = self._ends, []
+        self._poller.end(ends)
