@@ -19,8 +19,10 @@ class Mesh:
         *,
         has_electors: bool = False,
         has_http: bool = False,
+        has_stores: bool = False,
     ) -> None:
         self._lab = lab
+        self._has_stores = has_stores
         self._has_electors = has_electors
         self._ports = [lab.free_port() for _ in range(count)]
         self.http_ports = [lab.free_port() for _ in range(count)] if has_http else []
@@ -75,7 +77,9 @@ class Mesh:
         config = self._lab.write(f"{port}.toml", f'attach = "{port}.sock"\n')
         arguments = ["node", "--config", config]
         if self._has_electors:
-            arguments += ["--elector", f"{index + 1}/3"]
+            arguments += ["--elector", f"{index + 1}/{min(len(self._ports), 3)}"]
+        if self._has_stores:
+            arguments += ["--store", f"store-{port}"]
         if self.http_ports:
             arguments += ["--http", f"127.0.0.1:{self.http_ports[index]}"]
         return self.start_command(port, *arguments)

@@ -1,16 +1,17 @@
-"""Requests from Python: Rolecast's two clients and nats-py."""
+"""Requests, messages and kept jobs from Python: Rolecast's two clients and nats-py."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
 from options import Options
-from processes import Lab, find_program
+from processes import Lab, Process, find_program
 from report import Figure, Systems
 from systems import Mesh, Nats, run_clients
 
 ROOT = Path(__file__).resolve().parents[3]
 CLIENT = ROOT / "node/clients/python"
 ECHO = ROOT / "tests/peers/echo.py"
+BULK = ROOT / "tests/peers/bulk.py"
 
 
 def systems(options: Options) -> Systems:
@@ -18,6 +19,9 @@ def systems(options: Options) -> Systems:
 
     The asyncio clients use a task for each request in flight, and the blocking one a thread.
     The connections to the node or the server have no TLS.
+
+    Then one process publishes to another, and waits for the node or the server after each batch.
+    Last, one worker drains empty jobs from a single keeper, or from JetStream's files.
     """
     return {
         "rolecast-aio": lambda lab: measure_rolecast(lab, "aio", nodes=1),
@@ -28,19 +32,21 @@ def systems(options: Options) -> Systems:
 
 
 def measure_rolecast(lab: Lab, client: str, nodes: int) -> Iterator[Figure]:
-    mesh = Mesh(lab, nodes, has_http=True)
+    is_bulk = client == "aio" and nodes == 1
+    mesh = Mesh(lab, nodes, has_http=True, has_electors=is_bulk, has_stores=is_bulk)
     mesh.await_members()
-    return measure(
-        lab,
-        client,
-        request_port=mesh.await_http(0),
-        reply_port=mesh.await_http(nodes - 1),
+    port = mesh.await_http(0)
+    yield from measure(
+        lab, client, request_port=port, reply_port=mesh.await_http(nodes - 1)
     )
+    if is_bulk:
+        yield from measure_bulk(lab, client, port)
 
 
 def measure_nats(lab: Lab) -> Iterator[Figure]:
-    [port] = Nats(lab, 1, allows_tls=False).ports
-    return measure(lab, "nats", request_port=port, reply_port=port)
+    [port] = Nats(lab, 1, jetstream="", allows_tls=False).ports
+    yield from measure(lab, "nats", request_port=port, reply_port=port)
+    yield from measure_bulk(lab, "nats", port)
 
 
 def measure(
@@ -61,3 +67,22 @@ def measure(
         yield Figure(case, "per_s", result["per_s"])
         yield Figure(case, "p50_us", result["p50_us"])
         yield Figure(case, "cpu_us_each", cpu_us / result["count"])
+
+
+def measure_bulk(lab: Lab, client: str, port: int) -> Iterator[Figure]:
+    def start(*arguments: str | int) -> Process:
+        process = lab.start(find_program("python3"), BULK, client, port, *arguments)
+        process.await_line("ready")
+        return process
+
+    thousands = max(1, lab.options.scaled(50))
+    for batch, count in ((1, 100 * thousands), (1000, 1000 * thousands)):
+        processes = [start("subscribe", count), start("publish", count, batch)]
+        received, published = run_clients(processes)
+        case = f"64 B, batches of {batch}"
+        yield Figure(case, "published_per_s", published["per_s"])
+        yield Figure(case, "received_per_s", received["per_s"])
+        for process in processes:
+            process.end()
+    [drained] = run_clients([start("drain", 1000 * thousands)])
+    yield Figure("empty kept jobs", "drained_per_s", drained["per_s"])
