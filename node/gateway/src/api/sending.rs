@@ -59,6 +59,12 @@ impl Api {
 
     /// The channel to the holders that a request means.
     pub(super) fn channel(&self, role: &RoleName, query: &Query) -> Result<Channel, Problem> {
+        let names = ["site", "host", "prefer_site", "sticky"];
+        if let Some(name) = names.iter().find(|name| query.text(name) == Some("")) {
+            return Err(Problem::malformed(format!(
+                "{name} is empty: give it a value, or leave it out"
+            )));
+        }
         let instance = query.number("instance")?;
         let channel = if query.flag("service")? {
             self.node.service(role.as_str())

@@ -61,6 +61,8 @@ fn holders_are_chosen_by_place_service_and_key() {
     for query in [
         "instance=2",
         "sticky=17",
+        "site=",
+        "to=one&sticky=",
         "site=fra&order=total",
         "site=fra&keep=1h",
     ] {
