@@ -156,8 +156,10 @@ impl Arrivals {
                 payload_at: Some(format!("{}/v1/payloads/{number}", self.base_path)),
                 ..LargeContent::default()
             };
-            return hub.push(describe(content), recipient);
+            hub.push(describe(content), recipient);
+            return hub.backlog().await_fetch();
         };
+        hub.backlog().begin_loading();
         let hub = Arc::clone(hub);
         tokio::spawn(async move {
             let mut content = LargeContent::default();
@@ -166,6 +168,7 @@ impl Arrivals {
                 Err(problem) => content.problem = Some(problem.to_string()),
             }
             hub.push(describe(content), recipient);
+            hub.backlog().end_loading();
             drop(permit);
         });
     }

@@ -167,7 +167,7 @@ impl Backlog {
         let mut first = BytesMut::new();
         let cursor = match known {
             Some((reader, next)) => self.reconnect(reader, next),
-            None => self.add_reader(filter),
+            None => self.add_reader(filter, reading.confirms),
         };
         self.set_confirming(cursor.reader, reading.confirms);
         let next = self.readers[&cursor.reader].next;
@@ -208,7 +208,9 @@ impl Backlog {
     }
 
     /// If no other reader with its filter is connected, the new one takes over the unread events.
-    fn add_reader(&mut self, filter: &Filter) -> Cursor {
+    ///
+    /// One that confirms also gets whatever another has yet to confirm, since it may be that one's successor.
+    fn add_reader(&mut self, filter: &Filter, confirms: bool) -> Cursor {
         self.last_reader += 1;
         let reader = self.last_reader;
         let connection = 0;
@@ -217,7 +219,10 @@ impl Backlog {
             self.log_by_filter.insert(filter.clone(), reader);
             reader
         });
-        let next = if self.unread_since(log).is_none() && !self.logs[&log].readers.is_empty() {
+        let next = if let Some(next) = self.first_unconfirmed(log).filter(|_| confirms) {
+            self.relieve(log);
+            next
+        } else if self.unread_since(log).is_none() && !self.logs[&log].readers.is_empty() {
             self.logs[&log].end()
         } else {
             self.relieve(log);
@@ -372,7 +377,7 @@ impl Backlog {
         }
         if self.connected_readers() > 0 {
             // The others do not wait for a successor.
-            self.give_up_on(reader);
+            self.retire(reader);
         }
         if releases {
             self.release(cursor);
@@ -518,9 +523,10 @@ impl Backlog {
                 .into_iter()
                 .flat_map(|reader| self.take_unread(reader));
             let unread: Vec<_> = unread.collect();
-            let requests = unread.into_iter().chain(self.take_unassigned());
-            self.refused
-                .extend(requests.filter_map(|(_, request)| request));
+            for (_, request) in unread.into_iter().chain(self.take_unassigned()) {
+                self.skipped += u64::from(request.is_none());
+                self.refused.extend(request);
+            }
         }
     }
 

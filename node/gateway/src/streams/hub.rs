@@ -146,6 +146,10 @@ impl Hub {
                 }
                 inbox.wait_for_unread(0).await;
                 let _waiting = on_waiting();
+                if self.backlog().has_confirming_reader() {
+                    // It may resume, and has asked for its senders to be held back.
+                    return pending().await;
+                }
                 inbox.wait_for_unread(UNREAD_BYTES_MAX).await;
                 Next::Backpressure
             };

@@ -56,6 +56,7 @@ fn a_receipt_names_the_node_for_exactly_the_messages_that_a_reader_has_missed() 
             .zip(receipts)
             .partition(|(_, receipt)| receipt["acknowledged"] == 1);
         assert!(taken.len() >= 46, "16 MiB fit");
+        assert!(!skipped.is_empty(), "36 MB do not");
         for (seq, receipt) in taken {
             assert_eq!(receipt["skipped"], json!([]));
             let message = slow.find(|event| event["event"] == "message").unwrap();

@@ -285,6 +285,6 @@ const CHOICE: [Parameter; 2] = [
     query(
         "sticky",
         Kind::NonEmpty,
-        "For one holder: always the same one for this key, as long as it holds the role",
+        "For one holder: always the same node for this key, as long as it holds the role",
     ),
 ];

@@ -20,12 +20,16 @@ pub(super) struct Confirming {
     /// Acknowledgements, each with the serial of the last event that it covers.
     acks: VecDeque<(u64, DeferredAck)>,
     is_behind: watch::Sender<bool>,
+    /// How many large payloads are on their way into an event.
+    loading: usize,
+    /// The serial of the last event whose payload readers have to fetch.
+    fetched_serial: u64,
 }
 
 impl Backlog {
     /// Sends an acknowledgement as soon as all events so far are confirmed.
     pub(crate) fn acknowledge(&mut self, ack: DeferredAck) {
-        if !self.confirming.readers.is_empty() {
+        if self.has_confirming_reader() {
             self.confirming.acks.push_back((self.last_serial, ack));
             self.settle();
         }
@@ -46,6 +50,28 @@ impl Backlog {
     /// Follows whether a reader has to confirm events before further ones are added.
     pub(crate) fn watch_behind(&self) -> watch::Receiver<bool> {
         self.confirming.is_behind.subscribe()
+    }
+
+    /// Whether any reader, connected or not, confirms its events.
+    pub(crate) fn has_confirming_reader(&self) -> bool {
+        !self.confirming.readers.is_empty()
+    }
+
+    /// Counts readers that confirm as behind while a large payload arrives.
+    pub(crate) fn begin_loading(&mut self) {
+        self.confirming.loading += 1;
+        self.settle();
+    }
+
+    pub(crate) fn end_loading(&mut self) {
+        self.confirming.loading -= 1;
+        self.settle();
+    }
+
+    /// Counts them as behind until they confirm the last event, which is short but stands for a long payload.
+    pub(crate) fn await_fetch(&mut self) {
+        self.confirming.fetched_serial = self.last_serial;
+        self.settle();
     }
 
     /// Records whether a reader that has just connected confirms its events.
@@ -74,9 +100,29 @@ impl Backlog {
         })
     }
 
+    /// The number of the first event of a log that a reader has yet to confirm.
+    pub(super) fn first_unconfirmed(&self, log: u64) -> Option<u64> {
+        let readers = self.logs[&log].readers.iter();
+        let confirming = readers.filter(|reader| self.confirming.readers.contains_key(reader));
+        confirming.map(|reader| self.position(*reader)).min()
+    }
+
+    /// Stops waiting for a reader that has ended while others go on. Another one of its log that confirms has all that it leaves.
+    pub(super) fn retire(&mut self, reader: u64) {
+        let mut others = self.log_read_by(reader).readers.iter();
+        if others.any(|other| *other != reader && self.confirming.readers.contains_key(other)) {
+            self.confirming.readers.remove(&reader);
+            self.settle();
+        } else {
+            self.give_up_on(reader);
+        }
+    }
+
     /// Leaves what the absent readers of a log have not confirmed to their successor.
     pub(super) fn relieve(&mut self, log: u64) {
-        for number in self.logs[&log].readers.clone() {
+        let readers = self.logs[&log].readers.iter().copied();
+        for number in Vec::from_iter(readers.filter(|reader| self.away_since.contains_key(reader)))
+        {
             let position = self.position(number);
             self.readers.get_mut(&number).expect("it is known").next = position;
             self.confirming.readers.remove(&number);
@@ -99,7 +145,7 @@ impl Backlog {
     /// Sends the acknowledgements that no reader holds up any more.
     pub(super) fn settle(&mut self) {
         let mut first_serial = u64::MAX;
-        let mut is_behind = false;
+        let mut is_behind = self.has_confirming_reader() && self.confirming.loading > 0;
         for (reader, unconfirmed) in &mut self.confirming.readers {
             let log = &self.logs[&self.readers[reader].log];
             *unconfirmed = log.first().max(*unconfirmed);
@@ -111,6 +157,7 @@ impl Backlog {
             }
             is_behind |= log.bytes_since(*unconfirmed) >= UNCONFIRMED_BYTES_MAX;
         }
+        is_behind |= first_serial <= self.confirming.fetched_serial;
         let acks = &mut self.confirming.acks;
         let confirmed = acks.partition_point(|(serial, _)| *serial < first_serial);
         acks.drain(..confirmed);

@@ -292,6 +292,42 @@ fn a_successor_gets_what_was_not_confirmed() {
 }
 
 #[test]
+fn a_successor_that_confirms_misses_nothing_beside_other_readers() {
+    let mut backlog = Backlog::new(7);
+    let now = Instant::now();
+    join(&mut backlog, None);
+    let crashes = join_confirming(&mut backlog);
+    push(&mut backlog, 0..3, Recipient::All);
+    read(&mut backlog, crashes);
+    backlog.confirm("7-2-1");
+    backlog.leave(now, crashes);
+    let old = join_confirming(&mut backlog);
+    assert_eq!(read(&mut backlog, old).0, [1, 2]);
+    let new = join_confirming(&mut backlog);
+    assert!(backlog.hand_back(now, "7-3-1", false, |_| true));
+    assert_eq!(read(&mut backlog, new).0, [1, 2]);
+    backlog.expire_disconnected(now + RECONNECT_GRACE);
+    assert_eq!(backlog.take_skipped(), 0);
+}
+
+#[test]
+fn a_reader_that_confirms_gets_one_large_payload_at_a_time() {
+    let mut backlog = Backlog::new(7);
+    let is_behind = backlog.watch_behind();
+    backlog.begin_loading();
+    assert!(!*is_behind.borrow(), "nobody has asked for back-pressure");
+    let reader = join_confirming(&mut backlog);
+    assert!(*is_behind.borrow());
+    backlog.end_loading();
+    assert!(!*is_behind.borrow());
+    push(&mut backlog, 0..1, Recipient::All);
+    backlog.await_fetch();
+    read(&mut backlog, reader);
+    assert!(*is_behind.borrow());
+    assert!(backlog.confirm("7-1-1") && !*is_behind.borrow());
+}
+
+#[test]
 fn what_one_has_not_read_goes_to_another_or_waits() {
     let mut backlog = Backlog::new(7);
     let now = Instant::now();
@@ -325,8 +361,11 @@ fn requests_that_no_reader_will_get_are_refused() {
     assert_eq!(backlog.take_refused(), [11]);
     backlog.leave(now, a);
     push(&mut backlog, 3..4, Recipient::One(Some(13)));
+    push(&mut backlog, 4..5, Recipient::One(None));
+    backlog.take_skipped();
     backlog.close();
     assert_eq!(backlog.take_refused(), [12, 13]);
+    assert_eq!(backlog.take_skipped(), 1, "a message cannot be refused");
     assert_eq!(backlog.unassigned_bytes, 0);
 }
 
