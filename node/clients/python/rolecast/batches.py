@@ -17,6 +17,10 @@ from .pool import CallKind
 
 # A longer result is cheaper as the body of a call of its own than in JSON.
 _SHORT_BYTES_MAX = 4 * 1024
+_HINTS = {
+    "not-found": "the node is of a release without batches: upgrade it",
+    "too-large": "split the batch: as JSON, binary payloads take several times their length",
+}
 
 
 class Outgoing(TypedDict, total=False):
@@ -49,15 +53,15 @@ def send_many(
     """Send messages with a call from `role_call`, and give what became of each."""
     if isinstance(messages, (str, bytes, Mapping)):
         raise TypeError("give a list of messages, and not one")
-    body = Body(json.dumps({"messages": [_item_of(message) for message in messages]}))
+    body = Body(_json_of({"messages": [_item_of(message) for message in messages]}))
     query = {**call.query, "ack": ack or None, **query_of("send_many", options, BatchOptions)}
     kind = CallKind.REQUEST if ack else CallKind.SHORT
     try:
         answer = yield replace(call, path=f"{call.path}/batch", query=query, body=body, kind=kind)
     except NotSent as error:
-        if error.type != "not-found":
+        if error.type not in _HINTS:
             raise
-        detail = f"the node is of a release without batches: upgrade it ({error.detail})"
+        detail = f"{_HINTS[error.type]} ({error.detail})"
         raise NotSent(detail, type=error.type, status=error.status) from None
     return [
         error_of(said["status"], "json", json.dumps(said).encode())
@@ -106,9 +110,13 @@ def end_many(endpoint: Endpoint, calls: Sequence[Call]) -> Steps[list[bool]]:
         assert call.body.data is not None, "only short bodies are batched"
         _, job, end = call.path.rsplit("/", 2)
         jobs.append({"job": int(job), "end": end, **_payload_item(call.body.data)})
-    body = Body(json.dumps({"jobs": jobs}))
+    body = Body(_json_of({"jobs": jobs}))
     answer = yield replace(calls[0], path="/v1/jobs/batch", body=body, patience=0)
     return [result is None for result in endpoint.parse(answer)["results"]]
+
+
+def _json_of(batch: object) -> str:
+    return json.dumps(batch, ensure_ascii=False, separators=(",", ":"))
 
 
 def _item_of(message: bytes | str | Outgoing) -> dict[str, Any]:

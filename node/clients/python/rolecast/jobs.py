@@ -18,6 +18,7 @@ from .calls import Answer, Call, Query, Seconds, Steps, range_of, segment, since
 from .errors import MayHaveArrived, RolecastError
 from .headers import Headers, conditions_of, from_fields
 from .payload import Body, Readable, body_of_result
+from .pool import CallKind
 from .retry import Retry
 
 logger = logging.getLogger("rolecast")
@@ -292,7 +293,8 @@ class BaseJob(Readable):
         try:
             path = f"{self._path}/alive"
             timeout = wait or _TELL_WITHIN_S
-            yield Call("POST", path, {"wait": wait}, timeout=timeout, patience=0, kind=None)
+            kind = None if wait else CallKind.ANSWER
+            yield Call("POST", path, {"wait": wait}, timeout=timeout, patience=0, kind=kind)
         except RolecastError as error:
             if not error.is_temporary and not self.has_ended:
                 self.is_lost = True
@@ -345,15 +347,15 @@ class BaseWorker:
         job._is_draining = lambda: self.is_draining
         self.job = job
 
-    def _heartbeat(self, job: BaseJob) -> Steps[float]:
-        """Send a heartbeat, and give the pause before the next one."""
+    def _heartbeat(self, job: BaseJob, watches: bool = True) -> Steps[float]:
+        """Send a heartbeat, and give the pause before the next one. Watching takes a connection."""
         interval = self.config.heartbeat_s
-        wait = None if self._is_node_legacy else min(interval, operations.POLL_S)
+        wait = None if self._is_node_legacy or not watches else min(interval, operations.POLL_S)
         is_heard = yield from job._heartbeat(wait)
         job._give_up_after(self.config.alive)
-        if wait is None:
-            return interval
-        return 0.0 if is_heard else min(interval, 2 * WATCHED_AFTER_S)
+        if not is_heard:
+            return min(interval, 2 * WATCHED_AFTER_S)
+        return interval if wait is None else 0.0
 
     def _has_job(self, answer: Answer, is_batch: bool = False) -> bool:
         """Say whether the answer to a poll has a job."""
@@ -395,6 +397,8 @@ def is_failure(error: BaseException) -> bool:
     """Say whether what a job's function raised fails only that job, and does not stop the worker."""
     if isinstance(error, Exception):
         return True
+    if grouped := getattr(error, "exceptions", ()):
+        return all(map(is_failure, grouped))
     # These do not derive from `Exception`, and only a program that has their module can raise them.
     return any(
         isinstance(error, getattr(sys.modules.get(module), name, ()))

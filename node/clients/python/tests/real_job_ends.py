@@ -107,6 +107,18 @@ class Ends(JobCase):
 class AioEnds(Ends):
     is_aio = True
 
+    def test_jobs_that_block_the_loop_do_not_use_up_each_others_time(self):
+        runs = []
+
+        async def block(job):
+            runs.append(job.text)
+            time.sleep(0.4)
+
+        tickets = [self.submit(text, attempts=1, wait=False) for text in "abcd"]
+        self.work(block, at_once=4, time_limit=1)
+        self.assertEqual([ticket.result(WITHIN_S).attempts for ticket in tickets], [1] * 4)
+        self.assertEqual(sorted(runs), list("abcd"))
+
     def test_a_job_that_blocks_the_loop_stops_the_heartbeats_of_no_job(self):
         runs = []
 

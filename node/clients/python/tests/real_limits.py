@@ -28,6 +28,21 @@ gevent.sleep(0.3)
 gevent.spawn(lambda: [message.reply("!") for message in messages])
 print("replies", len([ask.get() for ask in asks]))
 """
+MANY_JOBS = """
+import asyncio, os, rolecast.aio
+async def main():
+    mesh, running = rolecast.aio.Mesh(url), []
+    async def wait(job):
+        running.append(job)
+        while len(running) < 300:
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(0.5)
+        os.close(os.open(os.devnull, os.O_RDONLY))
+    tickets = [await mesh.submit(name, "x", attempts=1, wait=False) for _ in range(300)]
+    worker = asyncio.create_task(mesh.work(name, wait, at_once=300))
+    print("done", len([await ticket.result() for ticket in tickets]))
+asyncio.run(main())
+"""
 NESTED = """
 import asyncio, rolecast.aio
 async def main():
@@ -69,6 +84,9 @@ class Descriptors(RealCase):
 
     def test_greenlets_share_few_connections(self):
         self.program(GREENLETS, 128).expect("replies 300")
+
+    def test_running_jobs_share_few_connections(self):
+        self.program(MANY_JOBS, 256).expect("done 300")
 
     def test_calls_that_wait_starve_nothing_that_they_wait_for(self):
         program = self.program(NESTED, 192)

@@ -7,6 +7,8 @@ Jobs cross between the loops, and travel to and from the node, in batches.
 from __future__ import annotations
 
 import asyncio
+import time
+from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
@@ -28,6 +30,12 @@ _BATCH_MAX = 1_000
 _SHORT_BYTES_MAX = 64 * 1024
 # How a node of release `59d13e95` refuses a batch, without a token and with a limited one.
 _NO_BATCHES = {403, 404}
+# Each job that learns of its cancellation at once has a connection; the others do at a heartbeat.
+_WATCHED_MAX = 64
+# The least and the most time for which a job waits for a blocked loop before it goes back.
+_BEGUN_WITHIN_S = (0.1, 1.0)
+# A busy queue answers a poll within this time. A proxy drops the answer to a withdrawn one.
+_ANSWERED_WITHIN_S = 0.25
 _ENDED = Answer(204, {}, b"")
 
 
@@ -49,6 +57,14 @@ class Poller(BaseWorker):
         self.thread = LoopThread("rolecast-poller", self._caller.abort)
         self._at_once = at_once
         self._held: set[BaseJob] = set()
+        self._watched: set[BaseJob] = set()
+        # Both loops use these, with operations that are atomic.
+        self._unbegun: dict[BaseJob, bool] = {}
+        self._ends: deque[End] = deque()
+        self._are_ends_announced = False
+        self._is_home_blocked = False
+        least, most = _BEGUN_WITHIN_S
+        self._begun_within_s = max(least, min(most, (config.time_limit or float("inf")) / 10))
         self._has_batches = self._are_payloads_short = True
         self._withdrawal = Withdrawal()
         self._has_room = asyncio.Event()
@@ -63,9 +79,16 @@ class Poller(BaseWorker):
         home = asyncio.get_running_loop()
         return asyncio.wrap_future(self.thread.start(self._serve(make, on_jobs, home)))
 
-    def end(self, ends: list[End]) -> None:
-        """End jobs, and then take others in their place."""
-        call_soon(self.thread.loop, lambda: self._spawn(self._end_all(ends)))
+    def begin(self, job: BaseJob) -> bool:
+        """Say whether the program may begin a job, which then no longer goes back by itself."""
+        return self._unbegun.pop(job, False) and not self.is_draining and not job.is_lost
+
+    def end(self, job: BaseJob, steps: Steps[None]) -> None:
+        """End a job, without a further turn of the program's loop, which another job may block."""
+        self._ends.append(End(job, steps))
+        if not self._are_ends_announced:
+            self._are_ends_announced = True
+            call_soon(self.thread.loop, self._collect_ends)
 
     def drain(self) -> None:
         """Take no more jobs. Any thread and any signal handler may call this."""
@@ -86,7 +109,7 @@ class Poller(BaseWorker):
         self._woken = woken = loop.create_future()
         watched_after_s = min(WATCHED_AFTER_S, self.config.heartbeat_s)
         while self._held or not self.is_draining:
-            if self.is_draining or len(self._held) >= self._at_once:
+            if self.is_draining or self._is_home_blocked or len(self._held) >= self._at_once:
                 await self._has_room.wait()
                 self._has_room.clear()
                 continue
@@ -99,10 +122,28 @@ class Poller(BaseWorker):
             if self.is_draining:
                 self._spawn(self._end_all([End(job, job._leave("back")) for job in jobs]))
             elif jobs:
+                self._unbegun.update(dict.fromkeys(jobs, True))
+                loop.call_later(self._begun_within_s, self._take_back, time.monotonic(), home)
                 loop.call_later(watched_after_s, self._watch, jobs, home)
                 call_soon(home, partial(on_jobs, jobs))
         if self._error is not None:
             raise self._error
+
+    def _take_back(self, taken_by: float, home: asyncio.AbstractEventLoop) -> None:
+        """Give back the jobs that a blocked loop has not begun, and take none until it runs."""
+        late = [job for job in list(self._unbegun) if job._taken_at <= taken_by]
+        if ends := [End(job, job._leave("back")) for job in late if self._unbegun.pop(job, False)]:
+            self._is_home_blocked = True
+            call_soon(home, partial(call_soon, self.thread.loop, self._resume))
+            self._spawn(self._end_all(ends))
+
+    def _resume(self) -> None:
+        self._is_home_blocked = False
+        self._has_room.set()
+
+    def _collect_ends(self) -> None:
+        self._are_ends_announced = False
+        self._spawn(self._end_all([self._ends.popleft() for _ in range(len(self._ends))]))
 
     def _fail(self, error: Exception) -> None:
         """Stop after an error that lasts, which is raised once the jobs in hand have ended."""
@@ -115,8 +156,11 @@ class Poller(BaseWorker):
         is_batch = count > 1 and self._has_batches and self._are_payloads_short
         call = batches.take_many(self._take, count) if is_batch else self._poll_call()
         poll = asyncio.create_task(self._caller.call(call, withdrawal=self._withdrawal))
+        answered_by = time.monotonic() + _ANSWERED_WITHIN_S
         either: list[asyncio.Future[Any]] = [poll, woken]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        if not poll.done():
+            await asyncio.wait([poll], timeout=max(0.0, answered_by - time.monotonic()))
         if not poll.done():
             self._withdrawal.request()
             await asyncio.wait([poll], timeout=LEAVE_WITHIN_S)
@@ -156,7 +200,9 @@ class Poller(BaseWorker):
 
     async def _send_heartbeats(self, job: BaseJob, home: asyncio.AbstractEventLoop) -> None:
         while job in self._held and not home.is_closed():
-            await asyncio.sleep(await self._caller.run(self._heartbeat(job)))
+            if len(self._watched) < _WATCHED_MAX:
+                self._watched.add(job)
+            await asyncio.sleep(await self._caller.run(self._heartbeat(job, job in self._watched)))
 
     async def _end_all(self, ends: list[End]) -> None:
         """Send the short ends in one call. One that fails there is sent alone, with its retries."""
@@ -194,6 +240,8 @@ class Poller(BaseWorker):
 
     def _release(self, job: BaseJob) -> None:
         self._held.discard(job)
+        self._watched.discard(job)
+        self._unbegun.pop(job, None)
         self._has_room.set()
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, cast
 
 from .. import caller as blocking_caller
 from .. import working as blocking_working
-from ..calls import Answer, Steps
+from ..calls import Answer
 from ..draining import drained_on_sigterm, echo_wait_s
 from ..jobs import (
     LEAVE_WITHIN_S,
@@ -25,7 +25,7 @@ from ..jobs import (
 )
 from ..payload import NO_JSON, Payload, body_of
 from .caller import Caller
-from .polling import End, MakeJob, Poller
+from .polling import MakeJob, Poller
 from .threads import Background
 
 # A cancelled worker may have to end a job, withdraw a poll, and give back another job.
@@ -81,8 +81,7 @@ class Worker:
         self._caller = caller
         self._workers = workers
         self._poller = Poller(blocking, config, at_once)
-        self._tasks: set[asyncio.Task[Steps[None]]] = set()
-        self._ends: list[End] = []
+        self._tasks: dict[BaseJob, asyncio.Task[None]] = {}
         self._is_leaving = False
         self._error: BaseException | None = None
 
@@ -93,18 +92,18 @@ class Worker:
             polling.add_done_callback(lambda _: arrived.put_nowait(None))
             try:
                 while job := await arrived.get():
-                    if not self._is_wanted(job):
-                        self._end(job, job._leave("back"))
+                    if not self._poller.begin(job):
+                        self._poller.end(job, job._leave("back"))
                         continue
                     try:
                         yield cast(Job, job)
                     finally:
-                        self._end(job, job._abandon())
+                        self._poller.end(job, job._abandon())
             finally:
                 self._poller.drain()
                 while not arrived.empty():
                     if job := arrived.get_nowait():
-                        self._end(job, job._leave("back"))
+                        self._poller.end(job, job._leave("back"))
 
     async def run(self, function: Callable[[Any], Any]) -> None:
         """Do jobs with a function. A plain one runs in a thread, and gets a job with plain methods."""
@@ -117,8 +116,7 @@ class Worker:
 
         def begin(job: BaseJob) -> None:
             # With a task for the function, its cancellation is told apart from that of the worker.
-            task = asyncio.create_task(self._attempt(job, function, is_async))
-            self._tasks.add(task)
+            task = self._tasks[job] = asyncio.create_task(self._attempt(job, function, is_async))
             task.add_done_callback(partial(self._on_attempted, job))
 
         async with self._working(make, begin) as polling:
@@ -133,7 +131,7 @@ class Worker:
         def on_jobs(jobs: list[BaseJob]) -> None:
             for job in jobs:
                 if self._is_leaving:
-                    self._end(job, job._leave("back"))
+                    self._poller.end(job, job._leave("back"))
                 else:
                     begin(job)
 
@@ -155,50 +153,37 @@ class Worker:
         """Cancel the running jobs, and give the poller a moment to tell the node."""
         self._is_leaving = True
         self._poller.drain()
-        for task in self._tasks:
+        for task in self._tasks.values():
             task.cancel()
         try:
             if self._tasks:
-                await asyncio.wait(self._tasks)
+                await asyncio.wait(self._tasks.values())
             await asyncio.wait([polling], timeout=_CANCELLED_WITHIN_S)
         finally:
             if not polling.cancel() and not polling.cancelled():
                 polling.exception()
 
-    def _is_wanted(self, job: BaseJob) -> bool:
-        """Say whether to begin a job. It may have been lost while this loop was blocked."""
-        return not self._poller.is_draining and not job.is_lost
-
-    async def _attempt(
-        self, job: BaseJob, function: Callable[[Any], Any], is_async: bool
-    ) -> Steps[None]:
-        """Run the function, and give the steps that end its job."""
-        if not self._is_wanted(job):
-            return job._leave("back")
+    async def _attempt(self, job: BaseJob, function: Callable[[Any], Any], is_async: bool) -> None:
+        """Run the function, and end its job before another one can block the loop."""
+        if not self._poller.begin(job):
+            return self._poller.end(job, job._leave("back"))
         config = self._poller.config
-        result = function(job) if is_async else await Background(partial(function, job))
-        if inspect.isawaitable(result):
-            result = await await_result(job, result, config.time_limit)
-        return job._finish(result, config)
-
-    def _on_attempted(self, job: BaseJob, task: asyncio.Task[Steps[None]]) -> None:
-        self._tasks.discard(task)
         try:
-            steps = task.result()
+            result = function(job) if is_async else await Background(partial(function, job))
+            if inspect.isawaitable(result):
+                result = await await_result(job, result, config.time_limit)
+        except Exception as error:
+            return self._poller.end(job, job._fail(error))
+        return self._poller.end(job, job._finish(result, config))
+
+    def _on_attempted(self, job: BaseJob, task: asyncio.Task[None]) -> None:
+        """End the job of a task that was cancelled, or has raised what is no `Exception`."""
+        del self._tasks[job]
+        try:
+            task.result()
         except BaseException as error:
             if not is_failure(error):
                 self._error = self._error or error
                 self._poller.drain()
             is_own = is_failure(error) and not (self._is_leaving and task.cancelled())
-            steps = job._fail(error) if is_own else job._abandon()
-        self._end(job, steps)
-
-    def _end(self, job: BaseJob, steps: Steps[None]) -> None:
-        """Have the poller run these steps, together with the others of this turn of the loop."""
-        self._ends.append(End(job, steps))
-        if len(self._ends) == 1:
-            asyncio.get_running_loop().call_soon(self._hand_over)
-
-    def _hand_over(self) -> None:
-        ends, self._ends = self._ends, []
-        self._poller.end(ends)
+            self._poller.end(job, job._fail(error) if is_own else job._abandon())
