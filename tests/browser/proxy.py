@@ -37,6 +37,7 @@ from page import (
     soon,
 )
 
+PAUSED_COUNT = 40
 RECOMMENDED = Path(__file__).parents[2] / "contrib" / "nginx.conf"
 # Less than the 4 s after which a keep-alive comment could push an event out.
 AT_ONCE_S = 3.5
@@ -135,6 +136,23 @@ def check_slash_in_name(stack: ExitStack, url: str) -> None:
     passed("contrib/nginx.conf keeps a slash in a name")
 
 
+def check_paused_reader(stack: ExitStack, url: str) -> None:
+    """A reader outlasts the server's `send_timeout`, with more waiting than the sockets hold."""
+    path = "v1/roles/paused/messages"
+    with request(stack, url, f"GET {path}").getresponse() as events:
+        next_event(events, "holding")
+        # JSON writes each of these bytes as six.
+        for _ in range(PAUSED_COUNT):
+            body_of(request(stack, url, f"POST {path}", b"\x01" * 60_000))
+        time.sleep(1)
+        try:
+            for _ in range(PAUSED_COUNT):
+                next_event(events, "message")
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            raise Failure(f"nginx has cut off a paused reader: {error}") from None
+    passed("contrib/nginx.conf lets a reader pause")
+
+
 def check_long_headers(stack: ExitStack, url: str) -> None:
     """A job's headers pass at their full length, in both directions."""
     fields = {f"Rolecast-Header-h{number:02}": "x" * 253 for number in range(32)}
@@ -195,7 +213,9 @@ def check_proxy(
         location /other/ {{ proxy_pass {locked}; }}
         location /buffered/ {{ proxy_pass {plain}; proxy_ignore_headers X-Accel-Buffering; }}
         """,
-        RECOMMENDED.read_text().replace(
+        # This stands for nginx's default of 60 s.
+        "send_timeout 200ms;\n"
+        + RECOMMENDED.read_text().replace(
             "http://127.0.0.1:7480;", f"{tuned.rstrip('/')};"
         ),
     ]
@@ -217,6 +237,7 @@ def check_proxy(
     check_streamed_body(stack, f"{recommended}/mesh/")
     check_long_headers(stack, f"{recommended}/mesh/")
     check_slash_in_name(stack, f"{recommended}/mesh/")
+    check_paused_reader(stack, f"{recommended}/mesh/")
     check_tokens(browser, below)
 
     send_from_page(browser, f"{below}/plain/", "refused")

@@ -1,5 +1,6 @@
 //! The resources of the API, and the state that they share. Begin with the table in `routes.rs`.
 
+mod access;
 mod batches;
 pub(crate) mod clients;
 mod kept;
