@@ -233,7 +233,7 @@ fn alive() -> Route {
             JOB,
             query("wait", Kind::Duration, "Hold the answer this long, at most 60 s, and answer with 404 as soon as the job is cancelled or has ended. Keep it well below `alive`").example("0"),
         ])
-        .answers(Success::new(204, "The job's time begins anew"))
+        .answers(Success::new(204, "The heartbeat timeout is reset"))
         .fails(&[404])
 }
 
