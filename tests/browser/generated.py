@@ -31,7 +31,7 @@ from rolecast_api.api.queues import (
 from rolecast_api.api.roles import ask, release_claim, renew_claim, reply, send
 from rolecast_api.types import File
 
-from page import PATIENCE_S, Failure, body_of, next_event, passed, request, soon
+from harness import PATIENCE_S, Failure, body_of, next_event, passed, request, soon
 
 T = TypeVar("T")
 

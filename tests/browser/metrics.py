@@ -15,7 +15,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from page import (
+from harness import (
     PATIENCE_S,
     Failure,
     Mesh,

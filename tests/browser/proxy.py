@@ -20,7 +20,7 @@ import urllib.parse
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from page import (
+from harness import (
     PATIENCE_S,
     Browser,
     Failure,
