@@ -1,0 +1,141 @@
+/** Durations, timers, and waits that a signal can end. */
+
+/** Milliseconds, or a text with a unit, such as `"30s"` or `"7d"`. */
+export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d"}`;
+
+/** The option that every call has. */
+export interface Abortable {
+  /** Cancels the call, which then rejects with the signal's reason. */
+  signal?: AbortSignal | undefined;
+}
+
+const UNIT_MS: Record<string, number> = { ms: 1, s: 1e3, m: 6e4, h: 3.6e6, d: 8.64e7 };
+/** `setTimeout` fires at once for a longer delay. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+/** Converts a duration to milliseconds, and throws a `RangeError` if it is invalid. */
+export function toMs(duration: Duration): number;
+export function toMs(duration: Duration | undefined): number | undefined;
+export function toMs(duration: Duration | undefined): number | undefined {
+  if (duration === undefined) return undefined;
+  const [, count, unit = ""] = /^([\d.]+)([a-z]+)$/.exec(String(duration)) ?? [];
+  const ms = typeof duration === "number" ? duration : Number(count) * (UNIT_MS[unit] ?? NaN);
+  if (!Number.isFinite(ms) || ms < 0) {
+    throw new RangeError(`a duration is milliseconds or a text such as "30s", not ${duration}`);
+  }
+  return ms;
+}
+
+/** Writes a duration as the node reads it. */
+export function toSeconds(duration: Duration | undefined): string | undefined {
+  return duration === undefined ? undefined : (toMs(duration) / 1000).toFixed(3);
+}
+
+/** Writes the first and the longest pause of a back-off as the node reads them. */
+export function toRange(pauses: readonly [Duration, Duration] | undefined): string | undefined {
+  return pauses?.map(toSeconds).join("..");
+}
+
+/** Writes an age or a point in time as the node reads it. */
+export function toSince(since: Duration | Date | undefined): string | undefined {
+  return since instanceof Date ? since.toISOString() : toSeconds(since);
+}
+
+/** Reads the monotonic clock, in milliseconds. */
+export function now(): number {
+  return performance.now();
+}
+
+/** Calls a function after any delay, or never if that is infinite. The result cancels the timer. */
+export function after(ms: number, callback: () => void): () => void {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  const arm = (left: number) => {
+    const fire = left > TIMER_MS_MAX ? () => arm(left - TIMER_MS_MAX) : callback;
+    timer = setTimeout(fire, Math.max(0, Math.min(Math.ceil(left), TIMER_MS_MAX)));
+  };
+  if (ms !== Infinity) arm(ms);
+  return () => clearTimeout(timer);
+}
+
+const abortCallbacks = new WeakMap<AbortSignal, Set<() => void>>();
+
+function runAbortCallbacks(this: AbortSignal): void {
+  for (const callback of abortCallbacks.get(this) ?? []) callback();
+}
+
+/**
+ * Calls a function when a signal aborts, or at once if it has. The result unsubscribes.
+ *
+ * All calls share one listener for each signal, because Node.js warns of a leak at the eleventh.
+ */
+export function onAbort(signal: AbortSignal | undefined, callback: () => void): () => void {
+  if (signal === undefined) return () => {};
+  if (signal.aborted) {
+    callback();
+    return () => {};
+  }
+  const callbacks = abortCallbacks.get(signal) ?? new Set();
+  abortCallbacks.set(signal, callbacks);
+  if (callbacks.size === 0) signal.addEventListener("abort", runAbortCallbacks);
+  callbacks.add(callback);
+  return () => {
+    callbacks.delete(callback);
+    if (callbacks.size === 0) signal.removeEventListener("abort", runAbortCallbacks);
+  };
+}
+
+/** Waits for a promise, but rejects when the signal aborts. The promise's work continues. */
+export function unlessAborted<T>(promise: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+  if (signal === undefined) return promise;
+  return new Promise((resolve, reject) => {
+    const unsubscribe = onAbort(signal, () => reject(signal.reason));
+    promise.finally(unsubscribe).then(resolve, reject);
+  });
+}
+
+/** Sleeps, and wakes early when the signal aborts. It never rejects. */
+export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  let cancel = () => {};
+  let unsubscribe = () => {};
+  await new Promise<void>((resolve) => {
+    cancel = after(ms, resolve);
+    unsubscribe = onAbort(signal, resolve);
+  });
+  cancel();
+  unsubscribe();
+}
+
+/** A condition variable: tasks wait here for a state that other tasks change. */
+export class Condition {
+  readonly #waiters = new Set<() => void>();
+
+  /** Has every waiting task check its state again. */
+  notify(): void {
+    for (const wake of this.#waiters) wake();
+  }
+
+  /** Waits until `isMet` is true or `withinMs` have passed. It rejects when the signal aborts. */
+  async until(isMet: () => boolean, signal?: AbortSignal, withinMs = Infinity): Promise<void> {
+    let isOver = false;
+    let resolve = () => {};
+    const wake = () => resolve();
+    const unsubscribe = onAbort(signal, wake);
+    const cancel = after(withinMs, () => {
+      isOver = true;
+      wake();
+    });
+    this.#waiters.add(wake);
+    try {
+      while (!signal?.aborted && !isOver && !isMet()) {
+        await new Promise<void>((woken) => {
+          resolve = woken;
+        });
+      }
+      signal?.throwIfAborted();
+    } finally {
+      this.#waiters.delete(wake);
+      cancel();
+      unsubscribe();
+    }
+  }
+}
