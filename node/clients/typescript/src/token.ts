@@ -1,0 +1,99 @@
+/** The token of a client, which a function may replace when the node refuses it. */
+
+import { describe, malformed, NotSent } from "./errors.js";
+import { after, now, onAbort } from "./time.js";
+
+/** A token, or a function that gets one: at first, and again whenever the node refuses the last. */
+export type Token = string | (() => string | Promise<string>);
+
+/** One result of the token function, which may still be on its way. */
+interface Issue {
+  token: Promise<string>;
+  askedAt: number;
+}
+
+/** A function that has not returned after this long is called again. This is a guess. */
+const RETURNS_WITHIN_MS = 20_000;
+
+/** Shares one token among all calls, so that many refusals cause one call of the function. */
+export class TokenCache {
+  readonly #source: Token | undefined;
+  #pending: Issue | undefined;
+  #current: { token: string } | undefined;
+
+  constructor(source: Token | undefined) {
+    this.#source = source;
+  }
+
+  /** Whether a call that was refused may succeed with the next token. */
+  get isRenewable(): boolean {
+    return typeof this.#source === "function";
+  }
+
+  /** Returns the token in an object, which identifies it for `discard`. */
+  async obtain(withinMs: number, signal?: AbortSignal): Promise<{ token: string } | undefined> {
+    const source = this.#source;
+    if (typeof source !== "function") {
+      return source === undefined ? undefined : { token: checked(source) };
+    }
+    if (this.#current) return this.#current;
+    if (!this.#pending || now() - this.#pending.askedAt >= RETURNS_WITHIN_MS) {
+      this.#pending = { token: ask(source), askedAt: now() };
+      this.#adopt(this.#pending);
+    }
+    const token = await within(this.#pending.token, Math.min(withinMs, RETURNS_WITHIN_MS), signal);
+    return this.#current ?? { token };
+  }
+
+  /** Forgets a token that the node has refused, unless it has been replaced already. */
+  discard(refused: { token: string } | undefined): void {
+    if (this.#current === refused) this.#current = undefined;
+  }
+
+  /** Keeps the function's result, even if no call waits for it any more. */
+  #adopt(issue: Issue): void {
+    const settle = (current: { token: string } | undefined) => {
+      if (this.#pending !== issue) return;
+      this.#pending = undefined;
+      this.#current = current;
+    };
+    issue.token.then(
+      (token) => settle({ token }),
+      () => settle(undefined),
+    );
+  }
+}
+
+async function ask(source: () => string | Promise<string>): Promise<string> {
+  let token: unknown;
+  try {
+    token = await source();
+  } catch (cause) {
+    const message = `not sent: the token function has failed: ${describe(cause)}`;
+    throw new NotSent(message, { type: "no-token", cause });
+  }
+  return checked(token);
+}
+
+async function within(token: Promise<string>, ms: number, signal?: AbortSignal): Promise<string> {
+  let cancel = () => {};
+  let unsubscribe = () => {};
+  try {
+    return await new Promise<string>((resolve, reject) => {
+      const message = `not sent: the token function has not returned within ${ms} ms`;
+      cancel = after(ms, () => reject(new NotSent(message, { type: "no-token" })));
+      unsubscribe = onAbort(signal, () => reject(signal?.reason));
+      token.then(resolve, reject);
+    });
+  } finally {
+    cancel();
+    unsubscribe();
+  }
+}
+
+function checked(token: unknown): string {
+  if (typeof token !== "string" || !/^[ -~]+$/.test(token.trim())) {
+    throw malformed("a token is a string of printable ASCII characters");
+  }
+  return token.trim();
+}
