@@ -1,0 +1,311 @@
+/** Messages, batches and requests: their options and their results. */
+
+import { ACCEPT_JSON, type Call, type Caller, type Query, segment } from "./caller.js";
+import { errorOfProblem, type Problem, type RolecastError } from "./errors.js";
+import type { MessageHeaders } from "./headers.js";
+import {
+  bodyOf,
+  contentOf,
+  documentOf,
+  type Payload,
+  Received,
+  type WirePayload,
+  wireOf,
+} from "./payload.js";
+import { type Abortable, type Duration, toMs, toSeconds } from "./time.js";
+
+/** Which holders of a role a call is for, and how long it may take. */
+export interface RoleOptions extends Abortable {
+  /** How long the call may take; by default the client's timeout. */
+  timeout?: Duration | undefined;
+  /** Only the holders in this site. */
+  site?: string | undefined;
+  /** Only the holders on this host. */
+  host?: string | undefined;
+  /** The name is that of a service, and not of a role. */
+  service?: boolean | undefined;
+  /** With `service`: only this instance on each host. */
+  instance?: number | undefined;
+}
+
+/** The options of `requestAll`. */
+export interface RequestAllOptions extends RoleOptions {
+  /** The message's headers. */
+  headers?: MessageHeaders | undefined;
+}
+
+/** The options of `request`. */
+export interface RequestOptions extends RequestAllOptions {
+  /** The id of the node that is to get it. A message also takes `"one"`, for any one holder. */
+  to?: string | undefined;
+  /** For one holder: one in this site, as long as there is any. */
+  preferSite?: string | undefined;
+  /** For one holder: always the same node for this key, as long as it holds the role. */
+  sticky?: string | undefined;
+}
+
+/** The options of `publishMany`. */
+export interface PublishManyOptions extends RoleOptions {
+  /** Waits until the holders have acknowledged the message, or for the outcome of a kept one. */
+  ack?: boolean | undefined;
+}
+
+/** The options of `publish`. */
+export interface PublishOptions extends PublishManyOptions, RequestAllOptions {}
+
+/** How a message or a job is stored on disk. */
+export interface KeepOptions {
+  /** Stores it until it is processed, for at most this long. */
+  keep?: Duration | undefined;
+  /** With `keep`: delivers it only after this time. */
+  delay?: Duration | undefined;
+  /** With `keep`: removes the earlier messages with the same key. */
+  replace?: boolean | undefined;
+}
+
+/** What identifies a kept message. */
+export interface KeptIdentity {
+  /** A message whose id is stored already is not stored again. */
+  id?: string | undefined;
+  /** The key by which `last` and `replace` find the message. */
+  key?: string | undefined;
+  /** The messages of one group run one at a time and in order. */
+  group?: string | undefined;
+}
+
+/** The options of `sendMany`. */
+export interface SendManyOptions extends PublishManyOptions, KeepOptions {
+  /** With `keep`: the message stays stored after its consumers have finished. */
+  history?: boolean | undefined;
+}
+
+/** The options of `send`. */
+export interface SendOptions extends SendManyOptions, RequestOptions, KeptIdentity {
+  /** Every holder sees the role's messages in the same order. */
+  order?: "total" | undefined;
+}
+
+/** A message of a batch. */
+export interface Outgoing extends KeptIdentity {
+  /** Text, bytes, or a value for JSON. A batch takes no stream and no `Blob`. */
+  payload?: Payload;
+  /** The message's headers. */
+  headers?: MessageHeaders | undefined;
+}
+
+/** What became of a message. */
+export interface Sent {
+  /** The message's id, if it has one. */
+  id: string | undefined;
+  /** How many holders it went to; 0 in total order and with `keep`, where that is not known. */
+  holders: number;
+  /** For one holder: the node that took it. */
+  node: string | undefined;
+  /** Its place in the role's total order, or in the store. */
+  position: number | undefined;
+  /** For a pattern: the number of holders of each role that matched. */
+  roles: Record<string, number>;
+  /** With `ack`: how many holders acknowledged it. */
+  acknowledged: number | undefined;
+  /** With `ack`: the nodes that did not acknowledge it. */
+  lost: string[];
+  /** With `ack`: the nodes at which a listener was too slow for it. */
+  skipped: string[];
+  /** With `keep` and `id`: whether this id was stored already. */
+  isDuplicate: boolean;
+  /** With `keep` and `id`: whether the keepers forgot an older id early, to make room. */
+  hasEvictedId: boolean;
+  /** With `keep` and `ack`: what became of it within the timeout. It was stored in any case. */
+  outcome: "taken" | "dead" | "expired" | "purged" | "waiting" | "unknown" | undefined;
+  /** If the outcome is `dead`: why its last attempt failed. */
+  reason: string | undefined;
+}
+
+/** The reply to a request. */
+export class Reply extends Received {
+  /** The node that replied. */
+  readonly node: string;
+  /** The reply's headers. */
+  readonly headers: MessageHeaders;
+
+  constructor(wire: WireReply) {
+    super(contentOf(wire));
+    this.node = wire.node;
+    this.headers = wire.headers ?? {};
+  }
+}
+
+/** A holder that did not reply to `requestAll`. */
+export interface NoReply {
+  /** The holder's node. */
+  node: string;
+  /** What happened, as a sentence. */
+  problem: string;
+  /** Whether the holder may have received the request and acted on it. */
+  mayHaveArrived: boolean;
+}
+
+interface WireReply extends WirePayload {
+  node: string;
+  headers?: MessageHeaders;
+  problem?: string;
+  may_have_arrived?: boolean;
+}
+
+interface WireSent extends Partial<Omit<Sent, "roles">> {
+  roles?: { role: string; holders: number }[];
+  duplicate?: boolean;
+  evicted_id?: boolean;
+}
+
+/** What happens to a message to a role that has no receiver. */
+type IfNobody = "drop" | undefined;
+
+/** Sends one message. */
+export async function send(
+  caller: Caller,
+  role: string,
+  payload: Payload,
+  options: SendOptions,
+  ifNobody?: IfNobody,
+): Promise<Sent> {
+  const { order, id, key, group } = options;
+  const query = { ...sendQuery(options, ifNobody), order, id, key, group };
+  const call = roleCall(caller, role, "messages", options, query);
+  return sentOf(await caller.json({ ...call, body: bodyOf(payload, options) }));
+}
+
+/** Sends a batch, and returns a result or an error for each message. */
+export async function sendMany(
+  caller: Caller,
+  role: string,
+  messages: Iterable<string | Uint8Array | Outgoing>,
+  options: SendManyOptions,
+  ifNobody?: IfNobody,
+): Promise<(Sent | RolecastError)[]> {
+  if (typeof messages === "string") throw new TypeError("a batch is a list of messages");
+  const call = roleCall(caller, role, "messages/batch", options, sendQuery(options, ifNobody));
+  const body = documentOf({ messages: Array.from(messages, itemOf) });
+  const { results } = await caller.json<{ results: (WireSent | Problem)[] }>({ ...call, body });
+  return results.map((result) => ("status" in result ? errorOfProblem(result) : sentOf(result)));
+}
+
+/** Asks one holder. */
+export async function request(
+  caller: Caller,
+  role: string,
+  payload: Payload,
+  options: RequestOptions,
+): Promise<Reply> {
+  if (options.to === "all") throw new TypeError("use requestAll to ask every holder");
+  return new Reply(await caller.json(requestCall(caller, role, payload, options)));
+}
+
+/** Asks every holder. */
+export async function requestAll(
+  caller: Caller,
+  role: string,
+  payload: Payload,
+  options: RequestAllOptions,
+): Promise<(Reply | NoReply)[]> {
+  const call = requestCall(caller, role, payload, { ...options, to: "all" });
+  const { answers } = await caller.json<{ answers: WireReply[] }>(call);
+  return answers.map((answer) => {
+    const { node, problem, may_have_arrived: mayHaveArrived = true } = answer;
+    return problem === undefined ? new Reply(answer) : { node, problem, mayHaveArrived };
+  });
+}
+
+/** Returns the parameters that store a message or a job. */
+export function keepQuery(options: KeepOptions): Query {
+  const { keep, delay, replace } = options;
+  return { keep: toSeconds(keep), delay: toSeconds(delay), replace: replace || undefined };
+}
+
+const FOREIGN_WILDCARD = /(?:^|[:/.])([>#+])(?:$|[:/.])/;
+const warnedOfWildcard = new WeakSet<Caller>();
+
+/** Returns the path of a role, and warns once of the wildcards of NATS, MQTT and RabbitMQ. */
+export function rolePath(caller: Caller, role: string): string {
+  const path = `/v1/roles/${segment(role)}`;
+  const wildcard = FOREIGN_WILDCARD.exec(role)?.[1];
+  if (wildcard !== undefined && !warnedOfWildcard.has(caller)) {
+    warnedOfWildcard.add(caller);
+    const instead = 'the only wildcard is a "*" at the end, as in "orders:*"';
+    caller.warn(`"${wildcard}" is an ordinary character in the role ${role}; ${instead}`);
+  }
+  return path;
+}
+
+function requestCall(
+  caller: Caller,
+  role: string,
+  payload: Payload,
+  options: RequestOptions,
+): Call {
+  const call = roleCall(caller, role, "requests", options, {});
+  // As HTTP headers, a reply's headers could exceed the 16 KiB that Node's `fetch` accepts.
+  return { ...call, kind: "request", headers: ACCEPT_JSON, body: bodyOf(payload, options) };
+}
+
+function roleCall(
+  caller: Caller,
+  role: string,
+  resource: string,
+  options: RequestOptions,
+  query: Query,
+): Call {
+  const { to, site, host, instance, sticky, signal } = options;
+  const timeoutMs = toMs(options.timeout) ?? caller.timeoutMs;
+  const service = options.service || undefined;
+  return {
+    method: "POST",
+    path: `${rolePath(caller, role)}/${resource}`,
+    query: { ...query, to, site, host, service, instance, sticky, prefer_site: options.preferSite },
+    limits: { timeout: timeoutMs },
+    timeoutMs,
+    patienceMs: timeoutMs,
+    kind: query.ack ? "request" : "short",
+    signal,
+  };
+}
+
+function sendQuery(options: SendManyOptions, ifNobody: IfNobody): Query {
+  return {
+    ...keepQuery(options),
+    ack: options.ack || undefined,
+    history: options.history || undefined,
+    if_nobody: ifNobody,
+  };
+}
+
+function itemOf(message: string | Uint8Array | Outgoing): object {
+  const isBare = typeof message === "string" || message instanceof Uint8Array;
+  const { payload, headers, id, key, group, ...unknown } = isBare
+    ? ({ payload: message } as Outgoing)
+    : message;
+  // Without this check, a value that was meant as JSON would become an empty message.
+  if (!(isBare || "payload" in message) || Object.keys(unknown).length > 0) {
+    throw new TypeError("a message of a batch is text, bytes, or { payload, headers, id, … }");
+  }
+  const body = bodyOf(payload, { headers, group });
+  if (!(body.data instanceof Uint8Array)) throw new TypeError("a batch takes no stream or Blob");
+  return { ...wireOf(body.data), headers: Object.fromEntries(body.headers), id, key, group };
+}
+
+function sentOf(wire: WireSent): Sent {
+  return {
+    id: wire.id ?? undefined,
+    holders: wire.holders ?? ("position" in wire ? 0 : 1),
+    node: wire.node ?? undefined,
+    position: wire.position ?? undefined,
+    roles: Object.fromEntries((wire.roles ?? []).map(({ role, holders }) => [role, holders])),
+    acknowledged: wire.acknowledged ?? undefined,
+    lost: wire.lost ?? [],
+    skipped: wire.skipped ?? [],
+    isDuplicate: wire.duplicate ?? false,
+    hasEvictedId: wire.evicted_id ?? false,
+    outcome: wire.outcome ?? undefined,
+    reason: wire.reason ?? undefined,
+  };
+}
