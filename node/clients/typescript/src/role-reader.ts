@@ -1,0 +1,120 @@
+/** Reads an ordinary role: confirms what the program has handled, and hands back the rest. */
+
+import type { Call, Caller } from "./caller.js";
+import { hasType } from "./errors.js";
+import { type Arrival, EventReader, type Source } from "./event-reader.js";
+import { conditionsOf, type MessageHeaders } from "./headers.js";
+import { Retry } from "./retry.js";
+import { rolePath } from "./sending.js";
+import { type Abortable, type Duration, sleep } from "./time.js";
+
+/** The options of `listen` and `events`. */
+export interface ListenOptions extends Abortable {
+  /** Receives only the messages with these headers. A value may end in `*`. */
+  where?: MessageHeaders | undefined;
+  /**
+   * What happens when the program is too slow: it misses messages (`skip`, the default), or their
+   * senders wait. With `wait`, a message is acknowledged when the program asks for the next one.
+   */
+  slow?: "skip" | "wait" | undefined;
+  /** Releases the role as soon as the connection ends, instead of holding it for another 30 s. */
+  release?: boolean | undefined;
+  /** Watches the role's multicasts without holding the role, and so gets no requests. */
+  observe?: boolean | undefined;
+  /** Receives messages only while this program is the role's one owner, and waits for its turn. */
+  unique?: boolean | undefined;
+  /** With `unique`: the length of the lease; 2 s by default. */
+  lease?: Duration | undefined;
+}
+
+const HAND_BACK_WITHIN_MS = 1000;
+
+/** The events of a role or a pattern. */
+export class RoleReader implements Source {
+  readonly #caller: Caller;
+  readonly #path: string;
+  readonly #reader: EventReader;
+  readonly #confirms: boolean;
+  readonly #handsBack: boolean;
+  #taken: Arrival | undefined;
+  /** The last event after which the program has asked for another. */
+  #handledId = "";
+  #confirmedId = "";
+  #isConfirming = false;
+
+  constructor(caller: Caller, role: string, options: ListenOptions) {
+    const { slow, release, observe } = options;
+    const where = conditionsOf(options.where);
+    const query = { where, slow, release: release || undefined, observe: observe || undefined };
+    this.#caller = caller;
+    this.#path = rolePath(caller, role);
+    this.#reader = new EventReader(
+      caller,
+      `${this.#path}/messages`,
+      query,
+      caller.streamPatienceMs,
+    );
+    this.#confirms = slow === "wait";
+    this.#handsBack = this.#confirms || !release;
+  }
+
+  async open(signal?: AbortSignal): Promise<void> {
+    const first = await this.#reader.peek(signal);
+    // A program that closes without reading hands back everything after the greeting.
+    if (first?.name === "holding") this.#taken = first;
+  }
+
+  async next(signal?: AbortSignal): Promise<Arrival | undefined> {
+    this.#handledId = this.#taken?.id ?? "";
+    if (this.#confirms && !this.#isConfirming) void this.#confirm();
+    const arrival = await this.#reader.next(signal);
+    // An event that is overtaken by `close` has been handed back, so the program must not get it.
+    if (arrival === undefined || this.#reader.closed.aborted) return undefined;
+    this.#taken = arrival;
+    return arrival;
+  }
+
+  async close(isHandled: boolean): Promise<void> {
+    this.#reader.disconnect();
+    const comesAgain = !isHandled && this.#confirms && this.#taken?.data.kind === "multicast";
+    const after = comesAgain ? this.#handledId : this.#taken?.id;
+    if (!after || !this.#handsBack) return;
+    const call: Call = {
+      method: "DELETE",
+      path: `${this.#path}/messages`,
+      query: { after },
+      timeoutMs: HAND_BACK_WITHIN_MS,
+      patienceMs: 0,
+      kind: "answer",
+    };
+    // A node that is away has lost the events anyway.
+    await this.#caller.call(call).catch(() => {});
+  }
+
+  /** Confirms the handled events. Those that are handled meanwhile share the next call. */
+  async #confirm(): Promise<void> {
+    const signal = this.#reader.closed;
+    const retry = new Retry(Infinity);
+    this.#isConfirming = true;
+    while (this.#confirmedId !== this.#handledId && !signal.aborted) {
+      const upto = this.#handledId;
+      const path = `${this.#path}/ack`;
+      try {
+        await this.#caller.call({ method: "POST", path, query: { upto }, kind: "own", signal });
+        this.#confirmedId = upto;
+      } catch (error) {
+        if (hasType(error, "gone")) this.#confirmedId = upto;
+        else await this.#pauseAfter(error, retry);
+      }
+    }
+    this.#isConfirming = false;
+  }
+
+  async #pauseAfter(error: unknown, retry: Retry): Promise<void> {
+    try {
+      await sleep(retry.pauseAfter(error), this.#reader.closed);
+    } catch (lasting) {
+      this.#reader.fail(lasting);
+    }
+  }
+}
