@@ -1,0 +1,251 @@
+/**
+ * One claim to a unique role, which gives at most one lease.
+ *
+ * One task reads the claim's stream and another renews the claim, so that a silent stream delays
+ * no renewal. Only the response to a renewal makes the program the owner; the stream merely says
+ * when a renewal is worth sending.
+ */
+
+import type { Call, Caller } from "./caller.js";
+import { foreign, hasType, isTemporary } from "./errors.js";
+import { type Arrival, EventReader } from "./event-reader.js";
+import { isMessage } from "./events.js";
+import { conditionsOf } from "./headers.js";
+import { elapsedMs, type Instant, instant, Lease } from "./lease.js";
+import type { ListenOptions } from "./role-reader.js";
+import { rolePath } from "./sending.js";
+import { Condition, now, toSeconds } from "./time.js";
+
+/** What a claim gives the program that wins it. */
+export interface Grant {
+  fence: number;
+  lease: Lease;
+}
+
+/** A node that ends every claim at once is not asked more often than this. */
+export const CLAIM_AGAIN_AFTER_MS = 200;
+
+/** Two renewals in a row may fail without loss. */
+const RENEWALS_PER_LEASE = 4;
+const RENEW_EVERY_MS_MIN = 20;
+const RELEASE_WITHIN_MS = 500;
+/** What is kept for an owner that does not read its messages. These are guesses. */
+const UNREAD_EVENTS_MAX = 1024;
+const UNREAD_BYTES_MAX = 16 << 20;
+
+/** A claim, from its request to its release. */
+export class Claim {
+  readonly role: string;
+  /** Notified whenever any of the public fields or the queue changes. */
+  readonly changed = new Condition();
+  /** The node's number for the claim, once the node has it. */
+  number: number | undefined;
+  grant: Grant | undefined;
+  /** The last event that said why the program does not own the role. */
+  verdict: "taken" | "no-quorum" | undefined;
+  /** Why the claim is over. It is then no longer renewed. */
+  endReason: string | undefined;
+  /** The error that has ended it, if another claim would fail too. */
+  failure: { error: unknown } | undefined;
+  readonly #caller: Caller;
+  readonly #reader: EventReader;
+  #queue: Arrival[] = [];
+  #queuedBytes = 0;
+  #dropped = 0;
+  /** With a reader, the stream is read no faster than the program reads. */
+  #hasReader: boolean;
+  #hasWarnedOfUnread = false;
+  #renewAt = 0;
+  #releasing: Promise<void> | undefined;
+
+  constructor(
+    caller: Caller,
+    role: string,
+    options: Pick<ListenOptions, "lease" | "where" | "unique">,
+    patienceMs: number,
+  ) {
+    const where = conditionsOf(options.where);
+    const query = { unique: true, renew: true, lease: toSeconds(options.lease), where };
+    this.role = role;
+    this.#caller = caller;
+    this.#hasReader = options.unique ?? false;
+    this.#reader = new EventReader(caller, `${rolePath(caller, role)}/messages`, query, patienceMs);
+    this.#follow().catch((error) => this.#fail(error));
+  }
+
+  /** Says whether the claim is over, by the clock at this moment. */
+  checkOver(): boolean {
+    this.grant?.lease.checkLost();
+    return this.endReason !== undefined;
+  }
+
+  /** Whether `take` has an event. A message waits until the program owns the role. */
+  get hasEvent(): boolean {
+    const [first] = this.#queue;
+    return this.#dropped > 0 || (first !== undefined && (!isMessage(first) || !!this.grant));
+  }
+
+  /** Records that the program reads the events, so that none is dropped from here on. */
+  noteReader(): void {
+    this.#hasReader = true;
+  }
+
+  /** Returns the next event, if one has arrived. */
+  take(): Arrival | undefined {
+    if (!this.hasEvent) return undefined;
+    if (this.#dropped > 0) {
+      const data = { events: this.#dropped };
+      this.#dropped = 0;
+      return { name: "skipped", data, id: "" };
+    }
+    const arrival = this.#shift();
+    if (arrival && isMessage(arrival)) arrival.data.fence = this.grant?.fence;
+    this.changed.notify();
+    return arrival;
+  }
+
+  /** Ends the lease at once, and then releases the role. It never rejects. */
+  release(): Promise<void> {
+    this.#releasing ??= this.#release();
+    return this.#releasing;
+  }
+
+  async #release(): Promise<void> {
+    if (this.number === undefined) {
+      // A claim whose number is on its way would block the role until it expires.
+      const isSettled = () => this.number !== undefined || !this.#reader.isConnected;
+      await this.changed.until(isSettled, undefined, RELEASE_WITHIN_MS);
+    }
+    this.#end("released");
+    if (this.number !== undefined) await this.#delete(this.number);
+  }
+
+  async #delete(number: number): Promise<void> {
+    // A claim that cannot be released expires.
+    await this.#caller.call(quickCall("DELETE", `${number}`, RELEASE_WITHIN_MS)).catch(() => {});
+  }
+
+  async #follow(): Promise<void> {
+    for (let arrival = await this.#reader.next(); arrival; arrival = await this.#reader.next()) {
+      if (arrival.name === "holding") await this.#onHolding(arrival.data);
+      this.#onEvent(arrival);
+      this.changed.notify();
+      await this.changed.until(
+        () => !this.#hasReader || this.#queue.length === 0 || this.endReason !== undefined,
+      );
+    }
+  }
+
+  async #onHolding({ claim, lease_ms: leaseMs }: Arrival["data"]): Promise<void> {
+    if (typeof claim !== "number" || typeof leaseMs !== "number") {
+      throw foreign("it renews no claims");
+    }
+    if (this.number === undefined) {
+      this.number = claim;
+      this.#keepRenewing(leaseMs).catch((error) => this.#fail(error));
+    } else if (this.number !== claim) {
+      // The node has forgotten the claim, and took the reconnect for another one.
+      this.#end("gone");
+      await this.#delete(claim);
+    }
+  }
+
+  #onEvent(arrival: Arrival): void {
+    const { name, data } = arrival;
+    if (name === "no-quorum" && this.verdict !== name) {
+      this.#caller.warn(`role ${this.role} waits for a majority of the electors`);
+    }
+    if (name === "taken" || name === "no-quorum") this.verdict = name;
+    if (name === "owner" || (isMessage(arrival) && !this.grant)) this.#renewAt = 0;
+    if (name === "lost") this.#end(String(data.reason ?? "lease"));
+    if (name === "closed") this.#end("closed");
+    if (name === "owner" || this.endReason !== undefined) return;
+    this.#queue.push(arrival);
+    this.#queuedBytes += sizeOf(arrival);
+    if (!this.#hasReader) this.#trim(arrival);
+  }
+
+  #trim(newest: Arrival): void {
+    if (this.grant && isMessage(newest) && !this.#hasWarnedOfUnread) {
+      this.#hasWarnedOfUnread = true;
+      this.#caller.warn(`role ${this.role}: messages arrive, but nothing reads owner.messages()`);
+    }
+    const isFull = () =>
+      this.#queue.length > UNREAD_EVENTS_MAX || this.#queuedBytes > UNREAD_BYTES_MAX;
+    while (this.#queue.length > 1 && isFull()) {
+      this.#shift();
+      this.#dropped++;
+    }
+  }
+
+  #shift(): Arrival | undefined {
+    const arrival = this.#queue.shift();
+    if (arrival) this.#queuedBytes -= sizeOf(arrival);
+    return arrival;
+  }
+
+  async #keepRenewing(leaseMs: number): Promise<void> {
+    const everyMs = leaseMs / RENEWALS_PER_LEASE;
+    const call = {
+      ...quickCall("POST", `${this.number}/renew`, everyMs),
+      signal: this.#reader.closed,
+    };
+    while (!this.checkOver()) {
+      const sent = instant();
+      this.#renewAt = sent.monotonicMs + everyMs;
+      try {
+        const renewal = await this.#caller.json<{ fence: number | null; valid_ms: number }>(call);
+        if (!this.checkOver()) this.#onRenewed(renewal.fence, sent, renewal.valid_ms);
+      } catch (error) {
+        if (hasType(error, "gone")) this.#end("gone");
+        else if (!isTemporary(error)) throw error;
+        this.#renewAt = Math.min(this.#renewAt, now() + leaseMs / 20);
+      }
+      const isDue = () => this.#renewAt === 0 || this.endReason !== undefined;
+      await this.changed.until(isDue, undefined, this.#renewAt - now());
+    }
+  }
+
+  #onRenewed(fence: number | null, sent: Instant, validMs: number): void {
+    if (this.grant && fence !== this.grant.fence) {
+      this.#end("lease");
+      return;
+    }
+    if (typeof fence !== "number") return;
+    const pauseMs = Math.max(validMs / RENEWALS_PER_LEASE, RENEW_EVERY_MS_MIN);
+    this.#renewAt = Math.min(this.#renewAt, sent.monotonicMs + pauseMs);
+    if (this.grant) {
+      this.grant.lease.extend(sent, validMs);
+    } else if (elapsedMs(sent) < validMs) {
+      const lease = new Lease(`the role ${this.role}`, sent, validMs, (why) => this.#end(why));
+      this.grant = { fence, lease };
+      this.changed.notify();
+    }
+  }
+
+  #fail(error: unknown): void {
+    if (this.endReason !== undefined) return;
+    if (this.grant) this.#caller.warn(`role ${this.role} is lost`, error);
+    this.failure = { error };
+    this.#end("closed");
+  }
+
+  #end(reason: string): void {
+    if (this.endReason !== undefined) return;
+    this.endReason = reason;
+    this.#dropped += this.#queue.filter(isMessage).length;
+    this.#queue = [];
+    this.#queuedBytes = 0;
+    this.#reader.disconnect();
+    this.grant?.lease.end(reason);
+    this.changed.notify();
+  }
+}
+
+function quickCall(method: Call["method"], path: string, timeoutMs: number): Call {
+  return { method, path: `/v1/claims/${path}`, timeoutMs, patienceMs: 0, kind: "own" };
+}
+
+function sizeOf({ data, fetched }: Arrival): number {
+  return (fetched ?? String(data.payload ?? data.payload_hex ?? "")).length;
+}

@@ -1,0 +1,119 @@
+/**
+ * How long a program may act as the owner of a role or the worker of a job.
+ *
+ * The validity of a role's lease counts from when its renewal was sent. However long the response
+ * was delayed, the lease therefore ends here before it ends at the node (Gray and Cheriton,
+ * "Leases", SOSP 1989).
+ */
+
+import { after, now } from "./time.js";
+
+/**
+ * A moment on both clocks. The monotonic clock may stand still while the machine is suspended, and
+ * the wall clock may be set back, so a lease ends when either says so.
+ */
+export interface Instant {
+  monotonicMs: number;
+  wallMs: number;
+}
+
+/** Timers stand still while the machine is suspended, so the clocks are read this often. */
+const CHECK_EVERY_MS = 250;
+
+/** Reads both clocks. */
+export function instant(): Instant {
+  return { monotonicMs: now(), wallMs: Date.now() };
+}
+
+/** Returns the time since a moment, by the clock that has advanced more. */
+export function elapsedMs(since: Instant): number {
+  return Math.max(now() - since.monotonicMs, Date.now() - since.wallMs);
+}
+
+/** A right that expires unless it is extended. Once it is lost, it stays lost. */
+export class Lease {
+  readonly #what: string;
+  readonly #onLost: (reason: string) => void;
+  #since: Instant;
+  #validMs: number;
+  #reason: string | undefined;
+  #controller: AbortController | undefined;
+  #stopTimer = () => {};
+
+  /** `what` names the right in the signal's reason. */
+  constructor(what: string, since: Instant, validMs: number, onLost: (reason: string) => void) {
+    this.#what = what;
+    this.#since = since;
+    this.#validMs = validMs;
+    this.#onLost = onLost;
+    this.#startTimer();
+  }
+
+  /** Compares the lease with the clocks, and ends it if it has expired. */
+  checkLost(): boolean {
+    if (this.#reason === undefined && this.#leftMs() <= 0) this.end("expired");
+    return this.#reason !== undefined;
+  }
+
+  /** Aborts when the lease is lost. Reading its state checks the clocks, as `checkLost` does. */
+  get signal(): AbortSignal {
+    if (this.#controller === undefined) {
+      this.#controller = new AbortController();
+      this.#checkOnRead(this.#controller.signal);
+      if (this.#reason !== undefined) this.#abort();
+    }
+    return this.#controller.signal;
+  }
+
+  /** Takes a confirmed renewal, unless it comes too late. */
+  extend(since: Instant, validMs: number): void {
+    if (this.checkLost() || validMs - elapsedMs(since) <= this.#leftMs()) return;
+    this.#since = since;
+    this.#validMs = validMs;
+  }
+
+  /** Ends the lease, unless it has ended for another reason. */
+  end(reason: string): void {
+    if (this.#reason !== undefined) return;
+    this.#reason = reason;
+    this.#stopTimer();
+    this.#onLost(reason);
+    this.#abort();
+  }
+
+  /** Stops the clock of a right that was used up in time, and so is never lost. */
+  settle(): void {
+    this.#validMs = Infinity;
+    this.#stopTimer();
+  }
+
+  #leftMs(): number {
+    return this.#validMs - elapsedMs(this.#since);
+  }
+
+  #startTimer(): void {
+    this.#stopTimer = after(Math.min(this.#leftMs(), CHECK_EVERY_MS), () => {
+      if (!this.checkLost()) this.#startTimer();
+    });
+  }
+
+  #abort(): void {
+    const message = `${this.#what} is lost: ${this.#reason}`;
+    this.#controller?.abort(new DOMException(message, "AbortError"));
+  }
+
+  /** Code that has blocked the event loop reads the signal before any timer can abort it. */
+  #checkOnRead(signal: AbortSignal): void {
+    const checked = (name: keyof AbortSignal) => ({
+      get: () => {
+        this.checkLost();
+        return Reflect.get(AbortSignal.prototype, name, signal);
+      },
+    });
+    Object.defineProperties(signal, {
+      aborted: checked("aborted"),
+      reason: checked("reason"),
+      throwIfAborted: checked("throwIfAborted"),
+    });
+  }
+}

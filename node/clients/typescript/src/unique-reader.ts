@@ -1,0 +1,99 @@
+/** Reads a unique role through one claim after another. */
+
+import type { Caller } from "./caller.js";
+import { CLAIM_AGAIN_AFTER_MS, Claim } from "./claim.js";
+import type { Arrival, Source } from "./event-reader.js";
+import { isMessage } from "./events.js";
+import type { ListenOptions } from "./role-reader.js";
+import { sleep, unlessAborted } from "./time.js";
+
+/**
+ * Gives `owner`, the messages while the lease lasts, and `lost`.
+ *
+ * It competes again only when the program asks for the event after `lost`, because until then the
+ * program may still be acting as the owner.
+ */
+export class UniqueReader implements Source {
+  readonly #caller: Caller;
+  readonly #options: ListenOptions;
+  #claim: Claim;
+  /** What the program was last told about this claim. */
+  #announced: "nothing" | "owner" | "lost" = "nothing";
+  /** A message that waits for `owner` to be announced first. */
+  #held: Arrival | undefined;
+  #isClosed = false;
+
+  constructor(caller: Caller, role: string, options: ListenOptions) {
+    if (options.slow === "wait" || options.observe) {
+      throw new TypeError('unique goes with neither slow: "wait" nor observe');
+    }
+    this.#caller = caller;
+    this.#options = options;
+    this.#claim = new Claim(caller, role, options, caller.streamPatienceMs);
+  }
+
+  async open(signal?: AbortSignal): Promise<void> {
+    const claim = this.#claim;
+    await claim.changed.until(() => claim.number !== undefined || claim.checkOver(), signal);
+    if (claim.failure) throw claim.failure.error;
+  }
+
+  async next(signal?: AbortSignal): Promise<Arrival | undefined> {
+    while (!this.#isClosed) {
+      signal?.throwIfAborted();
+      const claim = this.#claim;
+      const isOver = claim.checkOver();
+      const arrival = isOver ? this.#takeAfterEnd() : this.#take();
+      if (arrival) return arrival;
+      if (isOver) {
+        await this.#claimAgain(signal);
+      } else {
+        const isNewOwner = () => claim.grant !== undefined && this.#announced === "nothing";
+        await claim.changed.until(
+          () => claim.hasEvent || isNewOwner() || claim.checkOver(),
+          signal,
+        );
+      }
+    }
+    return undefined;
+  }
+
+  close(): Promise<void> {
+    this.#isClosed = true;
+    return this.#claim.release();
+  }
+
+  #take(): Arrival | undefined {
+    const arrival = this.#held ?? this.#claim.take();
+    this.#held = undefined;
+    // The stream may lag behind the renewal that made this program the owner.
+    if (this.#announced === "owner") return arrival?.name === "taken" ? this.#take() : arrival;
+    if (!this.#claim.grant || (arrival && !isMessage(arrival))) return arrival;
+    this.#held = arrival;
+    return this.#announce("owner");
+  }
+
+  #takeAfterEnd(): Arrival | undefined {
+    if (this.#announced === "owner") return this.#announce("lost");
+    if (this.#claim.failure) throw this.#claim.failure.error;
+    if (this.#held === undefined) return this.#claim.take();
+    this.#held = undefined;
+    return { name: "skipped", data: { events: 1 }, id: "" };
+  }
+
+  #announce(name: "owner" | "lost"): Arrival {
+    const { role, grant, endReason } = this.#claim;
+    this.#announced = name;
+    const data = { role, fence: grant?.fence, ...(endReason && { reason: endReason }) };
+    return { name, data, id: "" };
+  }
+
+  async #claimAgain(signal: AbortSignal | undefined): Promise<void> {
+    const old = this.#claim;
+    await unlessAborted(old.release(), signal);
+    if (!old.grant) await sleep(CLAIM_AGAIN_AFTER_MS, signal);
+    if (this.#isClosed || this.#claim !== old) return;
+    this.#claim = new Claim(this.#caller, old.role, this.#options, Infinity);
+    this.#announced = "nothing";
+  }
+}
