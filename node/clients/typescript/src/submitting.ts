@@ -1,0 +1,137 @@
+/** Submits jobs, and waits for their results or returns their tickets. */
+
+import { type Answer, type Call, type Caller, parse, segment } from "./caller.js";
+import { hasType, MayHaveArrived, RolecastError } from "./errors.js";
+import type { MessageHeaders } from "./headers.js";
+import { type Body, bodyOf, type Payload } from "./payload.js";
+import { type KeepOptions, keepQuery } from "./sending.js";
+import { asUnknown, Result, Ticket, type WireTicket } from "./ticket.js";
+import { type Abortable, type Duration, now, toMs, toRange } from "./time.js";
+
+/** The options of `submit`. */
+export interface SubmitOptions extends Abortable, KeepOptions {
+  /** With false, `submit` returns a ticket instead of waiting for the result. */
+  wait?: boolean | undefined;
+  /** The job's headers. */
+  headers?: MessageHeaders | undefined;
+  /** A job with a higher priority runs first. */
+  priority?: number | undefined;
+  /** How often the job is tried; 3 times by default. */
+  attempts?: number | undefined;
+  /** The first and the longest pause before a retry. */
+  backOff?: readonly [Duration, Duration] | undefined;
+  /** The job does not begin after this time. */
+  deadline?: Duration | undefined;
+  /** How long to wait for the result; without a limit by default. */
+  timeout?: Duration | undefined;
+  /** Makes the payload one part of the keyed job with this key, which several clients fill. */
+  key?: string | undefined;
+  /** With `key`: how many parts the job has. */
+  parts?: number | undefined;
+  /** With `key`: the name of this part. A part that is submitted twice counts once. */
+  part?: string | undefined;
+  /** With `keep`: a job whose id is stored already is not stored again. */
+  id?: string | undefined;
+  /** With `keep` and `id`: replaces the job with that id, unless it has begun. */
+  reschedule?: boolean | undefined;
+  /** With `keep`: the key by which `last` and `replace` find the job. */
+  messageKey?: string | undefined;
+  /** With `keep`: the jobs of one group run one at a time and in order. */
+  group?: string | undefined;
+}
+
+/** The node's default. */
+const ATTEMPTS = 3;
+/** A node reads a longer part only as fast as the worker does. */
+const BUFFERED_PART_BYTES_MAX = 1 << 20;
+
+/** Submits a job. */
+export async function submit(
+  caller: Caller,
+  queue: string,
+  payload: Payload,
+  options: SubmitOptions,
+): Promise<Result | Ticket> {
+  const body = bodyOf(payload, options);
+  const waits = options.wait ?? true;
+  if (waits && options.keep === undefined) {
+    return new Result(await post(caller, queue, body, { ...options, wait: true }));
+  }
+  // Only its ticket finds a kept job again after the node has restarted.
+  const began = now();
+  const issued = parse<WireTicket>(await post(caller, queue, body, { ...options, wait: false }));
+  const ticket = new Ticket(caller, issued.ticket, issued);
+  if (!waits) return ticket;
+  try {
+    const result = await ticket.result({ timeout: leftMs(options, began), signal: options.signal });
+    result.isDuplicate = ticket.isDuplicate;
+    return result;
+  } catch (error) {
+    throw error instanceof RolecastError ? ofStoredJob(error, ticket) : error;
+  }
+}
+
+/** Posts a job, and posts a keyed part again each time that its job starts over. */
+async function post(
+  caller: Caller,
+  queue: string,
+  body: Body,
+  options: SubmitOptions,
+): Promise<Answer> {
+  const began = now();
+  try {
+    return await caller.call(callOf(caller, queue, body, options));
+  } catch (error) {
+    const attempts = (options.attempts ?? ATTEMPTS) - 1;
+    const timeout = leftMs(options, began);
+    const isSpent = attempts < 1 || timeout === 0;
+    if (!hasType(error, "send-again") || isSpent || body.length === undefined) throw error;
+    return post(caller, queue, body, { ...options, attempts, timeout });
+  }
+}
+
+function callOf(caller: Caller, queue: string, body: Body, options: SubmitOptions): Call {
+  const { wait, priority, attempts, key, parts, part, id, group, signal } = options;
+  const limits = { timeout: toMs(options.timeout), deadline: toMs(options.deadline) };
+  const firstLimitMs = Math.min(limits.timeout ?? Infinity, limits.deadline ?? Infinity);
+  const isKeyed = key !== undefined;
+  const waitsForWorker = wait || (isKeyed && (body.length ?? Infinity) > BUFFERED_PART_BYTES_MAX);
+  let kind: Call["kind"] = "short";
+  // The parts that hold the connections would wait for those that get none.
+  if (waitsForWorker) kind = isKeyed ? "own" : "result";
+  return {
+    method: "POST",
+    path: `/v1/queues/${segment(queue)}/jobs`,
+    query: {
+      ...keepQuery(options),
+      ...{ priority, attempts, key, parts, part, id, group },
+      back_off: toRange(options.backOff),
+      message_key: options.messageKey,
+      reschedule: options.reschedule || undefined,
+      wait: wait ? undefined : 0,
+    },
+    limits,
+    body,
+    timeoutMs: waitsForWorker ? (limits.timeout ?? Infinity) : caller.timeoutMs,
+    patienceMs: firstLimitMs,
+    queuedMsMax: firstLimitMs,
+    kind,
+    signal,
+  };
+}
+
+/** Returns what is left of the timeout, if there is one. */
+function leftMs({ timeout }: SubmitOptions, began: number): number | undefined {
+  return timeout === undefined ? undefined : Math.max(0, Math.floor(began + toMs(timeout) - now()));
+}
+
+/** Makes the error of a `submit` whose job is stored, as the node does if it is asked to wait. */
+function ofStoredJob(error: RolecastError, ticket: Ticket): RolecastError {
+  const late = `the job is stored and has not ended in time; it has the ticket ${ticket.id}`;
+  const stored =
+    error.type === "timeout"
+      ? new MayHaveArrived(late, { type: "no-answer", status: 504 })
+      : asUnknown(error);
+  stored.isDuplicate = ticket.isDuplicate;
+  return stored;
+}
