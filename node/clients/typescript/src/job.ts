@@ -1,0 +1,293 @@
+/** A job in the hands of a worker: what its handler sees, and its heartbeats and its end. */
+
+import type { Answer, Caller } from "./caller.js";
+import { describe, hasType, isTemporary, MayHaveArrived } from "./errors.js";
+import type { MessageHeaders } from "./headers.js";
+import type { JobEnd, JobEnds } from "./job-ends.js";
+import { instant, Lease } from "./lease.js";
+import {
+  type Body,
+  bodyOf,
+  contentOf,
+  type Payload,
+  Received,
+  type WirePayload,
+} from "./payload.js";
+import { after, now, sleep } from "./time.js";
+
+/** A job in the node's JSON. */
+export interface WireJob extends WirePayload {
+  job: number;
+  attempt: number;
+  headers?: MessageHeaders;
+  job_key?: string | null;
+  position?: number | null;
+  id?: string | null;
+  key?: string | null;
+  group?: string | null;
+}
+
+/** What the jobs of one worker share. */
+export interface WorkerState {
+  readonly caller: Caller;
+  readonly queue: string;
+  readonly ends: JobEnds;
+  readonly aliveMs: number;
+  readonly timeLimitMs: number;
+  /** Aborts when the worker is to take no more jobs. */
+  readonly draining: AbortSignal;
+  /** How many more jobs may hold a connection, on which they learn of a cancellation at once. */
+  watchesLeft: number;
+}
+
+/** One of these many heartbeats has to arrive in time. */
+const HEARTBEATS = 3;
+/** A job that ends sooner costs no heartbeat. */
+const FIRST_HEARTBEAT_AFTER_MS = 50;
+const HEARTBEAT_AGAIN_AFTER_MS = 100;
+/** How long a heartbeat waits for a cancellation: less than proxies allow by default. */
+const WATCH_MS_MAX = 20_000;
+/** A draining worker gives a keyed job back if no part comes for this long. */
+const PART_WITHIN_MS = 5000;
+/** The sender of a streamed part may pause for 30 s. */
+const PART_SILENCE_MS_MAX = 35_000;
+const REASON_CHARS_MAX = 4000;
+
+/** One part of a keyed job. */
+export class Part extends Received {
+  /** The name that its client has given it. */
+  readonly name: string | undefined;
+  /** The node of that client. */
+  readonly node: string;
+
+  constructor({ body, headers }: Answer) {
+    super(body);
+    this.name = decodeURIComponent(headers.get("rolecast-part") ?? "") || undefined;
+    this.node = headers.get("rolecast-node") ?? "";
+  }
+}
+
+/** A job. It belongs to this program until it ends or is `lost`. */
+export class Job extends Received {
+  /** The queue from which it was taken. */
+  readonly queue: string;
+  /** 1 at first. With a larger number, part of the work may have been done already. */
+  readonly attempt: number;
+  /** The headers with which it was submitted. */
+  readonly headers: MessageHeaders;
+  /** For a keyed job, which has `parts` instead of a payload: its key. */
+  readonly jobKey: string | undefined;
+  /** For a kept message or job: its place in the store, which is the same in every attempt. */
+  readonly position: number | undefined;
+  /** For a kept message or job: the id that its sender gave it, or else `ROLE@POSITION`. */
+  readonly id: string | undefined;
+  /** For a kept message: its key. */
+  readonly key: string | undefined;
+  /** For a kept message or job: its group. */
+  readonly group: string | undefined;
+  readonly #attempt: Attempt;
+
+  constructor(wire: WireJob, queue: string, attempt: Attempt) {
+    super(contentOf(wire));
+    this.queue = queue;
+    this.attempt = wire.attempt;
+    this.headers = wire.headers ?? {};
+    this.jobKey = wire.job_key ?? undefined;
+    this.position = wire.position ?? undefined;
+    this.id = wire.id ?? undefined;
+    this.key = wire.key ?? undefined;
+    this.group = wire.group ?? undefined;
+    this.#attempt = attempt;
+  }
+
+  /**
+   * Whether it is useless to continue: the job was cancelled, its client has gone, its time limit
+   * has passed, or no heartbeat has succeeded for `alive`. It checks the clock.
+   */
+  get lost(): boolean {
+    return this.#attempt.lease.checkLost();
+  }
+
+  /** Aborts when the job is `lost`. Pass it to the calls that the handler makes. */
+  get signal(): AbortSignal {
+    return this.#attempt.lease.signal;
+  }
+
+  /** Yields the parts of a keyed job as they arrive. Each can be read only once. */
+  async *parts(): AsyncGenerator<Part, void> {
+    while (this.jobKey !== undefined) {
+      const part = await this.#attempt.nextPart();
+      if (part === undefined) return;
+      yield part;
+    }
+  }
+
+  /** Ends the job with its result, and returns whether the node took that. */
+  async done(result?: Payload): Promise<boolean> {
+    return this.#attempt.end("done", { ...bodyOf(result), headers: [] });
+  }
+
+  /** Fails this attempt. The job is retried if it has attempts left. */
+  async fail(reason: string): Promise<boolean> {
+    return this.#attempt.end("failed", reasonOf(reason));
+  }
+
+  /** Fails the job without a retry. */
+  async reject(reason: string): Promise<boolean> {
+    return this.#attempt.end("reject", reasonOf(reason));
+  }
+}
+
+/** One attempt at a job, as its worker sees it. */
+export class Attempt {
+  readonly job: Job;
+  readonly lease: Lease;
+  readonly takenAt = now();
+  readonly #worker: WorkerState;
+  readonly #number: number;
+  readonly #cancelFirstHeartbeat: () => void;
+  #heartbeats: AbortController | undefined;
+  #ending: Promise<boolean> | undefined;
+  #partsRead = 0;
+
+  constructor(worker: WorkerState, wire: WireJob) {
+    const what = `a job of ${worker.queue}`;
+    this.#worker = worker;
+    this.#number = wire.job;
+    this.job = new Job(wire, worker.queue, this);
+    this.lease = new Lease(what, instant(), this.#validMs(), (reason) => {
+      if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);
+    });
+    this.#cancelFirstHeartbeat = after(FIRST_HEARTBEAT_AFTER_MS, () => void this.#keepAlive());
+  }
+
+  /** Whether its end has been sent or is on its way. */
+  get hasEnded(): boolean {
+    return this.#ending !== undefined;
+  }
+
+  /** Tells the node how it has ended. After an error, it can be ended in another way. */
+  async end(end: JobEnd["end"], body: Body = bodyOf(undefined)): Promise<boolean> {
+    if (this.hasEnded) throw new Error("the job has ended already");
+    const { ends, aliveMs, draining } = this.#worker;
+    const until = now() + aliveMs;
+    const persists = () => now() < until && !draining.aborted;
+    this.#ending = ends.send({ job: this.#number, end, body }, persists);
+    try {
+      const isAccepted = await this.#ending;
+      if (!isAccepted) this.lease.end("the node did not take its end");
+      this.stop();
+      return isAccepted;
+    } catch (error) {
+      this.#ending = undefined;
+      throw error;
+    }
+  }
+
+  /** Waits for an end that the handler has begun and not awaited. */
+  async awaitEnd(): Promise<void> {
+    await this.#ending?.catch(() => {});
+  }
+
+  /** Requeues the job without counting an attempt, unless it has ended. It never rejects. */
+  async giveBack(): Promise<void> {
+    await (this.#ending ?? this.end("back")).catch((error) =>
+      this.#worker.caller.warn(`a job of ${this.#worker.queue} could not be requeued`, error),
+    );
+  }
+
+  /** Stops the heartbeats and the timers. */
+  stop(): void {
+    this.#cancelFirstHeartbeat();
+    this.#heartbeats?.abort();
+    this.lease.settle();
+  }
+
+  /** Waits for the next part, and returns undefined after the last. */
+  async nextPart(): Promise<Part | undefined> {
+    const { caller, draining } = this.#worker;
+    for (;;) {
+      const wasDraining = draining.aborted;
+      const answer = await caller
+        .call({
+          method: "GET",
+          path: `/v1/jobs/${this.#number}/parts/${this.#partsRead + 1}`,
+          limits: { wait: PART_WITHIN_MS },
+          timeoutMs: PART_SILENCE_MS_MAX,
+          patienceMs: 0,
+          kind: "own",
+          signal: this.lease.signal,
+        })
+        .catch((error) => {
+          if (hasType(error, "gone")) this.lease.end(error.message);
+          throw error;
+        });
+      if (answer.status === 204) return undefined;
+      if (answer.status !== 202) {
+        this.#partsRead++;
+        return new Part(answer);
+      }
+      if (wasDraining) {
+        const message = "this worker is stopping, and leaves the job to another one";
+        await this.giveBack();
+        this.lease.end(message);
+        throw new MayHaveArrived(message, { type: "gone" });
+      }
+    }
+  }
+
+  /** Sends heartbeats until the node has the job's end, which may be held up, or the job is lost. */
+  async #keepAlive(): Promise<void> {
+    const worker = this.#worker;
+    const everyMs = Math.min(worker.aliveMs, worker.timeLimitMs) / HEARTBEATS;
+    this.#heartbeats = new AbortController();
+    const { signal } = this.#heartbeats;
+    while (!signal.aborted && !this.lease.checkLost()) {
+      try {
+        if (worker.watchesLeft > 0) {
+          await this.#watch(Math.min(everyMs, WATCH_MS_MAX), signal);
+        } else {
+          await this.#heartbeat(undefined, signal);
+          await sleep(everyMs, signal);
+        }
+      } catch (error) {
+        if (!isTemporary(error) && !this.hasEnded && !signal.aborted)
+          this.lease.end(describe(error));
+        await sleep(HEARTBEAT_AGAIN_AFTER_MS, signal);
+      }
+    }
+  }
+
+  async #watch(waitMs: number, signal: AbortSignal): Promise<void> {
+    this.#worker.watchesLeft--;
+    try {
+      await this.#heartbeat(waitMs, signal);
+    } finally {
+      this.#worker.watchesLeft++;
+    }
+  }
+
+  async #heartbeat(wait: number | undefined, signal: AbortSignal): Promise<void> {
+    const { caller, aliveMs } = this.#worker;
+    await caller.call({
+      method: "POST",
+      path: `/v1/jobs/${this.#number}/alive`,
+      limits: wait === undefined ? {} : { wait },
+      timeoutMs: wait ?? aliveMs / HEARTBEATS,
+      patienceMs: 0,
+      kind: wait === undefined ? "answer" : "own",
+      signal,
+    });
+    this.lease.extend(instant(), this.#validMs());
+  }
+
+  /** Returns for how long the job stays with this worker without another heartbeat. */
+  #validMs(): number {
+    const { aliveMs, timeLimitMs } = this.#worker;
+    return Math.min(aliveMs, this.takenAt + timeLimitMs - now());
+  }
+}
+
+function reasonOf(reason: string): Body {
+  return bodyOf(describe(reason).slice(0, REASON_CHARS_MAX));
+}

@@ -1,0 +1,65 @@
+/**
+ * SIGTERM for the workers of this process: the first signal drains them, a later one ends it.
+ *
+ * A signal that follows the first within a moment is an echo, and is not counted: systemd signals
+ * every process of a service, and a parent such as npm then signals its child again.
+ */
+
+import { afterIfAlive, process } from "./runtime.js";
+import { now } from "./time.js";
+
+/** A worker, as the signal handler sees it. */
+export interface Drainable {
+  /** Takes no more jobs. */
+  drain(): void;
+  /** Requeues the running jobs. It waits only briefly for the node, and never rejects. */
+  giveBack(): Promise<void>;
+}
+
+/** A parent passes a signal on within milliseconds, and a person takes longer to repeat a command. */
+const ECHO_WITHIN_MS = 500;
+/** How long a program without its own handler has to exit after the drain. This is a guess. */
+const EXIT_WITHIN_MS = 5000;
+const GIVE_BACK_WITHIN_MS = 3000;
+const EXIT_CODE = 128 + 15;
+
+const workers = new Set<Drainable>();
+let isListening = false;
+let stop: { since: number; hasOtherHandler: boolean } | undefined;
+
+/** Has SIGTERM drain a worker, until the returned function is called. */
+export function drainOnSigterm(worker: Drainable): () => void {
+  // Coming first, the listener also sees the handlers that `once` is about to remove.
+  if (!isListening) process?.prependListener("SIGTERM", onSigterm);
+  isListening = true;
+  workers.add(worker);
+  if (stop) worker.drain();
+  return () => {
+    workers.delete(worker);
+    if (workers.size > 0) return;
+    if (stop) afterIfAlive(Math.max(0, stop.since + ECHO_WITHIN_MS - now()), stopListening);
+    else stopListening();
+  };
+}
+
+function onSigterm(): void {
+  if (stop === undefined) {
+    stop = { since: now(), hasOtherHandler: (process?.listenerCount("SIGTERM") ?? 0) > 1 };
+    for (const worker of workers) worker.drain();
+  } else if (now() - stop.since >= ECHO_WITHIN_MS) {
+    const exit = () => process?.exit(EXIT_CODE);
+    afterIfAlive(GIVE_BACK_WITHIN_MS, exit);
+    Promise.all([...workers].map((worker) => worker.giveBack())).then(exit, exit);
+  }
+}
+
+function stopListening(): void {
+  if (workers.size > 0) return;
+  process?.removeListener("SIGTERM", onSigterm);
+  isListening = false;
+  // Without the workers the signal would have ended the program, so a server must not outlive it.
+  if (stop && !stop.hasOtherHandler) {
+    afterIfAlive(EXIT_WITHIN_MS, () => process?.kill(process.pid, "SIGTERM"));
+  }
+  stop = undefined;
+}
