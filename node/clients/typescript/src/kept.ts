@@ -1,0 +1,172 @@
+/** Inspects and cleans up the kept messages of a role. */
+
+import { type Caller, type Query, segment } from "./caller.js";
+import { hasType } from "./errors.js";
+import { conditionsOf, type MessageHeaders } from "./headers.js";
+import { contentOf, Received, type WirePayload } from "./payload.js";
+import { type Abortable, type Duration, toSeconds, toSince } from "./time.js";
+
+/** An object of the HTTP API, with the keys that `/v1/openapi.json` describes. */
+export type ApiObject = Record<string, unknown>;
+
+interface WireKept extends WirePayload {
+  headers: MessageHeaders;
+  position: number;
+  id: string;
+  key: string | null;
+  origin: string;
+  age_ms: number;
+}
+
+interface WireDead extends WireKept {
+  consumer: string;
+  attempts: number;
+  reason: string;
+}
+
+/** A message as the keepers have stored it. */
+export class KeptMessage extends Received {
+  /** The message's headers. */
+  readonly headers: MessageHeaders;
+  /** Its place among the kept messages of its role. */
+  readonly position: number;
+  /** The id that its sender gave it, or else `ROLE@POSITION`. */
+  readonly id: string;
+  /** Its key, if it has one. */
+  readonly key: string | undefined;
+  /** The node that sent it. */
+  readonly origin: string;
+  /** How long ago it was stored. */
+  readonly ageMs: number;
+
+  constructor(wire: WireKept) {
+    super(contentOf(wire));
+    this.headers = wire.headers;
+    this.position = wire.position;
+    this.id = wire.id;
+    this.key = wire.key ?? undefined;
+    this.origin = wire.origin;
+    this.ageMs = wire.age_ms;
+  }
+}
+
+/** A message that a consumer has given up. */
+export class DeadLetter extends KeptMessage {
+  /** The consumer that gave it up. */
+  readonly consumer: string;
+  /** How many attempts were made. */
+  readonly attempts: number;
+  /** Why the last attempt failed. */
+  readonly reason: string;
+
+  constructor(wire: WireDead) {
+    super(wire);
+    this.consumer = wire.consumer;
+    this.attempts = wire.attempts;
+    this.reason = wire.reason;
+  }
+}
+
+/** What the keepers have stored for one role. Reading it takes nothing from its consumers. */
+export class Kept {
+  /** The name of the role. */
+  readonly role: string;
+  readonly #caller: Caller;
+  readonly #path: string;
+
+  constructor(caller: Caller, role: string) {
+    this.role = role;
+    this.#caller = caller;
+    this.#path = `/v1/kept/${segment(role)}`;
+  }
+
+  /** Describes it as `rolecast kept --json` does; undefined without messages and consumers. */
+  async status({ signal }: Abortable = {}): Promise<ApiObject | undefined> {
+    const query = { role: this.role };
+    return (await this.#caller.lookUp<{ kept: ApiObject[] }>("/v1/kept", signal, query)).kept[0];
+  }
+
+  /** Yields the stored messages, from the oldest or from a position. */
+  async *read(options: Abortable & { from?: number } = {}): AsyncGenerator<KeptMessage, void> {
+    for await (const wire of this.#pages<WireKept>("messages", options)) {
+      yield new KeptMessage(wire);
+    }
+  }
+
+  /** Yields the dead letters of all consumers. */
+  async *dead(options: Abortable = {}): AsyncGenerator<DeadLetter, void> {
+    for await (const wire of this.#pages<WireDead>("dead", options)) yield new DeadLetter(wire);
+  }
+
+  /** Returns the newest message with this key, if one is stored. */
+  async last(key: string, { signal }: Abortable = {}): Promise<KeptMessage | undefined> {
+    try {
+      return new KeptMessage(await this.#caller.lookUp(`${this.#path}/last`, signal, { key }));
+    } catch (error) {
+      if (hasType(error, "no-message")) return undefined;
+      throw error;
+    }
+  }
+
+  /** Retries all dead letters, or those of a consumer or at a position, and counts them. */
+  async again(options: Abortable & { consumer?: string; position?: number } = {}): Promise<number> {
+    const query = { as: options.consumer, position: options.position };
+    return (await this.#post<{ again: number }>("again", query, options)).again;
+  }
+
+  /** Deletes all messages, or those of at least this age and with these headers, and counts them. */
+  async purge(
+    options: Abortable & { older?: Duration; where?: MessageHeaders } = {},
+  ): Promise<number> {
+    const query = { older: toSeconds(options.older), where: conditionsOf(options.where) };
+    return (await this.#post<{ purged: number }>("purge", query, options)).purged;
+  }
+
+  /** Delivers the stored messages to a consumer again, from a position or a time, and counts them. */
+  async rewind(
+    consumer: string,
+    start: Abortable & ({ from: number; since?: never } | { from?: never; since: Duration | Date }),
+  ): Promise<number> {
+    const resource = `consumers/${segment(consumer)}/rewind`;
+    const query = { from: start.from, since: toSince(start.since) };
+    return (await this.#post<{ rewound: number }>(resource, query, start)).rewound;
+  }
+
+  /** Refuses new messages while the role has this size, such as `"1G"`. Null lifts the limit. */
+  async limit(bytesMax: number | string | null, { signal }: Abortable = {}): Promise<void> {
+    const method = bytesMax === null ? "DELETE" : "POST";
+    const query = { bytes_max: bytesMax ?? undefined };
+    await this.#caller.call({ method, path: `${this.#path}/limit`, query, signal });
+  }
+
+  /** Deletes a consumer, so that no message waits for it. It returns whether the consumer existed. */
+  async forget(consumer: string, { signal }: Abortable = {}): Promise<boolean> {
+    const path = `${this.#path}/consumers/${segment(consumer)}`;
+    try {
+      await this.#caller.call({ method: "DELETE", path, signal });
+      return true;
+    } catch (error) {
+      if (hasType(error, "no-consumer")) return false;
+      throw error;
+    }
+  }
+
+  async *#pages<T>(
+    list: "messages" | "dead",
+    options: Abortable & { from?: number },
+  ): AsyncGenerator<T, void> {
+    type Page = Record<typeof list, T[]> & { next: number | null };
+    let from: number | null = options.from ?? 0;
+    while (from !== null) {
+      const page: Page = await this.#caller.lookUp(`${this.#path}/${list}`, options.signal, {
+        from,
+      });
+      yield* page[list];
+      from = page.next;
+    }
+  }
+
+  #post<T>(resource: string, query: Query, { signal }: Abortable): Promise<T> {
+    return this.#caller.json({ method: "POST", path: `${this.#path}/${resource}`, query, signal });
+  }
+}
