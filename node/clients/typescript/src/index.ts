@@ -1,0 +1,32 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+
+/** The client of a Rolecast node, for Node.js and browsers. Begin with {@link Mesh}. */
+
+export type { MeshOptions } from "./caller.js";
+export { JobFailed, MayHaveArrived, NotSent, RolecastError, Unreachable } from "./errors.js";
+export type { Loss, MeshEvent, Message, OwnerEvent, RoleEvent } from "./events.js";
+export type { MessageHeaders } from "./headers.js";
+export type { Job, Part } from "./job.js";
+export type { ApiObject, DeadLetter, Kept, KeptMessage } from "./kept.js";
+export { Mesh, type VisitorToken } from "./mesh.js";
+export type { Ownership, OwnOptions } from "./ownership.js";
+export { json, type Payload, type Received } from "./payload.js";
+export type { ListenOptions } from "./role-reader.js";
+export type {
+  NoReply,
+  Outgoing,
+  PublishManyOptions,
+  PublishOptions,
+  Reply,
+  RequestAllOptions,
+  RequestOptions,
+  SendManyOptions,
+  SendOptions,
+  Sent,
+} from "./sending.js";
+export type { Stream } from "./stream.js";
+export type { SubmitOptions } from "./submitting.js";
+export type { JobPhase, JobState, JobStatus, Result, Ticket } from "./ticket.js";
+export type { Abortable, Duration } from "./time.js";
+export type { Token } from "./token.js";
+export type { Handler, WorkOptions } from "./worker.js";

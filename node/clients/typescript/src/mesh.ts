@@ -1,0 +1,353 @@
+/** The client's entry point. Each method names an operation that another module implements. */
+
+import { type Call, Caller, type MeshOptions, segment } from "./caller.js";
+import type { RolecastError } from "./errors.js";
+import { type Arrival, EventReader } from "./event-reader.js";
+import { type MeshEvent, type Message, messageOf, type RoleEvent, roleEventOf } from "./events.js";
+import type { Job } from "./job.js";
+import { type ApiObject, Kept } from "./kept.js";
+import { acquire, type Ownership, type OwnOptions } from "./ownership.js";
+import { documentOf, type Payload } from "./payload.js";
+import { type ListenOptions, RoleReader } from "./role-reader.js";
+import {
+  type NoReply,
+  type Outgoing,
+  type PublishManyOptions,
+  type PublishOptions,
+  type Reply,
+  type RequestAllOptions,
+  type RequestOptions,
+  request,
+  requestAll,
+  type SendManyOptions,
+  type SendOptions,
+  type Sent,
+  send,
+  sendMany,
+} from "./sending.js";
+import { type Closable, Stream } from "./stream.js";
+import { type SubmitOptions, submit } from "./submitting.js";
+import { type Result, Ticket } from "./ticket.js";
+import { type Abortable, type Duration, toSeconds } from "./time.js";
+import { UniqueReader } from "./unique-reader.js";
+import { type Handler, jobsOf, Worker, type WorkOptions } from "./worker.js";
+
+/** A short-lived token with which a browser may subscribe to certain names. */
+export interface VisitorToken {
+  /** The value for the option `token` of the visitor's `Mesh`. */
+  token: string;
+  /** When the nodes stop accepting it, and end its streams. */
+  expiresAt: Date;
+}
+
+/** The node waits 30 s for dead electors to be declared failed, and 30 s for the new group. */
+const ELECTORS_RECOVERED_WITHIN_MS = 65_000;
+/** The keepers may first have to read their stores. */
+const STORE_RECOVERED_WITHIN_MS = 120_000;
+
+/**
+ * The mesh, as seen through one of its nodes. It connects when it is first used.
+ *
+ * A call that fails rejects with `NotSent` or `MayHaveArrived`.
+ *
+ * ```ts
+ * const mesh = new Mesh();
+ * await mesh.publish("orders:new", { id: 17 });
+ * ```
+ */
+export class Mesh implements AsyncDisposable {
+  readonly #caller: Caller;
+  readonly #streams = new Set<Closable>();
+  readonly #ownerships = new Set<Closable>();
+  readonly #workers = new Map<Worker, Promise<void>>();
+  #isDrained = false;
+
+  /** Takes the node's URL, or further settings. */
+  constructor(options: MeshOptions | string | URL = {}) {
+    const isUrl = typeof options === "string" || options instanceof URL;
+    this.#caller = new Caller(isUrl ? { url: options } : options);
+  }
+
+  /** Sends a message to every holder of a role or pattern, or `to` one. It needs a receiver. */
+  send(role: string, payload?: Payload, options: SendOptions = {}): Promise<Sent> {
+    return send(this.#caller, role, payload, options);
+  }
+
+  /** Sends a message to every holder and subscriber of a role, and drops it if there is none. */
+  publish(role: string, payload?: Payload, options: PublishOptions = {}): Promise<Sent> {
+    return send(this.#caller, role, payload, options, "drop");
+  }
+
+  /** Sends up to 10,000 messages in order and in one call, and returns a result or an error for each. */
+  sendMany(
+    role: string,
+    messages: Iterable<string | Uint8Array | Outgoing>,
+    options: SendManyOptions = {},
+  ): Promise<(Sent | RolecastError)[]> {
+    return sendMany(this.#caller, role, messages, options);
+  }
+
+  /** Does what `sendMany` does, but drops the messages if the role has no receiver. */
+  publishMany(
+    role: string,
+    messages: Iterable<string | Uint8Array | Outgoing>,
+    options: PublishManyOptions = {},
+  ): Promise<(Sent | RolecastError)[]> {
+    return sendMany(this.#caller, role, messages, options, "drop");
+  }
+
+  /** Asks one holder of a role, and waits for its reply. */
+  request(role: string, payload?: Payload, options: RequestOptions = {}): Promise<Reply> {
+    return request(this.#caller, role, payload, options);
+  }
+
+  /** Asks every holder of a role or pattern, and returns what each has answered in time. */
+  requestAll(
+    role: string,
+    payload?: Payload,
+    options: RequestAllOptions = {},
+  ): Promise<(Reply | NoReply)[]> {
+    return requestAll(this.#caller, role, payload, options);
+  }
+
+  /**
+   * Holds a role or subscribes to a pattern, and resolves once the mesh knows that.
+   *
+   * The stream yields messages and requests. Losses go to `onWarning`; `events` yields them.
+   * The option `signal` closes the stream, whose loop then throws the signal's reason.
+   */
+  listen(role: string, options: ListenOptions = {}): Promise<Stream<Message>> {
+    return this.#openRole(role, options, (arrival) => messageOf(this.#caller, role, arrival));
+  }
+
+  /** Does what `listen` does, but also yields losses and changes of the owner among the messages. */
+  events(role: string, options: ListenOptions = {}): Promise<Stream<RoleEvent>> {
+    return this.#openRole(role, options, (arrival) => roleEventOf(this.#caller, arrival));
+  }
+
+  /** Yields an event when a node joins, leaves or fails. */
+  watch({ signal }: Abortable = {}): Promise<Stream<MeshEvent>> {
+    const reader = new EventReader(this.#caller, "/v1/events", {}, this.#caller.streamPatienceMs);
+    const convert = ({ name, data }: Arrival) => ({ ...data, event: name });
+    return Stream.open(reader, convert, this.#streams, signal);
+  }
+
+  /**
+   * Waits until this program is the only owner of a role, runs a function, and releases the role.
+   *
+   * It returns what the function returns. The function has to stop when its `signal` aborts.
+   */
+  own<T>(role: string, lead: (owner: Ownership) => T, options?: OwnOptions): Promise<Awaited<T>>;
+  /** Waits until this program is the only owner of a role. `close` or `await using` releases it. */
+  own(role: string, options?: OwnOptions): Promise<Ownership>;
+  async own(
+    role: string,
+    lead: ((owner: Ownership) => unknown) | OwnOptions = {},
+    options: OwnOptions = {},
+  ): Promise<unknown> {
+    if (typeof lead !== "function") return acquire(this.#caller, role, lead, this.#ownerships);
+    const owner = await acquire(this.#caller, role, options, this.#ownerships);
+    try {
+      return await lead(owner);
+    } finally {
+      await owner.close();
+    }
+  }
+
+  /** Submits a job, and returns a ticket with which its result can be fetched later. */
+  submit(
+    queue: string,
+    payload: Payload,
+    options: SubmitOptions & { wait: false },
+  ): Promise<Ticket>;
+  /**
+   * Submits a job, and waits for its result. It rejects with `JobFailed` if the job fails.
+   *
+   * Aborting the call withdraws the job, unless it is kept.
+   */
+  submit(
+    queue: string,
+    payload?: Payload,
+    options?: SubmitOptions & { wait?: true },
+  ): Promise<Result>;
+  /** Submits a job, and returns its result or its ticket, depending on `wait`. */
+  submit(queue: string, payload: Payload, options: SubmitOptions): Promise<Result | Ticket>;
+  submit(queue: string, payload?: Payload, options: SubmitOptions = {}): Promise<Result | Ticket> {
+    return submit(this.#caller, queue, payload, options);
+  }
+
+  /** Returns the ticket with this id, without asking the node. */
+  ticket(id: number | string): Ticket {
+    return new Ticket(this.#caller, id);
+  }
+
+  /**
+   * Runs a handler for each job of a queue, and resolves when the worker has drained.
+   *
+   * SIGTERM, `drain`, `close` and the option `signal` drain it: it takes no more jobs, and finishes
+   * those that it has. It waits out an unreachable node, and rejects if the token is wrong.
+   */
+  work(queue: string, handler: Handler, options?: WorkOptions): Promise<void>;
+  /** Yields the jobs of a queue one by one. End each with `done`, `fail` or `reject`. */
+  work(queue: string, options?: Omit<WorkOptions, "atOnce">): AsyncGenerator<Job, void>;
+  work(
+    queue: string,
+    handler: Handler | WorkOptions = {},
+    options: WorkOptions = {},
+  ): Promise<void> | AsyncGenerator<Job, void> {
+    if (typeof handler === "function") {
+      return (async () => this.#run(new Worker(this.#caller, queue, options), handler))();
+    }
+    const worker = new Worker(this.#caller, queue, { ...handler, atOnce: 1 });
+    return jobsOf(worker, (offer) => this.#run(worker, offer));
+  }
+
+  /** Drains every worker of this client, as SIGTERM does. A later `work` takes no job. */
+  drain(): void {
+    this.#isDrained = true;
+    for (const worker of this.#workers.keys()) worker.drain();
+  }
+
+  /**
+   * Closes the streams, waits for the workers to drain, and releases the unique roles.
+   *
+   * Calls that are in flight continue. A handler must not await this, because it waits for them.
+   */
+  async close(): Promise<void> {
+    this.drain();
+    const closing = [...this.#streams].map((stream) => stream.close());
+    await Promise.allSettled([...closing, ...this.#workers.values()]);
+    await this.#caller.flush();
+    await Promise.all([...this.#ownerships].map((ownership) => ownership.close()));
+  }
+
+  /** Closes the client, as `close` does. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  /**
+   * Makes a token that may only subscribe to these roles and patterns, for a web server's visitor.
+   *
+   * It is valid at every node, and cannot exceed the rights of this client's own token.
+   */
+  async visitorToken(
+    subscribe: readonly string[],
+    options: Abortable & { validFor?: Duration | undefined } = {},
+  ): Promise<VisitorToken> {
+    const issued = await this.#caller.json<{ token: string; expires_unix_ms: number }>({
+      method: "POST",
+      path: "/v1/tokens",
+      query: { valid_for: toSeconds(options.validFor) },
+      body: documentOf({ subscribe }),
+      isRepeatable: true,
+      signal: options.signal,
+    });
+    return { token: issued.token, expiresAt: new Date(issued.expires_unix_ms) };
+  }
+
+  /** Returns the kept messages of a role or a queue, without asking the node. */
+  kept(role: string): Kept {
+    return new Kept(this.#caller, role);
+  }
+
+  /** Describes the node itself: `node`, `addr`, `epoch` and `version`. */
+  node({ signal }: Abortable = {}): Promise<ApiObject> {
+    return this.#caller.lookUp("/v1/node", signal);
+  }
+
+  /** Lists the members of the mesh. */
+  members(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("members", options);
+  }
+
+  /** Lists the roles, each with its holders and subscribers. */
+  roles(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("roles", options);
+  }
+
+  /** Lists the queues. */
+  queues(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("queues", options);
+  }
+
+  /** Lists a queue's running, retrying and scheduled jobs. */
+  async jobs(queue: string, options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("jobs", options, `queues/${segment(queue)}/`);
+  }
+
+  /** Lists the nodes that vote on the owners of unique roles. */
+  electors(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("electors", options);
+  }
+
+  /** Lists the unique roles that have an owner. */
+  owners(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("owners", options);
+  }
+
+  /** Lists the revoked credentials. */
+  revocations(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("revocations", options);
+  }
+
+  /** Lists the roles that have kept messages or consumers. */
+  keptRoles(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("kept", options);
+  }
+
+  /** Lists the nodes that store kept messages. */
+  keepers(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("keepers", options, "kept/");
+  }
+
+  /** Revokes a credential, and returns the nodes that have not confirmed that. It needs a token. */
+  async revoke(credentialId: string, { signal }: Abortable = {}): Promise<string[]> {
+    const path = `/v1/revocations/${segment(credentialId)}`;
+    const call: Call = { method: "POST", path, timeoutMs: Infinity, signal };
+    return (await this.#caller.json<{ unconfirmed: string[] }>(call)).unconfirmed;
+  }
+
+  /** Forms a new group of electors after a lost majority, and returns its seats. It needs a token. */
+  async recoverElectors({ signal }: Abortable = {}): Promise<number[]> {
+    const timeoutMs = ELECTORS_RECOVERED_WITHIN_MS;
+    const call: Call = { method: "POST", path: "/v1/electors/recover", timeoutMs, signal };
+    return (await this.#caller.json<{ seats: number[] }>(call)).seats;
+  }
+
+  /** Recovers the store, as `rolecast kept recover` does. It needs a token. */
+  recoverKept(options: Abortable & { dryRun?: boolean | undefined } = {}): Promise<ApiObject> {
+    return this.#caller.json({
+      method: "POST",
+      path: "/v1/kept/recover",
+      query: { dry_run: options.dryRun },
+      timeoutMs: STORE_RECOVERED_WITHIN_MS,
+      signal: options.signal,
+    });
+  }
+
+  async #list<Key extends string>(key: Key, options?: Abortable, under = ""): Promise<ApiObject[]> {
+    const path = `/v1/${under}${key}`;
+    return (await this.#caller.lookUp<Record<Key, ApiObject[]>>(path, options?.signal))[key];
+  }
+
+  async #openRole<T>(
+    role: string,
+    options: ListenOptions,
+    convert: (arrival: Arrival) => T | undefined,
+  ): Promise<Stream<T>> {
+    options.signal?.throwIfAborted();
+    if (options.lease !== undefined && !options.unique) throw new TypeError("lease needs unique");
+    const source = options.unique
+      ? new UniqueReader(this.#caller, role, options)
+      : new RoleReader(this.#caller, role, options);
+    return Stream.open(source, convert, this.#streams, options.signal);
+  }
+
+  #run(worker: Worker, handler: Handler): Promise<void> {
+    if (this.#isDrained) worker.drain();
+    const running = worker.run(handler).finally(() => this.#workers.delete(worker));
+    this.#workers.set(worker, running);
+    return running;
+  }
+}
