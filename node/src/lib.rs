@@ -136,6 +136,7 @@ pub use rolecast_protocol::{
 pub use rolecast_queue::{JobInfo, JobPhase, JobStatus};
 pub use rolecast_transport::{
     BindError, Credential, DialError, MeshSecret, MeshSecrets, ParseSecretError, TrustError,
+    VisitorToken, VisitorTokenError,
 };
 pub use typed::{
     DecodeError, TypedAnswer, TypedAnswers, TypedChannel, TypedInbox, TypedItem, TypedJob,

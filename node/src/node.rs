@@ -40,6 +40,7 @@ pub(crate) mod simulation;
 pub(crate) mod state_dir;
 pub(crate) mod surroundings;
 pub(crate) mod trust;
+mod visitors;
 
 use std::fmt;
 use std::net::SocketAddr;

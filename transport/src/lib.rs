@@ -43,6 +43,7 @@ mod socket;
 mod timing;
 mod tls;
 mod trust;
+mod visitor;
 mod writer;
 
 #[cfg(test)]
@@ -61,3 +62,4 @@ pub use qlog::Qlog;
 pub use secret::{MeshSecret, MeshSecrets, ParseSecretError};
 pub use shared::Tasks;
 pub use trust::{Trust, TrustError};
+pub use visitor::{VisitorToken, VisitorTokenError};

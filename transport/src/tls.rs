@@ -148,6 +148,21 @@ pub(crate) fn is_signed_by(
     chain.first().is_some_and(|own| verify(own).is_ok())
 }
 
+/// Signs a message with a node's key.
+pub(crate) fn sign(own: &CertifiedKey, message: &[u8]) -> Option<Vec<u8>> {
+    let schemes = (provider().signature_verification_algorithms).supported_schemes();
+    own.key.choose_scheme(&schemes)?.sign(message).ok()
+}
+
+/// Whether the key of a certificate has signed a message.
+pub(crate) fn has_signed(signer: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
+    let mut algorithms = provider().signature_verification_algorithms.all.iter();
+    webpki::EndEntityCert::try_from(signer).is_ok_and(|signer| {
+        algorithms
+            .any(|algorithm| (signer.verify_signature(*algorithm, message, signature)).is_ok())
+    })
+}
+
 /// The server name with which a dialler asks for a certificate by this secret.
 pub(crate) fn server_name(secret: SecretId) -> String {
     format!("s{secret}.{SERVER_NAME}")

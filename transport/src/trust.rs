@@ -404,6 +404,17 @@ impl Trust {
         )
     }
 
+    /// Whether every node of the mesh can verify this node's certificate.
+    pub(crate) fn is_known_to_all(&self) -> bool {
+        let material = self.material();
+        match material.source {
+            Source::Secrets(_) | Source::Files(_) => true,
+            Source::Credential(..) => false,
+            // Only a daemon with a secret admits its processes in the name of the mesh's CA.
+            Source::Other => !material.secrets.is_empty(),
+        }
+    }
+
     /// This node's private key.
     pub(crate) fn key(&self) -> &PrivateKeyDer<'static> {
         &self.0.key

@@ -168,6 +168,18 @@ async fn certificates_of_an_own_ca_work() {
     assert_eq!(b.link_up().await.peer(), a.id());
 }
 
+#[test]
+fn a_visitors_token_is_valid_at_every_node_of_an_own_ca() {
+    let ca = OwnCa::new("own");
+    let other = OwnCa::new("own");
+    let node = |ca: &OwnCa| ca.trust(&ca.sign(|_| {})).unwrap();
+    let names = crate::VisitorToken::parse_names(["news"]).unwrap();
+    let token = node(&ca).issue_visitor_token(names, std::time::Duration::from_secs(60));
+    let text = token.unwrap().to_string();
+    assert!(node(&ca).check_visitor_token(&text).is_ok());
+    assert!(node(&other).check_visitor_token(&text).is_err());
+}
+
 #[tokio::test]
 async fn an_expired_certificate_is_refused_by_the_acceptor() {
     let ca = OwnCa::new("own");

@@ -119,6 +119,18 @@ impl Responder {
     pub fn hand_back(mut self) {
         self.refuse(Refusal::NotHolder);
     }
+
+    /// Resolves when the request is cancelled or answered. Unlike [`Responder::cancelled`], it does not borrow the responder.
+    #[doc(hidden)]
+    pub fn ended(&self) -> impl Future<Output = ()> + use<> {
+        let ended = self.on_cancel();
+        async move {
+            // A closed node answers no requests.
+            if let Some(ended) = ended {
+                let _ = ended.await;
+            }
+        }
+    }
 }
 
 impl Drop for DeferredAck {

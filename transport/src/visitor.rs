@@ -1,0 +1,292 @@
+//! Short-lived tokens with which the visitors of a web site subscribe over HTTP.
+//!
+//! A node signs a token with its own key, and adds its certificates.
+//! So every node of the mesh can check it without any shared state, whether the mesh has a secret or a CA of its own.
+//!
+//! The text is `rcv1` and these parts in base64url, with dots between them: the claims, their signature, and each certificate.
+//! The claims are the expiry in Unix milliseconds and the names, with spaces between them.
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use data_encoding::BASE64URL_NOPAD;
+use rolecast_membership::{Right, Rights, RoleName};
+use rustls::pki_types::{CertificateDer, UnixTime};
+
+use crate::tls;
+use crate::trust::Trust;
+
+/// A token that lets its bearer subscribe to certain roles at any node's HTTP API, and do nothing else.
+///
+/// `Display` gives its text; `Debug` does not reveal it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct VisitorToken {
+    text: String,
+    names: Vec<RoleName>,
+    expires_unix_ms: u64,
+}
+
+/// Why a visitor's token was not issued, or is not accepted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum VisitorTokenError {
+    /// The names or the duration cannot be used.
+    #[error("{0}")]
+    Malformed(String),
+    /// The issuer may not subscribe to one of the names itself.
+    #[error("a visitor's token cannot exceed the rights of its issuer: {0}")]
+    Forbidden(String),
+    /// Not every node would accept this node's signature.
+    #[error(
+        "a process with a credential, or one that is attached to a daemon with certificate files, cannot sign a visitor's token: ask a full node, at POST /v1/tokens"
+    )]
+    CannotSign,
+    /// The token's time is over.
+    #[error("the visitor's token has expired: fetch a new one")]
+    Expired,
+    /// The token is damaged, or was not signed by a node that this one trusts.
+    #[error(
+        "the visitor's token is damaged, or was issued in another mesh or with a retired secret"
+    )]
+    NotTrusted,
+}
+
+impl VisitorToken {
+    /// How long a token is valid unless its issuer says otherwise.
+    pub const VALID_FOR_DEFAULT: Duration = Duration::from_secs(600);
+
+    /// The roles and patterns to which it may subscribe.
+    #[must_use]
+    pub fn names(&self) -> &[RoleName] {
+        &self.names
+    }
+
+    /// When it expires, by the clock of the node that checks it.
+    #[must_use]
+    pub fn expires(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.expires_unix_ms)
+    }
+
+    /// Whether a text claims to be such a token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_prefix(text: &str) -> bool {
+        text.starts_with(PREFIX)
+    }
+
+    /// Checks the names for a token.
+    ///
+    /// # Errors
+    /// [`VisitorTokenError::Malformed`].
+    #[doc(hidden)]
+    pub fn parse_names(
+        names: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Result<Vec<RoleName>, VisitorTokenError> {
+        let malformed = |why: &str| Err(VisitorTokenError::Malformed(why.to_owned()));
+        let rights = Rights::new([""; 0], names).map_err(VisitorTokenError::Malformed)?;
+        let names = rights.of(Right::Hold);
+        if names.is_empty() {
+            return malformed("name at least one role or pattern, such as user:17:*");
+        }
+        if names.contains(&RoleName::everyone()) {
+            return malformed(
+                "a visitor cannot subscribe to * alone: use a pattern such as user:17:*",
+            );
+        }
+        let bytes: usize = names.iter().map(|name| name.as_str().len() + 1).sum();
+        if bytes > NAMES_BYTES_MAX {
+            return malformed("the names in a visitor's token have at most 2 KiB: use patterns");
+        }
+        Ok(names.to_vec())
+    }
+}
+
+impl Trust {
+    /// Signs a token for names from [`VisitorToken::parse_names`].
+    ///
+    /// # Errors
+    /// The duration is out of range, or other nodes would not accept the signature.
+    pub fn issue_visitor_token(
+        &self,
+        names: Vec<RoleName>,
+        valid_for: Duration,
+    ) -> Result<VisitorToken, VisitorTokenError> {
+        if !(Duration::from_secs(1)..=VALID_FOR_MAX).contains(&valid_for) {
+            let why = "a visitor's token is valid for at least 1 s and at most 24 h";
+            return Err(VisitorTokenError::Malformed(why.to_owned()));
+        }
+        if !self.is_known_to_all() {
+            return Err(VisitorTokenError::CannotSign);
+        }
+        self.sign_visitor_token(names, unix_ms(SystemTime::now() + valid_for))
+    }
+
+    fn sign_visitor_token(
+        &self,
+        names: Vec<RoleName>,
+        expires_unix_ms: u64,
+    ) -> Result<VisitorToken, VisitorTokenError> {
+        let listed = Vec::from_iter(names.iter().map(RoleName::as_str)).join(" ");
+        let claims = format!("{expires_unix_ms} {listed}");
+        let presented = &self.material().presented;
+        let signature = tls::sign(presented, &[CONTEXT, claims.as_bytes()].concat());
+        let signature = signature.ok_or(VisitorTokenError::CannotSign)?;
+        let certificates = presented.cert.iter().map(AsRef::as_ref);
+        let parts = [claims.as_bytes(), &signature]
+            .into_iter()
+            .chain(certificates);
+        let parts = Vec::from_iter(parts.map(|part| BASE64URL_NOPAD.encode(part)));
+        Ok(VisitorToken {
+            text: format!("{PREFIX}{}", parts.join(".")),
+            names,
+            expires_unix_ms,
+        })
+    }
+
+    /// Checks a token that any node of the mesh has issued.
+    ///
+    /// # Errors
+    /// It has expired, or cannot be trusted.
+    pub fn check_visitor_token(&self, text: &str) -> Result<VisitorToken, VisitorTokenError> {
+        let token = self.verified(text).ok_or(VisitorTokenError::NotTrusted)?;
+        if token.expires_unix_ms <= unix_ms(SystemTime::now()) {
+            return Err(VisitorTokenError::Expired);
+        }
+        Ok(token)
+    }
+
+    fn verified(&self, text: &str) -> Option<VisitorToken> {
+        let parts = text.strip_prefix(PREFIX)?.splitn(PARTS_MAX, '.');
+        let mut parts = parts.map(|part| BASE64URL_NOPAD.decode(part.as_bytes()).ok());
+        let claims = String::from_utf8(parts.next()??).ok()?;
+        let signature = parts.next()??;
+        let chain = parts.map(|part| part.map(CertificateDer::from));
+        let chain: Vec<_> = chain.collect::<Option<_>>()?;
+        let now = UnixTime::now();
+        let signed = [CONTEXT, claims.as_bytes()].concat();
+        if !tls::is_signed_by(&chain, &self.material().roots, now)
+            || !tls::has_signed(&chain[0], &signed, &signature)
+        {
+            return None;
+        }
+        let (expires, names) = claims.split_once(' ')?;
+        let names = VisitorToken::parse_names(names.split(' ')).ok()?;
+        let expires_unix_ms = expires.parse().ok()?;
+        // An issuer's clock may be ahead, but a process that has lost its rights must not leave tokens that last for ever.
+        let is_too_long = expires_unix_ms > unix_ms(SystemTime::now() + 2 * VALID_FOR_MAX);
+        let may = self.may_of(&chain, now)?;
+        let is_allowed = !may.is_guest() && names.iter().all(|name| may.hold(name));
+        (is_allowed && !is_too_long).then(|| VisitorToken {
+            text: text.to_owned(),
+            names,
+            expires_unix_ms,
+        })
+    }
+}
+
+fn unix_ms(time: SystemTime) -> u64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH);
+    since.map_or(0, |since| since.as_millis() as u64)
+}
+
+impl fmt::Display for VisitorToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl fmt::Debug for VisitorToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("VisitorToken")
+            .field("names", &self.names)
+            .field("expires_unix_ms", &self.expires_unix_ms)
+            .finish_non_exhaustive()
+    }
+}
+
+const PREFIX: &str = "rcv1.";
+/// Precedes the claims in what is signed, so that no signature of a TLS handshake can pass for one of a token.
+const CONTEXT: &[u8] = b"rolecast visitor token, version 1\0";
+const VALID_FOR_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// A token has to fit into the 8 KiB that nginx allows for an HTTP header.
+const NAMES_BYTES_MAX: usize = 2 << 10;
+/// The claims, the signature, and as long a chain as webpki follows.
+const PARTS_MAX: usize = 9;
+
+#[cfg(test)]
+mod tests {
+    use rolecast_membership::May;
+
+    use super::*;
+    use crate::{Credential, MeshSecret, MeshSecrets, NodeKey};
+
+    fn node(secret: &MeshSecret) -> Trust {
+        Trust::from_secret(secret, &NodeKey::generate())
+    }
+
+    /// A token that an issuer signs without any check.
+    fn forced(issuer: &Trust, name: &str, from_now_ms: i64) -> String {
+        let expires = unix_ms(SystemTime::now()).saturating_add_signed(from_now_ms);
+        let names = VisitorToken::parse_names([name]).unwrap();
+        issuer.sign_visitor_token(names, expires).unwrap().text
+    }
+
+    #[test]
+    fn a_token_is_valid_in_its_mesh_until_it_expires() {
+        let secret = MeshSecret::generate();
+        let names = VisitorToken::parse_names(["user:17:*", "news"]).unwrap();
+        let valid_for = VisitorToken::VALID_FOR_DEFAULT;
+        let token = node(&secret).issue_visitor_token(names, valid_for).unwrap();
+        let rotating = MeshSecrets {
+            signing: MeshSecret::generate(),
+            other: Some(secret.clone()),
+        };
+        let checker = Trust::from_secrets(&rotating, &NodeKey::generate());
+        assert_eq!(checker.check_visitor_token(&token.text), Ok(token.clone()));
+        let not_trusted = Err(VisitorTokenError::NotTrusted);
+        let retired = node(&rotating.signing);
+        assert_eq!(retired.check_visitor_token(&token.text), not_trusted);
+        let check =
+            |from_now_ms| checker.check_visitor_token(&forced(&node(&secret), "news", from_now_ms));
+        assert_eq!(check(-1), Err(VisitorTokenError::Expired));
+        assert_eq!(check(i64::MAX), not_trusted);
+    }
+
+    #[test]
+    fn no_part_of_a_token_can_be_changed_or_left_out() {
+        let secret = MeshSecret::generate();
+        let checker = node(&secret);
+        let own = forced(&node(&secret), "user:17:*", 60_000);
+        let other = forced(&node(&secret), "user:18:*", 60_000);
+        let own = Vec::from_iter(own.split('.'));
+        for (index, replacement) in other.split('.').enumerate().skip(1) {
+            let mut changed = own.clone();
+            changed[index] = replacement;
+            for parts in [&changed[..], &own[..index]] {
+                let checked = checker.check_visitor_token(&parts.join("."));
+                assert_eq!(checked, Err(VisitorTokenError::NotTrusted), "{index}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_restricted_process_cannot_sign_beyond_its_rights() {
+        let secret = MeshSecret::generate();
+        let daemon = node(&secret);
+        let key = NodeKey::generate();
+        let until = SystemTime::now() + VALID_FOR_MAX;
+        let may = May::parse(["user:*"]).unwrap();
+        let (_, admission) = daemon.admit(key.public_key(), until, &may).unwrap();
+        let attached = Trust::from_admission(&admission, &key).unwrap();
+        let rights = Rights::new(["*"], ["*"]).unwrap();
+        let credential = Credential::issue(&secret, "shop", rights, VALID_FOR_MAX).unwrap();
+        let guest = Trust::from_credential(&credential, &key).unwrap();
+        let is_valid = |issuer, name| {
+            let token = forced(issuer, name, 60_000);
+            daemon.check_visitor_token(&token).is_ok()
+        };
+        assert!(is_valid(&attached, "user:17:*"));
+        assert!(!is_valid(&attached, "u*"));
+        assert!(!is_valid(&guest, "user:17:*"));
+    }
+}
