@@ -1,6 +1,6 @@
 //! The resources of the API, and the state that they share. Begin with the table in `routes.rs`.
 
-mod access;
+pub(crate) mod access;
 mod batches;
 pub(crate) mod clients;
 mod kept;
@@ -14,6 +14,7 @@ pub(crate) mod routes;
 mod sending;
 mod status;
 mod submitting;
+mod visitors;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use serde::Serialize;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use self::access::Client;
 use self::clients::Clients;
 use self::kept::KeeperCache;
 use self::route::Route;
@@ -45,6 +47,7 @@ use crate::http::public_url::PublicUrl;
 use crate::http::query::Query;
 use crate::jobs::tickets::Tickets;
 use crate::jobs::{Handoff, Jobs};
+use crate::metrics::rates::Rates;
 use crate::metrics::{Counters, Losses};
 use crate::streams::arrivals::Arrivals;
 use crate::streams::backlog::fair_share;
@@ -68,6 +71,7 @@ pub(crate) type Answer = Result<Response<Body>, Problem>;
 pub(crate) struct Call<'a> {
     pub(crate) route: &'static Route,
     parts: &'a Parts,
+    client: &'a Client<'a>,
     /// The values of the parameters in the path.
     pub(crate) names: Vec<Cow<'a, str>>,
     pub(crate) query: Query,
@@ -80,6 +84,7 @@ impl<'a> Call<'a> {
     pub(crate) fn new(
         Resolved { route, names }: Resolved<'a>,
         parts: &'a Parts,
+        client: &'a Client<'a>,
         body: Incoming,
         handoffs: &'a mut Vec<Handoff>,
     ) -> Result<Self, Problem> {
@@ -89,6 +94,7 @@ impl<'a> Call<'a> {
             query: Query::parse(query, &route.query_names)?,
             route,
             parts,
+            client,
             names,
             body,
             handoffs,
@@ -140,6 +146,9 @@ pub(crate) struct Api {
     pub(crate) tickets: Arc<Tickets>,
     /// The node at which the jobs of `tickets` wait.
     pub(crate) ticket_node: Node,
+    /// The gateway's own node, which signs the tokens of visitors.
+    issuer: Node,
+    rates: Rates,
     pub(crate) kept: KeeperCache,
     pub(crate) clients: Clients,
     pub(crate) programs: Programs,
@@ -184,6 +193,7 @@ impl Api {
             None,
             Some(tenant),
         );
+        api.issuer = self.node.clone();
         if !is_restricted {
             api.tickets = Arc::clone(&self.tickets);
             api.ticket_node = self.node.clone();
@@ -212,6 +222,8 @@ impl Api {
             jobs: Arc::new(Jobs::new(node.clone(), budget.clone())),
             tickets: Arc::default(),
             ticket_node: node.clone(),
+            issuer: node.clone(),
+            rates: Rates::default(),
             new_work_budget: budget.for_new_work(),
             arrivals,
             callers,
@@ -299,6 +311,11 @@ impl Api {
         self.tickets.prune();
     }
 
+    /// Adds to the history of rates, if that is due.
+    pub(crate) fn sample_rates(&self) {
+        self.rates.sample(&self.arrivals.losses);
+    }
+
     fn hubs(&self) -> Vec<Arc<Hub>> {
         [self.readers.all(), self.claims.all()].concat()
     }
@@ -342,6 +359,13 @@ fn events(stream: impl Stream<Item = Bytes> + Send + 'static) -> Response<Body> 
 
 pub(crate) fn object(object: &impl Serialize) -> Response<Body> {
     with_type("application/json", format!("{}\n", describe::value(object)))
+}
+
+/// As [`object`], but without sorting the members, which is several times faster.
+fn unsorted_object(object: &impl Serialize) -> Response<Body> {
+    let mut text = serde_json::to_vec(object).expect("its maps have string keys");
+    text.push(b'\n');
+    with_type("application/json", text)
 }
 
 /// Responds with status 202.

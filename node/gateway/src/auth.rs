@@ -1,4 +1,5 @@
 //! Which requests are allowed, by their origin and their token.
 
 pub(crate) mod guard;
+pub(crate) mod origins;
 pub(crate) mod rights;

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rolecast::{
     CredentialInfo, ElectorInfo, ElectorState, Gap, Headers, JobInfo, JobStatus, KeeperInfo,
     KeptInfo, Lagged, Liveness, LostReason, MemberInfo, Message, OwnerInfo, QueueInfo, Revocation,
-    RoleName, Started, StoreRecovery,
+    RoleName, Started, StoreRecovery, VisitorToken,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -44,6 +44,12 @@ pub fn credential(info: &CredentialInfo) -> Value {
 #[must_use]
 pub fn revocation(revocation: &Revocation) -> Value {
     value(&mesh::Revoked::from(revocation))
+}
+
+/// A token for a visitor.
+#[must_use]
+pub fn visitor_token(token: &VisitorToken) -> Value {
+    value(&mesh::IssuedToken::from(token))
 }
 
 /// An elector, and its address as far as it is known.

@@ -14,6 +14,7 @@ mod metrics;
 mod server;
 mod streams;
 
+pub use auth::origins::Origin;
 pub use auth::rights::Token;
 pub use daemon::programs::{AskDaemon, LogRefusal};
 pub use daemon::tenant::{Host, Tenant};

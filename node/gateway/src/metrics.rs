@@ -1,6 +1,7 @@
 //! The Prometheus endpoint: the node's own metrics, and those of queues, electors, keepers and this gateway.
 
 mod kept;
+pub(crate) mod rates;
 pub(crate) mod recorder;
 
 use std::collections::BTreeMap;

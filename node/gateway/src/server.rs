@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use self::connection::{Connection, HEADER_TIMEOUT};
+use self::connection::Connection;
 use self::socket::{ClientSocket, Responding, enable_keepalive};
 use self::tenants::Tenants;
 use crate::api::Api;
@@ -39,8 +39,12 @@ use crate::streams::readers::ROLES_MAX;
 
 /// How many requests may wait for a job's result, a reply or a receipt; more are refused.
 const CALLERS_MAX: usize = 4_096;
-/// Additional connections, so that workers, readers and health checks can always connect.
+/// Additional connections, so that workers and readers can connect however many callers wait.
 const SPARE_CONNECTIONS: usize = 512;
+/// Connections beyond the limit, each of which serves one health check or scrape, and refuses any other request.
+const HEALTH_CONNECTIONS: usize = 8;
+/// A health check sends its request as soon as it has connected.
+const PROBE_SPEAKS_WITHIN: Duration = Duration::from_millis(100);
 /// Enough for all callers, and a reader of every role.
 const CONNECTIONS_MAX: usize = CALLERS_MAX + ROLES_MAX;
 /// File descriptors that are left to the rest of the process.
@@ -70,6 +74,8 @@ pub struct Settings {
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// The address under which a reverse proxy serves it.
     pub public_url: Option<PublicUrl>,
+    /// The other sites whose pages may use the API. They need a token.
+    pub allowed_origins: Vec<crate::Origin>,
     /// Whether the node must find other nodes before it is ready.
     pub expects_others: bool,
 }
@@ -94,6 +100,11 @@ pub enum OpenError {
         /// The address.
         address: SocketAddr,
     },
+    /// Web pages of other sites could use it, and there is no token.
+    #[error(
+        "--http-allow-origin needs tokens, or every visitor of that site could use the whole mesh: pass --http-token-file or --http-tokens"
+    )]
+    OriginWithoutToken,
     /// The certificate or its key cannot be used.
     #[error("cannot use {} for HTTPS: {problem}", path.display())]
     Certificate {
@@ -136,6 +147,7 @@ impl Gateway {
             tokens,
             certificate,
             public_url,
+            allowed_origins,
             expects_others,
         } = settings;
         let tls = certificate.as_ref().map(|(cert, key)| acceptor(cert, key));
@@ -146,7 +158,12 @@ impl Gateway {
         };
         let socket = TcpListener::bind(address).await.map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
-        let guard = Guard::new(token.as_deref(), public_url.clone()).with_limited(tokens);
+        let guard = Guard::new(token.as_deref(), public_url.clone())
+            .with_limited(tokens)
+            .with_origins(allowed_origins);
+        if !guard.needs_token() && !allowed_origins.is_empty() {
+            return Err(OpenError::OriginWithoutToken);
+        }
         if !guard.needs_token() && !address.ip().is_loopback() {
             return Err(OpenError::NoToken { address });
         }
@@ -244,6 +261,7 @@ impl Gateway {
                 loop {
                     ticks.tick().await;
                     shared.apis().for_each(|api| api.prune());
+                    shared.api.sample_rates();
                 }
             };
             let accepting = listeners
@@ -262,13 +280,19 @@ impl Gateway {
 impl Listener {
     async fn accept(&self, shared: &Drain, connections: usize) {
         let slots = Arc::new(Semaphore::new(connections));
+        let health_slots = Arc::new(Semaphore::new(HEALTH_CONNECTIONS));
         let mut refusals = Refusals::default();
         loop {
             match self.socket.accept().await {
-                Ok((stream, client)) => match Arc::clone(&slots).try_acquire_owned() {
-                    Ok(slot) => self.spawn_connection(stream, client, shared, slot),
-                    Err(_) => refusals.add(stream, self.tls.clone()).await,
-                },
+                Ok((stream, client)) => {
+                    if let Ok(slot) = Arc::clone(&slots).try_acquire_owned() {
+                        self.spawn_connection(stream, client, shared, slot, false);
+                    } else if let Ok(slot) = Arc::clone(&health_slots).try_acquire_owned() {
+                        self.spawn_connection(stream, client, shared, slot, true);
+                    } else {
+                        refusals.add(stream, self.tls.clone()).await;
+                    }
+                }
                 // There are too many open files, or the client has gone already.
                 Err(_) => sleep(Duration::from_millis(50)).await,
             }
@@ -281,6 +305,7 @@ impl Listener {
         client: SocketAddr,
         shared: &Drain,
         slot: OwnedSemaphorePermit,
+        is_beyond_limit: bool,
     ) {
         // Small responses must not wait for Nagle's algorithm.
         let _ = stream.set_nodelay(true);
@@ -293,16 +318,26 @@ impl Listener {
             tenants: shared.tenants.clone(),
             guard: self.guard.clone(),
             is_private: self.is_private,
+            is_beyond_limit,
             owner: OnceCell::new(),
             responding: Responding::default(),
         };
-        let stream = ClientSocket::new(stream, &connection.responding);
         let tls = self.tls.clone();
+        let within = connection.header_timeout();
         tokio::spawn(async move {
+            // A client that writes late must still learn that nothing was sent.
+            if is_beyond_limit
+                && timeout(PROBE_SPEAKS_WITHIN, stream.peek(&mut [0]))
+                    .await
+                    .is_err()
+            {
+                return refuse(stream, tls).await;
+            }
+            let stream = ClientSocket::new(stream, &connection.responding);
             match tls {
                 None => connection.serve(stream).await,
                 Some(tls) => {
-                    if let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
+                    if let Ok(Ok(stream)) = timeout(within, tls.accept(stream)).await {
                         connection.serve(stream).await;
                     }
                 }
@@ -407,7 +442,7 @@ async fn refuse(stream: TcpStream, tls: Option<TlsAcceptor>) {
 }
 
 async fn respond_busy(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<u64> {
-    let body = Problem::busy("too many connections are open at once").body();
+    let body = Problem::too_many_connections().body();
     let response = format!(
         "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\nContent-Length: {}\r\nRetry-After: 1\r\nConnection: close\r\n\r\n{body}",
         body.len()

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::thread::available_parallelism;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,6 +12,7 @@ use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
 use rolecast_host::{Daemon, Event, create_public, raise_file_limit};
 use serde_json::json;
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -157,6 +159,7 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
             let end = end.clone();
             tokio::spawn(serve(
                 gateway,
+                start_http_runtime()?,
                 node.clone(),
                 task,
                 end,
@@ -178,9 +181,26 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Starts the threads that serve HTTP, which last as long as the process.
+///
+/// One core is left to the node's own thread. On two cores, a second thread would spend more time on wake-ups than it saves.
+fn start_http_runtime() -> Result<Handle, Failure> {
+    let cores = available_parallelism().map_or(1, usize::from);
+    let runtime = Builder::new_multi_thread()
+        .worker_threads((cores - 1).max(1))
+        .thread_name("rolecast-http")
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::failed(format!("the runtime cannot be started: {error}")))?;
+    let handle = runtime.handle().clone();
+    std::mem::forget(runtime);
+    Ok(handle)
+}
+
 /// Serves HTTP. After an interrupt, the node stays until its HTTP workers have ended their jobs.
 async fn serve(
     gateway: Gateway,
+    runtime: Handle,
     node: Node,
     daemon: Option<JoinHandle<()>>,
     mut end: Interrupt,
@@ -188,6 +208,7 @@ async fn serve(
     output: Output,
 ) {
     let (serving, drain) = gateway.serve(node);
+    let serving = runtime.spawn(serving);
     let draining = async {
         end.wait().await;
         // In a container, and for `rolecast dev`, it stops its programs first.
@@ -207,7 +228,8 @@ async fn serve(
         drain.finished().await;
         drop(unfinished);
     };
-    tokio::join!(serving, draining);
+    // A panic has been printed.
+    let _ = tokio::join!(serving, draining);
 }
 
 /// Shows what happens in the mesh, what the roles receive, and what becomes of the programs.
@@ -375,7 +397,7 @@ A configuration file, whose paths are relative to its directory:
 Other keys of the node:
   site, host, service, instance, labels, state-dir, profile, links-max,
   elector, store, store-max, http, http-token-file, http-tokens, http-cert,
-  http-key, http-public-url
+  http-key, http-public-url, http-allow-origin
   credential, or ca, cert and key: alternatives to secret-file
   attach: the socket where local processes join without a seed or secret
   attach-users: the users who may attach, besides the node's own

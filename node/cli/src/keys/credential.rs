@@ -48,6 +48,20 @@ enum CredentialCommand {
     },
     /// List the revoked credentials
     Revoked(Box<MeshOptions>),
+    /// Create a short-lived token with which a browser may subscribe over HTTP
+    Visitor(Box<VisitorArgs>),
+}
+
+#[derive(Debug, Args)]
+struct VisitorArgs {
+    /// Allow subscribing to this role or pattern, such as 'user:17:*'. Can be repeated
+    #[arg(long, value_name = "ROLE", required = true)]
+    subscribe: Vec<String>,
+    /// How long the token is valid, at most 24h
+    #[arg(long = "for", value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    valid_for: Duration,
+    #[command(flatten)]
+    node: NodeOptions,
 }
 
 #[derive(Debug, Args)]
@@ -87,6 +101,7 @@ pub(crate) fn run(args: CredentialArgs, output: &Output) -> Result<(), Failure> 
         CredentialCommand::Show { file } => show(&read_credential(&file)?, None, output),
         CredentialCommand::Revoke { which, mesh } => revoke(&which, &mesh, output),
         CredentialCommand::Revoked(mesh) => list(&mesh, output),
+        CredentialCommand::Visitor(args) => issue_for_visitor(&args, output),
     }
 }
 
@@ -133,6 +148,25 @@ fn issue(args: NewArgs, output: &Output) -> Result<(), Failure> {
         _ => Failure::failed(format!("{shown} cannot be written: {error}")),
     })?;
     show(&credential, Some(("file", shown.to_string())), output)
+}
+
+fn issue_for_visitor(args: &VisitorArgs, output: &Output) -> Result<(), Failure> {
+    let settings = args.node.settings(Part::Visitor("credential"), output)?;
+    with_node(
+        settings,
+        OnInterrupt::Incomplete,
+        output,
+        async |node, _| {
+            let token = node.visitor_token(&args.subscribe, args.valid_for);
+            let token = token.map_err(|error| Failure::usage(error.to_string()))?;
+            if !output.is_json() {
+                return output.line(&token);
+            }
+            let mut object = describe::visitor_token(&token);
+            object["event"] = json!("visitor-token");
+            output.object(&object)
+        },
+    )
 }
 
 /// Shows a credential, with one more field in JSON.
@@ -284,4 +318,6 @@ const EXAMPLES: &str = "Examples:
       --seed 127.0.0.1:7400
   # Revoke it
   rolecast credential revoke shop.credential --secret-file mesh.secret \\
-      --seed 127.0.0.1:7400";
+      --seed 127.0.0.1:7400
+  # Let a browser subscribe to one user's notifications for ten minutes
+  rolecast credential visitor --subscribe 'user:17:*' --secret-file mesh.secret";

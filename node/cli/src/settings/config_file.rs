@@ -173,6 +173,7 @@ impl ConfigFile {
             "roles" => self.roles = typed(key, value, TEXTS)?,
             "http" => self.http.address = Some(typed(key, value, TEXT)?),
             "http-token-file" => self.http.token_file = Some(typed(key, value, TEXT)?),
+            "http-allow-origin" => self.http.allowed_origins = typed(key, value, TEXTS)?,
             "http-cert" => self.http.cert = Some(typed(key, value, TEXT)?),
             "http-key" => self.http.key = Some(typed(key, value, TEXT)?),
             "http-public-url" => self.http.public_url = Some(typed(key, value, TEXT)?),
@@ -258,7 +259,7 @@ const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
 pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 31] = [
+pub(crate) const KEYS: [&str; 32] = [
     "advertise",
     "attach",
     "attach-users",
@@ -268,6 +269,7 @@ pub(crate) const KEYS: [&str; 31] = [
     "elector",
     "host",
     "http",
+    "http-allow-origin",
     "http-cert",
     "http-control",
     "http-key",
@@ -340,6 +342,7 @@ mod tests {
             http-cert = "http.pem"
             http-key = "http.key"
             http-public-url = "https://ops.example.com/mesh/"
+            http-allow-origin = ["https://shop.example.com"]
             http-control = false
             attach = "host.sock"
             attach-users = ["www-data"]

@@ -31,6 +31,14 @@ pub(crate) struct HttpOptions {
     #[arg(id = "http_public_url", long = "http-public-url", value_name = "URL")]
     #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
     pub(crate) public_url: Option<String>,
+    /// Let web pages of this origin, such as https://shop.example.com, use the API. Needs a token. Can be repeated
+    #[arg(
+        id = "http_allow_origin",
+        long = "http-allow-origin",
+        value_name = "ORIGIN"
+    )]
+    #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
+    pub(crate) allowed_origins: Vec<String>,
     /// Whether clients on other machines may change the daemon's programs; only the file says so.
     #[arg(skip)]
     pub(crate) control: bool,
@@ -51,6 +59,11 @@ impl HttpOptions {
             cert: certificates.0,
             key: certificates.1,
             public_url: self.public_url.or(file.public_url),
+            allowed_origins: if self.allowed_origins.is_empty() {
+                file.allowed_origins
+            } else {
+                self.allowed_origins
+            },
             control: file.control,
         }
     }
@@ -59,7 +72,8 @@ impl HttpOptions {
     pub(crate) fn settings(self, expects_others: bool) -> Result<Option<Settings>, Failure> {
         let Some(address) = self.address else {
             let file = self.token_file.or(self.tokens).or(self.cert).or(self.key);
-            return if file.is_some() || self.public_url.is_some() {
+            let has_url = self.public_url.is_some() || !self.allowed_origins.is_empty();
+            return if file.is_some() || has_url {
                 Err(Failure::usage(
                     "no address says where HTTP is served: pass --http HOST:PORT, such as 127.0.0.1:7480",
                 ))
@@ -88,6 +102,10 @@ impl HttpOptions {
         let public_url = self.public_url.map(|url| url.parse()).transpose();
         let public_url =
             public_url.map_err(|why| Failure::usage(format!("--http-public-url: {why}")))?;
+        let origins = self.allowed_origins.iter().map(|origin| origin.parse());
+        let allowed_origins = origins
+            .collect::<Result<_, _>>()
+            .map_err(|why| Failure::usage(format!("--http-allow-origin: {why}")))?;
         collect_metrics();
         Ok(Some(Settings {
             address,
@@ -95,6 +113,7 @@ impl HttpOptions {
             tokens,
             certificate,
             public_url,
+            allowed_origins,
             expects_others,
         }))
     }

@@ -10,6 +10,8 @@ mod sending;
 mod slow;
 mod tickets;
 mod tokens;
+mod views;
+mod visitors;
 
 use std::process::{Child, Command, Stdio};
 
@@ -573,5 +575,33 @@ fn waiting_jobs_leave_connections_for_workers() {
         served
             .post("v1/queues/mail/take?wait=20", "")
             .contains("hi")
+    );
+}
+
+#[test]
+fn health_checks_pass_while_readers_use_every_connection() {
+    use std::io::{Read as _, Write as _};
+
+    let place = Place::new();
+    let served = Served::with_few_files(&place, &[]);
+    let address = served.address();
+    let mut readers = Vec::new();
+    loop {
+        let mut stream = std::net::TcpStream::connect(address).unwrap();
+        let request = format!("GET /v1/roles/chat/messages HTTP/1.1\r\nHost: {address}\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        if status != *b"HTTP/1.1 200" {
+            break;
+        }
+        readers.push(stream);
+    }
+    served.get("v1/members", &[]).is_problem(503, "busy", false);
+    assert_eq!(served.get("healthz", &[]).status, 200);
+    assert_eq!(served.get("readyz", &[]).status, 200);
+    assert_eq!(
+        served.figure("rolecast_http_readers") as usize,
+        readers.len()
     );
 }

@@ -1,17 +1,65 @@
-//! What a token with limited rights may ask for.
+//! Who a client is, and what a token with limited rights may ask for.
 
 use hyper::StatusCode;
+use rolecast::{Right, RoleName, VisitorToken};
 
 use super::Call;
 use super::route::Need;
 use crate::auth::rights::Token;
+use crate::daemon::tenant::Tenant;
 use crate::http::problem::Problem;
+
+/// Who a request's token says that its client is.
+pub(crate) enum Client<'a> {
+    Instance(Box<Tenant>),
+    Limited(&'a Token),
+    Visitor(VisitorToken),
+    /// The operator, or anyone where no token is needed.
+    Other,
+}
+
+impl Client<'_> {
+    /// Refuses a request that this client may not make. An instance's own node checks its rights.
+    pub(crate) fn authorize(&self, call: &Call<'_>) -> Result<(), Problem> {
+        match self {
+            Client::Limited(token) => token.authorize(call),
+            Client::Visitor(_) if !call.route.is_for_visitors => Err(not_allowed(
+                "a visitor's token only allows subscribing".to_owned(),
+            )),
+            Client::Visitor(token) if matches!(call.route.need, Need::Right(_)) => {
+                granting(token, &call.role_or_pattern()?).map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The entry of a visitor's token that covers a role or a pattern.
+pub(super) fn granting<'a>(
+    token: &'a VisitorToken,
+    name: &RoleName,
+) -> Result<&'a RoleName, Problem> {
+    let covers = |entry: &&RoleName| match entry.prefix() {
+        Some(prefix) => name.as_str().starts_with(prefix),
+        None => *entry == name,
+    };
+    token.names().iter().find(covers).ok_or_else(|| {
+        let names = Vec::from_iter(token.names().iter().map(RoleName::as_str)).join(", ");
+        not_allowed(format!(
+            "this visitor's token does not cover {name}, and may subscribe to {names}"
+        ))
+    })
+}
+
+pub(super) fn not_allowed(detail: String) -> Problem {
+    Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail)
+}
 
 impl Token {
     /// Refuses a request that this token does not allow.
-    pub(crate) fn authorize(&self, call: &Call<'_>) -> Result<(), Problem> {
+    fn authorize(&self, call: &Call<'_>) -> Result<(), Problem> {
         let name = &self.name;
-        let refused = |detail| Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
+        let refused = |detail| Err(not_allowed(detail));
         // Rights name roles, and a service with the name of a role is something else.
         let need = if call.query.flag("service")? {
             Need::Operator
@@ -31,12 +79,17 @@ impl Token {
                 ));
             }
         };
+        self.require(right, role)
+    }
+
+    pub(super) fn require(&self, right: Right, role: &str) -> Result<(), Problem> {
         if self.rights.allow(right, role) {
             return Ok(());
         }
-        refused(format!(
-            "the token {name} lacks the right to {right} {role:.128}, and may {right} {}",
+        Err(not_allowed(format!(
+            "the token {} lacks the right to {right} {role:.128}, and may {right} {}",
+            self.name,
             self.rights.list(right)
-        ))
+        )))
     }
 }

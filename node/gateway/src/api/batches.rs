@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::kept::{Storing, unchecked_message_options};
 use super::queues::End;
-use super::sending::Multicasting;
-use super::{Answer, Api, Call, object};
+use super::sending::{Deadlines, Multicasting};
+use super::{Answer, Api, Call, unsorted_object};
 use crate::describe::sending::{SentToAll, SentToKeepers};
 use crate::http::body::{self, BODY_BYTES_MAX};
 use crate::http::budget::{MemoryBudget, Permit};
@@ -61,8 +61,8 @@ pub(super) struct SendResults {
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
 enum SendResult {
-    Failed(ProblemObject),
-    Stored(SentToKeepers),
+    Failed(Box<ProblemObject>),
+    Stored(Box<SentToKeepers>),
     Sent(SentToAll),
 }
 
@@ -87,7 +87,28 @@ struct JobEnd {
     payload_hex: Option<String>,
 }
 
-/// A result for each job, in their order: null if it has ended.
+/// Replies to requests that came as events.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Replies {
+    #[serde(deserialize_with = "bounded")]
+    #[schemars(length(max = ITEMS_MAX))]
+    replies: Vec<OneReply>,
+}
+
+/// The reply to one request.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct OneReply {
+    request: u64,
+    /// The payload, if it is text.
+    payload: Option<String>,
+    /// The payload otherwise, in hexadecimal digits.
+    payload_hex: Option<String>,
+    headers: Option<BTreeMap<String, String>>,
+}
+
+/// A result for each job or reply, in their order: null if the node has taken it.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct EndResults {
     results: Vec<Option<ProblemObject>>,
@@ -97,7 +118,8 @@ pub(super) struct EndResults {
 struct Checked {
     payload: Bytes,
     headers: Headers,
-    options: KeepOptions,
+    /// Its own options, if it has any.
+    options: Option<Box<KeepOptions>>,
 }
 
 impl Api {
@@ -106,7 +128,8 @@ impl Api {
         // One `Idempotency-Key` cannot be the id of several messages.
         let keep = unchecked_message_options(&call.query, &hyper::HeaderMap::new())?;
         let (batch, _permit) = read::<OutgoingMessages>(call.body, &self.new_work_budget).await?;
-        let messages = each_checked(batch.messages, |message| message.check(&keep))?;
+        let common = keep.check(Spelling::Http);
+        let messages = each_checked(batch.messages, |message| message.check(&keep, &common))?;
         let _caller = self.admit_caller()?;
         let results = if keep.time_to_live.is_some() {
             self.keep_all(&role, &call.query, &keep, messages).await?
@@ -114,7 +137,7 @@ impl Api {
             let options = Multicasting::parse(&role, &call.query)?;
             multicast_all(&self.channel(&role, &call.query)?, options, messages).await
         };
-        Ok(object(&SendResults { results }))
+        Ok(unsorted_object(&SendResults { results }))
     }
 
     async fn keep_all(
@@ -125,12 +148,13 @@ impl Api {
         messages: Vec<Checked>,
     ) -> Result<Vec<SendResult>, Problem> {
         let storing = Storing::begin(self, role, keep, query).await?;
-        let store = async |message: Checked| match storing
-            .store(message.payload, &message.headers, message.options, ())
-            .await
-        {
-            Ok(stored) => SendResult::Stored(stored),
-            Err(problem) => SendResult::Failed(problem.object()),
+        let store = async |message: Checked| {
+            let options = (message.options).map_or_else(|| keep.clone(), |own| *own);
+            let storing = storing.store(message.payload, &message.headers, options, ());
+            match storing.await {
+                Ok(stored) => SendResult::Stored(Box::new(stored)),
+                Err(problem) => SendResult::Failed(problem.object().into()),
+            }
         };
         Ok(join_all(messages.into_iter().map(store)).await)
     }
@@ -144,9 +168,27 @@ impl Api {
             ))
         })?;
         let ended = join_all(ends.into_iter().map(|(job, end)| self.jobs.end(job, end))).await;
-        let results = ended.into_iter().map(|ended| Some(ended.err()?.object()));
-        let results = results.collect();
-        Ok(object(&EndResults { results }))
+        Ok(unsorted_object(&EndResults::of(ended)))
+    }
+
+    pub(super) async fn reply_many(&self, call: Call<'_>) -> Answer {
+        let (batch, _permit) = read::<Replies>(call.body, &self.budget).await?;
+        let replies = each_checked(batch.replies, |reply| {
+            let payload = payload(reply.payload, reply.payload_hex)?;
+            Ok((reply.request, payload, headers(reply.headers)?))
+        })?;
+        let requests = &self.arrivals.requests;
+        let reply = |(request, payload, headers)| requests.reply(request, payload, headers);
+        let replied = join_all(replies.into_iter().map(reply)).await;
+        Ok(unsorted_object(&EndResults::of(replied)))
+    }
+}
+
+impl EndResults {
+    fn of(outcomes: Vec<Result<(), Problem>>) -> Self {
+        let problems = outcomes.into_iter().map(Result::err);
+        let results = problems.map(|problem| Some(problem?.object())).collect();
+        EndResults { results }
     }
 }
 
@@ -156,7 +198,7 @@ async fn multicast_all(
     options: Multicasting,
     messages: Vec<Checked>,
 ) -> Vec<SendResult> {
-    let began = Instant::now();
+    let until = Instant::now().checked_add(options.limit);
     let count = messages.len();
     let mut receipts = Vec::with_capacity(count);
     let mut failure = None;
@@ -169,7 +211,7 @@ async fn multicast_all(
         } else {
             channel.multicast(payload)
         };
-        let left = options.limit.saturating_sub(began.elapsed());
+        let left = until.map_or(options.limit, |until| until - Instant::now());
         match sending.headers(&headers).timeout(left).await {
             Ok(receipt) => receipts.push(receipt),
             Err(error) => {
@@ -178,47 +220,58 @@ async fn multicast_all(
             }
         }
     }
-    let outcomes = join_all(
-        receipts
-            .iter()
-            .map(|receipt| options.outcome(receipt, began)),
-    );
-    let mut results = Vec::from_iter(outcomes.await.into_iter().map(|outcome| match outcome {
-        Ok(sent) => SendResult::Sent(sent),
-        Err(error) => SendResult::Failed(Problem::from(error).object()),
-    }));
+    let deadlines = Deadlines::new(until);
+    let mut results = Vec::with_capacity(count);
+    for receipt in &receipts {
+        results.push(match options.outcome(receipt, deadlines).await {
+            Ok(sent) => SendResult::Sent(sent),
+            Err(error) => SendResult::Failed(Problem::from(error).object().into()),
+        });
+    }
     if let Some(problem) = failure {
-        results.push(SendResult::Failed(problem.object()));
+        results.push(SendResult::Failed(problem.object().into()));
         let later = problem
             .may_have_arrived(false)
             .with_hint("that was an earlier message of the batch");
-        results.resize_with(count, || SendResult::Failed(later.object()));
+        results.resize_with(count, || SendResult::Failed(later.object().into()));
     }
     results
 }
 
 impl OutgoingMessage {
-    fn check(self, keep: &KeepOptions) -> Result<Checked, String> {
-        let mut headers = Headers::new();
-        for (name, value) in self.headers.iter().flatten() {
-            if headers.get(name).is_some() {
-                return Err(format!("the header {name} is given twice"));
-            }
-            (headers.insert(name, value)).map_err(|error| error.to_string())?;
+    /// `common` says whether `keep` is valid for a message without options of its own.
+    fn check(self, keep: &KeepOptions, common: &Result<(), String>) -> Result<Checked, String> {
+        let headers = headers(self.headers)?;
+        let has_options = self.id.is_some() || self.key.is_some() || self.group.is_some();
+        let options = has_options.then(|| {
+            Box::new(KeepOptions {
+                id: self.id,
+                key: self.key,
+                group: self.group,
+                ..keep.clone()
+            })
+        });
+        match &options {
+            Some(options) => options.check(Spelling::Http)?,
+            None => common.clone()?,
         }
-        let options = KeepOptions {
-            id: self.id,
-            key: self.key,
-            group: self.group,
-            ..keep.clone()
-        };
-        options.check(Spelling::Http)?;
         Ok(Checked {
             payload: payload(self.payload, self.payload_hex)?,
             headers,
             options,
         })
     }
+}
+
+fn headers(given: Option<BTreeMap<String, String>>) -> Result<Headers, String> {
+    let mut headers = Headers::new();
+    for (name, value) in given.into_iter().flatten() {
+        if headers.get(&name).is_some() {
+            return Err(format!("the header {name} is given twice"));
+        }
+        (headers.insert(&name, &value)).map_err(|error| error.to_string())?;
+    }
+    Ok(headers)
 }
 
 fn payload(text: Option<String>, hex: Option<String>) -> Result<Bytes, String> {

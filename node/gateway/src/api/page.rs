@@ -1,40 +1,48 @@
-//! The live page: one file, with a content security policy that allows only its own code.
+//! The live page: the files in `page/`, with a content security policy that allows only its own code.
 
-use std::sync::LazyLock;
-
-use data_encoding::BASE64;
 use hyper::Response;
-use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
-use ring::digest::{SHA256, digest};
+use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
 
-use crate::http::body::{Body, full};
+use super::with_type;
+use crate::http::body::Body;
 
-const PAGE: &str = include_str!("page.html");
+/// Lets the browser run the page's own scripts and style, and fetch from this node alone.
+///
+/// No other response can pass for a script, because each has `nosniff` and another type.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Lets the browser run the page's own script and style, and fetch from this node alone.
-static POLICY: LazyLock<String> = LazyLock::new(|| {
-    let script = hash_between("<script>", "</script>");
-    let style = hash_between("<style>", "</style>");
-    format!(
-        "default-src 'none'; script-src {script}; style-src {style}; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    )
-});
+const INDEX: &str = include_str!("../../page/index.html");
+
+macro_rules! files {
+    ($($name:literal,)*) => {
+        &[$(($name, include_str!(concat!("../../page/", $name)))),*]
+    };
+}
+
+/// The name and the text of each file that the page loads.
+const FILES: &[(&str, &str)] = files!["main.js", "style.css",];
 
 pub(crate) fn page() -> Response<Body> {
-    let mut response = Response::new(full(PAGE));
-    let policy = HeaderValue::from_str(&POLICY).expect("it is plain text");
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_SECURITY_POLICY, policy);
-    let html = HeaderValue::from_static("text/html; charset=utf-8");
-    headers.insert(CONTENT_TYPE, html);
+    let mut response = fresh("text/html; charset=utf-8", INDEX);
+    let policy = HeaderValue::from_static(POLICY);
+    (response.headers_mut()).insert(CONTENT_SECURITY_POLICY, policy);
     response
 }
 
-fn hash_between(start: &str, end: &str) -> String {
-    let (_, rest) = PAGE.split_once(start).expect("the page has one");
-    let (code, _) = rest.split_once(end).expect("it ends");
-    let hash = digest(&SHA256, code.as_bytes());
-    format!("'sha256-{}'", BASE64.encode(hash.as_ref()))
+pub(crate) fn file(name: &str) -> Option<Response<Body>> {
+    let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;
+    let kind = match name.rsplit_once('.') {
+        Some((_, "css")) => "text/css; charset=utf-8",
+        _ => "text/javascript; charset=utf-8",
+    };
+    Some(fresh(kind, text))
+}
+
+/// After an upgrade, a browser must not mix the files of two versions.
+fn fresh(kind: &'static str, text: &'static str) -> Response<Body> {
+    let mut response = with_type(kind, text);
+    (response.headers_mut()).insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    response
 }
 
 #[cfg(test)]
@@ -42,19 +50,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_one_file_with_one_script() {
-        for part in ["<script", "<style"] {
-            assert_eq!(PAGE.matches(part).count(), 1, "{part}");
+    fn the_page_has_every_file_that_it_loads_and_loads_nothing_foreign() {
+        for text in FILES.iter().map(|(_, text)| *text).chain([INDEX]) {
+            for before in ["\"./", "\"v1/page/"] {
+                for rest in text.split(before).skip(1) {
+                    let (name, _) = rest.split_once('"').unwrap();
+                    assert!(file(name).is_some(), "{name} is not in FILES");
+                }
+            }
+            let foreign = [
+                "src=\"http",
+                "href=\"http",
+                "@import",
+                " onclick=",
+                " style=\"",
+            ];
+            for foreign in foreign {
+                assert!(!text.contains(foreign), "{foreign}");
+            }
         }
-        for foreign in [
-            "src=\"http",
-            "href=\"http",
-            "@import",
-            " onclick=",
-            " style=\"",
-        ] {
-            assert!(!PAGE.contains(foreign), "{foreign}");
-        }
-        assert_eq!(POLICY.matches("sha256-").count(), 2);
     }
 }

@@ -31,8 +31,9 @@ impl<'a> Registrations<'a> {
         }
     }
 
-    pub(super) fn describe_all(&self) -> Vec<Role> {
-        Vec::from_iter(self.by_name.keys().map(|role| self.describe(role)))
+    /// All names, in alphabetical order.
+    pub(super) fn names(&self) -> impl Iterator<Item = &'a RoleName> {
+        self.by_name.keys().copied()
     }
 
     /// The nodes that have registered this very name, and those with a pattern that covers it.

@@ -26,6 +26,10 @@ pub(crate) struct Route {
     pub(crate) scope: Scope,
     /// Whether it is a web page and no part of the API.
     pub(crate) is_for_people: bool,
+    /// Whether a visitor's token may use it.
+    pub(super) is_for_visitors: bool,
+    /// Whether it is served even at the limit of connections.
+    pub(crate) is_for_monitoring: bool,
     pub(super) id: &'static str,
     pub(super) summary: &'static str,
     pub(super) details: Option<&'static str>,
@@ -155,6 +159,8 @@ impl Route {
             need: Need::Operator,
             scope: Scope::Operator,
             is_for_people: false,
+            is_for_visitors: false,
+            is_for_monitoring: false,
             id: "",
             summary: "",
             details: None,
@@ -196,6 +202,16 @@ impl Route {
 
     pub(super) fn for_people(mut self) -> Self {
         self.is_for_people = true;
+        self
+    }
+
+    pub(super) fn for_visitors(mut self) -> Self {
+        self.is_for_visitors = true;
+        self
+    }
+
+    pub(super) fn for_monitoring(mut self) -> Self {
+        self.is_for_monitoring = true;
         self
     }
 

@@ -4,11 +4,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
-use hyper::StatusCode;
+use futures_util::{FutureExt as _, StreamExt as _};
 use hyper::body::{Body as _, Incoming};
+use hyper::{HeaderMap, StatusCode};
 use rolecast::{Channel, Headers, NodeId, NotSent, Pick, Receipt, RoleName, SendError, Unknown};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::submitting::set;
 use crate::api::{Answer, Api, Call, accepts, from_node, kept, object, raw};
@@ -17,7 +17,7 @@ use crate::describe::sending::{
 };
 use crate::describe::values::{HeaderObject, Hex, Payload};
 use crate::http::body::{self, BODY_BYTES_MAX};
-use crate::http::headers::from_fields;
+use crate::http::headers::{add_sticky_key, from_fields};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 
@@ -43,10 +43,25 @@ pub(super) struct Multicasting {
     pub(super) limit: Duration,
 }
 
+/// Until when the outcomes of a request's multicasts are awaited.
+#[derive(Clone, Copy)]
+pub(super) struct Deadlines {
+    for_id: Instant,
+    for_acks: Option<Instant>,
+}
+
+impl Deadlines {
+    /// For multicasts that have just been sent. Without `for_acks`, the timeout is too long to matter.
+    pub(super) fn new(for_acks: Option<Instant>) -> Self {
+        let for_id = Instant::now() + ID_TIMEOUT;
+        Deadlines { for_id, for_acks }
+    }
+}
+
 impl Api {
     pub(super) async fn post_message(&self, call: Call<'_>) -> Answer {
         let role = call.role_or_pattern()?;
-        let headers = from_fields(&call.parts.headers)?;
+        let headers = message_headers(&call.parts.headers, &call.query)?;
         let Call { query, body, .. } = call;
         if let Some(keep) = kept::message_options(&query, &call.parts.headers)? {
             return Box::pin(self.keep_message(&role, keep, &query, &headers, body)).await;
@@ -102,9 +117,10 @@ impl Api {
         check_choice(query, to == Some("one"))?;
         let refusal = match (query.text("order"), to) {
             (None, None) => {
-                let began = Instant::now();
+                let until = Instant::now().checked_add(limit);
                 let receipt = multicast(&channel, limit, headers, body, options.publishes).await?;
-                return Ok(object(&options.outcome(&receipt, began).await?));
+                let outcome = options.outcome(&receipt, Deadlines::new(until));
+                return Ok(object(&outcome.await?));
             }
             _ if options.wants_ack => {
                 "ack=true is for multicasts without an order: leave out `to` and `order`"
@@ -167,7 +183,7 @@ impl Api {
         check_choice(&query, to.is_none())?;
         let is_to_all = to == Some("all");
         let to = to.filter(|_| !is_to_all).map(node_id).transpose()?;
-        let headers = from_fields(&parts.headers)?;
+        let headers = message_headers(&parts.headers, &query)?;
         let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
         if is_to_all {
@@ -246,27 +262,32 @@ impl Multicasting {
         })
     }
 
-    /// Describes a multicast whose request `began` then; with `ack`, once every holder has taken it or is lost.
+    /// Describes a multicast; with `ack`, once every holder has taken it or is lost.
     pub(super) async fn outcome(
         self,
         receipt: &Receipt,
-        began: Instant,
+        deadlines: Deadlines,
     ) -> Result<SentToAll, SendError> {
         let is_to_nobody = receipt.seq().0 == 0;
-        let roles = receipt
-            .each()
-            .filter(|_| !is_to_nobody)
-            .map(|each| SentToRole {
-                role: each.role().as_str().to_owned(),
-                holders: each.holders(),
-            });
-        let roles = Vec::from_iter(roles);
+        let sent = || receipt.each().filter(|_| !is_to_nobody);
+        let holders = sent().map(Receipt::holders).sum();
+        let to_role = |each: &Receipt| SentToRole {
+            role: each.role().as_str().to_owned(),
+            holders: each.holders(),
+        };
+        let roles = self.is_pattern.then(|| sent().map(to_role).collect());
         // Behind a slow holder, its number is not known yet.
-        let id = timeout(ID_TIMEOUT, receipt.id()).await.ok().flatten();
+        let id = match receipt.id().now_or_never() {
+            Some(id) => id,
+            None => (timeout_at(deadlines.for_id, receipt.id()).await).unwrap_or(None),
+        };
         let mut acks = None;
         if self.wants_ack {
-            let acked = timeout(self.limit.saturating_sub(began.elapsed()), receipt.acked());
-            let outcome = acked.await.unwrap_or(Err(Unknown::TimedOut))?;
+            let outcome = match deadlines.for_acks {
+                Some(until) => timeout_at(until, receipt.acked()).await,
+                None => Ok(receipt.acked().await),
+            };
+            let outcome = outcome.unwrap_or(Err(Unknown::TimedOut))?;
             acks = Some(Acks {
                 acknowledged: outcome.acknowledged,
                 lost: Hex::all(&outcome.lost),
@@ -275,11 +296,19 @@ impl Multicasting {
         }
         Ok(SentToAll {
             id: id.map(|id| id.to_string()),
-            holders: roles.iter().map(|role| role.holders).sum(),
-            roles: self.is_pattern.then_some(roles),
+            holders,
+            roles,
             acks,
         })
     }
+}
+
+fn message_headers(fields: &HeaderMap, query: &Query) -> Result<Headers, Problem> {
+    let mut headers = from_fields(fields)?;
+    if let Some(key) = query.text("sticky") {
+        add_sticky_key(&mut headers, key);
+    }
+    Ok(headers)
 }
 
 /// Refuses a preference among the holders, unless the node chooses one of them.

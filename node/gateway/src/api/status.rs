@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use hyper::StatusCode;
-use rolecast::{CredentialId, ElectorState, LinkState, Node, Revocation};
+use rolecast::{CredentialId, ElectorState, LinkState, Node, Revocation, RoleName};
 use tokio::time::Instant;
 
 use super::roles::Registrations;
@@ -11,7 +11,7 @@ use super::{Answer, Api, Call, events, object, openapi, page, text, with_type};
 use crate::describe::events::{MeshEvent, MeshEventKind};
 use crate::describe::mesh::{
     Connections, Elector, Electors, Member, Members, OwnNode, Owners, Recovered, Revocations,
-    Revoked, RoleOwner, Roles,
+    Revoked, RoleOwner, Roles, is_internal, shorten_roles,
 };
 use crate::describe::unix_ms;
 use crate::describe::values::Hex;
@@ -22,6 +22,10 @@ use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
 impl Api {
     pub(super) async fn page(&self, _: Call<'_>) -> Answer {
         Ok(page::page())
+    }
+
+    pub(super) async fn page_file(&self, call: Call<'_>) -> Answer {
+        page::file(&call.names[0]).ok_or_else(|| Problem::not_found("the page has no such file"))
     }
 
     /// The OpenAPI document, with the public URL as its server if there is one.
@@ -89,6 +93,11 @@ impl Api {
         ))
     }
 
+    pub(super) async fn rates(&self, call: Call<'_>) -> Answer {
+        let since_ms = call.query.number("since")?.unwrap_or(0);
+        Ok(object(&self.rates.since(since_ms)))
+    }
+
     pub(super) async fn own_node(&self, _: Call<'_>) -> Answer {
         Ok(object(&OwnNode {
             node: Hex(self.node.id()),
@@ -103,20 +112,42 @@ impl Api {
         Ok(object(&Connections { clients }))
     }
 
-    pub(super) async fn members(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn members(&self, call: Call<'_>) -> Answer {
+        let roles_max = call.query.number("roles_max")?;
+        let describe = |mut info| {
+            let role_count = shorten_roles(&mut info, roles_max);
+            let mut member = Member::from(&info);
+            member.identity.role_count = role_count;
+            member
+        };
+        let members = self.node.members().await;
         Ok(object(&Members {
             seen_by: Hex(self.node.id()),
-            members: self.node.members().await.iter().map(Member::from).collect(),
+            members: members.into_iter().map(describe).collect(),
         }))
     }
 
-    pub(super) async fn watch_mesh(&self, _: Call<'_>) -> Answer {
-        Ok(events(mesh_events(&self.node)))
+    pub(super) async fn watch_mesh(&self, call: Call<'_>) -> Answer {
+        let roles_max = call.query.number("roles_max")?;
+        Ok(events(mesh_events(&self.node, roles_max)))
     }
 
-    pub(super) async fn roles(&self, _: Call<'_>) -> Answer {
-        let roles = Registrations::of(&self.node.members().await).describe_all();
-        Ok(object(&Roles { roles }))
+    pub(super) async fn roles(&self, call: Call<'_>) -> Answer {
+        let limit = call.query.number("limit")?;
+        let text = call.query.text("containing").unwrap_or_default();
+        let hides_internal =
+            call.query.text("internal").is_some() && !call.query.flag("internal")?;
+        let members = self.node.members().await;
+        let registrations = Registrations::of(&members);
+        let is_wanted = |role: &&RoleName| {
+            role.as_str().contains(text) && !(hides_internal && is_internal(role))
+        };
+        let wanted = || registrations.names().filter(is_wanted);
+        let listed = wanted().take(limit.unwrap_or(usize::MAX));
+        Ok(object(&Roles {
+            roles: listed.map(|role| registrations.describe(role)).collect(),
+            total: limit.map(|_| wanted().count()),
+        }))
     }
 
     pub(super) async fn role(&self, call: Call<'_>) -> Answer {
@@ -190,21 +221,24 @@ impl Api {
 pub(super) const PROGRAM_ACTIONS: &[&str] = &["start", "stop", "restart", "revert"];
 
 /// The membership events, as an event stream.
-fn mesh_events(node: &Node) -> impl Stream<Item = Bytes> + Send + 'static {
+fn mesh_events(
+    node: &Node,
+    roles_max: Option<usize>,
+) -> impl Stream<Item = Bytes> + Send + 'static {
     let hello = MeshEvent {
         kind: MeshEventKind::Watching {
             node: Hex(node.id()),
         },
         unix_ms: None,
     };
-    let events = stream::unfold(node.watch(), |mut events| async {
+    let events = stream::unfold(node.watch(), move |mut events| async move {
         let keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         loop {
             let next = tokio::time::timeout_at(keep_alive_at, events.next()).await;
             let Ok(next) = next else {
                 return Some((KEEP_ALIVE, events));
             };
-            if let Some(kind) = MeshEventKind::of(next?) {
+            if let Some(kind) = MeshEventKind::of(next?, roles_max) {
                 let unix_ms = Some(unix_ms());
                 return Some((named_event(&MeshEvent { kind, unix_ms }), events));
             }

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
+use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
 use ring::digest::{SHA256, digest};
 
+use crate::auth::origins::Origin;
 use crate::auth::rights::Token;
 use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
@@ -22,6 +23,8 @@ pub(crate) struct Guard {
     /// The tokens with limited rights, by their hashes.
     limited: Arc<BTreeMap<[u8; 32], Token>>,
     public_url: Option<PublicUrl>,
+    /// The other sites whose pages may use the API.
+    origins: Arc<[Origin]>,
 }
 
 impl Guard {
@@ -30,7 +33,20 @@ impl Guard {
             token: token.map(|token| hash(token.as_bytes())),
             limited: Arc::default(),
             public_url,
+            origins: Arc::default(),
         }
+    }
+
+    pub(crate) fn with_origins(self, origins: &[Origin]) -> Self {
+        let origins = origins.into();
+        Guard { origins, ..self }
+    }
+
+    /// The origin of a request, if it is one of the other sites that are allowed.
+    pub(crate) fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+        let given = headers.get(ORIGIN)?;
+        let text = given.to_str().ok()?;
+        (self.origins.iter().any(|origin| origin.is(text))).then_some(given)
     }
 
     /// Accepts these tokens too, and no request without a token.
@@ -54,8 +70,11 @@ impl Guard {
         self.token.is_some() || !self.limited.is_empty()
     }
 
-    /// Refuses cross-origin requests from browsers.
+    /// Refuses cross-origin requests from browsers, unless their origin is allowed.
     pub(crate) fn check_origin(&self, headers: &HeaderMap) -> Result<(), Problem> {
+        if self.allowed_origin(headers).is_some() {
+            return Ok(());
+        }
         if let Some(site) = text(headers, SEC_FETCH_SITE)
             && site != "same-origin"
             && site != "none"
@@ -109,7 +128,7 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
 
 fn foreign(what: &str) -> Problem {
     let detail = format!(
-        "{what}: only programs and this node's own page may use it; behind a proxy, name the page's address with --http-public-url"
+        "{what}: only programs and this node's own page may use it; behind a proxy, name the page's address with --http-public-url, and allow another site with --http-allow-origin"
     );
     Problem::new(StatusCode::FORBIDDEN, "foreign-page", detail)
 }

@@ -4,7 +4,7 @@ use rolecast::{Gap, LagReason, Lagged, Message, RoleName, Started};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::mesh::Identity;
+use super::mesh::{Identity, shorten_roles};
 use super::values::{HeaderObject, Hex, Payload};
 use super::{hex, kind};
 
@@ -209,13 +209,20 @@ pub(crate) enum MeshEventKind {
 }
 
 impl MeshEventKind {
-    /// `None` for an event that the stream leaves out.
-    pub(crate) fn of(event: rolecast::MeshEvent) -> Option<Self> {
+    /// `None` for an event that the stream leaves out. See [`shorten_roles`] for `roles_max`.
+    pub(crate) fn of(event: rolecast::MeshEvent, roles_max: Option<usize>) -> Option<Self> {
         use rolecast::MeshEvent as Event;
+        let identity = |mut member| {
+            let role_count = shorten_roles(&mut member, roles_max);
+            Identity {
+                role_count,
+                ..Identity::from(&member)
+            }
+        };
         Some(match event {
-            Event::Joined(member) => Self::Joined(Identity::from(&member)),
-            Event::Restarted(member) => Self::Restarted(Identity::from(&member)),
-            Event::Updated(member) => Self::Roles(Identity::from(&member)),
+            Event::Joined(member) => Self::Joined(identity(member)),
+            Event::Restarted(member) => Self::Restarted(identity(member)),
+            Event::Updated(member) => Self::Roles(identity(member)),
             Event::Suspected(node) => Self::Suspect { node: Hex(node) },
             Event::AliveAgain(node) => Self::Alive { node: Hex(node) },
             Event::Left(node) => Self::Left { node: Hex(node) },

@@ -1,9 +1,11 @@
 //! Members, roles, electors, credentials and programs.
 
 use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
 
 use rolecast::{
     CredentialInfo, ElectorInfo, LinkState, MemberInfo, OwnerInfo, Revocation, Right, RoleName,
+    VisitorToken,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -38,6 +40,9 @@ pub(crate) struct Identity {
     pub(crate) labels: BTreeMap<String, String>,
     /// The roles that it holds.
     pub(crate) roles: Vec<String>,
+    /// With `roles_max`: how many roles it holds, without the library's own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) role_count: Option<usize>,
 }
 
 /// A member, and how this node reaches it.
@@ -91,6 +96,9 @@ pub(crate) struct Role {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Roles {
     pub(crate) roles: Vec<Role>,
+    /// With `limit`: how many there are in all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) total: Option<usize>,
 }
 
 /// The public part of a credential.
@@ -101,6 +109,16 @@ pub(crate) struct Credential {
     pub(crate) expires_unix_ms: u64,
     pub(crate) send: Vec<String>,
     pub(crate) hold: Vec<String>,
+}
+
+/// A token for a visitor.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct IssuedToken {
+    /// What the visitor sends as its bearer token.
+    pub(crate) token: String,
+    pub(crate) expires_unix_ms: u64,
+    /// The roles and patterns to which it may subscribe.
+    pub(crate) subscribe: Vec<String>,
 }
 
 /// A credential that is revoked.
@@ -264,8 +282,26 @@ impl From<&MemberInfo> for Identity {
             instance: member.service.instance,
             labels: member.labels.clone(),
             roles: names(&member.roles),
+            role_count: None,
         }
     }
+}
+
+/// Leaves a member at most `max` of its users' roles, and as many of the library's. Returns how many of the former it holds, if there is a maximum.
+pub(crate) fn shorten_roles(member: &mut MemberInfo, max: Option<usize>) -> Option<usize> {
+    let max = max?;
+    let mut own = 0;
+    let mut internal = 0;
+    member.roles.retain(|role| {
+        let count = if is_internal(role) {
+            &mut internal
+        } else {
+            &mut own
+        };
+        *count += 1;
+        *count <= max
+    });
+    Some(own)
 }
 
 impl From<&MemberInfo> for Member {
@@ -300,6 +336,17 @@ impl From<&CredentialInfo> for Credential {
             expires_unix_ms: info.id.expires_unix_s() * 1_000,
             send: names(info.rights.of(Right::Send)),
             hold: names(info.rights.of(Right::Hold)),
+        }
+    }
+}
+
+impl From<&VisitorToken> for IssuedToken {
+    fn from(token: &VisitorToken) -> Self {
+        let since = token.expires().duration_since(UNIX_EPOCH);
+        IssuedToken {
+            token: token.to_string(),
+            expires_unix_ms: since.map_or(0, ms),
+            subscribe: names(token.names()),
         }
     }
 }
@@ -346,6 +393,11 @@ impl From<&OwnerInfo> for RoleOwner {
             waiting: owner.waiting,
         }
     }
+}
+
+/// Whether a role is one of the library's own.
+pub(crate) fn is_internal(role: &RoleName) -> bool {
+    role.as_str().starts_with("rolecast:")
 }
 
 fn names<'a>(roles: impl IntoIterator<Item = &'a RoleName>) -> Vec<String> {

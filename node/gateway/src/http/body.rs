@@ -93,7 +93,7 @@ pub(crate) async fn read(
 }
 
 /// Reads the rest of a body that is refused, for a moment: a proxy that cannot finish sending reports 502 instead of the refusal.
-async fn discard(mut body: Incoming) {
+pub(crate) async fn discard(mut body: Incoming) {
     let reading = async { while let Some(Ok(_)) = body.frame().await {} };
     let _ = timeout(Duration::from_secs(2), reading).await;
 }

@@ -7,7 +7,7 @@ use hyper::header::{
 use hyper::{Response, StatusCode};
 use rolecast::{
     JobError, JobPhase, KeptError, NotSent, OwnersError, RecoverError, Refusal, RegisterError,
-    ReplyError, SendError, Unknown,
+    ReplyError, SendError, Unknown, VisitorTokenError,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -135,8 +135,16 @@ impl Problem {
 
     /// The token is missing or wrong.
     pub(crate) fn unauthorized() -> Self {
-        let detail =
-            "this node requires the token of its --http-token-file: Authorization: Bearer TOKEN";
+        Problem::bad_token(
+            "this node requires the token of its --http-token-file: Authorization: Bearer TOKEN",
+        )
+    }
+
+    pub(crate) fn too_many_connections() -> Self {
+        Problem::busy("too many connections are open at once")
+    }
+
+    fn bad_token(detail: impl Into<String>) -> Self {
         let header = (WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         Problem {
             header: Some(Box::new(header)),
@@ -348,6 +356,19 @@ impl From<KeptError> for Problem {
             KeptError::Purged => problem.in_phase(JobPhase::Cancelled),
             KeptError::ResultDropped => problem.in_phase(JobPhase::Done),
             _ => problem,
+        }
+    }
+}
+
+impl From<VisitorTokenError> for Problem {
+    fn from(error: VisitorTokenError) -> Self {
+        let detail = error.to_string();
+        match error {
+            VisitorTokenError::Malformed(_) => Problem::malformed(detail),
+            VisitorTokenError::Expired | VisitorTokenError::NotTrusted => {
+                Problem::bad_token(detail)
+            }
+            _ => Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail),
         }
     }
 }

@@ -41,6 +41,8 @@ pub(crate) type Labels = Vec<(String, String)>;
 pub(crate) struct Registry {
     cells: Mutex<Cells>,
     helps: Mutex<BTreeMap<String, String>>,
+    /// For each counter, the sum of the series that were dropped.
+    forgotten: Mutex<BTreeMap<String, u64>>,
 }
 
 type Cells = BTreeMap<(String, Kind), BTreeMap<Labels, Arc<AtomicU64>>>;
@@ -50,6 +52,7 @@ impl Registry {
         Registry {
             cells: Mutex::new(BTreeMap::new()),
             helps: Mutex::new(BTreeMap::new()),
+            forgotten: Mutex::new(BTreeMap::new()),
         }
     }
 
@@ -78,9 +81,27 @@ impl Registry {
     /// Drops the series of a node that has ended.
     pub(crate) fn forget(&self, node: NodeId) {
         let label = ("node".to_owned(), node.to_string());
-        for series in self.cells().values_mut() {
+        for ((name, kind), series) in self.cells().iter_mut() {
+            let own = series.iter().filter(|(labels, _)| labels.contains(&label));
+            if *kind == Kind::Counter {
+                let sum: u64 = own.map(|(_, cell)| cell.load(Ordering::Acquire)).sum();
+                *self.forgotten().entry(name.clone()).or_default() += sum;
+            }
             series.retain(|labels, _| !labels.contains(&label));
         }
+    }
+
+    /// The sum of a counter over all nodes that this process has had.
+    pub(crate) fn total(&self, name: &str) -> u64 {
+        let cells = self.cells();
+        let series = cells.get(&(name.to_owned(), Kind::Counter));
+        let cells = series.into_iter().flat_map(BTreeMap::values);
+        let present: u64 = cells.map(|cell| cell.load(Ordering::Acquire)).sum();
+        present + self.forgotten().get(name).unwrap_or(&0)
+    }
+
+    fn forgotten(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        (self.forgotten.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     fn cell(&self, key: &Key, kind: Kind) -> Arc<AtomicU64> {

@@ -12,24 +12,28 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use rolecast::VisitorToken;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OnceCell;
 
+use crate::api::access::Client;
 use crate::api::clients::ClientEntry;
 use crate::api::route::{Need, Route, Scope};
 use crate::api::routes::resolve;
 use crate::api::{Answer, Api, Call, EVENT_STREAM, no_content};
 use crate::auth::guard::{Guard, bearer};
-use crate::auth::rights::Token;
+use crate::auth::origins;
 use crate::daemon::tenant::Tenant;
-use crate::http::body::{Body, check_encoding};
+use crate::http::body::{self, Body, check_encoding};
 use crate::http::problem::Problem;
 use crate::jobs::Handoff;
 use crate::server::socket::{Responding, WriteTimeout};
 use crate::server::tenants::Tenants;
 
 /// How long a client may take to send a request's headers. It is also the idle timeout.
-pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a connection beyond the limit.
+const HEALTH_HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// One connection.
@@ -42,26 +46,29 @@ pub(crate) struct Connection {
     pub(crate) responding: Responding,
     /// Whether it was accepted by the listener for instances.
     pub(crate) is_private: bool,
+    /// Whether it serves only one health check or scrape.
+    pub(crate) is_beyond_limit: bool,
     /// The instance that owns the client's end, once that was looked up.
     pub(crate) owner: OnceCell<Option<Tenant>>,
 }
 
-/// Who a request's token says that its client is.
-enum Client<'a> {
-    Instance(Box<Tenant>),
-    Limited(&'a Token),
-    /// The operator, or anyone where no token is needed.
-    Other,
-}
-
 impl Connection {
+    pub(crate) fn header_timeout(&self) -> Duration {
+        if self.is_beyond_limit {
+            HEALTH_HEADER_TIMEOUT
+        } else {
+            HEADER_TIMEOUT
+        }
+    }
+
     pub(crate) async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let stream = WriteTimeout::new(stream, self.responding.clone());
         let entry = self.api.clients.add(self.client);
         let service = service_fn(|request| self.handle(request, &entry));
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_TIMEOUT)
+            .header_read_timeout(self.header_timeout())
+            .keep_alive(!self.is_beyond_limit)
             .max_buf_size(2 * HEAD_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), service)
             .await;
@@ -97,19 +104,32 @@ impl Connection {
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         let own = HeaderValue::from_static("same-origin");
         headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, own);
+        if let Some(origin) = self.guard.allowed_origin(&parts.headers) {
+            origins::share(origin.clone(), headers);
+        }
         Ok(response)
     }
 
     async fn route(&self, parts: &Parts, body: Incoming, handoffs: &mut Vec<Handoff>) -> Answer {
+        if origins::is_preflight(parts) && self.guard.allowed_origin(&parts.headers).is_some() {
+            let mut response = no_content();
+            origins::allow_request(&parts.headers, response.headers_mut());
+            return Ok(response);
+        }
         let resolved = resolve(parts);
         let route = resolved.as_ref().ok().map(|resolved| resolved.route);
-        let client = self.authenticate(parts, route)?;
-        let call = Call::new(resolved?, parts, body, handoffs)?;
-        if let Client::Limited(token) = client {
-            token.authorize(&call).inspect_err(|problem| {
-                tracing::warn!(client = %self.client, "refused over HTTP: {}", problem.refusal().unwrap_or("a malformed request"));
-            })?;
+        if self.is_beyond_limit && !route.is_some_and(|route| route.is_for_monitoring) {
+            body::discard(body).await;
+            return Err(Problem::too_many_connections());
         }
+        let client = self.authenticate(parts, route)?;
+        let call = Call::new(resolved?, parts, &client, body, handoffs)?;
+        client.authorize(&call).inspect_err(|problem| {
+            // Anyone on the internet may be a visitor, and must not fill the log.
+            if let Client::Limited(_) = client {
+                tracing::warn!(client = %self.client, "refused over HTTP: {}", problem.refusal().unwrap_or("a malformed request"));
+            }
+        })?;
         if parts.method == Method::POST {
             check_encoding(&parts.headers)?;
         }
@@ -133,6 +153,7 @@ impl Connection {
                 return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
             }
             (Scope::Instance, Client::Instance(tenant)) => Some(&**tenant),
+            (_, Client::Visitor(_)) => None,
             (Scope::Instance, _) if self.server.ip().to_canonical().is_loopback() => {
                 let find = || tenants.by_connection(self.client, self.server);
                 self.owner.get_or_try_init(find).await?.as_ref()
@@ -180,10 +201,15 @@ impl Connection {
         if is_page {
             return Ok(Client::Other);
         }
-        match self.guard.limited(&parts.headers) {
-            Some(token) => Ok(Client::Limited(token)),
-            None => (self.guard.check_token(&parts.headers)).map(|()| Client::Other),
+        if let Some(token) = self.guard.limited(&parts.headers) {
+            return Ok(Client::Limited(token));
         }
+        let given = bearer(&parts.headers).and_then(|token| str::from_utf8(token).ok());
+        if let Some(token) = given.filter(|token| VisitorToken::has_prefix(token)) {
+            let trust = self.api.node.trust();
+            return Ok(Client::Visitor(trust.check_visitor_token(token)?));
+        }
+        (self.guard.check_token(&parts.headers)).map(|()| Client::Other)
     }
 }
 

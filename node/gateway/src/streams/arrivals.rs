@@ -12,6 +12,7 @@ use crate::describe::events::{LargeContent, NoticeKind};
 use crate::describe::values::{HeaderObject, Hex, Payload};
 use crate::describe::{MessageLine, is_to_all, unix_ms};
 use crate::http::budget::MemoryBudget;
+use crate::http::headers::sticky_key;
 use crate::http::ids::next_id;
 use crate::metrics::Losses;
 use crate::streams::backlog::{Recipient, event, named_event};
@@ -45,7 +46,7 @@ impl Arrivals {
         base_path: String,
     ) -> Self {
         Arrivals {
-            requests: Arc::new(Requests::new()),
+            requests: Arc::default(),
             payloads: Arc::new(Payloads::new()),
             losses,
             budget,
@@ -92,7 +93,7 @@ impl Arrivals {
             InboxItem::Large(large) => (true, Some(large.headers())),
             _ => (false, None),
         };
-        if filtered_by.is_some_and(|headers| !hub.backlog().accepts(headers)) {
+        if filtered_by.is_some_and(|headers| !hub.backlog().accepts(role, headers)) {
             return;
         }
         if is_one_way {
@@ -115,26 +116,28 @@ impl Arrivals {
             }
             _ => return,
         };
-        hub.push(notice(kind), Recipient::All);
+        hub.push(role, notice(kind), Recipient::All);
     }
 
     fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
-        let recipient = if is_to_all(&message) {
+        let request = message.is_request().then(next_id);
+        let recipient = if request.is_none() && is_to_all(&message) {
             Recipient::Accepting(message.headers().clone(), message.skip_report())
+        } else if let Some(key) = sticky_key(message.headers()) {
+            Recipient::Sticky { request, key }
         } else {
-            Recipient::One(None)
+            Recipient::One(request)
         };
         let origin = message.origin().to_hex();
-        if !message.is_request() {
-            let line = MessageLine::new(&message, &origin, now);
-            return hub.push(event("message", &line), recipient);
-        }
-        let number = next_id();
-        let line = MessageLine::new(&message, &origin, now).request(Some(number));
+        let line = MessageLine::new(&message, &origin, now).request(request);
         let event = event("message", &line);
+        let Some(number) = request else {
+            return hub.push(message.role(), event, recipient);
+        };
+        let role = message.role().clone();
         let (_, responder) = message.into_parts();
         if responder.is_some_and(|responder| self.requests.insert(number, responder)) {
-            hub.push(event, Recipient::One(Some(number)));
+            hub.push(&role, event, recipient);
             self.settle(hub);
         }
     }
@@ -142,13 +145,14 @@ impl Arrivals {
     /// Reads a large payload in the background and emits it when it is complete. One that is too long to inline is kept for the readers to fetch.
     fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage, held: &RoleName) {
         let bytes = large.length();
+        let role = large.role().clone();
         let describe = describer(&large);
         let recipient = Recipient::Accepting(large.headers().clone(), None);
         let permit = self.budget.reserve(LARGE_BYTES_MAX as usize);
         let (true, Ok(permit)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), permit)
         else {
             let audience = Audience {
-                readers: hub.backlog().readers_accepting(large.headers()),
+                readers: hub.backlog().readers_accepting(&role, large.headers()),
                 is_holder: !held.is_pattern(),
             };
             let number = self.payloads.insert(large, audience, &self.budget);
@@ -156,7 +160,7 @@ impl Arrivals {
                 payload_at: Some(format!("{}/v1/payloads/{number}", self.base_path)),
                 ..LargeContent::default()
             };
-            hub.push(describe(content), recipient);
+            hub.push(&role, describe(content), recipient);
             return hub.backlog().await_fetch();
         };
         hub.backlog().begin_loading();
@@ -167,7 +171,7 @@ impl Arrivals {
                 Ok(payload) => content.payload = Payload::new(&payload),
                 Err(problem) => content.problem = Some(problem.to_string()),
             }
-            hub.push(describe(content), recipient);
+            hub.push(&role, describe(content), recipient);
             hub.backlog().end_loading();
             drop(permit);
         });

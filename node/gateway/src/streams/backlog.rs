@@ -8,10 +8,12 @@ mod confirming;
 mod overflow;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::fmt::Write as _;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use rolecast::{Filter, Headers, SkipReport};
+use rolecast::{Headers, RoleName, SkipReport};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -20,7 +22,8 @@ pub(crate) use self::overflow::fair_share;
 use self::overflow::{append, append_or_skip, note_skips};
 use crate::describe;
 use crate::describe::events::{Notice, NoticeKind};
-use crate::streams::event_log::{Audience, BYTES_MAX, Entry, EventLog};
+use crate::http::ids::next_id;
+use crate::streams::event_log::{Audience, BYTES_MAX, Entry, EventLog, Selection};
 
 /// The interval of keep-alive comments: below the 5 s after which httpx gives up by default.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
@@ -32,6 +35,8 @@ pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(30);
 const UNREAD_FILTERS_MAX: usize = 256;
 /// The approximate size of one chunk of a response.
 const CHUNK_BYTES: usize = 64 << 10;
+/// Enough for the event of a short message.
+const USUAL_EVENT_BYTES: usize = 512;
 
 /// Which readers get an event.
 #[derive(Clone, Debug)]
@@ -41,12 +46,17 @@ pub(crate) enum Recipient {
     Accepting(Headers, Option<SkipReport>),
     /// One reader, chosen round-robin. It holds the request's number if the event is a request.
     One(Option<u64>),
+    /// One reader, and always the same for this key while that is connected and has room.
+    Sticky {
+        request: Option<u64>,
+        key: u64,
+    },
 }
 
 /// What a client asks for when it connects.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading<'a> {
-    pub(crate) filter: &'a Filter,
+    pub(crate) selection: &'a Selection,
     /// The event after which it resumes.
     pub(crate) last_id: Option<&'a str>,
     /// Whether its role and its filter are released as soon as it disconnects.
@@ -62,12 +72,20 @@ pub(crate) struct Cursor {
     connection: u64,
 }
 
-/// The `id` of an event, which a client sends back as `Last-Event-ID`.
-#[derive(Clone, Copy)]
-struct EventId {
-    backlog: u64,
-    reader: u64,
-    event: u64,
+/// The start of the `id` lines of one reader's events. A client sends an id back as `Last-Event-ID`.
+struct IdPrefix(String);
+
+impl IdPrefix {
+    fn new(tag: u64, reader: u64) -> Self {
+        IdPrefix(format!("id: {tag}-{reader}-"))
+    }
+
+    /// Appends an event, with this number at the end of its id.
+    fn write(&self, chunk: &mut BytesMut, number: u64, event: &[u8]) {
+        chunk.extend_from_slice(self.0.as_bytes());
+        writeln!(chunk, "{number}").expect("the buffer grows");
+        chunk.extend_from_slice(event);
+    }
 }
 
 /// The recent events and their readers.
@@ -77,7 +95,7 @@ pub(crate) struct Backlog {
     number: u64,
     /// One for each filter, and one for each group of readers that has fallen too far behind the others.
     logs: BTreeMap<u64, EventLog>,
-    log_by_filter: HashMap<Filter, u64>,
+    log_by_selection: HashMap<Selection, u64>,
     last_serial: u64,
     /// Events for a single reader that arrived while none was connected.
     unassigned: VecDeque<(Bytes, Option<u64>)>,
@@ -104,6 +122,8 @@ pub(crate) struct Backlog {
 
 #[derive(Debug)]
 struct Reader {
+    /// The first part of the ids of its events: the backlog's number or, so that visitors cannot guess each other's ids, a random one.
+    tag: u64,
     /// The key of its log.
     log: u64,
     connection: u64,
@@ -120,8 +140,8 @@ impl Backlog {
     }
 
     /// Before another filter joins, forgets those that have been without a reader for longest; returns how many.
-    pub(crate) fn make_room_for(&mut self, filter: &Filter) -> u64 {
-        if self.away_since.len() <= UNREAD_FILTERS_MAX || self.log_of(filter).is_some() {
+    pub(crate) fn make_room_for(&mut self, selection: &Selection) -> u64 {
+        if self.away_since.len() <= UNREAD_FILTERS_MAX || self.log_of(selection).is_some() {
             return 0;
         }
         let away = self.away_since.keys();
@@ -138,20 +158,24 @@ impl Backlog {
         oldest.len() as u64
     }
 
-    /// Whether any reader, connected or not, would get a multicast with these headers.
-    pub(crate) fn accepts(&self, headers: &Headers) -> bool {
-        self.logs.values().any(|log| log.filter.accepts(headers))
+    /// Whether any reader, connected or not, would get a multicast to this role with these headers.
+    pub(crate) fn accepts(&self, role: &RoleName, headers: &Headers) -> bool {
+        let mut logs = self.logs.values();
+        logs.any(|log| log.selection.accepts(Some(role), headers))
     }
 
-    /// How many readers, connected or not, would get a multicast with these headers.
-    pub(crate) fn readers_accepting(&self, headers: &Headers) -> usize {
-        let accepts = |reader: &&Reader| self.logs[&reader.log].filter.accepts(headers);
+    /// How many readers, connected or not, would get such a multicast.
+    pub(crate) fn readers_accepting(&self, role: &RoleName, headers: &Headers) -> usize {
+        let accepts =
+            |reader: &&Reader| (self.logs[&reader.log].selection).accepts(Some(role), headers);
         self.readers.values().filter(accepts).count()
     }
 
     /// Whether any reader, connected or not, has a filter.
     pub(crate) fn has_filter(&self) -> bool {
-        self.logs.values().any(|log| !log.filter.is_empty())
+        self.logs
+            .values()
+            .any(|log| !log.selection.filter.is_empty())
     }
 
     /// Adds a reader, or resumes one with the same filter after the event with `last_id`.
@@ -159,33 +183,29 @@ impl Backlog {
     /// Returns its cursor and its first events: the greeting, preceded by a `skipped` without a count if it cannot resume.
     pub(crate) fn join(&mut self, reading: Reading<'_>, greeting: &[u8]) -> (Cursor, Bytes) {
         let Reading {
-            last_id, filter, ..
+            last_id, selection, ..
         } = reading;
         let known = last_id.and_then(|id| self.find(id));
-        let known = known.filter(|(reader, _)| self.log_read_by(*reader).filter == *filter);
+        let known = known.filter(|(reader, _)| self.log_read_by(*reader).selection == *selection);
         self.is_released = false;
         let mut first = BytesMut::new();
         let cursor = match known {
             Some((reader, next)) => self.reconnect(reader, next),
-            None => self.add_reader(filter, reading.confirms),
+            None => self.add_reader(selection, reading.confirms),
         };
         self.set_confirming(cursor.reader, reading.confirms);
-        let next = self.readers[&cursor.reader].next;
-        let id = EventId {
-            backlog: self.number,
-            reader: cursor.reader,
-            event: next - 1,
-        };
+        let Reader { next, tag, .. } = self.readers[&cursor.reader];
+        let ids = IdPrefix::new(tag, cursor.reader);
         if last_id.is_some() && known.is_none() {
-            write(&mut first, id, &skipped_event(None));
+            ids.write(&mut first, next - 1, &skipped_event(None));
         }
         // The greeting has an id, so a reader that disconnects before the first event loses nothing.
-        write(&mut first, id, greeting);
+        ids.write(&mut first, next - 1, greeting);
         if let Some(announcement) = self.announcement.as_ref().filter(|_| known.is_none()) {
-            write(&mut first, id, announcement);
+            ids.write(&mut first, next - 1, announcement);
         }
         if self.lost > 0 {
-            write(&mut first, id, &skipped_event(Some(self.lost)));
+            ids.write(&mut first, next - 1, &skipped_event(Some(self.lost)));
             self.lost = 0;
         }
         for (event, request) in self.take_unassigned() {
@@ -210,13 +230,13 @@ impl Backlog {
     /// If no other reader with its filter is connected, the new one takes over the unread events.
     ///
     /// One that confirms also gets whatever another has yet to confirm, since it may be that one's successor.
-    fn add_reader(&mut self, filter: &Filter, confirms: bool) -> Cursor {
+    fn add_reader(&mut self, selection: &Selection, confirms: bool) -> Cursor {
         self.last_reader += 1;
         let reader = self.last_reader;
         let connection = 0;
-        let log = self.log_of(filter).unwrap_or_else(|| {
-            self.logs.insert(reader, self.begin_log(filter));
-            self.log_by_filter.insert(filter.clone(), reader);
+        let log = self.log_of(selection).unwrap_or_else(|| {
+            self.logs.insert(reader, self.begin_log(selection));
+            self.log_by_selection.insert(selection.clone(), reader);
             reader
         });
         let next = if let Some(next) = self.first_unconfirmed(log).filter(|_| confirms) {
@@ -228,9 +248,11 @@ impl Backlog {
             self.relieve(log);
             self.first_unread(log)
         };
+        let tag = (selection.observed.as_ref()).map_or(self.number, |_| next_id());
         self.readers.insert(
             reader,
             Reader {
+                tag,
                 log,
                 connection,
                 next,
@@ -242,27 +264,29 @@ impl Backlog {
     }
 
     /// A log for another filter. If no reader is connected, it takes over their unread events: a program may restart with a changed filter.
-    fn begin_log(&self, filter: &Filter) -> EventLog {
+    fn begin_log(&self, selection: &Selection) -> EventLog {
         let mut unread = BTreeMap::new();
         let mut missed = 0;
-        if self.connected_readers() == 0 {
-            for (key, log) in &self.logs {
+        let is_alike = |(_, log): &(&u64, &EventLog)| log.selection.observed == selection.observed;
+        let alike = || self.logs.iter().filter(is_alike);
+        if alike().all(|(key, _)| self.connected_to(*key).next().is_none()) {
+            for (key, log) in alike() {
                 let next = self.first_unread(*key);
                 missed = missed.max(log.first().saturating_sub(next) + log.skipped);
                 unread.extend(log.since(next).map(|entry| (entry.serial, entry)));
             }
         }
-        let mut log = EventLog::new(filter.clone(), missed);
+        let mut log = EventLog::new(selection.clone(), missed);
         for entry in unread.into_values() {
-            if log.admits(&entry.audience) {
+            if log.admits(entry) {
                 log.push(entry.clone());
             }
         }
         log
     }
 
-    fn log_of(&self, filter: &Filter) -> Option<u64> {
-        self.log_by_filter.get(filter).copied()
+    fn log_of(&self, selection: &Selection) -> Option<u64> {
+        self.log_by_selection.get(selection).copied()
     }
 
     fn log_read_by(&self, reader: u64) -> &EventLog {
@@ -295,8 +319,8 @@ impl Backlog {
             self.remove_reader(reader);
         }
         let log = self.logs.remove(&key).expect("it is known");
-        if self.log_of(&log.filter) == Some(key) {
-            self.log_by_filter.remove(&log.filter);
+        if self.log_of(&log.selection) == Some(key) {
+            self.log_by_selection.remove(&log.selection);
         }
     }
 
@@ -315,9 +339,10 @@ impl Backlog {
     /// Parses the event id of a known reader into that reader and the number of its next event.
     fn find(&self, id: &str) -> Option<(u64, u64)> {
         let mut parts = id.trim().split('-').map(|part| part.parse::<u64>().ok());
-        let [backlog, reader, event] = [parts.next()??, parts.next()??, parts.next()??];
-        let end = self.logs[&self.readers.get(&reader)?.log].end();
-        let is_known = backlog == self.number && event < end && parts.next().is_none();
+        let [tag, reader, event] = [parts.next()??, parts.next()??, parts.next()??];
+        let known = self.readers.get(&reader)?;
+        let end = self.logs[&known.log].end();
+        let is_known = tag == known.tag && event < end && parts.next().is_none();
         is_known.then(|| (reader, event + 1))
     }
 
@@ -425,26 +450,38 @@ impl Backlog {
         }
     }
 
-    /// Adds an event.
+    /// Adds an event that concerns no particular role.
     pub(crate) fn push(&mut self, event: Bytes, recipient: Recipient) {
+        self.push_of(None, event, recipient);
+    }
+
+    /// Adds an event. Behind a pattern, `role` says which observers get it.
+    pub(crate) fn push_of(&mut self, role: Option<&RoleName>, event: Bytes, recipient: Recipient) {
         self.make_room();
-        let (audience, own_log) = match recipient {
-            Recipient::All => (Audience::All, None),
-            Recipient::Accepting(headers, report) => (Audience::Accepting(headers, report), None),
-            Recipient::One(request) if self.connected_readers() == 0 => {
+        let one = |reader: Option<u64>, request| {
+            let reader = reader.ok_or(request)?;
+            Ok(Audience::One { reader, request })
+        };
+        let audience = match recipient {
+            Recipient::All => Ok(Audience::All),
+            Recipient::Accepting(headers, report) => Ok(Audience::Accepting(headers, report)),
+            Recipient::One(request) => one(self.next_round_robin(), request),
+            Recipient::Sticky { request, key } => one(self.reader_for(key), request),
+        };
+        let audience = match audience {
+            Ok(audience) => audience,
+            Err(request) if self.connected_readers() == 0 => {
                 return self.keep_unassigned(event, request);
             }
-            Recipient::One(request) => match self.next_round_robin() {
-                Some(reader) => (
-                    Audience::One { reader, request },
-                    Some(self.readers[&reader].log),
-                ),
-                None => return self.turn_away(request),
-            },
+            Err(request) => return self.turn_away(request),
         };
-        let entry = self.next_entry(event, audience);
+        let own_log = match audience {
+            Audience::One { reader, .. } => Some(self.readers[&reader].log),
+            _ => None,
+        };
+        let entry = self.next_entry(role, event, audience);
         for (key, log) in &mut self.logs {
-            if own_log == Some(*key) || log.admits(&entry.audience) {
+            if own_log == Some(*key) || log.admits(&entry) {
                 self.skipped += u64::from(!append_or_skip(log, &entry));
             }
         }
@@ -454,18 +491,19 @@ impl Backlog {
     /// Sends an event to all readers, however far they lag, and to every later one until the next announcement.
     pub(crate) fn announce(&mut self, event: Bytes) {
         self.announcement = Some(event.clone());
-        let entry = self.next_entry(event, Audience::All);
+        let entry = self.next_entry(None, event, Audience::All);
         for log in self.logs.values_mut() {
             append(log, entry.clone());
         }
     }
 
-    fn next_entry(&mut self, event: Bytes, audience: Audience) -> Entry {
+    fn next_entry(&mut self, role: Option<&RoleName>, event: Bytes, audience: Audience) -> Entry {
         // The odd serials are for the notices of skips.
         self.last_serial += 2;
         Entry {
             event,
             serial: self.last_serial,
+            role: role.cloned(),
             audience,
         }
     }
@@ -494,15 +532,28 @@ impl Backlog {
         }
     }
 
-    /// Chooses the next connected reader that has room.
+    /// Chooses the next reader that can take an event.
     fn next_round_robin(&mut self) -> Option<u64> {
-        let is_free = |(number, reader): &(&u64, &Reader)| {
-            !self.away_since.contains_key(number) && !self.logs[&reader.log].is_full()
-        };
-        let after = self.readers.range(self.last_chosen + 1..).find(is_free);
-        let (chosen, _) = after.or_else(|| self.readers.iter().find(is_free))?;
-        self.last_chosen = *chosen;
+        let after = self.readers.range(self.last_chosen + 1..);
+        let mut in_turn = after.chain(&self.readers).map(|(number, _)| *number);
+        self.last_chosen = in_turn.find(|reader| self.can_take(*reader))?;
         Some(self.last_chosen)
+    }
+
+    /// Chooses by rendezvous hashing, so that a reader that comes or goes moves only its own keys.
+    fn reader_for(&self, key: u64) -> Option<u64> {
+        let weight =
+            |reader: &u64| BuildHasherDefault::<DefaultHasher>::new().hash_one((key, reader));
+        let readers = self.readers.keys().copied();
+        readers
+            .filter(|reader| self.can_take(*reader))
+            .max_by_key(weight)
+    }
+
+    /// Whether a reader is connected, has room, and is no observer.
+    fn can_take(&self, reader: u64) -> bool {
+        let log = self.log_read_by(reader);
+        !self.away_since.contains_key(&reader) && !log.is_full() && log.selection.observed.is_none()
     }
 
     /// Takes the requests that no reader will get.
@@ -543,24 +594,21 @@ impl Backlog {
             note_skips(log, self.last_serial + 1);
         }
         let first = log.first();
-        let id = |event| EventId {
-            backlog: self.number,
-            reader: cursor.reader,
-            event,
-        };
-        let mut chunk = BytesMut::new();
+        let ids = IdPrefix::new(reader.tag, cursor.reader);
+        let mut chunk =
+            BytesMut::with_capacity(log.bytes_since(reader.next).min(CHUNK_BYTES) * 9 / 8);
         let missed = first.saturating_sub(reader.next);
         if missed > 0 {
             reader.next = first;
             self.skipped += missed;
-            write(&mut chunk, id(first - 1), &skipped_event(Some(missed)));
+            ids.write(&mut chunk, first - 1, &skipped_event(Some(missed)));
         }
         for entry in log.since(reader.next) {
             if chunk.len() >= CHUNK_BYTES {
                 break;
             }
             if entry.is_for(cursor.reader) {
-                write(&mut chunk, id(reader.next), &entry.event);
+                ids.write(&mut chunk, reader.next, &entry.event);
             }
             reader.next += 1;
         }
@@ -585,16 +633,22 @@ pub(crate) struct Closed;
 
 /// Formats an event, without its id.
 pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
-    let data = serde_json::to_string(data).expect("its maps have string keys");
+    let mut text = Vec::with_capacity(USUAL_EVENT_BYTES);
+    for piece in ["event: ", name, "\ndata: "] {
+        text.extend_from_slice(piece.as_bytes());
+    }
+    serde_json::to_writer(&mut text, data).expect("its maps have string keys");
+    text.extend_from_slice(b"\n\n");
+    if text.is_ascii() {
+        // A log counts the length of an event, so the rest of the buffer must not stay.
+        return Bytes::copy_from_slice(&text);
+    }
     // JSON escapes line ends, except for these, at which some clients also split a stream.
-    let data = if data.is_ascii() {
-        data
-    } else {
-        (data.replace('\u{85}', "\\u0085"))
-            .replace('\u{2028}', "\\u2028")
-            .replace('\u{2029}', "\\u2029")
-    };
-    format!("event: {name}\ndata: {data}\n\n").into()
+    let text = String::from_utf8(text).expect("JSON is UTF-8");
+    let text = text.replace('\u{85}', "\\u0085");
+    (text.replace('\u{2028}', "\\u2028"))
+        .replace('\u{2029}', "\\u2029")
+        .into()
 }
 
 /// Formats an event whose data has its name in `event`.
@@ -609,12 +663,6 @@ fn skipped_event(events: Option<u64>) -> Bytes {
         role: None,
         unix_ms: None,
     })
-}
-
-fn write(chunk: &mut BytesMut, id: EventId, event: &[u8]) {
-    let id = format!("id: {}-{}-{}\n", id.backlog, id.reader, id.event);
-    chunk.extend_from_slice(id.as_bytes());
-    chunk.extend_from_slice(event);
 }
 
 #[cfg(test)]

@@ -1,21 +1,44 @@
-//! The recent events for the readers of a role that have the same filter.
+//! The recent events for the readers of a role that have the same [`Selection`].
 //!
-//! A message that the filter leaves out never enters the log.
+//! A message that the selection leaves out never enters the log.
 //! So it takes no room there, has no number, and is not counted when a reader is told what it has missed.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use rolecast::{Filter, Headers, SkipReport};
+use rolecast::{Filter, Headers, RoleName, SkipReport};
 use tokio::sync::watch;
 
 /// How many bytes a reader may fall behind.
 pub(crate) const BYTES_MAX: usize = 16 << 20;
 
+/// Which of a role's or a pattern's events a reader wants.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Selection {
+    pub(crate) filter: Filter,
+    /// The role or the narrower pattern of an observer, which gets nothing that is for a single reader.
+    pub(crate) observed: Option<RoleName>,
+}
+
+impl Selection {
+    /// Whether it includes a multicast to this role with these headers.
+    pub(crate) fn accepts(&self, role: Option<&RoleName>, headers: &Headers) -> bool {
+        self.includes(role) && self.filter.accepts(headers)
+    }
+
+    /// Whether it includes the events of a role. Those of no particular role concern everyone.
+    fn includes(&self, role: Option<&RoleName>) -> bool {
+        let (Some(observed), Some(role)) = (&self.observed, role) else {
+            return true;
+        };
+        role.is_pattern() || observed == role || observed.matches(role)
+    }
+}
+
 /// Consecutively numbered events, of which the oldest are dropped.
 #[derive(Debug)]
 pub(crate) struct EventLog {
-    pub(crate) filter: Filter,
+    pub(crate) selection: Selection,
     /// The number of the first event that none of the expired readers was given.
     pub(crate) first_unsent: u64,
     /// The numbers of its readers, connected or not.
@@ -37,6 +60,8 @@ pub(crate) struct Entry {
     pub(crate) event: Bytes,
     /// Orders the entries of all logs of a role. It is the same in every log that has the event.
     pub(crate) serial: u64,
+    /// The role that it concerns, behind a pattern.
+    pub(crate) role: Option<RoleName>,
     pub(crate) audience: Audience,
 }
 
@@ -74,9 +99,9 @@ impl Entry {
 
 impl EventLog {
     /// An empty log, whose first reader is told that it has `missed` this many events.
-    pub(crate) fn new(filter: Filter, missed: u64) -> Self {
+    pub(crate) fn new(selection: Selection, missed: u64) -> Self {
         EventLog {
-            filter,
+            selection,
             first_unsent: 1,
             readers: BTreeSet::new(),
             changes: watch::Sender::new(()),
@@ -92,7 +117,7 @@ impl EventLog {
         self.readers.retain(|reader| !readers.contains(reader));
         self.wake_readers();
         EventLog {
-            filter: self.filter.clone(),
+            selection: self.selection.clone(),
             readers,
             changes: watch::Sender::new(()),
             events: self.events.clone(),
@@ -111,10 +136,11 @@ impl EventLog {
     }
 
     /// Whether an event that is not for a single reader belongs in this log.
-    pub(crate) fn admits(&self, audience: &Audience) -> bool {
-        match audience {
-            Audience::All => true,
-            Audience::Accepting(headers, _) => self.filter.accepts(headers),
+    pub(crate) fn admits(&self, entry: &Entry) -> bool {
+        let role = entry.role.as_ref();
+        match &entry.audience {
+            Audience::All => self.selection.includes(role),
+            Audience::Accepting(headers, _) => self.selection.accepts(role, headers),
             Audience::One { .. } | Audience::Reassigned => false,
         }
     }

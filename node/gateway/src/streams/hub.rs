@@ -62,10 +62,20 @@ impl Hub {
 
     /// Connects a reader.
     pub(crate) fn join(self: &Arc<Self>, reading: Reading<'_>, losses: &Losses) -> Events {
+        self.join_with(&self.greeting, reading, losses)
+    }
+
+    /// Connects a reader that has a greeting of its own.
+    pub(crate) fn join_with(
+        self: &Arc<Self>,
+        greeting: &[u8],
+        reading: Reading<'_>,
+        losses: &Losses,
+    ) -> Events {
         let mut backlog = self.backlog();
-        let evicted = backlog.make_room_for(reading.filter);
+        let evicted = backlog.make_room_for(reading.selection);
         losses.filters.fetch_add(evicted, Ordering::Relaxed);
-        let (cursor, first) = backlog.join(reading, &self.greeting);
+        let (cursor, first) = backlog.join(reading, greeting);
         self.readers.send_replace(backlog.connected_readers());
         let subscription = Subscription {
             hub: Arc::clone(self),
@@ -101,8 +111,10 @@ impl Hub {
         *self.readers.borrow()
     }
 
-    pub(crate) fn push(&self, event: Bytes, recipient: Recipient) {
-        self.backlog().push(event, recipient);
+    /// Adds an event of this role, or of one that this pattern matches.
+    pub(crate) fn push(&self, role: &RoleName, event: Bytes, recipient: Recipient) {
+        let role = self.role.is_pattern().then_some(role);
+        self.backlog().push_of(role, event, recipient);
     }
 
     /// Tells the readers, and later ones too, who owns the role.

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use hyper::StatusCode;
 use rolecast::{Inbox, Node, RegisterError, RoleName};
 use tokio::sync::{oneshot, watch};
@@ -134,29 +135,30 @@ impl Readers {
         };
         let _opening = lock.lock().await;
         let losses = &self.arrivals.losses;
+        let greeting = self.greeting(reading.selection.observed.as_ref().unwrap_or(&role));
         if let Some(held) = self.roles().held.get(&role) {
-            return Ok(held.hub.join(reading, losses));
+            return Ok(held.hub.join_with(&greeting, reading, losses));
         }
         let mut inbox = self.take_up(&role).await?;
         inbox.defer_acks();
         // The role is held in any case, and a closed node ends the stream.
         let _ = timeout(ANNOUNCE_TIMEOUT, inbox.announced()).await;
-        let holding = NoticeKind::Holding {
-            node: Hex(self.node.id()),
-            claim: None,
-            lease_ms: None,
-        };
-        let hub = Hub::new(
-            role.clone(),
-            next_id(),
-            named_event(&holding.at(&role, None)),
-        );
-        let events = hub.join(reading, losses);
+        let hub = Hub::new(role.clone(), next_id(), self.greeting(&role));
+        let events = hub.join_with(&greeting, reading, losses);
         let (keeps, released) = oneshot::channel();
         let mut roles = self.roles();
         let task = tokio::spawn(Arc::clone(self).feed(Arc::clone(&hub), inbox, released));
         roles.held.insert(role, Held { hub, task, keeps });
         Ok(events)
+    }
+
+    fn greeting(&self, role: &RoleName) -> Bytes {
+        let holding = NoticeKind::Holding {
+            node: Hex(self.node.id()),
+            claim: None,
+            lease_ms: None,
+        };
+        named_event(&holding.at(role, None))
     }
 
     /// Registers a role. Where a limit is in the way, roles without a reader make room.
@@ -360,10 +362,11 @@ where
 
 #[cfg(test)]
 mod tests {
-    use rolecast::{Filter, MeshSecret};
+    use rolecast::MeshSecret;
 
     use super::*;
     use crate::http::budget::MemoryBudget;
+    use crate::streams::event_log::Selection;
 
     #[tokio::test]
     async fn at_the_limit_the_role_that_has_been_unread_for_longest_gives_way() {
@@ -375,7 +378,7 @@ mod tests {
             ..Readers::new(node.clone(), Arc::new(arrivals))
         });
         let reading = Reading {
-            filter: &Filter::new(),
+            selection: &Selection::default(),
             last_id: None,
             releases: false,
             confirms: false,

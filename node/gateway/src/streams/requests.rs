@@ -4,83 +4,60 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use rolecast::{Headers, ReplyError, Responder};
-use tokio::sync::oneshot;
+use hyper::StatusCode;
+use rolecast::{Headers, Responder};
+
+use crate::http::problem::Problem;
 
 /// The limit on waiting requests; more are refused.
 const REQUESTS_MAX: usize = 65_536;
-
-/// A reply, and the channel that reports whether it was sent.
-#[derive(Debug)]
-struct Reply {
-    payload: Bytes,
-    headers: Headers,
-    outcome_tx: oneshot::Sender<Result<(), ReplyError>>,
-}
+/// A reply of up to this length is confirmed without waiting for the node's thread, so that pipelined replies reach it together.
+const SHORT_REPLY_BYTES: usize = 4 << 10;
 
 /// The waiting requests, by number.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Requests {
-    /// `None` hands a request back.
-    open: Mutex<BTreeMap<u64, oneshot::Sender<Option<Reply>>>>,
+    open: Mutex<BTreeMap<u64, Responder>>,
 }
 
 impl Requests {
-    pub(crate) fn new() -> Self {
-        Requests {
-            open: Mutex::default(),
-        }
-    }
-
     /// Stores a request until it is answered or cancelled. Returns false, and refuses the request, if too many are waiting.
     pub(crate) fn insert(self: &Arc<Self>, number: u64, responder: Responder) -> bool {
-        let (replies, mut reply) = oneshot::channel();
-        {
-            let mut open = self.open();
-            if open.len() >= REQUESTS_MAX {
-                responder.hand_back();
-                return false;
-            }
-            open.insert(number, replies);
+        let mut open = self.open();
+        if open.len() >= REQUESTS_MAX {
+            responder.hand_back();
+            return false;
         }
-        let requests = Arc::clone(self);
+        let ended = responder.ended();
+        open.insert(number, responder);
+        drop(open);
+        let requests = Arc::downgrade(self);
         tokio::spawn(async move {
-            let reply = tokio::select! {
-                biased;
-                reply = &mut reply => reply.ok(),
-                () = responder.cancelled() => None,
-            };
-            requests.open().remove(&number);
-            match reply {
-                Some(Some(reply)) => {
-                    let replying = responder.reply(reply.payload).headers(&reply.headers);
-                    // The client that answered may have gone.
-                    let _ = reply.outcome_tx.send(replying.await);
-                }
-                Some(None) => responder.hand_back(),
-                None => {}
+            ended.await;
+            if let Some(requests) = requests.upgrade() {
+                requests.take(number);
             }
         });
         true
     }
 
-    /// Answers a request; `None` if its sender no longer waits.
+    /// Answers a request, unless its sender no longer waits.
     pub(crate) async fn reply(
         &self,
         number: u64,
         payload: Bytes,
         headers: Headers,
-    ) -> Option<Result<(), ReplyError>> {
-        let (outcome_tx, outcome_rx) = oneshot::channel();
-        let request = self.open().remove(&number)?;
-        request
-            .send(Some(Reply {
-                payload,
-                headers,
-                outcome_tx,
-            }))
-            .ok()?;
-        outcome_rx.await.ok()
+    ) -> Result<(), Problem> {
+        let Some(responder) = self.take(number) else {
+            let detail = "this request has been answered, or its sender has stopped waiting";
+            return Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail));
+        };
+        if payload.len() <= SHORT_REPLY_BYTES {
+            // A slice of the connection's buffer would keep all of that until the reply is sent.
+            let payload = Bytes::copy_from_slice(&payload);
+            return Ok(responder.reply(payload).headers(&headers).send()?);
+        }
+        Ok(responder.reply(payload).headers(&headers).await?)
     }
 
     /// How many requests wait for an answer.
@@ -95,9 +72,8 @@ impl Requests {
 
     /// Refuses a request that no reader has begun, so that its sender tries another holder.
     pub(crate) fn hand_back(&self, number: u64) {
-        if let Some(request) = self.open().remove(&number) {
-            // Its sender may just have stopped waiting.
-            let _ = request.send(None);
+        if let Some(responder) = self.take(number) {
+            responder.hand_back();
         }
     }
 
@@ -105,7 +81,11 @@ impl Requests {
         self.open().clear();
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<Option<Reply>>>> {
+    fn take(&self, number: u64) -> Option<Responder> {
+        self.open().remove(&number)
+    }
+
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Responder>> {
         // A panic while the lock is held leaves a map that is still well-formed.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -120,3 +120,25 @@ fn kept_messages_are_stored_taken_and_ended_in_batches() {
     let none = served.get("v1/queues/orders/take/batch?count=0", &["-d", ""]);
     none.is_problem(400, "malformed", false);
 }
+
+#[test]
+fn each_reply_of_a_batch_reaches_its_own_sender() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let reader = served.read("echo", None);
+    let ask = |text| {
+        let asking = served.curl("v1/roles/echo/requests", &["-d", text]).spawn();
+        (asking.unwrap(), reader.next("message").1["request"].clone())
+    };
+    let (first, one) = ask("1");
+    let (second, two) = ask("2");
+    let batch = json!({ "replies": [
+        { "request": two, "payload_hex": "32" },
+        { "request": two, "payload": "again" },
+        { "request": one, "payload": "1" },
+    ] });
+    let replied = results(&served, "v1/requests/batch", &batch);
+    let statuses = Vec::from_iter(replied.iter().map(|result| result["status"].as_u64()));
+    assert_eq!(statuses, [None, Some(404), None]);
+    assert_eq!([first, second].map(super::output), ["1", "2"]);
+}

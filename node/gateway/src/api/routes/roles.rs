@@ -6,7 +6,7 @@ use super::parameters::{
     CLAIM, DELAY, GROUP, ID, IDEMPOTENCY_KEY, KEEP, MESSAGE_FIELDS, MESSAGE_KEY, PAYLOAD_FIELDS,
     REPLACE, ROLE, TIMEOUT,
 };
-use crate::api::batches::{OutgoingMessages, SendResults};
+use crate::api::batches::{EndResults, OutgoingMessages, Replies, SendResults};
 use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, field, path, query};
 use crate::describe::mesh::{Renewal, Role, Roles};
 use crate::describe::sending::{Answers, Reply, SentInOrder, SentToAll, SentToKeepers, SentToOne};
@@ -25,6 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
         fetch_payload(),
         confirm(),
         send_many(),
+        reply_many(),
     ]
 }
 
@@ -32,6 +33,23 @@ fn roles() -> Route {
     Route::get("/v1/roles", |api, call| Box::pin(api.roles(call)))
         .named("roles", "Who holds what")
         .access(Need::Nothing, Scope::Anyone)
+        .takes([
+            query(
+                "containing",
+                Kind::Text,
+                "Only the roles with this text in their names",
+            ),
+            query(
+                "internal",
+                Kind::Flag,
+                "With false, the library's own roles are left out",
+            ),
+            query(
+                "limit",
+                Kind::NUMBER,
+                "Only the first ones in alphabetical order; `total` then says how many there are",
+            ),
+        ])
         .answers(Success::new(200, "All roles that somebody holds").json::<Roles>())
 }
 
@@ -52,8 +70,10 @@ fn stop_reading() -> Route {
         "End a reader, and leave the events that it has not handled to the next one",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
+    .for_visitors()
     .takes([
         ROLE,
+        query("observe", Kind::Flag, "The reader is an observer"),
         query(
             "after",
             Kind::Text,
@@ -107,8 +127,10 @@ fn listen() -> Route {
         .named("listen", "Hold a role or subscribe to a pattern, and read what comes")
         .details("An ordinary role is held while a reader is connected, and for 30 s after that; the next reader gets what has arrived meanwhile. Behind a pattern or a filter, those messages are acknowledged at once. A pattern gets the multicasts and ordered messages of every matching role, and does not go with `unique`. With `unique`, each reader makes a claim of its own, which ends 3 s after its connection unless it has `renew`. When a claim ends, its stream has `lost` if it owned the role, then `closed`. A keep-alive comment comes every 4 s. `HEAD` gives the headers and holds nothing.")
         .access(Need::Right(Right::Hold), Scope::Instance)
+        .for_visitors()
         .takes([
             ROLE,
+            query("observe", Kind::Flag, "Get the role's multicasts and ordered messages without holding it, as a subscriber of the pattern `ROLE*` would. A visitor always observes. Not with `unique` or `slow=wait`"),
             query("where", Kind::Conditions, "Leaves out the multicasts and ordered messages without this header: `NAME=VALUE`, or `NAME=PREFIX*`. A message has to meet all conditions. Each reader has its own filter").example("region=eu*"),
             query("unique", Kind::Flag, "Claim the role as its only owner"),
             query("lease", Kind::Seconds(1, 60), "With `unique`: the length of the lease in seconds, by default 2. More than 2 needs a state directory on every elector"),
@@ -191,6 +213,7 @@ fn fetch_payload() -> Route {
         "A payload that was too long for its event, which each reader can fetch once, within 30 s",
     )
     .access(Need::Nothing, Scope::Instance)
+    .for_visitors()
     .without_head()
     .takes([path("payload", Kind::NUMBER, "The last segment of `payload_at`").example("17")])
     .answers(
@@ -245,6 +268,16 @@ fn send_many() -> Route {
         .answers(Success::new(200, "What has become of each").json::<SendResults>())
 }
 
+fn reply_many() -> Route {
+    Route::post("/v1/requests/batch", |api, call| {
+        Box::pin(api.reply_many(call))
+    })
+    .named("replyMany", "Answer many requests")
+    .access(Need::Nothing, Scope::Instance)
+    .json::<Replies>("At most 10,000 replies, and 16 MiB")
+    .answers(Success::new(200, "What has become of each").json::<EndResults>())
+}
+
 const ACK: Parameter = query(
     "ack",
     Kind::Flag,
@@ -285,6 +318,6 @@ const CHOICE: [Parameter; 2] = [
     query(
         "sticky",
         Kind::NonEmpty,
-        "For one holder: always the same node for this key, as long as it holds the role",
+        "For one holder: always the same node and reader for this key, as long as they hold the role",
     ),
 ];

@@ -1,12 +1,14 @@
 //! The routes of this node, the mesh and the programs of a daemon.
 
 use super::parameters::PROGRAM;
-use crate::api::route::{AnyObject, Kind, Need, Route, Scope, Success, path};
+use crate::api::route::{AnyObject, Kind, Need, Parameter, Route, Scope, Success, path, query};
 use crate::api::status::PROGRAM_ACTIONS;
+use crate::api::visitors::VisitorRights;
 use crate::describe::mesh::{
-    Connections, Electors, Members, OwnNode, Owners, Program, Programs, Recovered, Revocations,
-    Revoked,
+    Connections, Electors, IssuedToken, Members, OwnNode, Owners, Program, Programs, Recovered,
+    Revocations, Revoked,
 };
+use crate::metrics::rates::RateHistory;
 
 pub(super) fn node_routes() -> Vec<Route> {
     vec![
@@ -16,7 +18,9 @@ pub(super) fn node_routes() -> Vec<Route> {
         healthz(),
         readyz(),
         metrics(),
+        rates(),
         page(),
+        page_file(),
     ]
 }
 
@@ -29,6 +33,7 @@ pub(super) fn mesh_routes() -> Vec<Route> {
         owners(),
         revocations(),
         revoke(),
+        issue_token(),
     ]
 }
 
@@ -61,6 +66,7 @@ fn healthz() -> Route {
     Route::get("/healthz", |api, call| Box::pin(api.liveness(call)))
         .named("healthz", "Whether the process works")
         .access(Need::NoToken, Scope::Anyone)
+        .for_monitoring()
         .answers(Success::new(200, "It works"))
 }
 
@@ -71,6 +77,7 @@ fn readyz() -> Route {
             "Whether the node sees the mesh and holds its roles",
         )
         .access(Need::NoToken, Scope::Anyone)
+        .for_monitoring()
         .answers(Success::new(200, "It does"))
 }
 
@@ -78,6 +85,7 @@ fn metrics() -> Route {
     Route::get("/metrics", |api, call| Box::pin(api.metrics(call)))
         .named("metrics", "Metrics for Prometheus")
         .access(Need::Nothing, Scope::Anyone)
+        .for_monitoring()
         .answers(Success::new(200, "Metrics in the text format").text("text/plain"))
 }
 
@@ -87,10 +95,47 @@ fn page() -> Route {
         .for_people()
 }
 
+fn page_file() -> Route {
+    Route::get("/v1/page/{file}", |api, call| Box::pin(api.page_file(call)))
+        .named("pageFile", "A script or the style sheet of the live page")
+        .access(Need::NoToken, Scope::Anyone)
+        .takes([path("file", Kind::NonEmpty, "Its name")])
+        .for_people()
+}
+
+fn rates() -> Route {
+    Route::get("/v1/rates", |api, call| Box::pin(api.rates(call)))
+        .named("rates", "This node's traffic in the last hour")
+        .access(Need::Nothing, Scope::Anyone)
+        .takes([query(
+            "since",
+            Kind::NUMBER,
+            "Only the samples after this time, in milliseconds since 1970",
+        )])
+        .answers(Success::new(200, "A sample for every 5 s").json::<RateHistory>())
+}
+
+fn issue_token() -> Route {
+    Route::post("/v1/tokens", |api, call| Box::pin(api.issue_token(call)))
+        .named("issueToken", "Issue a short-lived token with which a visitor may subscribe")
+        .details("The token is valid at every node. The client needs the right to hold each of the names itself.")
+        .access(Need::Nothing, Scope::Instance)
+        .takes([query("valid_for", Kind::Duration, "From 1 s to 24 h; by default 10m").example("10m")])
+        .json::<VisitorRights>("What the visitor may do")
+        .answers(Success::new(200, "The token").json::<IssuedToken>())
+}
+
+const ROLES_MAX: Parameter = query(
+    "roles_max",
+    Kind::NUMBER,
+    "List at most this many of a member's roles, and as many of the library's own; `role_count` then says how many it holds",
+);
+
 fn members() -> Route {
     Route::get("/v1/members", |api, call| Box::pin(api.members(call)))
         .named("members", "Who is in the mesh")
         .access(Need::Nothing, Scope::Anyone)
+        .takes([ROLES_MAX])
         .answers(Success::new(200, "All members, this node included").json::<Members>())
 }
 
@@ -98,6 +143,7 @@ fn mesh_events() -> Route {
     Route::get("/v1/events", |api, call| Box::pin(api.watch_mesh(call)))
         .named("meshEvents", "What happens in the mesh")
         .details("The stream does not end by itself. A keep-alive comment comes every 4 s.")
+        .takes([ROLES_MAX])
         .access(Need::Nothing, Scope::Anyone)
         .answers(
             Success::new(200, "Events, each with a `MeshEvent` in `data`")

@@ -68,7 +68,7 @@ impl Backlog {
         self.settle();
     }
 
-    fn connected_to(&self, key: u64) -> impl Iterator<Item = u64> {
+    pub(super) fn connected_to(&self, key: u64) -> impl Iterator<Item = u64> {
         let readers = self.logs[&key].readers.iter().copied();
         readers.filter(|reader| !self.away_since.contains_key(reader))
     }
@@ -130,6 +130,7 @@ pub(super) fn note_skips(log: &mut EventLog, serial: u64) {
         log.push(Entry {
             event: skipped_event(Some(skipped)),
             serial,
+            role: None,
             audience: Audience::All,
         });
     }

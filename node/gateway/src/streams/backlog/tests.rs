@@ -1,5 +1,7 @@
 //! A backlog with its readers, without a node.
 
+use rolecast::Filter;
+
 use super::*;
 
 /// The numbers of the events that a reader gets, and those that it is told to have missed.
@@ -19,9 +21,9 @@ fn read(backlog: &mut Backlog, cursor: Cursor) -> (Vec<u64>, Vec<String>) {
     (events, notices)
 }
 
-fn reading<'a>(last_id: Option<&'a str>, filter: &'a Filter) -> Reading<'a> {
+fn reading<'a>(last_id: Option<&'a str>, selection: &'a Selection) -> Reading<'a> {
     Reading {
-        filter,
+        selection,
         last_id,
         releases: false,
         confirms: false,
@@ -29,10 +31,10 @@ fn reading<'a>(last_id: Option<&'a str>, filter: &'a Filter) -> Reading<'a> {
 }
 
 fn join_confirming(backlog: &mut Backlog) -> Cursor {
-    let filter = Filter::new();
+    let selection = Selection::default();
     let reading = Reading {
         confirms: true,
-        ..reading(None, &filter)
+        ..reading(None, &selection)
     };
     backlog.join(reading, b"").0
 }
@@ -58,7 +60,7 @@ fn join(backlog: &mut Backlog, last_id: Option<&str>) -> (Cursor, bool) {
 }
 
 fn join_where(backlog: &mut Backlog, last_id: Option<&str>, filter: &Filter) -> (Cursor, bool) {
-    let (cursor, first) = backlog.join(reading(last_id, filter), b"event: holding\n\n");
+    let (cursor, first) = backlog.join(reading(last_id, &filtered(filter)), b"event: holding\n\n");
     let first = String::from_utf8(first.to_vec()).unwrap();
     assert!(first.ends_with("event: holding\n\n"), "{first}");
     (cursor, first.contains("skipped"))
@@ -68,6 +70,13 @@ fn join_where(backlog: &mut Backlog, last_id: Option<&str>, filter: &Filter) -> 
 fn push(backlog: &mut Backlog, numbers: std::ops::Range<u64>, recipient: Recipient) {
     for number in numbers {
         backlog.push(event("n", &number), recipient.clone());
+    }
+}
+
+fn filtered(filter: &Filter) -> Selection {
+    Selection {
+        filter: filter.clone(),
+        observed: None,
     }
 }
 
@@ -193,7 +202,7 @@ fn a_slow_reader_misses_the_newest_events_and_the_others_miss_nothing() {
     assert_eq!((missed, read(&mut backlog, slow).0), (false, vec![200]));
     backlog.leave(Instant::now(), slow);
     backlog.release(slow);
-    assert_eq!((backlog.logs.len(), backlog.log_by_filter.len()), (1, 1));
+    assert_eq!((backlog.logs.len(), backlog.log_by_selection.len()), (1, 1));
 }
 
 #[test]
@@ -373,7 +382,7 @@ fn requests_that_no_reader_will_get_are_refused() {
 fn a_new_reader_hears_who_owns_the_role() {
     let mut backlog = Backlog::new(7);
     backlog.announce(event("owner", &17));
-    let (_, first) = backlog.join(reading(None, &Filter::new()), b"");
+    let (_, first) = backlog.join(reading(None, &Selection::default()), b"");
     assert!(first.ends_with(b"event: owner\ndata: 17\n\n"));
 }
 
@@ -440,12 +449,12 @@ fn only_the_oldest_filters_without_a_reader_give_way() {
     let mut evicted = 0;
     for number in 0..UNREAD_FILTERS_MAX as u64 + 3 {
         let filter = only(&number.to_string());
-        evicted += backlog.make_room_for(&filter);
+        evicted += backlog.make_room_for(&filtered(&filter));
         let (visitor, _) = join_where(&mut backlog, None, &filter);
         backlog.leave(now + Duration::from_millis(number), visitor);
     }
     assert_eq!(evicted, 2);
-    let has = |region| backlog.log_of(&only(region)).is_some();
+    let has = |region| backlog.log_of(&filtered(&only(region))).is_some();
     assert_eq!(["0", "1", "2"].map(has), [false, false, true]);
     push(&mut backlog, 0..1, from("eu"));
     assert_eq!(read(&mut backlog, stays).0, [0]);
@@ -483,4 +492,74 @@ fn a_reader_releases_nothing_that_another_may_resume() {
 fn small_backlogs_leave_their_room_to_large_ones() {
     assert_eq!(fair_share(vec![90, 0, 10, 0], 100), usize::MAX);
     assert_eq!(fair_share(vec![90, 0, 10, 60], 100), 45);
+}
+
+fn observer(backlog: &mut Backlog, name: &str, last_id: Option<&str>) -> (Cursor, String) {
+    let selection = Selection {
+        filter: Filter::new(),
+        observed: Some(RoleName::address(name).unwrap()),
+    };
+    let (cursor, first) = backlog.join(reading(last_id, &selection), b"\n");
+    let first = String::from_utf8(first.to_vec()).unwrap();
+    let id = first.lines().next().unwrap().strip_prefix("id: ").unwrap();
+    (cursor, id.to_owned())
+}
+
+#[test]
+fn an_observer_gets_only_the_multicasts_and_notices_of_its_roles() {
+    let mut backlog = Backlog::new(7);
+    let (exact, _) = observer(&mut backlog, "user:1", None);
+    let (narrow, _) = observer(&mut backlog, "user:1:*", None);
+    let (whole, _) = join(&mut backlog, None);
+    for (number, role) in (0..).step_by(10).zip(["user:1", "user:17", "user:1:chat"]) {
+        let role = RoleName::address(role).unwrap();
+        let recipients = [from("eu"), Recipient::All, Recipient::One(Some(number))];
+        for (number, recipient) in (number..).zip(recipients) {
+            backlog.push_of(Some(&role), event("n", &number), recipient);
+        }
+    }
+    assert_eq!(read(&mut backlog, exact).0, [0, 1]);
+    assert_eq!(read(&mut backlog, narrow).0, [20, 21]);
+    assert_eq!(read(&mut backlog, whole).0.len(), 9);
+}
+
+#[test]
+fn an_observer_cannot_name_another_reader() {
+    let mut backlog = Backlog::new(7);
+    let (holder, _) = join(&mut backlog, None);
+    let (other, _) = observer(&mut backlog, "news", None);
+    let (own, id) = observer(&mut backlog, "news", None);
+    let (tag, _) = id.split_once('-').unwrap();
+    for victim in [holder, other] {
+        let forged = format!("{tag}-{}-0", victim.reader);
+        assert!(!backlog.hand_back(Instant::now(), &forged, true, |_| true));
+        observer(&mut backlog, "news", Some(&forged));
+        assert_eq!(backlog.read(victim), Ok(None));
+    }
+    assert_eq!(
+        observer(&mut backlog, "news", Some(&id)).0.reader,
+        own.reader
+    );
+}
+
+#[test]
+fn a_sticky_key_stays_with_its_reader_until_that_goes() {
+    let mut backlog = Backlog::new(7);
+    let readers = [(); 3].map(|()| join(&mut backlog, None).0);
+    let round = |backlog: &mut Backlog| {
+        for key in 0..60 {
+            let request = None;
+            backlog.push(event("n", &key), Recipient::Sticky { request, key });
+        }
+        readers.map(|reader| read(backlog, reader).0)
+    };
+    let first = round(&mut backlog);
+    assert!(first.iter().all(|keys| keys.len() >= 10), "{first:?}");
+    assert_eq!(round(&mut backlog), first);
+    backlog.leave(Instant::now(), readers[0]);
+    let later = round(&mut backlog);
+    assert_eq!(later[1].len() + later[2].len(), 60);
+    for index in [1, 2] {
+        assert!(first[index].iter().all(|key| later[index].contains(key)));
+    }
 }

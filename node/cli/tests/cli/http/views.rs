@@ -1,0 +1,34 @@
+//! What the live page needs: short lists of a large mesh, and observing without holding.
+
+use serde_json::json;
+
+use super::Served;
+use crate::process::Place;
+
+#[test]
+fn lists_of_roles_can_be_shortened() {
+    let place = Place::new();
+    let roles = ["a:1", "a:2", "a:3", "b:1"].map(|role| ["--role", role]);
+    let served = Served::start(&place, &roles.concat());
+    let member = &served.json("v1/members?roles_max=2")["members"][0];
+    assert_eq!(member["roles"], json!(["a:1", "a:2"]));
+    assert_eq!(member["role_count"], 4);
+    assert!(served.json("v1/members")["members"][0]["role_count"].is_null());
+    let found = served.json("v1/roles?containing=:1&limit=1&internal=false");
+    assert_eq!(found["roles"].as_array().unwrap().len(), 1);
+    assert_eq!(found["roles"][0]["role"], "a:1");
+    assert_eq!(found["total"], 2);
+}
+
+#[test]
+fn an_observer_sees_one_roles_multicasts_and_takes_no_request() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let observer = served.stream("v1/roles/chat/messages?observe=true", None);
+    assert_eq!(observer.next("holding").1["role"], "chat");
+    let asked = served.get("v1/roles/chat/requests", &["-d", "who?"]);
+    asked.is_problem(503, "no-holder", false);
+    served.post("v1/roles/chatter/messages?ack=true", "other");
+    served.post("v1/roles/chat/messages", "own");
+    assert_eq!(observer.next("message").1["payload"], "own");
+}
