@@ -30,7 +30,7 @@ from .jobs import Part
 from .kept import DeadLetter, Kept, KeptMessage
 from .listening import Events, Messages, Ownership
 from .mesh import Mesh, Ticket
-from .operations import JobStatus, NoReply, Reply, Result, Sent
+from .operations import JobStatus, NoReply, Reply, Result, Sent, VisitorToken
 from .payload import Payload
 from .working import Job
 
@@ -72,4 +72,5 @@ __all__ = [
     "Ticket",
     "Unreachable",
     "Unread",
+    "VisitorToken",
 ]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from json.encoder import encode_basestring
 from typing import Any, TypeAlias, TypedDict
 from urllib.parse import quote
 
@@ -17,6 +19,9 @@ from .pool import CallKind
 
 # A longer result is cheaper as the body of a call of its own than in JSON.
 _SHORT_BYTES_MAX = 4 * 1024
+NO_BATCHES = {403, 404}
+"""How a node of release `59d13e95` refuses a batch, without a token and with a limited one."""
+_encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _HINTS = {
     "not-found": "the node is of a release without batches: upgrade it",
     "too-large": "split the batch: as JSON, binary payloads take several times their length",
@@ -53,7 +58,7 @@ def send_many(
     """Send messages with a call from `role_call`, and give what became of each."""
     if isinstance(messages, (str, bytes, Mapping)):
         raise TypeError("give a list of messages, and not one")
-    body = Body(_json_of({"messages": [_item_of(message) for message in messages]}))
+    body = Body(_batch_of(list(messages)))
     query = {**call.query, "ack": ack or None, **query_of("send_many", options, BatchOptions)}
     kind = CallKind.REQUEST if ack else CallKind.SHORT
     try:
@@ -98,8 +103,26 @@ def answer_of(job: Mapping[str, Any]) -> Answer:
 
 def is_short_end(call: Call) -> bool:
     """Say whether a call that ends a job belongs in a batch."""
-    body = call.body
-    return body is not None and body.data is not None and len(body.data) <= _SHORT_BYTES_MAX
+    return call.body is not None and is_short(call.body)
+
+
+def is_short(body: Body) -> bool:
+    """Say whether a reply or a result is cheaper in a batch than alone."""
+    return body.data is not None and len(body.data) <= _SHORT_BYTES_MAX
+
+
+def replies_of(replies: Iterable[tuple[int, object]]) -> bytes:
+    """Encode the numbers of requests and the payloads of their replies."""
+    items = [{"request": request, **_payload_item(payload)} for request, payload in replies]
+    return _encode({"replies": items}).encode()
+
+
+def taken_of(answer: Answer, count: int) -> list[bool]:
+    """Say for each reply of a batch whether the node is known to have taken it."""
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        if answer.status == 200 and len(results := json.loads(answer.body)["results"]) == count:
+            return [result is None for result in results]
+    return [False] * count
 
 
 def end_many(endpoint: Endpoint, calls: Sequence[Call]) -> Steps[list[bool]]:
@@ -110,13 +133,20 @@ def end_many(endpoint: Endpoint, calls: Sequence[Call]) -> Steps[list[bool]]:
         assert call.body.data is not None, "only short bodies are batched"
         _, job, end = call.path.rsplit("/", 2)
         jobs.append({"job": int(job), "end": end, **_payload_item(call.body.data)})
-    body = Body(_json_of({"jobs": jobs}))
+    body = Body(_encode({"jobs": jobs}))
     answer = yield replace(calls[0], path="/v1/jobs/batch", body=body, patience=0)
     return [result is None for result in endpoint.parse(answer)["results"]]
 
 
-def _json_of(batch: object) -> str:
-    return json.dumps(batch, ensure_ascii=False, separators=(",", ":"))
+def _batch_of(messages: list[Any]) -> str:
+    """Encode messages. Bare texts are the usual case, and need no object for each."""
+    kinds = set(map(type, messages))
+    if kinds in ({str}, {bytes}):
+        with contextlib.suppress(UnicodeDecodeError):
+            texts = messages if str in kinds else map(bytes.decode, messages)
+            items = '},{"payload":'.join(map(encode_basestring, texts))
+            return f'{{"messages":[{{"payload":{items}}}]}}'
+    return _encode({"messages": [_item_of(message) for message in messages]})
 
 
 def _item_of(message: bytes | str | Outgoing) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import time
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
+from functools import cached_property
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -67,7 +68,7 @@ class Call:
     pause: float = 0.0
     """How many seconds an operation waits before it makes this call."""
 
-    @property
+    @cached_property
     def destination(self) -> str:
         """What the calls have in common that wait for a connection in one queue."""
         query = self.query

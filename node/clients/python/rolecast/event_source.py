@@ -41,8 +41,8 @@ _READ_BYTES = 256 * 1024
 _HAND_BACK_WITHIN_S = 1.0
 # How long a busy listener with `slow="wait"` collects confirmations. This is a guess.
 _CONFIRMED_EVERY_S = 0.02
-# An event as the node writes it, which is read in one step.
-_USUAL = re.compile(rb"id: ([-0-9]+)\nevent: ([-a-z]+)\ndata: (.*)\n\n")
+# A run of events as the node writes them, which is decoded in one step.
+_USUAL = re.compile(rb"(?:id: [-0-9]+\nevent: [-a-z]+\ndata: \{.*\}\n\n)+")
 _decode = json.JSONDecoder().raw_decode
 
 
@@ -71,13 +71,6 @@ class EventParser:
             piece = piece[1:]
             self._after_cr = False
         events = []
-        if not (self._line or self._data or self._name or self._after_cr or b"\r" in piece):
-            at = 0
-            while usual := _USUAL.match(piece, at):
-                id_, name, data = usual.groups()
-                self._id, self._is_first_line, at = id_.decode(), False, usual.end()
-                events.append(RawEvent(name.decode(), data.decode("utf-8", "replace"), self._id))
-            piece = piece[at:]
         for line in piece.splitlines(keepends=True):
             self._line.append(line.rstrip(b"\r\n"))
             self._after_cr = line.endswith(b"\r")
@@ -88,6 +81,30 @@ class EventParser:
                 if event is not None:
                     events.append(event)
         return events
+
+    def decode(self, piece: bytes) -> tuple[list[str], list[Arrival]]:
+        """Do what `feed` does, but give the ids of the events, and their names and objects."""
+        first = 0 if self._is_between_events else piece.find(b"\n\n") + 2
+        ids, arrivals = self._decode_any(piece[:first]) if first else ([], [])
+        if self._is_between_events and (usual := _USUAL.match(piece, first)):
+            lines = usual[0].decode("utf-8", "replace").split("\n")
+            if objects := _objects([line[6:] for line in lines[2::4]]):
+                ids += [line[4:] for line in lines[:-1:4]]
+                arrivals += zip([line[7:] for line in lines[1::4]], objects, strict=True)
+                self._id, self._is_first_line, first = ids[-1], False, usual.end()
+        if first < len(piece):
+            last_ids, last_arrivals = self._decode_any(piece[first:])
+            ids += last_ids
+            arrivals += last_arrivals
+        return ids, arrivals
+
+    @property
+    def _is_between_events(self) -> bool:
+        return not (self._line or self._data or self._name or self._after_cr)
+
+    def _decode_any(self, piece: bytes) -> tuple[list[str], list[Arrival]]:
+        events = self.feed(piece)
+        return [event.id for event in events], [(name, _object(data)) for name, data, _ in events]
 
     def _on_line(self, line: str) -> RawEvent | None:
         if self._is_first_line:
@@ -126,7 +143,7 @@ class Cursor:
         self._taken_id = ""
         self._is_taken_repeatable = False
         # With `slow="wait"`: the last event after which the program has asked for another.
-        self._confirms = False
+        self.confirms = False
         self._handled_id = self._confirmed_id = ""
         self._confirmed_at = 0.0
         self._process = os.getpid()
@@ -160,7 +177,7 @@ class Cursor:
         )
         warn_of_foreign_wildcard(role)
         cursor._untaken = None if unique or (release and not confirms) else deque()
-        cursor._confirms = confirms
+        cursor.confirms = confirms
         return cursor
 
     @classmethod
@@ -188,23 +205,22 @@ class Cursor:
         """Take the next bytes, and give the events that they complete; no bytes are the end."""
         if not piece:
             raise MayHaveArrived("the node ended the stream", type="cut-off")
-        events = self._parser.feed(piece)
-        arrivals = [(name, _object(data)) for name, data, _ in events]
-        if events:
-            self._last_id = events[-1].id
+        ids, arrivals = self._parser.decode(piece)
+        if ids:
+            self._last_id = ids[-1]
             if self._untaken is not None:
-                self._untaken.extend(event.id for event in events)
+                self._untaken.extend(ids)
         return arrivals
 
     def note_taken(self, arrival: Arrival) -> None:
         """Record that the program has got the next event."""
         if self._untaken:
             self._taken_id = self._untaken.popleft()
-            self._is_taken_repeatable = self._confirms and arrival[1].get("kind") == "multicast"
+            self._is_taken_repeatable = self.confirms and arrival[1].get("kind") == "multicast"
 
     def confirm(self) -> Steps[None] | None:
         """Record that the program has handled its events; give the steps that say so, if that is due."""
-        if not self._confirms:
+        if not self.confirms:
             return None
         self._handled_id = self._taken_id
         is_due = not self._untaken or time.monotonic() >= self._confirmed_at + _CONFIRMED_EVERY_S
@@ -399,6 +415,15 @@ def _read_piece(response: HTTPResponse) -> bytes:
         return response.read1(_READ_BYTES)
     except (OSError, HTTPException, ValueError) as error:
         raise stream_broke(error) from error
+
+
+def _objects(texts: list[str]) -> list[dict[str, Any]] | None:
+    """Decode JSON objects together, which is twice as fast; None says that one is malformed."""
+    try:
+        objects: list[dict[str, Any]] = _decode(f"[{','.join(texts)}]")[0]
+    except ValueError:
+        return None
+    return objects if len(objects) == len(texts) else None
 
 
 def _object(data: str) -> dict[str, Any]:

@@ -247,13 +247,13 @@ class RoleParser:
 
     def _message(self, name: str, data: dict[str, Any]) -> Message:
         get = data.get
-        request = get("request")
+        request, text = get("request"), get("payload")
         # The constructor of a frozen dataclass takes several times as long.
         message = object.__new__(self._class)
         fields = {
             "name": name,
             "data": data,
-            "payload": payload_of(data),
+            "payload": text.encode() if type(text) is str else payload_of(data),
             "role": get("role", ""),
             "kind": get("kind", "multicast"),
             "origin": get("origin", ""),

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from . import batches, listening, operations
 from .batches import Batch, BatchOptions, Outcomes
 from .caller import Caller
+from .calls import Seconds
 from .client import BaseMesh
 from .event_source import Slow
 from .headers import conditions_of
@@ -27,6 +28,7 @@ from .operations import (
     SendOptions,
     Sent,
     Submission,
+    VisitorToken,
 )
 from .payload import NO_JSON, Payload, body_of, with_headers
 from .working import Handler, Job, Worker
@@ -432,6 +434,15 @@ class Mesh(BaseMesh):
     def revoke(self, credential_id: str) -> list[str]:
         """Revoke a credential, and give the nodes that have not confirmed that in time. It needs a token."""
         return self._blocking.run(operations.revoke(self._endpoint, credential_id))
+
+    def visitor_token(
+        self, subscribe: Iterable[str], *, valid_for: Seconds | None = None
+    ) -> VisitorToken:
+        """Issue a token with which a browser may subscribe to these roles and patterns, at any node.
+
+        It allows nothing else, and is valid for ten minutes unless `valid_for` says otherwise.
+        """
+        return self._blocking.run(operations.visitor_token(self._endpoint, subscribe, valid_for))
 
     def recover_electors(self) -> list[int]:
         """Have the electors in reach found a new group, and give their seats. It needs a token.

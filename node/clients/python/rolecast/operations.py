@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from datetime import datetime, timezone
 from functools import lru_cache, partial
 from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, cast
 from urllib.parse import quote
@@ -141,6 +142,14 @@ class JobStatus:
     """How many seconds are left of its delay or its back-off."""
     last_error: str | None = None
     """Why its last failed attempt has failed."""
+
+
+@dataclass(frozen=True)
+class VisitorToken:
+    """A short-lived token with which a browser may subscribe to certain roles."""
+
+    token: str
+    expires_at: datetime
 
 
 class KeepOptions(TypedDict, total=False):
@@ -457,6 +466,11 @@ def publish(endpoint: Endpoint, call: Call, body: Body, ack: bool, place: Place)
 
 def sent_of(said: Mapping[str, Any]) -> Sent:
     """Read what the node says of a message."""
+    if len(said) == 2 and "holders" in said:
+        # The usual case. The constructor of a frozen dataclass takes several times as long.
+        sent = object.__new__(Sent)
+        object.__setattr__(sent, "__dict__", {**said, "roles": {}})
+        return sent
     return Sent(
         id=said.get("id"),
         holders=said.get("holders", 0 if "position" in said else 1),
@@ -595,6 +609,19 @@ def recover_electors(endpoint: Endpoint) -> Steps[list[int]]:
     """Found a group of electors, and give their seats."""
     answer = yield Call("POST", "/v1/electors/recover", timeout=_RECOVERED_WITHIN_S)
     return list(endpoint.parse(answer)["seats"])
+
+
+def visitor_token(
+    endpoint: Endpoint, subscribe: Iterable[str], valid_for: Seconds | None
+) -> Steps[VisitorToken]:
+    """Have the node issue a token for a visitor."""
+    names = [subscribe] if isinstance(subscribe, str) else list(subscribe)
+    body = body_of(None, {"subscribe": names})
+    call = Call("POST", "/v1/tokens", {"valid_for": valid_for}, body, is_repeatable=True)
+    call.timeout = endpoint.timeout
+    said = endpoint.parse((yield call))
+    expires_at = datetime.fromtimestamp(said["expires_unix_ms"] / 1_000, timezone.utc)
+    return VisitorToken(said["token"], expires_at)
 
 
 def revoke(endpoint: Endpoint, credential_id: str) -> Steps[list[str]]:

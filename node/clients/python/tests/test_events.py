@@ -42,6 +42,19 @@ class Parser(unittest.TestCase):
                 events = [event for piece in pieces for event in parser.feed(piece)]
                 self.assertEqual([(e.name, e.data, e.id) for e in events], expected)
 
+    def test_the_nodes_events_are_decoded_however_they_are_cut(self):
+        texts = ['{"n":"grün"}', '{"n":2}', '{"n":{}', '{"n":4}', '{"n":5},{}', '{"n":6}']
+        events = [f"id: 7-{n}\nevent: a\ndata: {text}\n\n" for n, text in enumerate(texts)]
+        data = "".join([*events[:2], ":\n", *events[2:4], ":\n", *events[4:]]).encode()
+        objects = [{"n": "grün"}, {"n": 2}, {"data": texts[2]}, {"n": 4}, {"n": 5}, {"n": 6}]
+        for size in range(1, len(data) + 1):
+            parser = EventParser()
+            parts = [parser.decode(data[at : at + size]) for at in range(0, len(data), size)]
+            self.assertEqual([one for ids, _ in parts for one in ids], [f"7-{n}" for n in range(6)])
+            self.assertEqual(
+                [one for _, some in parts for one in some], [("a", o) for o in objects]
+            )
+
 
 class Listening(NodeCase):
     def test_messages_are_read_and_answered(self):

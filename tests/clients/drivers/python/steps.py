@@ -33,6 +33,7 @@ _OF_MESH = {
     "own",
     "watch",
     "drain",
+    "visitor-token",
 }
 _OF_HANDLE = {"reply", "result", "state", "status", "close", "wait"}
 _KEPT = {"status", "read", "last", "dead", "again", "purge", "rewind", "limit", "forget"}
@@ -147,6 +148,8 @@ def describe(value: Any) -> Any:
         return value
     if isinstance(value, Exception):
         return describe_error(value)
+    if isinstance(value, rolecast.VisitorToken):
+        return {"token": value.token}
     if isinstance(value, BaseJob):
         names = ["attempt", "headers", "job_key", "position", "id", "key", "group"]
         return _attributes(value, names if value.job_key else [*names, "payload"])

@@ -27,7 +27,7 @@ from ..events import (
 from ..headers import Headers
 from ..jobs import Part
 from ..kept import DeadLetter, KeptMessage
-from ..operations import JobStatus, NoReply, Reply, Result, Sent
+from ..operations import JobStatus, NoReply, Reply, Result, Sent, VisitorToken
 from ..payload import Payload
 from .kept import Kept
 from .listening import Events, Message, Messages, Ownership
@@ -72,4 +72,5 @@ __all__ = [
     "Ticket",
     "Unreachable",
     "Unread",
+    "VisitorToken",
 ]

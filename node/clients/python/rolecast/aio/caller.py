@@ -2,29 +2,25 @@
 
 A call has a connection to itself, because the node answers the requests of a connection in order, and
 withdraws a request when its connection closes. Replies are answered at once, so they share one
-connection, and those of one turn of the loop go out in one write. `pool` limits how many calls have a
-connection at a time.
+connection (`replies`). `pool` limits how many calls have a connection at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections.abc import Mapping
 from typing import TypeVar
 
-from .. import operations
 from ..calls import Answer, Call, Endpoint, Steps, may_repeat
 from ..connection import IDLE_MAX_S, is_closed, prepare
 from ..errors import RolecastError
 from ..payload import STREAMED_ABOVE_BYTES, Body
 from ..pool import Permit, quotas
-from .connection import Connection, NotHttp
+from .connection import Connection, NotHttp, lines_of
+from .replies import Replies
 from .threads import Background
-
-logger = logging.getLogger("rolecast")
 
 T = TypeVar("T")
 
@@ -33,10 +29,6 @@ _TICK_S = 0.25
 # A connection that was idle for longer may have been closed while the loop was blocked.
 _TRUSTED_S = 0.005
 _HEADS_MAX = 1024
-_REPLY_CONNECTIONS_MAX = 16
-# Beyond so many replies on their way, awaiting one waits for the node again.
-_UNCONFIRMED_MAX = 256
-_REPLY = Call("POST", "/v1/requests/\0/reply")
 
 
 class Withdrawal:
@@ -70,7 +62,7 @@ class Caller:
         self._quotas = quotas()
         self._is_ticking = False
         self._heads: dict[Call, bytes] = {}
-        self._replies: _Replies | None = None
+        self._replies: Replies | None = None
 
     async def run(self, steps: Steps[T]) -> T:
         """Make the calls of an operation, and give its result."""
@@ -109,7 +101,7 @@ class Caller:
                     call, is_shared = call.after_waiting(time.monotonic() - began), False
             head = self._heads.get(call) or self._head_of(call, is_shared)
             if body is not None and body.fields:
-                head += _lines(body.fields)
+                head += lines_of(body.fields)
             return await self._call_with_retries(call, head, body, withdrawal, began)
         finally:
             if quota is not None:
@@ -119,7 +111,7 @@ class Caller:
         """Answer a request; the future says whether the node took the reply, unless `is_busy`."""
         self._bind()
         if self._replies is None:
-            self._replies = _Replies(self, asyncio.get_running_loop())
+            self._replies = Replies(self, asyncio.get_running_loop())
         return self._replies.add(request, body, is_busy)
 
     async def flush(self) -> None:
@@ -317,10 +309,6 @@ class Caller:
             loop.call_later(_TICK_S, self._tick)
 
 
-def _lines(fields: Mapping[str, str]) -> bytes:
-    return "".join(f"{name}: {value}\r\n" for name, value in fields.items()).encode("latin-1")
-
-
 async def _send_long(connection: Connection, head: bytes, body: Body) -> bool:
     """Send a body block by block; say whether all of it went out before the answer or the end."""
     write, blocks = connection.write, body.blocks()
@@ -342,123 +330,3 @@ async def _send_long(connection: Connection, head: bytes, body: Body) -> bool:
         await connection.drain()
     # After an early answer, the rest of the body must not be taken for the next request.
     return bool(connection.waiters) or not connection.transport.get_write_buffer_size()
-
-
-class _Reply:
-    """A reply on its way to the node."""
-
-    __slots__ = ("_replies", "_settled", "body", "fields", "request", "taken")
-
-    def __init__(self, replies: _Replies, request: int, body: Body) -> None:
-        self._replies = replies
-        self._settled: asyncio.Future[None] | None = None
-        self.request = request
-        self.body = body
-        self.fields = _lines(body.fields) if body.fields else b""
-        self.taken: asyncio.Future[bool] = replies.loop.create_future()
-
-    def settled(self) -> asyncio.Future[None]:
-        """Give a future for its end, which the program cannot cancel as it can `taken`."""
-        self._settled = self._settled or self._replies.loop.create_future()
-        return self._settled
-
-    def done(self) -> bool:
-        return False
-
-    def set_result(self, answer: Answer) -> None:
-        if answer.status == 204:
-            self.settle(True)
-        else:
-            self._replies.send_alone(self)
-        self._replies.handle_answer()
-
-    def set_exception(self, _: OSError) -> None:
-        self._replies.send_alone(self)
-
-    def settle(self, outcome: bool | Exception) -> None:
-        self._replies.unanswered.discard(self)
-        if self._settled is not None:
-            self._settled.set_result(None)
-        if self.taken.done():
-            if isinstance(outcome, Exception):
-                logger.warning("the reply to request %s has failed: %s", self.request, outcome)
-            return
-        if isinstance(outcome, bool):
-            self.taken.set_result(outcome)
-        else:
-            self.taken.set_exception(outcome)
-
-
-class _Replies:
-    """Pipelines short replies on one connection.
-
-    A reply may arrive twice without harm. One that does not succeed here is sent again as an ordinary
-    call, which has the retries and makes the errors.
-    """
-
-    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
-        self.loop = loop
-        self.unanswered: set[_Reply] = set()
-        self._caller = caller
-        head = caller.head(_REPLY, caller.endpoint.headers(_REPLY.accept))
-        self._format = head.replace(b"%", b"%%").replace(b"\0", b"%d", 1)
-        self._format += b"%bContent-Length: %d\r\n\r\n%b"
-        self._silence_max = Call("POST", "", timeout=caller.endpoint.timeout).silence_max
-        self._connection: Connection | None = None
-        self._batch: list[_Reply] = []
-        self._slots = asyncio.Semaphore(_REPLY_CONNECTIONS_MAX)
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    def add(self, request: int, body: Body, is_busy: bool) -> asyncio.Future[bool]:
-        reply = _Reply(self, request, body)
-        self.unanswered.add(reply)
-        if body.data is None or len(body.data) > STREAMED_ABOVE_BYTES:
-            self.send_alone(reply)
-            return reply.taken
-        self._batch.append(reply)
-        if len(self.unanswered) == 1:
-            # A program that awaits each reply saves a turn of the loop.
-            self._write()
-        elif len(self._batch) == 1:
-            self.loop.call_soon(self._write)
-        # Without a connection, a program that ends after this reply would lose it.
-        if is_busy and self._connection is not None and len(self.unanswered) < _UNCONFIRMED_MAX:
-            reply.taken.set_result(True)
-        return reply.taken
-
-    def handle_answer(self) -> None:
-        """Give the connection back once all replies on it are answered."""
-        if self._connection is not None and not self._connection.waiters:
-            self._caller.give_back(self._connection)
-            self._connection = None
-
-    def send_alone(self, reply: _Reply) -> None:
-        task = self.loop.create_task(self._call(reply))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    def _write(self) -> None:
-        batch, self._batch = self._batch, []
-        if self._connection is None or not self._connection.is_open:
-            self._connection = self._caller.take_idle()
-        connection = self._connection
-        if connection is None:
-            for reply in batch:
-                self.send_alone(reply)
-            return
-        connection.silence_max = self._silence_max
-        connection.waiters.extend(batch)
-        requests = [self._format % (r.request, r.fields, r.body.length, r.body.data) for r in batch]
-        connection.write(b"".join(requests))
-
-    async def _call(self, reply: _Reply) -> None:
-        steps = operations.reply(self._caller.endpoint, reply.request, reply.body)
-        outcome: bool | Exception = False
-        try:
-            # A file may take long, and must not hold up the others.
-            async with contextlib.nullcontext() if reply.body.data is None else self._slots:
-                outcome = await self._caller.run(steps)
-        except Exception as error:
-            outcome = error
-        finally:
-            reply.settle(outcome)

@@ -295,6 +295,11 @@ class Connection(asyncio.BufferedProtocol):
             self._progress.set_result(None)
 
 
+def lines_of(fields: Mapping[str, str]) -> bytes:
+    """Write the fields of a request."""
+    return "".join(f"{name}: {value}\r\n" for name, value in fields.items()).encode("latin-1")
+
+
 @lru_cache(maxsize=64)
 def _parse_head(text: bytes) -> _Head:
     """Parse a status line and its headers. Those of a busy connection repeat."""

@@ -91,6 +91,14 @@ class EventSource:
                     self._reconnect(error)
         return None
 
+    def poll(self) -> Arrival | None:
+        """Give the next event if that needs no waiting, which saves the cost of a coroutine."""
+        ready, cursor = self._ready, self._cursor
+        if not ready or self._task or cursor.confirms or "payload_at" in ready[0][1]:
+            return None
+        cursor.note_taken(ready[0])
+        return ready.popleft()
+
     def has_more(self) -> bool:
         """Say whether the next event has arrived."""
         return bool(self._ready)
@@ -178,6 +186,9 @@ class ClaimSource:
         arrival = await _until(self._claimant, self._claimant.poll_event)
         return arrival if isinstance(arrival, tuple) else None
 
+    def poll(self) -> None:
+        """Give nothing: every event of a claim comes from `next`."""
+
     def has_more(self) -> bool:
         """Say no: an owner's replies are confirmed before it can release its role."""
         return False
@@ -252,7 +263,7 @@ class Messages(_Stream):
     """
 
     async def __anext__(self) -> Message:
-        while (arrival := await self._source.next()) is not None:
+        while arrival := self._source.poll() or await self._source.next():
             if isinstance(event := self._parse(*arrival), Message):
                 return event
             log_event(self._role, event)

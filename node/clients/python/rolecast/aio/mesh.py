@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterable, Mapping
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from .. import batches, operations
 from ..batches import Batch, BatchOptions, Outcomes
+from ..calls import Seconds
 from ..claimant import Claimant
 from ..client import BaseMesh
 from ..event_source import Cursor, Slow, waits_if
@@ -29,6 +30,7 @@ from ..operations import (
     SendOptions,
     Sent,
     Submission,
+    VisitorToken,
 )
 from ..payload import NO_JSON, Payload, body_of, with_headers
 from .caller import Caller
@@ -347,6 +349,13 @@ class Mesh(BaseMesh):
     async def revoke(self, credential_id: str) -> list[str]:
         """Revoke a credential; see `rolecast.Mesh.revoke`."""
         return await self._caller.run(operations.revoke(self._endpoint, credential_id))
+
+    async def visitor_token(
+        self, subscribe: Iterable[str], *, valid_for: Seconds | None = None
+    ) -> VisitorToken:
+        """Issue a token with which a browser may subscribe to these roles and patterns."""
+        steps = operations.visitor_token(self._endpoint, subscribe, valid_for)
+        return await self._caller.run(steps)
 
     async def recover_electors(self) -> list[int]:
         """Have the electors in reach found a new group; see `rolecast.Mesh.recover_electors`."""

@@ -28,8 +28,6 @@ MakeJob: TypeAlias = Callable[[str, Answer], BaseJob]
 _BATCH_MAX = 1_000
 # After a longer payload, the next job is taken alone: as bytes, it is much cheaper than in JSON.
 _SHORT_BYTES_MAX = 64 * 1024
-# How a node of release `59d13e95` refuses a batch, without a token and with a limited one.
-_NO_BATCHES = {403, 404}
 # Each job that learns of its cancellation at once has a connection; the others do at a heartbeat.
 _WATCHED_MAX = 64
 # The least and the most time for which a job waits for a blocked loop before it goes back.
@@ -170,7 +168,7 @@ class Poller(BaseWorker):
             if self._has_job(answer := poll.result(), is_batch):
                 return self._jobs_in(answer, make, is_batch)
         except RolecastError as error:
-            if is_batch and error.status in _NO_BATCHES:
+            if is_batch and error.status in batches.NO_BATCHES:
                 self._has_batches = False
             else:
                 await asyncio.wait([woken], timeout=self._pause_after(error))
