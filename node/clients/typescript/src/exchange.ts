@@ -30,6 +30,7 @@ export class Exchange {
   #stopWatchdog = () => {};
   #isSilent = false;
   #hasEnded = false;
+  #uploadFailure: MayHaveArrived | undefined;
 
   private constructor(request: HttpRequest) {
     this.#request = request;
@@ -104,7 +105,11 @@ export class Exchange {
     const pieces = data[Symbol.asyncIterator]();
     const body = new ReadableStream<Uint8Array>({
       pull: async (controller) => {
-        const { done, value } = await pieces.next();
+        const { done, value } = await pieces.next().catch((cause) => {
+          const message = `the payload could not be read to its end: ${describe(cause)}`;
+          this.#uploadFailure = new MayHaveArrived(message, { type: "unreadable", cause });
+          throw cause;
+        });
         if (this.status === 0 && !this.#abort.signal.aborted) this.#startWatchdog(0);
         if (done) controller.close();
         else
@@ -131,6 +136,7 @@ export class Exchange {
     this.close();
     const { method, url, signal, silenceMs } = this.#request;
     if (signal?.aborted) return signal.reason;
+    if (this.#uploadFailure) return this.#uploadFailure;
     const { origin } = new URL(url);
     const cause: NetworkCause = (error as { cause?: NetworkCause } | undefined)?.cause ?? {};
     if (cause.message === "bad port") {

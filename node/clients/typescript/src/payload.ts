@@ -126,6 +126,8 @@ function rawDataOf(payload: unknown): Body["data"] | undefined {
   }
   if (payload instanceof Blob) return payload;
   if (typeof payload === "object" && payload !== null && Symbol.asyncIterator in payload) {
+    // An error of a Node.js stream that nothing reads yet would end the process. Reading repeats it.
+    (payload as { on?(event: "error", listener: () => void): void }).on?.("error", () => {});
     return payload as AsyncIterable<Uint8Array | string>;
   }
   if (payload instanceof ReadableStream) {
