@@ -1,0 +1,49 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Mesh } from "../dist/index.js";
+import { block, mockNode, simpleNode } from "./mock-node.js";
+
+const CHECKS = {
+  lost: (owner) => assert.equal(owner.lost, true),
+  "signal.aborted": ({ signal }) => assert.equal(signal.aborted, true),
+  "signal.throwIfAborted": ({ signal }) => assert.throws(() => signal.throwIfAborted(), /expired/),
+};
+
+for (const [name, check] of Object.entries(CHECKS)) {
+  test(`${name} shows an expired lease before a blocked loop runs again`, async (t) => {
+    const mesh = new Mesh(await mockNode(t, simpleNode({ leaseMs: 500 })));
+    await mesh.own("leader", (owner) => {
+      block(510);
+      check(owner);
+    });
+  });
+}
+
+test("a lease expires while the machine is suspended, and stays lost", async (t) => {
+  const mesh = new Mesh(await mockNode(t, simpleNode()));
+  await mesh.own("leader", (owner) => {
+    assert.equal(owner.signal.aborted, false);
+    owner.signal.throwIfAborted();
+    // After a suspension, only the wall clock has advanced.
+    const wokenAt = Date.now() + 60_000;
+    const wallClock = t.mock.method(Date, "now", () => wokenAt);
+    assert.equal(owner.lost, true);
+    wallClock.mock.restore();
+    assert.equal(owner.lost, true);
+  });
+});
+
+for (const limit of ["alive", "timeLimit"]) {
+  test(`a job is lost once its handler has blocked the loop beyond ${limit}`, async (t) => {
+    const mesh = new Mesh({ url: await mockNode(t, simpleNode()), onWarning() {} });
+    const seen = [];
+    const handler = (job) => {
+      seen.push(job.lost);
+      block(510);
+      seen.push(job.signal.aborted);
+      mesh.drain();
+    };
+    await mesh.work("jobs", handler, { [limit]: 500 });
+    assert.deepEqual(seen, [false, true]);
+  });
+}

@@ -1,0 +1,62 @@
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { describe, test } from "node:test";
+import { mockNode, simpleNode } from "./mock-node.js";
+
+const INDEX = new URL("../dist/index.js", import.meta.url);
+/** This is less than any of the timeouts, leases and keep-alives that a program could wait for. */
+const EXIT_WITHIN_MS = 20_000;
+
+/** Runs a program that has a `mesh`, and returns its exit code or signal. */
+async function run(t, code) {
+  const env = { ROLECAST_URL: await mockNode(t, simpleNode()) };
+  const program = `import { Mesh } from "${INDEX}"; const mesh = new Mesh(); ${code}`;
+  const options = { env, stdio: "inherit", timeout: EXIT_WITHIN_MS, killSignal: "SIGKILL" };
+  const child = spawn(process.execPath, ["--input-type=module", "--eval", program], options);
+  const [exitCode, signal] = await once(child, "exit");
+  return exitCode ?? signal;
+}
+
+describe("a process", { concurrency: true }, () => {
+  test("exits by itself when it has nothing left to do", async (t) => {
+    const code = `
+      await mesh.publish("chat", "hello");
+      for await (const message of await mesh.listen("chat")) break;
+      await mesh.own("leader", () => {});
+      await mesh.work("jobs", async () => {
+        await new Promise((resolve) => setTimeout(resolve, 200));
+        mesh.drain();
+      }, { timeLimit: "10m" });`;
+    assert.equal(await run(t, code), 0);
+  });
+
+  test("exits after close, whatever was open", async (t) => {
+    const code = `
+      await mesh.listen("chat");
+      await mesh.listen("ledger", { unique: true });
+      await mesh.own("leader");
+      mesh.work("jobs", () => {});
+      gc();
+      await mesh.close();`;
+    const withGc = `
+      (await import("node:v8")).setFlagsFromString("--expose-gc");
+      const gc = (await import("node:vm")).runInNewContext("gc");`;
+    assert.equal(await run(t, withGc + code), 0);
+  });
+
+  test("does not outlive a SIGTERM that only its worker has handled", async (t) => {
+    const code = `
+      setInterval(() => {}, 1000);
+      await mesh.work("jobs", () => process.kill(process.pid, "SIGTERM"));`;
+    assert.equal(await run(t, code), "SIGTERM");
+  });
+
+  test("decides for itself if it has a handler for SIGTERM", async (t) => {
+    const code = `
+      process.once("SIGTERM", () => {});
+      await mesh.work("jobs", () => process.kill(process.pid, "SIGTERM"));
+      setTimeout(() => {}, 6000);`;
+    assert.equal(await run(t, code), 0);
+  });
+});
