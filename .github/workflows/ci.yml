@@ -25,6 +25,10 @@ jobs:
       - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy, rustfmt
+      # The oldest version that the TypeScript client supports.
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@v2
         with:

@@ -16,6 +16,7 @@ jobs:
           - { what: command, runner: ubuntu-22.04 }
           - { what: command, runner: ubuntu-22.04-arm }
           - { what: wheel, runner: ubuntu-22.04 }
+          - { what: npm, runner: ubuntu-22.04 }
           - { what: crates, runner: ubuntu-22.04 }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 45
@@ -25,6 +26,10 @@ jobs:
           # cargo cannot install from a shallow clone.
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: actions/setup-node@v4
+        if: matrix.what == 'npm'
+        with:
+          node-version: 20
       - run: .ci/release ${{ matrix.what }} "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with:
