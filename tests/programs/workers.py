@@ -1,12 +1,15 @@
-"""Python programs that work through the gateway."""
+"""Python and Node.js programs that work through the gateway."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from unittest import SkipTest
 
 from machine import eventually, free_port
 
@@ -26,6 +29,20 @@ for message in mesh.listen("answer"):
     if message.text != "news":
         message.reply(work(message))
 """
+NODE_WORKER = """#!{node}
+import {{ setTimeout as sleep }} from "node:timers/promises";
+import {{ Mesh }} from "rolecast";
+
+const work = () => sleep(300, "{name}");
+const mesh = new Mesh();
+process.on("SIGTERM", () => mesh.close());
+console.log("started");
+mesh.work("jobs", work);
+for await (const message of await mesh.listen("answer")) {{
+  await message.reply(await work());
+}}
+"""
+NODE_CLIENT = Path(__file__).parents[2] / "node/clients/typescript"
 PROGRAM = """[program.worker]
 command = ["./one"]
 roles = ["answer", "jobs"]
@@ -43,6 +60,24 @@ def test_a_python_worker_is_replaced_under_load_without_loss(machine):
     write_worker(machine, "one")
     write_worker(machine, "two")
     machine.write("broken", f"#!{sys.executable}\nimport no_such_module\n")
+    replace_under_load(machine, "no_such_module")
+
+
+def test_a_nodejs_worker_is_replaced_under_load_without_loss(machine):
+    node = shutil.which("node")
+    if node is None or not (NODE_CLIENT / "dist").is_dir():
+        raise SkipTest("it needs Node.js and the client: .ci/typescript --build")
+    (machine.path / "node_modules").mkdir()
+    (machine.path / "node_modules/rolecast").symlink_to(NODE_CLIENT)
+    machine.write("package.json", '{"type": "module"}')
+    for name in ("one", "two"):
+        machine.write(name, NODE_WORKER.format(node=node, name=name))
+    machine.write("broken", f'#!{node}\nimport "no_such_module";\n')
+    replace_under_load(machine, "ended with code 1")
+
+
+def replace_under_load(machine, why_broken):
+    """Deploys `two`, fails to deploy `broken`, and reverts to `one`."""
     machine.configure(PROGRAM + 'check = { request = "ping", within = "20s" }\n')
     machine.start()
     machine.ready("worker")
@@ -59,7 +94,7 @@ def test_a_python_worker_is_replaced_under_load_without_loss(machine):
         loads = [pool.submit(load, call) for call in (JOB, JOB, REQUEST, REQUEST)]
         try:
             machine.ok("deploy", "worker", "two")
-            machine.fails("no_such_module", "deploy", "worker", "broken")
+            machine.fails(why_broken, "deploy", "worker", "broken")
             assert machine.ok(*JOB) == "two"
             machine.ok("revert", "worker")
         finally:
