@@ -20,7 +20,25 @@ macro_rules! files {
 }
 
 /// The name and the text of each file that the page loads.
-const FILES: &[(&str, &str)] = files!["main.js", "style.css",];
+const FILES: &[(&str, &str)] = files![
+    "alerts.js",
+    "api.js",
+    "charts.js",
+    "clients.js",
+    "dom.js",
+    "electors.js",
+    "events.js",
+    "format.js",
+    "kept.js",
+    "main.js",
+    "map.js",
+    "members.js",
+    "programs.js",
+    "queues.js",
+    "send.js",
+    "state.js",
+    "style.css",
+];
 
 pub(crate) fn page() -> Response<Body> {
     let mut response = fresh("text/html; charset=utf-8", INDEX);

@@ -1,0 +1,137 @@
+// Requests to the node, the token, polling, and the status line that says whether the page is live.
+
+import { byId, say } from "./dom.js";
+import { timeOfDay } from "./format.js";
+
+export const MEMBERS_MS = 5_000;
+export const QUEUES_MS = 2_000;
+
+/** After an answer, events wait this long, so that a burst of them costs few requests. */
+export const CALM_MS = 300;
+export const RETRY_MS = 2_000;
+/** A node that says nothing for so long is taken to be unreachable. */
+const PATIENCE_MS = 8_000;
+
+/** The node's root as the browser sees it. A proxy may serve the page at `/mesh/`, or at `/mesh` without a redirect. */
+const BASE_PATH = location.pathname.replace(/\/?$/, "/");
+/** Nodes behind one proxy share an origin, and must not get each other's tokens. */
+const TOKEN_KEY = `rolecast-token ${BASE_PATH}`;
+
+/** An answer that says what is wrong. */
+export class Problem extends Error {
+  constructor(status, { title, detail, may_have_arrived } = {}) {
+    super(detail || title || `A proxy answers with status ${status} in place of the node`);
+    this.isFromNode = Boolean(detail || title);
+    this.mayHaveArrived = may_have_arrived;
+  }
+}
+
+/** Asks the node for a path below its root. Without a token that it accepts, asks the reader for one first, and then goes on. */
+export async function call(path, options = {}) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  const headers = { ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };
+  const signal = options.signal ?? AbortSignal.timeout(PATIENCE_MS);
+  const response = await fetch(location.origin + BASE_PATH + path, { cache: "no-store", ...options, headers, signal });
+  if (response.status === 401) {
+    // Another request may have brought a better token while this one was in flight.
+    if (token === sessionStorage.getItem(TOKEN_KEY)) await tokenFromReader(token !== null);
+    return call(path, options);
+  }
+  if (!response.ok) throw new Problem(response.status, await response.json().catch(() => ({})));
+  return response;
+}
+
+export const read = async (path) => (await call(path)).json();
+
+let tokenAsked = null;
+
+function tokenFromReader(wasRefused) {
+  tokenAsked ??= new Promise((resolve) => {
+    showAccess(true);
+    byId("refused").hidden = !wasRefused;
+    say(byId("refused"), wasRefused ? "The node does not accept this token." : "");
+    byId("access").onsubmit = (submit) => {
+      submit.preventDefault();
+      sessionStorage.setItem(TOKEN_KEY, byId("token").value.trim());
+      byId("token").value = "";
+      showAccess(false);
+      tokenAsked = null;
+      resolve();
+    };
+  });
+  return tokenAsked;
+}
+
+function showAccess(isAsked) {
+  byId("access").hidden = !isAsked;
+  byId("main").hidden = isAsked;
+  showStatus();
+  if (isAsked) byId("token").focus();
+}
+
+const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+/** A page that nobody sees asks for nothing. */
+async function seen() {
+  while (document.hidden) {
+    await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+  }
+}
+
+/** Runs `task` again and again. The function that it returns makes it run soon. */
+export function keep(task, interval_ms) {
+  let isDue = false;
+  let wake = () => {};
+  (async () => {
+    for (;;) {
+      await seen();
+      isDue = false;
+      const wait_ms = (await task().catch(console.error)) ?? interval_ms;
+      await pause(CALM_MS);
+      if (!isDue) await new Promise((resolve) => { wake = resolve; setTimeout(resolve, wait_ms - CALM_MS); });
+    }
+  })();
+  return () => { isDue = true; wake(); };
+}
+
+/** The last request for the members: when it began, why it failed if it did, and when the failures began. */
+const contact = { askedAt: 0, error: null, failsSince: null };
+/** The stream of events is `connecting`, `live`, `silent` or `broken`, and has been so `since` a time. */
+export const feed = { state: "connecting", since: Date.now(), heardAt: Date.now(), error: null };
+
+export function setFeed(state, error = null) {
+  if (state !== feed.state) Object.assign(feed, { state, since: Date.now() });
+  feed.error = error;
+  showStatus();
+}
+
+/** The style and the text of the status line. The page is live only while requests are answered and events arrive. */
+function statusLine() {
+  const stale = "What you see is from before. Trying again.";
+  const { error, failsSince, askedAt } = contact;
+  if (!byId("access").hidden) return ["", ""];
+  if (error?.isFromNode) return ["bad", `The node refuses: ${error.message}`];
+  if (error instanceof Problem) return ["bad", `${error.message}. ${stale}`];
+  if (error) return ["bad", `This node has not answered since ${timeOfDay(failsSince)}. ${stale}`];
+  if (feed.state === "live") return ["good", "Live"];
+  if (feed.state === "connecting") return ["", "Connecting"];
+  // Only an answer to a later request shows that the fault is the stream's, and not the node's.
+  if (askedAt < feed.since) return ["bad", `Nothing has come from this node since ${timeOfDay(feed.heardAt)}. ${stale}`];
+  const why = feed.state === "silent"
+    ? "A proxy may be buffering them; for nginx, set proxy_buffering off."
+    : `${feed.error instanceof Problem ? feed.error.message : "Their stream breaks off"}.`;
+  return ["warning", `The node answers, but no events arrive. ${why} The tables are refreshed every few seconds.`];
+}
+
+/** Screen readers hear of the status only when it changes. */
+function showStatus() {
+  const [style, text] = statusLine();
+  byId("status").className = style;
+  say(byId("status"), text);
+  say(byId("events-state"), feed.state === "silent" || feed.state === "broken" ? "interrupted, trying again" : "");
+}
+
+export function noteContact(askedAt, error) {
+  Object.assign(contact, { askedAt, error, failsSince: error ? contact.failsSince ?? askedAt : null });
+  showStatus();
+}

@@ -1,0 +1,85 @@
+// Unique roles, and the electors that grant them.
+
+import { read } from "./api.js";
+import { button, byId, element, follow, say } from "./dom.js";
+import { age, count, numberOf, ROWS_MAX, rowsLeftOut } from "./format.js";
+import { reveal } from "./members.js";
+import { writeTo } from "./send.js";
+import { isShownRole, leaderOf, mesh, nameAndHost, seatsOf } from "./state.js";
+
+export async function refreshElectors() {
+  const answer = await read("v1/electors").catch(() => null);
+  if (!answer) return;
+  mesh.electors = answer.electors;
+  showElectors();
+  await refreshOwners();
+}
+
+/** Only a leading elector knows the owners. Without one, the node would wait and then refuse. */
+async function refreshOwners() {
+  try {
+    const owners = leaderOf(mesh.electors) ? (await read("v1/owners")).owners : [];
+    Object.assign(mesh, { owners, ownersError: null });
+  } catch (error) {
+    if (error.isFromNode) Object.assign(mesh, { owners: [], ownersError: error });
+  }
+  showOwners();
+}
+
+export const shownOwners = () => mesh.owners.filter(({ role }) => isShownRole(role));
+
+export function showOwners() {
+  const owners = shownOwners();
+  showOwnerRows(owners.slice(0, ROWS_MAX));
+  byId("owner-table").hidden = owners.length === 0;
+  byId("owner-note").className = mesh.ownersError ? "bad" : "dim";
+  say(byId("owner-note"), ownerNote(owners));
+}
+
+function ownerNote(owners) {
+  if (mesh.ownersError) return `The owners are unknown: ${mesh.ownersError.message}`;
+  if (mesh.electors.length === 0) return "No node is an elector, so no role is unique.";
+  if (!leaderOf(mesh.electors)) return "The owners are unknown while no elector leads.";
+  return owners.length ? rowsLeftOut(owners) : "No unique role has an owner.";
+}
+
+const showOwnerRows = follow(byId("owner-table").tBodies[0], ({ role }) => role, ({ role }) => {
+  let shown;
+  const owner = button("", () => reveal(shown.node));
+  const numbers = [0, 1, 2].map(() => element("td", { class: "number" }));
+  const name = button(role, () => writeTo(role), { title: "Send to this role" });
+  const update = (told) => {
+    shown = told;
+    say(owner, nameAndHost(told.node));
+    // A fence is compared digit by digit, so it is never rounded.
+    [String(told.fence), age(told.since_ms), count(told.waiting)].forEach((text, at) => say(numbers[at], text));
+  };
+  return { root: element("tr", {}, element("td", {}, name), element("td", {}, owner), ...numbers), update };
+});
+
+function showElectors() {
+  const { electors } = mesh;
+  const leader = leaderOf(electors);
+  const summary = byId("elector-summary");
+  byId("electors").hidden = electors.length === 0;
+  summary.className = leader ? "dim" : "bad";
+  if (leader) say(summary, `Elector ${leader.seat} leads, with ${numberOf(leader.channels, "ordered channel")}.`);
+  else say(summary, "No elector leads, so nothing is decided.");
+  showSeats(seatsOf(electors));
+}
+
+const showSeats = follow(byId("elector-table").tBodies[0], ({ seat }) => seat, ({ seat }) => {
+  let sitter = "";
+  const node = button("", () => reveal(sitter));
+  const [state, decided] = [element("td"), element("td", { class: "number" })];
+  const root = element("tr", {}, element("td", {}, String(seat)), element("td", {}, node), state, decided);
+  const update = (elector) => {
+    sitter = elector.node;
+    node.hidden = !sitter;
+    say(node, nameAndHost(sitter));
+    say(state, elector.state);
+    state.className = { leads: "good", votes: "", waits: "warning", empty: "warning" }[elector.state] ?? "bad";
+    say(decided, elector.decided == null || elector.state === "silent" ? "" : count(elector.decided));
+  };
+  return { root, update };
+});

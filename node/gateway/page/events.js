@@ -1,0 +1,163 @@
+// The stream of membership events, and their list.
+
+import { lost, noteFailure } from "./alerts.js";
+import { call, feed, setFeed } from "./api.js";
+import { button, byId, element, oneStop, say } from "./dom.js";
+import { numberOf, timeOfDay } from "./format.js";
+import { electorsSoon, membersSoon } from "./main.js";
+import { reveal } from "./members.js";
+import { isInternal, memberOf, mesh, nameOf, newcomers, shownRoles, view } from "./state.js";
+
+/** A stream of events begins with an event at once. */
+const FIRST_EVENT_MS = 3_000;
+/** The node sends a keep-alive comment every 4 s, so a stream that is silent for this long is not live. */
+const SILENCE_MS = 7_500;
+/** A silent stream is replaced after this long. */
+const DEAD_MS = 20_000;
+/** A browser has few connections to one node, and forgotten tabs give theirs back. */
+const AWAY_MS = 600_000;
+const EVENTS_MAX = 200;
+
+const EVENT_STYLES = {
+  joined: "good", restarted: "warning", alive: "good", down: "bad", suspect: "warning", left: "dim",
+  watching: "dim", "link-up": "dim", "link-down": "dim", renewed: "warning", lagged: "warning", closed: "bad",
+};
+/** Lines on the page, oldest first; links and internal roles have lists of their own, so that they push out no others. */
+export const lines = { link: [], internal: [], other: [] };
+
+/** What an event says, given the roles that its member held before. */
+function eventText({ event, addr, host, site, roles: all = [], events, reason }, held) {
+  const [roles, before] = [shownRoles(all), shownRoles(held)];
+  const listed = (word, roles) => roles.length > 0 && `${word} ${roles.join(" ")}`;
+  const joined = (...parts) => parts.filter(Boolean).join(", ");
+  switch (event) {
+    case "watching": return "shows what happens from here on";
+    case "joined":
+    case "restarted": return joined(host && `on ${host}`, addr, site && `in ${site}`, listed("holds", roles));
+    case "roles": {
+      const taken = roles.filter((role) => !before.includes(role));
+      const dropped = before.filter((role) => !roles.includes(role));
+      return joined(listed("registered", taken), listed("dropped", dropped)) || listed("holds", roles) || "holds no role";
+    }
+    case "left":
+    case "down": return joined(listed("held", before));
+    case "suspect": return "does not answer at the moment";
+    case "alive": return "answers again";
+    case "renewed": return "The mesh had declared this node down; it goes on with a new epoch";
+    case "lagged": return `${numberOf(events, "event")} could not be shown`;
+    default: return reason ?? "";
+  }
+}
+
+function showEvent(data) {
+  const kind = kindOf(data);
+  const at = data.unix_ms ?? Date.now();
+  const line = element("li", { class: kind },
+    element("time", { datetime: new Date(at).toISOString() }, timeOfDay(at)),
+    element("span", { class: EVENT_STYLES[data.event] ?? "" }, data.event));
+  const text = element("span");
+  if (data.node) text.append(button(nameOf(data.node, data.service ? data : undefined), () => reveal(data.node), { tabindex: -1, class: "plain name" }), " ");
+  const [said, before] = [element("span"), memberOf(data.node)?.roles ?? []];
+  const update = () => {
+    say(said, eventText(data, before));
+    line.hidden = kind === "internal" && !view.withInternal;
+  };
+  update();
+  text.append(said);
+  line.append(text);
+  byId("event-list").prepend(line);
+  lines[kind].push({ line, update });
+  if (lines[kind].length > EVENTS_MAX) lines[kind].shift().line.remove();
+}
+
+function kindOf({ event, node, roles }) {
+  if (event.startsWith("link-")) return "link";
+  if (event !== "roles") return "other";
+  const before = memberOf(node)?.roles ?? [];
+  const changed = [...roles.filter((role) => !before.includes(role)), ...before.filter((role) => !roles.includes(role))];
+  // The members may have been fetched since the change, which leaves only the roles themselves to judge by.
+  return (changed.length ? changed : roles).every(isInternal) ? "internal" : "other";
+}
+
+/** Takes server-sent events apart, however the network has cut them. */
+function eventParser(take) {
+  let rest = "";
+  let fields = {};
+  return (chunk) => {
+    const parts = (rest + chunk).split("\n");
+    rest = parts.pop();
+    for (const part of parts.map((part) => part.replace(/\r$/, ""))) {
+      const [, name, value] = /^([^:]*):? ?(.*)$/.exec(part);
+      if (part !== "") fields[name] = name === "data" && fields.data != null ? `${fields.data}\n${value}` : value;
+      else if (fields.data != null) take(fields);
+      if (part === "") fields = {};
+    }
+  };
+}
+
+function takeEvent({ event, data }) {
+  try {
+    const told = JSON.parse(data);
+    showEvent({ event, ...told });
+    if (event === "down") noteFailure(told.node, told.unix_ms);
+    for (const role of told.roles ?? []) lost.delete(role);
+    // The next event is compared with this one, even if it comes before the members are asked for again.
+    const member = memberOf(told.node);
+    if (member && told.roles) member.roles = told.roles;
+    if (["left", "down"].includes(event) && [...mesh.owners, ...mesh.electors].some(({ node }) => node === told.node)) electorsSoon();
+    if (event === "joined") newcomers.set(told.node, told);
+    if (event === "left" || event === "down") [newcomers, mesh.members].forEach((members) => members.delete(told.node));
+  } catch {
+    // An event that this page cannot read says at least that something has changed.
+  }
+  membersSoon();
+}
+
+/** Reads events with fetch, since an EventSource cannot send a token. */
+async function readEvents() {
+  const stop = new AbortController();
+  let alarms = [];
+  const expect = (within_ms) => {
+    alarms.forEach(clearTimeout);
+    alarms = [setTimeout(noteSilence, within_ms), setTimeout(() => stop.abort(), DEAD_MS)];
+  };
+  expect(FIRST_EVENT_MS);
+  // A page that the browser keeps for its Back button would hold on to one of the few connections.
+  addEventListener("pagehide", () => stop.abort("left"), { signal: stop.signal });
+  let seenAt = Date.now();
+  try {
+    const response = await call("v1/events", { signal: stop.signal });
+    newcomers.clear();
+    const take = eventParser(takeEvent);
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    for (let part = await reader.read(); !part.done; part = await reader.read()) {
+      expect(SILENCE_MS);
+      feed.heardAt = Date.now();
+      setFeed("live");
+      take(part.value);
+      keepEventStop();
+      if (!document.hidden) seenAt = Date.now();
+      if (Date.now() - seenAt > AWAY_MS) return setFeed("connecting");
+    }
+    setFeed("broken");
+  } catch (error) {
+    if (stop.signal.reason === "left") setFeed("connecting");
+    else setFeed(stop.signal.aborted ? "silent" : "broken", error);
+  } finally {
+    alarms.forEach(clearTimeout);
+    stop.abort();
+  }
+}
+
+/** The members say whether it is the node that is silent, or only its stream. */
+function noteSilence() {
+  setFeed("silent");
+  membersSoon();
+}
+
+export async function followEvents() {
+  await readEvents();
+  membersSoon();
+}
+
+export const keepEventStop = oneStop(byId("event-list"), ".name");

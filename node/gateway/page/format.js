@@ -1,0 +1,44 @@
+// Numbers, times and names as text.
+
+/** The tables of unique roles and of clients show no more rows. */
+export const ROWS_MAX = 200;
+export const NO_SITE = "no site";
+
+export const order = new Intl.Collator("en", { numeric: true }).compare;
+export const count = (number) => Number(number ?? 0).toLocaleString("en", number < 1e6 ? {} : { notation: "compact", maximumSignificantDigits: 4 });
+export const numberOf = (number, thing) => `${count(number)} ${thing}${number === 1 ? "" : "s"}`;
+export const shortId = (id) => String(id ?? "").slice(0, 10);
+export const timeOfDay = (unix_ms) => new Date(unix_ms).toLocaleTimeString("en-GB");
+
+/** Three digits or so, as the command line shows them. */
+export function duration(ms) {
+  if (ms < 10) return `${ms.toFixed(2)} ms`;
+  if (ms < 1_000) return `${ms.toFixed(0)} ms`;
+  if (ms < 60_000) return `${(ms / 1_000).toFixed(1)} s`;
+  if (ms >= 172_800_000) return `${(ms / 86_400_000).toFixed(1)} d`;
+  return ms < 3_600_000 ? `${(ms / 60_000).toFixed(0)} min` : `${(ms / 3_600_000).toFixed(1)} h`;
+}
+
+/** A member's service and instance, such as `db/2`. */
+export const serviceOf = ({ service, instance }) => (service && instance ? `${service}/${instance}` : service || "");
+
+export const withoutPort = (address) => address.replace(/:\d+$/, "");
+/** A member's host name, or its IP address if it was given none. */
+export const hostOf = ({ host, addr }) => host || withoutPort(addr);
+
+/** How long ago a moment was. The node's clock may be ahead of the browser's. */
+export function age(unix_ms) {
+  const ms = Math.max(0, Date.now() - unix_ms);
+  return ms < 59_500 ? `${(ms / 1_000).toFixed(0)} s` : duration(Math.max(ms, 60_000));
+}
+
+export const shortened = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}…` : text);
+
+export const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+
+export function size(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
+  return `${(bytes / 1_024 ** power).toFixed(power ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+export const rowsLeftOut = (rows) => (rows.length > ROWS_MAX ? `${count(rows.length - ROWS_MAX)} more are not shown.` : "");

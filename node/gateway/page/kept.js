@@ -1,0 +1,120 @@
+// Kept messages, their keepers and dead letters.
+
+import { call, read } from "./api.js";
+import { button, byId, element, follow, say } from "./dom.js";
+import { count, duration, numberOf, order, ROWS_MAX, rowsLeftOut, shortened, size } from "./format.js";
+import { reveal } from "./members.js";
+import { failureText } from "./send.js";
+import { leaderOf, mesh, nameAndHost, seatsOf, suffixes } from "./state.js";
+
+/** The role whose dead letters are open, the position at which they begin, and that of the next page. */
+export const dead = { role: null, from: 0, next: null, asked: 0 };
+const DEAD_PAGE = 20;
+const LETTER_CHARS_MAX = 2_000;
+
+/** Only a leading keeper knows the roles. Without one, the node would wait and then refuse. */
+export async function refreshKept() {
+  const hasKeeper = [...mesh.members.values()].some(({ roles }) => suffixes(roles, "rolecast:keeper:").length);
+  try {
+    mesh.keepers = hasKeeper ? (await read("v1/kept/keepers")).keepers : [];
+    Object.assign(mesh, { kept: leaderOf(mesh.keepers) ? (await read("v1/kept")).kept : [], keptError: null });
+  } catch (error) {
+    if (error.isFromNode) Object.assign(mesh, { kept: [], keptError: error });
+  }
+  // Once there were keepers, their absence is news.
+  if (hasKeeper) byId("kept").hidden = false;
+  // Dead letters come first, so that the limit on rows does not hide them.
+  showKeptRows([...mesh.kept].sort((a, b) => (b.dead > 0) - (a.dead > 0)).slice(0, ROWS_MAX).sort((a, b) => order(a.role, b.role)));
+  showKeepers(seatsOf(mesh.keepers));
+  byId("kept-table").hidden = mesh.kept.length === 0;
+  byId("keeper-table").hidden = mesh.keepers.length === 0;
+  byId("kept-note").className = keptTrouble() ? "bad" : "dim";
+  say(byId("kept-note"), keptTrouble() || (mesh.kept.length ? rowsLeftOut(mesh.kept) : "No role has kept messages."));
+}
+
+export function keptTrouble() {
+  if (mesh.keptError) return `Kept messages are unknown: ${mesh.keptError.message}`;
+  return byId("kept").hidden || leaderOf(mesh.keepers) ? "" : "No keeper leads, so no message is stored or delivered from disk.";
+}
+
+/** The row of a role, or of one of its consumers. */
+function keptRow(kind, name, role) {
+  const cells = [0, 1, 2, 3, 4].map(() => element("td", { class: "number" }));
+  const [open, none] = [button("", () => openDead(role), { title: `Show the dead letters of ${role}` }), element("span", {}, "0")];
+  const note = element("span", { class: "dim" });
+  cells[3].append(open, none);
+  const update = ({ waiting, oldest_ms, bytes, bytes_max, dead, expired, where = [] }) => {
+    [count(waiting), waiting && oldest_ms != null ? duration(oldest_ms) : "", bytes == null ? "" : size(bytes)].forEach((text, at) => say(cells[at], text));
+    say(note, where.length ? ` where ${where.join(", ")}` : bytes_max == null ? "" : ` limit ${size(bytes_max)}`);
+    say(cells[4], count(expired));
+    cells[4].classList.toggle("bad", expired > 0);
+    say(open, count(dead));
+    [open.hidden, none.hidden] = [dead === 0, dead > 0];
+  };
+  return { root: element("tr", { class: kind }, element("td", {}, element("span", {}, name), note), ...cells), update };
+}
+
+const showKeptRows = follow(byId("kept-table"), ({ role }) => role, ({ role }) => {
+  const root = element("tbody");
+  const showOwn = follow(root, ({ name }) => name ?? "", ({ name }) => keptRow(name ? "consumer" : "kept", name ?? role, role));
+  return { root, update: (kept) => showOwn([kept, ...kept.consumers]) };
+});
+
+const showKeepers = follow(byId("keeper-table").tBodies[0], ({ seat }) => seat, ({ seat }) => {
+  let sitter = "";
+  const node = button("", () => reveal(sitter));
+  const [state, disk] = [element("td"), element("td", { class: "number" })];
+  const update = (keeper) => {
+    sitter = keeper.node;
+    node.hidden = !sitter;
+    say(node, nameAndHost(sitter));
+    say(state, keeper.reason ?? keeper.state);
+    state.className = { leads: "good", follows: "", silent: "bad" }[keeper.state] ?? "warning";
+    say(disk, keeper.bytes_max ? `${size(keeper.bytes)} of ${size(keeper.bytes_max)}` : "");
+  };
+  return { root: element("tr", {}, element("td", {}, String(seat)), element("td", {}, node), state, disk), update };
+});
+
+export async function openDead(role, from = 0) {
+  Object.assign(dead, { role, from });
+  say(byId("dead-title"), `Dead letters of ${role}`);
+  say(byId("dead-outcome"), "");
+  byId("dead-list").replaceChildren();
+  byId("dead").hidden = false;
+  byId("dead-title").focus();
+  await refreshDead();
+}
+
+async function refreshDead() {
+  const asked = ++dead.asked;
+  const answer = await read(`v1/kept/${encodeURIComponent(dead.role)}/dead?from=${dead.from}&limit=${DEAD_PAGE}`).catch((error) => ({ error }));
+  if (asked !== dead.asked) return;
+  dead.next = answer.next;
+  byId("dead-list").replaceChildren(...(answer.dead ?? []).map((letter) => letterElement(dead.role, letter)));
+  byId("dead-more").hidden = answer.next == null;
+  say(byId("dead-note"), answer.error?.message ?? (answer.dead.length ? "" : `There are no ${dead.from ? "more " : ""}dead letters.`));
+}
+
+function letterElement(role, { position, consumer, attempts, reason, id, key, age_ms, headers, payload, payload_hex }) {
+  const names = [id && `id ${id}`, key && `key ${key}`, `stored ${duration(age_ms)} ago`, ...Object.entries(headers).map((pair) => pair.join("="))];
+  const text = payload ?? payload_hex.slice(0, LETTER_CHARS_MAX).replace(/..(?!$)/g, "$& ");
+  const again = () => sendAgain(role, `?${new URLSearchParams({ as: consumer, position })}`);
+  return element("li", {},
+    button("Send again", again, { "aria-label": `Send ${position} again to ${consumer}` }),
+    element("p", {}, element("b", {}, `${position} `), `${consumer} gave up after ${numberOf(attempts, "attempt")}: `, element("span", { class: "bad" }, reason)),
+    element("p", { class: "dim" }, ...names.filter(Boolean).flatMap((name, at) => [at ? ", " : "", element("span", {}, name)])),
+    ...(text ? [element("pre", { tabindex: 0 }, shortened(text, LETTER_CHARS_MAX))] : []));
+}
+
+export async function sendAgain(role, query) {
+  const outcome = byId("dead-outcome");
+  try {
+    const { again } = await (await call(`v1/kept/${encodeURIComponent(role)}/again${query}`, { method: "POST" })).json();
+    outcome.replaceChildren(element("span", { class: "good" }, `Sent ${numberOf(again, "message")} again.`));
+  } catch (error) {
+    outcome.replaceChildren(...failureText(error, false));
+  }
+  // The button that had the focus is about to go.
+  byId("dead-title").focus();
+  await Promise.all([refreshDead(), refreshKept()]);
+}

@@ -1,0 +1,330 @@
+// The tables of members and of roles, and the page's address, which restores what they show.
+
+import { CALM_MS, MEMBERS_MS, noteContact, read, RETRY_MS } from "./api.js";
+import { button, byId, element, follow, oneStop, say, set, sorter } from "./dom.js";
+import { shownOwners, showOwners } from "./electors.js";
+import { keepEventStop, lines } from "./events.js";
+import { count, duration, hostOf, NO_SITE, numberOf, order, serviceOf, shortId } from "./format.js";
+import { showMap } from "./map.js";
+import { showRoles, writeTo } from "./send.js";
+import { dutiesOf, isInternal, isPattern, mesh, nameAndHost, nameOf, setMembers, shownRoles, view } from "./state.js";
+
+let meetMembers;
+export const membersMet = new Promise((resolve) => { meetMembers = resolve; });
+
+export async function refreshMembers() {
+  const askedAt = Date.now();
+  let answer;
+  try {
+    answer = await read("v1/members");
+    noteContact(askedAt, null);
+  } catch (error) {
+    noteContact(askedAt, error);
+    return RETRY_MS;
+  }
+  mesh.self = answer.seen_by;
+  setMembers(new Map(answer.members.map((member) => [member.node, prepared(member)])));
+  showSelf();
+  showMembers(true);
+  showRoles([...mesh.members.values()]);
+  meetMembers();
+  return MEMBERS_MS;
+}
+
+/** A member with what the filter looks through besides its roles. A narrow column shows first what its program holds. */
+function prepared(member) {
+  const { node, addr, site, host, labels, link, state } = member;
+  const roles = [...member.roles].sort((a, b) => isInternal(a) - isInternal(b));
+  const pairs = Object.entries(labels ?? {}).map((pair) => pair.join("="));
+  const words = [node, addr, site || NO_SITE, host, serviceOf(member), link, state, dutiesOf(member), ...pairs];
+  return { ...member, roles, pairs, words: words.join(" ").toLowerCase() };
+}
+
+/** How members are reached, trouble first. */
+const LINKS = [
+  { key: "unreachable", title: "Unreachable", has: ({ link }) => link === "unreachable" },
+  { key: "suspect", title: "Suspect", has: ({ state }) => state === "suspect" },
+  { key: "via", title: "Relayed", has: ({ link }) => link === "via" },
+  { key: "resting", title: "Resting", has: ({ link }) => link === "resting" },
+  { key: "daemon", title: "Over daemons", has: ({ link }) => link === "daemon" },
+  { key: "direct", title: "Direct", has: ({ link }) => link === "direct" },
+  { key: "all", title: "All", has: () => true },
+];
+
+const COLUMNS = [
+  { key: "node", title: "Node", value: (member) => member.node },
+  { key: "service", title: "Service", value: serviceOf },
+  { key: "host", title: "Host", value: hostOf },
+  { key: "site", title: "Site", value: (member) => member.site ?? "" },
+  { key: "roles", title: "Roles", value: (member) => `${shownRoles(member.roles).join(" ")} ${dutiesOf(member)}`.trim() },
+  { key: "link", title: "Link", value: (member) => LINKS.findIndex(({ has }) => has(member)) },
+  { key: "rtt", title: "Round trip", value: (member) => member.rtt_ms ?? "" },
+];
+
+const hasLink = (member) => LINKS.find(({ key }) => key === view.link).has(member);
+
+/** Whether a text has all words of the filter. `role=db:1` asks for this very role, and not for `db:10`. */
+function isLike(text, roles) {
+  return view.words.split(/\s+/).every((word) => text.includes(word) || roles.some((role) => `role=${role.toLowerCase()}` === word));
+}
+
+export function isShown(member) {
+  const roles = shownRoles(member.roles);
+  return hasLink(member) && isLike(`${member.words} ${roles.join(" ").toLowerCase()}`, roles);
+}
+
+const sortMembers = sorter(byId("member-heads"), COLUMNS, "service", () => showMembers());
+
+export function showMembers(isFresh = false) {
+  const all = [...mesh.members.values()];
+  const shown = sortMembers(all.filter(isShown), isFresh);
+  showRows(shown);
+  showLists({ members: [shown, all], roles: [showRoleTable(all, isFresh), rolesOf(all)] });
+  keepMemberStop();
+  keepRoleStop();
+  showLinkCounts(all);
+  showMap(all);
+  clearTimeout(addressTimer);
+  addressTimer = setTimeout(showAddress, CALM_MS);
+}
+
+function showLists(lists) {
+  for (const choice of byId("lists").children) {
+    const [shown, all] = lists[choice.value];
+    const isChosen = choice.value === view.list;
+    set(choice, { "aria-pressed": isChosen });
+    say(choice.lastChild, shown.length === all.length ? count(all.length) : `${count(shown.length)} of ${count(all.length)}`);
+    byId({ members: "member-table", roles: "role-table" }[choice.value]).hidden = !isChosen;
+    if (!isChosen) continue;
+    byId("no-member").hidden = shown.length > 0;
+    say(byId("no-member"), all.length ? "Nothing is like this." : "No node holds a role.");
+  }
+}
+
+function showSelf() {
+  const self = mesh.members.get(mesh.self);
+  const parts = [nameAndHost(mesh.self), self?.addr, self?.site && `in ${self.site}`];
+  say(byId("self"), `as seen by ${parts.filter(Boolean).join(", ")}`);
+  document.title = `${nameOf(mesh.self)} - Rolecast`;
+}
+
+/** The numbers at the top are the mesh's health, the drawing's legend, and filters. */
+const showLinks = follow(byId("links"), ({ key }) => key, ({ key, title }) => {
+  const number = element("b");
+  const choose = () => {
+    view.link = view.link === key ? "all" : key;
+    showMembers();
+  };
+  const root = button("", choose);
+  root.append(element("span", { class: `mark ${key}` }), `${title} `, number);
+  const update = ({ number: now }) => {
+    say(number, count(now));
+    root.className = now === 0 ? "none" : "";
+    set(root, { "aria-pressed": view.link === key });
+  };
+  return { root, update };
+});
+
+function showLinkCounts(all) {
+  showLinks(LINKS.map((link) => ({ ...link, number: all.filter(link.has).length })).reverse());
+}
+
+const showRows = follow(byId("member-table"), ({ node }) => node, ({ node }) => {
+  const cells = COLUMNS.map(() => element("td"));
+  const open = button(shortId(node), () => choose(node), { class: "plain id name", tabindex: -1, title: node });
+  const [mark, link] = [element("span"), element("span")];
+  const [held, duties] = [element("span", { class: "held" }), element("span", { class: "duties" })];
+  let details;
+  const row = element("tr", { class: "member" }, ...cells);
+  const root = element("tbody", {}, row);
+  // The whole row is a target for a finger or a pointer, unless it has just selected text.
+  row.addEventListener("click", ({ target }) => target !== open && getSelection().isCollapsed && choose(node));
+  cells[0].append(open);
+  cells[4].append(held, duties);
+  cells[5].append(mark, link);
+  const update = (member) => {
+    [serviceOf(member), hostOf(member), member.site ?? ""].forEach((text, at) => {
+      say(cells[at + 1], text);
+      set(cells[at + 1], { title: text });
+    });
+    cells[2].className = member.host ? "" : "dim";
+    say(held, shownRoles(member.roles).join(" "));
+    say(duties, view.withInternal ? "" : dutiesOf(member));
+    set(cells[4], { title: `${held.textContent} ${duties.textContent}`.trim() });
+    mark.className = `mark ${member.link}`;
+    link.className = { unreachable: "bad" }[member.link] ?? (member.state === "suspect" ? "warning" : "");
+    say(link, linkText(member));
+    say(cells[6], member.rtt_ms == null ? "" : duration(member.rtt_ms));
+    const isChosen = member.node === view.chosen;
+    set(open, { "aria-expanded": isChosen });
+    root.className = isChosen ? "chosen" : "";
+    if (!isChosen) return details?.root.remove();
+    details ??= detailsRow(COLUMNS.length);
+    details.update(factsOf(member));
+    if (!details.root.parentNode) root.append(details.root);
+  };
+  return { root, update };
+});
+
+export function linkText({ link, via, state }) {
+  const text = { self: "this node", daemon: "over daemons", via: `via ${shortId(via)}` }[link] ?? link;
+  // Who is unreachable is soon suspect as well.
+  return state === "suspect" && link !== "unreachable" ? `${text}, suspect` : text;
+}
+
+function factsOf(member) {
+  const { node, addr, site, host, epoch, pairs, via } = member;
+  const roles = shownRoles(member.roles);
+  const jobs = mesh.queues.flatMap(({ queue, workers }) =>
+    workers.filter((worker) => worker.node === node).map((worker) => `${queue}: ${workOf(worker)}`));
+  const elector = mesh.electors.find((elector) => elector.node === node);
+  const facts = [
+    ["Holds", ...(roles.length ? roles.map((role) => ({ role })) : ["no role"])],
+    ["Reached", ...(via ? ["via", { node: via }] : [linkText(member)])], ["State", member.state],
+    ["Attached to", ...(member.daemon ? [{ node: member.daemon }] : [])],
+    ["Daemon of", ...[...mesh.members.values()].filter(({ daemon }) => daemon === node).map(({ node }) => ({ node }))],
+    ["Owns", ...shownOwners().filter((owner) => owner.node === node).map(({ role, fence }) => `${role} with fence ${fence}`)],
+    ["Works for", ...jobs],
+    ["Elector", ...(elector ? [`${elector.seat} of ${elector.seats}, ${elector.state}`] : [])],
+    ["Service", serviceOf(member)], ["Site", site], ["Address", addr], ["Host", host], ["Labels", ...pairs], ["Id", node], ["Epoch", epoch],
+  ];
+  return facts.filter(([, first]) => first != null && first !== "");
+}
+
+export const workOf = ({ running, done, failed }) => `${count(running)} running, ${count(done)} done, ${count(failed)} failed`;
+
+/** A row below another one, with facts such as `["Holds", "one", "two"]`. Only what changes is built anew. */
+export function detailsRow(colspan) {
+  const list = element("dl");
+  const update = follow(list, ([name]) => JSON.stringify(name), ([name]) => {
+    const text = element("dd");
+    let told = "";
+    const update = ([, ...values]) => {
+      if (told !== JSON.stringify(values)) text.replaceChildren(...values.map(factElement));
+      told = JSON.stringify(values);
+    };
+    return { root: element("div", {}, element("dt", {}, factElement(name)), text), update };
+  });
+  return { root: element("tr", { class: "details" }, element("td", { colspan }, list)), update };
+}
+
+/** A role leads to the form that sends to it, a node to its row, a kind of link to its members, and all else is text. */
+export function factElement(fact) {
+  if (fact.role) return button(fact.role, () => writeTo(fact.role), { title: "Send to this role" });
+  if (fact.node) return button(nameAndHost(fact.node), () => reveal(fact.node));
+  if (fact.only) return button(fact.text, () => { view.link = fact.only; showMembers(); });
+  return element("span", {}, String(fact));
+}
+
+function choose(node) {
+  view.chosen = view.chosen === node ? "" : node;
+  showMembers();
+}
+
+/** Shows a member that was found elsewhere on the page, even if the filter hides it. */
+export function reveal(node) {
+  const member = mesh.members.get(node);
+  if (!member) return;
+  if (!isShown(member)) {
+    Object.assign(view, { words: "", link: "all" });
+    byId("filter").value = "";
+  }
+  Object.assign(view, { list: "members", chosen: node });
+  showMembers();
+  const root = byId("member-table").querySelector("tbody.chosen");
+  root.querySelector(".name").focus({ preventScroll: true });
+  root.scrollIntoView({ block: "nearest" });
+}
+
+export function filterBy(words) {
+  view.words = words.toLowerCase();
+  byId("filter").value = view.words;
+  showMembers();
+}
+
+/** What the address leaves out. It says all else that the reader chose to see, so that a link leads there, at any node. */
+const UNSAID = { list: "members", filter: "", link: "all", node: "", internal: "no" };
+/** Browsers refuse an address that changes with every letter. */
+let addressTimer;
+
+function showAddress() {
+  const node = mesh.members.has(view.chosen) ? view.chosen : "";
+  const now = { list: view.list, filter: view.words, link: view.link, node, internal: view.withInternal ? "yes" : "no" };
+  const told = String(new URLSearchParams(Object.entries(now).filter(([name, value]) => value !== UNSAID[name])));
+  if (told !== location.hash.slice(1)) history.replaceState(null, "", told ? `#${told}` : location.pathname);
+}
+
+export function readAddress() {
+  const { list, filter, link, node, internal } = { ...UNSAID, ...Object.fromEntries(new URLSearchParams(location.hash.slice(1))) };
+  const isGone = node !== "" && !mesh.members.has(node);
+  Object.assign(view, {
+    list: list === "roles" ? list : UNSAID.list,
+    link: LINKS.some(({ key }) => key === link) ? link : UNSAID.link,
+    chosen: isGone ? "" : node,
+  });
+  showInternal(internal === "yes");
+  // A filter for a member that is gone says so.
+  filterBy(isGone ? node : filter);
+  if (view.list === "members") reveal(node);
+}
+
+export function showInternal(isWanted) {
+  view.withInternal = isWanted;
+  byId("with-internal").checked = isWanted;
+  showMembers();
+  showRoles([...mesh.members.values()]);
+  showOwners();
+  for (const { update } of [...lines.internal, ...lines.other]) update();
+  keepEventStop();
+}
+
+/** The roles that members hold, each with how many do where. */
+function rolesOf(members) {
+  const roles = new Map();
+  for (const { site, link, roles: held } of members) {
+    for (const role of shownRoles(held)) {
+      if (!roles.has(role)) roles.set(role, { role, holders: 0, unreachable: 0, sites: new Map() });
+      const told = roles.get(role);
+      told.holders += 1;
+      told.unreachable += link === "unreachable";
+      told.sites.set(site || NO_SITE, (told.sites.get(site || NO_SITE) ?? 0) + 1);
+    }
+  }
+  return [...roles.values()].map((told) => ({ ...told, sites: [...told.sites].sort(([a], [b]) => order(a, b)).map((site) => site.join(" ")).join(", ") }));
+}
+
+const sortRoles = sorter(byId("role-heads"), [
+  { key: "role", title: "Role", value: ({ role }) => role },
+  { key: "holders", title: "Holders", value: ({ holders }) => holders, isNumber: true },
+  { key: "sites", title: "Sites", value: ({ sites }) => sites },
+], "role", () => showMembers());
+
+function showRoleTable(members, isFresh) {
+  const shown = rolesOf(members.filter(hasLink)).filter(({ role, sites }) => isLike(`${role} ${sites}`.toLowerCase(), [role]));
+  if (view.list === "roles") showRoleRows(sortRoles(shown, isFresh));
+  return shown;
+}
+
+const showRoleRows = follow(byId("role-table"), ({ role }) => role, ({ role }) => {
+  const [number, unreachable, sites] = [element("span"), element("small"), element("td")];
+  const showHolders = () => {
+    view.list = "members";
+    filterBy(`role=${role}`);
+    // The button that had the focus is hidden.
+    byId("lists").firstElementChild.focus();
+  };
+  const root = element("tbody", {}, element("tr", {},
+    element("td", {}, button(role, showHolders, { title: "Show its holders", tabindex: -1 })),
+    element("td", { class: "number" }, number, unreachable), sites,
+    element("td", {}, button("Send", () => writeTo(role), { title: "Send to this role", tabindex: -1 }))));
+  const update = (told) => {
+    say(number, isPattern(role) ? numberOf(told.holders, "subscriber") : count(told.holders));
+    say(unreachable, told.unreachable ? `${count(told.unreachable)} unreachable` : "");
+    say(sites, told.sites);
+    set(sites, { title: told.sites });
+  };
+  return { root, update };
+});
+
+const keepMemberStop = oneStop(byId("member-table"), ".name");
+const keepRoleStop = oneStop(byId("role-table"), "tbody button");
