@@ -2,6 +2,7 @@
 
 import { byId, say } from "./dom.js";
 import { timeOfDay } from "./format.js";
+import { mesh } from "./state.js";
 
 export const MEMBERS_MS = 5_000;
 export const QUEUES_MS = 2_000;
@@ -21,6 +22,7 @@ const TOKEN_KEY = `rolecast-token ${BASE_PATH}`;
 export class Problem extends Error {
   constructor(status, { title, detail, may_have_arrived } = {}) {
     super(detail || title || `A proxy answers with status ${status} in place of the node`);
+    this.status = status;
     this.isFromNode = Boolean(detail || title);
     this.mayHaveArrived = may_have_arrived;
   }
@@ -43,6 +45,41 @@ export async function call(path, options = {}) {
 
 export const read = async (path) => (await call(path)).json();
 
+/**
+ * Reads a source for a table, and records in `mesh.errors` whether that has failed. Then it returns null.
+ * The node logs each refusal, so a source that the token may not see is requested only once.
+ * @param {Source} source
+ * @param {string} path
+ */
+export async function load(source, path) {
+  if (mesh.errors.get(source)?.status === 403) return null;
+  try {
+    const answer = await read(path);
+    mesh.errors.set(source, null);
+    return answer;
+  } catch (error) {
+    mesh.errors.set(source, error);
+    return null;
+  }
+}
+
+/**
+ * What a section says when its source is not up to date, or else an empty text.
+ * @param {Source} source
+ */
+export function sourceNote(source) {
+  const error = mesh.errors.get(source);
+  if (error === null) return "";
+  if (error === undefined) return "Loading.";
+  if (error.status === 403) return `This token may not see the ${source}.`;
+  return `The ${source} are not up to date: ${error.isFromNode ? error.message : "the node did not answer"}.`;
+}
+
+export function forgetToken() {
+  sessionStorage.removeItem(TOKEN_KEY);
+  location.reload();
+}
+
 let tokenAsked = null;
 
 function tokenFromReader(wasRefused) {
@@ -54,6 +91,7 @@ function tokenFromReader(wasRefused) {
       submit.preventDefault();
       sessionStorage.setItem(TOKEN_KEY, byId("token").value.trim());
       byId("token").value = "";
+      mesh.errors.clear();
       showAccess(false);
       tokenAsked = null;
       resolve();
@@ -78,21 +116,49 @@ async function seen() {
   }
 }
 
-/** Runs `task` again and again. The function that it returns makes it run soon. */
-export function keep(task, interval_ms) {
+/** @type {Map<string, () => void>} */
+const wakers = new Map();
+
+/**
+ * Runs `task` again and again. The task may return the time until its next run.
+ * @param {string} name
+ * @param {() => Promise<number | void>} task
+ * @param {number} interval_ms
+ */
+export async function poll(name, task, interval_ms) {
   let isDue = false;
   let wake = () => {};
-  (async () => {
-    for (;;) {
-      await seen();
-      isDue = false;
-      const wait_ms = (await task().catch(console.error)) ?? interval_ms;
-      await pause(CALM_MS);
-      if (!isDue) await new Promise((resolve) => { wake = resolve; setTimeout(resolve, wait_ms - CALM_MS); });
-    }
-  })();
-  return () => { isDue = true; wake(); };
+  wakers.set(name, () => {
+    isDue = true;
+    wake();
+  });
+  for (;;) {
+    await seen();
+    isDue = false;
+    const wait_ms = Number((await task().catch(console.error)) ?? interval_ms);
+    await pause(CALM_MS);
+    if (isDue) continue;
+    await new Promise((resolve) => {
+      wake = () => resolve(null);
+      setTimeout(resolve, wait_ms - CALM_MS);
+    });
+  }
 }
+
+/**
+ * Makes these polls run soon.
+ * @param {...string} names
+ */
+export function pollSoon(...names) {
+  for (const name of names) wakers.get(name)?.();
+}
+
+/**
+ * The node sends some lists only whole, so the page requests a long one less often.
+ * @param {number} rows
+ * @param {number} least_ms
+ */
+export const intervalFor = (rows, least_ms) => Math.min(Math.max(least_ms, rows * 5), 15_000);
 
 /** The last request for the members: when it began, why it failed if it did, and when the failures began. */
 const contact = { askedAt: 0, error: null, failsSince: null };
@@ -126,6 +192,7 @@ function statusLine() {
 /** Screen readers hear of the status only when it changes. */
 function showStatus() {
   const [style, text] = statusLine();
+  byId("change-token").hidden = sessionStorage.getItem(TOKEN_KEY) === null || !byId("access").hidden;
   byId("status").className = style;
   say(byId("status"), text);
   say(byId("events-state"), feed.state === "silent" || feed.state === "broken" ? "interrupted, trying again" : "");

@@ -1,12 +1,13 @@
 // The HTTP clients of this node.
 
-import { read } from "./api.js";
+import { load, sourceNote } from "./api.js";
 import { byId, element, follow, say } from "./dom.js";
 import { age, count, numberOf, order, ROWS_MAX, rowsLeftOut, sum, withoutPort } from "./format.js";
 
 export async function refreshClients() {
-  const answer = await read("v1/clients").catch(() => null);
+  const answer = await load("clients", "v1/clients");
   if (answer) showClients(answer.clients);
+  else say(byId("client-note"), sourceNote("clients"));
 }
 
 /** What a request says of its client: the first pattern that matches its method and path. */

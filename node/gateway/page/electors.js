@@ -1,6 +1,6 @@
 // Unique roles, and the electors that grant them.
 
-import { read } from "./api.js";
+import { intervalFor, load, MEMBERS_MS, sourceNote } from "./api.js";
 import { button, byId, element, follow, say } from "./dom.js";
 import { age, count, numberOf, ROWS_MAX, rowsLeftOut } from "./format.js";
 import { reveal } from "./members.js";
@@ -8,20 +8,21 @@ import { writeTo } from "./send.js";
 import { isShownRole, leaderOf, mesh, nameAndHost, seatsOf } from "./state.js";
 
 export async function refreshElectors() {
-  const answer = await read("v1/electors").catch(() => null);
+  const answer = await load("electors", "v1/electors");
   if (!answer) return;
   mesh.electors = answer.electors;
   showElectors();
   await refreshOwners();
+  return intervalFor(mesh.owners.length, MEMBERS_MS);
 }
 
 /** Only a leading elector knows the owners. Without one, the node would wait and then refuse. */
 async function refreshOwners() {
-  try {
-    const owners = leaderOf(mesh.electors) ? (await read("v1/owners")).owners : [];
-    Object.assign(mesh, { owners, ownersError: null });
-  } catch (error) {
-    if (error.isFromNode) Object.assign(mesh, { owners: [], ownersError: error });
+  if (leaderOf(mesh.electors)) {
+    mesh.owners = (await load("owners", "v1/owners"))?.owners ?? mesh.owners;
+  } else {
+    mesh.owners = [];
+    mesh.errors.set("owners", null);
   }
   showOwners();
 }
@@ -32,12 +33,12 @@ export function showOwners() {
   const owners = shownOwners();
   showOwnerRows(owners.slice(0, ROWS_MAX));
   byId("owner-table").hidden = owners.length === 0;
-  byId("owner-note").className = mesh.ownersError ? "bad" : "dim";
+  byId("owner-note").className = mesh.errors.get("owners") ? "bad" : "dim";
   say(byId("owner-note"), ownerNote(owners));
 }
 
 function ownerNote(owners) {
-  if (mesh.ownersError) return `The owners are unknown: ${mesh.ownersError.message}`;
+  if (sourceNote("owners")) return sourceNote("owners");
   if (mesh.electors.length === 0) return "No node is an elector, so no role is unique.";
   if (!leaderOf(mesh.electors)) return "The owners are unknown while no elector leads.";
   return owners.length ? rowsLeftOut(owners) : "No unique role has an owner.";

@@ -1,10 +1,9 @@
 // The stream of membership events, and their list.
 
 import { lost, noteFailure } from "./alerts.js";
-import { call, feed, setFeed } from "./api.js";
+import { call, feed, pollSoon, setFeed } from "./api.js";
 import { button, byId, element, oneStop, say } from "./dom.js";
 import { numberOf, timeOfDay } from "./format.js";
-import { electorsSoon, membersSoon } from "./main.js";
 import { reveal } from "./members.js";
 import { isInternal, memberOf, mesh, nameOf, newcomers, shownRoles, view } from "./state.js";
 
@@ -104,13 +103,13 @@ function takeEvent({ event, data }) {
     // The next event is compared with this one, even if it comes before the members are asked for again.
     const member = memberOf(told.node);
     if (member && told.roles) member.roles = told.roles;
-    if (["left", "down"].includes(event) && [...mesh.owners, ...mesh.electors].some(({ node }) => node === told.node)) electorsSoon();
+    if (["left", "down"].includes(event) && [...mesh.owners, ...mesh.electors].some(({ node }) => node === told.node)) pollSoon("electors");
     if (event === "joined") newcomers.set(told.node, told);
     if (event === "left" || event === "down") [newcomers, mesh.members].forEach((members) => members.delete(told.node));
   } catch {
     // An event that this page cannot read says at least that something has changed.
   }
-  membersSoon();
+  pollSoon("members");
 }
 
 /** Reads events with fetch, since an EventSource cannot send a token. */
@@ -152,12 +151,12 @@ async function readEvents() {
 /** The members say whether it is the node that is silent, or only its stream. */
 function noteSilence() {
   setFeed("silent");
-  membersSoon();
+  pollSoon("members");
 }
 
 export async function followEvents() {
   await readEvents();
-  membersSoon();
+  pollSoon("members");
 }
 
 export const keepEventStop = oneStop(byId("event-list"), ".name");

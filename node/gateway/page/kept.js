@@ -1,11 +1,11 @@
 // Kept messages, their keepers and dead letters.
 
-import { call, read } from "./api.js";
+import { call, intervalFor, load, QUEUES_MS, read, sourceNote } from "./api.js";
 import { button, byId, element, follow, say } from "./dom.js";
 import { count, duration, numberOf, order, ROWS_MAX, rowsLeftOut, shortened, size } from "./format.js";
 import { reveal } from "./members.js";
 import { failureText } from "./send.js";
-import { leaderOf, mesh, nameAndHost, seatsOf, suffixes } from "./state.js";
+import { leaderOf, mesh, nameAndHost, seatsOf } from "./state.js";
 
 /** The role whose dead letters are open, the position at which they begin, and that of the next page. */
 export const dead = { role: null, from: 0, next: null, asked: 0 };
@@ -14,15 +14,16 @@ const LETTER_CHARS_MAX = 2_000;
 
 /** Only a leading keeper knows the roles. Without one, the node would wait and then refuse. */
 export async function refreshKept() {
-  const hasKeeper = [...mesh.members.values()].some(({ roles }) => suffixes(roles, "rolecast:keeper:").length);
-  try {
-    mesh.keepers = hasKeeper ? (await read("v1/kept/keepers")).keepers : [];
-    Object.assign(mesh, { kept: leaderOf(mesh.keepers) ? (await read("v1/kept")).kept : [], keptError: null });
-  } catch (error) {
-    if (error.isFromNode) Object.assign(mesh, { kept: [], keptError: error });
+  mesh.keepers = (await load("keepers", "v1/kept/keepers"))?.keepers ?? mesh.keepers;
+  if (leaderOf(mesh.keepers)) {
+    mesh.kept = (await load("kept messages", "v1/kept"))?.kept ?? mesh.kept;
+  } else {
+    mesh.kept = [];
+    mesh.errors.set("kept messages", null);
   }
   // Once there were keepers, their absence is news.
-  if (hasKeeper) byId("kept").hidden = false;
+  mesh.hadKeepers ||= mesh.keepers.length > 0;
+  byId("kept").hidden = !mesh.hadKeepers;
   // Dead letters come first, so that the limit on rows does not hide them.
   showKeptRows([...mesh.kept].sort((a, b) => (b.dead > 0) - (a.dead > 0)).slice(0, ROWS_MAX).sort((a, b) => order(a.role, b.role)));
   showKeepers(seatsOf(mesh.keepers));
@@ -30,11 +31,12 @@ export async function refreshKept() {
   byId("keeper-table").hidden = mesh.keepers.length === 0;
   byId("kept-note").className = keptTrouble() ? "bad" : "dim";
   say(byId("kept-note"), keptTrouble() || (mesh.kept.length ? rowsLeftOut(mesh.kept) : "No role has kept messages."));
+  return intervalFor(mesh.kept.length, QUEUES_MS);
 }
 
 export function keptTrouble() {
-  if (mesh.keptError) return `Kept messages are unknown: ${mesh.keptError.message}`;
-  return byId("kept").hidden || leaderOf(mesh.keepers) ? "" : "No keeper leads, so no message is stored or delivered from disk.";
+  if (mesh.errors.get("kept messages")) return sourceNote("kept messages");
+  return !mesh.hadKeepers || leaderOf(mesh.keepers) ? "" : "No keeper leads, so no message is stored or delivered from disk.";
 }
 
 /** The row of a role, or of one of its consumers. */

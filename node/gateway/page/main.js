@@ -1,7 +1,7 @@
 // The live page of a node. It shows what the HTTP API says, and knows nothing else.
 
 import { showTroubles, TROUBLES_MS } from "./alerts.js";
-import { keep, MEMBERS_MS, QUEUES_MS, RETRY_MS } from "./api.js";
+import { forgetToken, MEMBERS_MS, poll, QUEUES_MS, RETRY_MS } from "./api.js";
 import { refreshClients } from "./clients.js";
 import { byId } from "./dom.js";
 import { refreshElectors } from "./electors.js";
@@ -39,17 +39,18 @@ byId("dead-more").addEventListener("click", () => openDead(dead.role, dead.next)
 byId("dead-close").addEventListener("click", () => { byId("dead").hidden = true; });
 new ResizeObserver(() => showMap([...mesh.members.values()])).observe(byId("map"));
 
-export let electorsSoon;
-export const membersSoon = keep(refreshMembers, MEMBERS_MS);
+byId("change-token").addEventListener("click", forgetToken);
+
+poll("members", refreshMembers, MEMBERS_MS);
 // All else names nodes as the members do, and so waits for the first answer.
 membersMet.then(() => {
   if (location.hash) readAddress();
   addEventListener("hashchange", readAddress);
-  keep(refreshQueues, QUEUES_MS);
-  keep(refreshPrograms, QUEUES_MS);
-  keep(refreshKept, QUEUES_MS);
-  electorsSoon = keep(refreshElectors, MEMBERS_MS);
-  keep(refreshClients, MEMBERS_MS);
-  keep(showTroubles, TROUBLES_MS);
-  keep(followEvents, RETRY_MS);
+  poll("queues", refreshQueues, QUEUES_MS);
+  poll("programs", refreshPrograms, QUEUES_MS);
+  poll("kept", refreshKept, QUEUES_MS);
+  poll("electors", refreshElectors, MEMBERS_MS);
+  poll("clients", refreshClients, MEMBERS_MS);
+  poll("alerts", showTroubles, TROUBLES_MS);
+  poll("events", followEvents, RETRY_MS);
 });

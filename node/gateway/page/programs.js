@@ -1,12 +1,12 @@
 // The programs of this node's daemon.
 
-import { call, read } from "./api.js";
+import { call, load } from "./api.js";
 import { button, byId, element, follow, say, set } from "./dom.js";
 import { count, timeOfDay } from "./format.js";
 import { mesh } from "./state.js";
 
 export async function refreshPrograms() {
-  const answer = await read("v1/programs").catch(() => null);
+  const answer = await load("programs", "v1/programs");
   if (!answer) return;
   mesh.programs = answer.programs.map((program) => ({ ...program, mayChange: answer.may_change }));
   byId("programs").hidden = mesh.programs.length === 0;

@@ -1,16 +1,15 @@
 // The table of queues.
 
-import { read } from "./api.js";
+import { load, sourceNote } from "./api.js";
 import { chart, chartCell, sampleQueues } from "./charts.js";
 import { button, byId, element, follow, say, set, sorter } from "./dom.js";
 import { count, duration, numberOf } from "./format.js";
 import { detailsRow, workOf } from "./members.js";
 import { mesh, queueName } from "./state.js";
 
-// If one of these fails, so do the members, which say what is wrong.
 export async function refreshQueues() {
-  const answer = await read("v1/queues").catch(() => null);
-  if (!answer) return;
+  const answer = await load("queues", "v1/queues");
+  if (!answer) return showQueues();
   // The page lists a queue that has only kept messages with those.
   const isShown = ({ workers, waiting, retrying }) => workers.length || waiting || retrying;
   mesh.queues = answer.queues.filter(isShown).map((queue) => ({ ...queue, waiting: queue.all_waiting ?? queue.waiting }));
@@ -30,7 +29,7 @@ function showQueues(isFresh = false) {
   showQueueRows(sortQueues(mesh.queues, isFresh));
   say(byId("chart-span"), `Last ${duration(chart.span_ms)}`);
   byId("queue-table").hidden = mesh.queues.length === 0;
-  byId("no-queue").hidden = mesh.queues.length > 0;
+  say(byId("queue-note"), sourceNote("queues") || (mesh.queues.length ? "" : "No queue has a worker or a job."));
 }
 
 const showQueueRows = follow(byId("queue-table"), ({ queue }) => queue, () => {

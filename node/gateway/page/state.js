@@ -2,8 +2,21 @@
 
 import { serviceOf, shortId } from "./format.js";
 
-/** What the node said last, and what the reader chose to see. */
-export const mesh = { self: "", members: new Map(), queues: [], electors: [], owners: [], ownersError: null, programs: [], kept: [], keptError: null, keepers: [] };
+/** @type {MeshState} */
+export const mesh = {
+  self: "",
+  members: new Map(),
+  queues: [],
+  electors: [],
+  owners: [],
+  programs: [],
+  kept: [],
+  keepers: [],
+  hadKeepers: false,
+  errors: new Map(),
+};
+
+/** @type {ViewState} */
 export const view = { list: "members", words: "", link: "all", chosen: "", withInternal: false };
 
 /** Who joined, until they are gone: a command is often gone before the members are asked for again. */
