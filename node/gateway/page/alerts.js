@@ -1,23 +1,51 @@
 // The list of what is wrong, at the top of the page.
 
+import { pollSoon } from "./api.js";
 import { button, byId, element, follow } from "./dom.js";
 import { count, numberOf, ROWS_MAX, timeOfDay } from "./format.js";
 import { keptTrouble } from "./kept.js";
 import { factElement } from "./members.js";
-import { isInternal, isPattern, leaderOf, memberOf, mesh, nameOf, queueName, seatsOf, suffixes } from "./state.js";
+import { lookUpRole } from "./roles.js";
+import { isInternal, isPattern, isShortened, leaderOf, memberOf, mesh, nameOf, queueName, seatsOf, suffixes, unlistedRoles } from "./state.js";
 
 export const TROUBLES_MS = 1_000;
 
 /** What mends itself within this time, such as a restart, is not shown as trouble. */
 const TROUBLE_MS = 5_000;
 
-/** Roles that nobody has held since a member failed, each with that member. The node knows nothing of members that are gone. */
-export const lost = new Map();
+/** The page remembers this many failed members. The node knows nothing of members that are gone. */
+const FAILURES_MAX = 20;
+/** In a mesh with shortened lists of roles, the page asks the node about this many roles of a failed member. */
+const LOOKUPS_MAX = 4;
 
+/**
+ * Remembers the roles of a member that was declared down.
+ * @param {string} node
+ * @param {number} unix_ms
+ */
 export function noteFailure(node, unix_ms) {
-  const others = [...mesh.members.values()].filter((member) => member.node !== node);
-  for (const role of memberOf(node)?.roles ?? []) {
-    if (!others.some(({ roles }) => roles.includes(role))) lost.set(role, { node, unix_ms, name: nameOf(node) });
+  const member = memberOf(node);
+  if (!member) return;
+  const roles = member.roles.filter((role) => !isInternal(role) || /^rolecast:(worker|elector):/.test(role));
+  mesh.failures.set(node, { name: nameOf(node), unix_ms, roles, unheld: [], unlisted: unlistedRoles(member) });
+  for (const oldest of [...mesh.failures.keys()].slice(0, -FAILURES_MAX)) mesh.failures.delete(oldest);
+  pollSoon("failures");
+}
+
+/** Finds the roles of failed members that nobody else holds, and forgets the others. */
+export async function refreshFailures() {
+  for (const [node, failure] of mesh.failures) {
+    const others = [...mesh.members.values()].filter((member) => member.node !== node);
+    const held = new Set(others.flatMap(({ roles }) => roles));
+    let unheld = failure.roles.filter((role) => !held.has(role));
+    if (others.some(isShortened)) {
+      const found = await Promise.all(unheld.slice(0, LOOKUPS_MAX).map(lookUpRole));
+      for (const { role, holders } of found) if (holders.some((holder) => holder !== node)) held.add(role);
+      unheld = found.map(({ role }) => role).filter((role) => !held.has(role));
+    }
+    failure.roles = failure.roles.filter((role) => !held.has(role));
+    failure.unheld = unheld;
+    if (failure.roles.length === 0) mesh.failures.delete(node);
   }
 }
 
@@ -34,15 +62,10 @@ function missing(roles) {
 }
 
 function lostRoles() {
-  const held = new Set([...mesh.members.values()].flatMap(({ roles }) => roles));
-  const byNode = new Map();
-  for (const [role, failure] of lost) {
-    if (!held.has(role)) byNode.set(failure.node, { ...failure, roles: [...(byNode.get(failure.node)?.roles ?? []), role] });
-  }
-  return [...byNode.values()].filter(({ roles }) => missing(roles)).map(({ node, name, unix_ms, roles }) => ({
+  return [...mesh.failures].filter(([, { unheld }]) => missing(unheld)).map(([node, { name, unix_ms, unheld }]) => ({
     key: node,
-    text: [`Since ${name} failed at ${timeOfDay(unix_ms)}, ${missing(roles)}.`],
-    dismiss: () => roles.forEach((role) => lost.delete(role)),
+    text: [`Since ${name} failed at ${timeOfDay(unix_ms)}, ${missing(unheld)}.`],
+    dismiss: () => mesh.failures.delete(node),
   }));
 }
 

@@ -5,6 +5,12 @@ import { order } from "./format.js";
 
 export const byId = (id) => document.getElementById(id);
 
+/**
+ * An input, a text area, a select or a button.
+ * @param {string} id
+ */
+export const fieldById = (id) => /** @type {HTMLInputElement} */ (byId(id));
+
 /** An element with attributes and children; strings become text. */
 export function element(name, attributes = {}, ...children) {
   const made = document.createElement(name);

@@ -1,11 +1,11 @@
 // The stream of membership events, and their list.
 
-import { lost, noteFailure } from "./alerts.js";
+import { noteFailure } from "./alerts.js";
 import { call, feed, pollSoon, setFeed } from "./api.js";
 import { button, byId, element, oneStop, say } from "./dom.js";
 import { numberOf, timeOfDay } from "./format.js";
 import { reveal } from "./members.js";
-import { isInternal, memberOf, mesh, nameOf, newcomers, shownRoles, view } from "./state.js";
+import { isInternal, isShortened, MEMBER_ROLES_MAX, memberOf, mesh, nameOf, newcomers, rolesText, unlistedRoles, view } from "./state.js";
 
 /** A stream of events begins with an event at once. */
 const FIRST_EVENT_MS = 3_000;
@@ -25,21 +25,23 @@ const EVENT_STYLES = {
 export const lines = { link: [], internal: [], other: [] };
 
 /** What an event says, given the roles that its member held before. */
-function eventText({ event, addr, host, site, roles: all = [], events, reason }, held) {
-  const [roles, before] = [shownRoles(all), shownRoles(held)];
-  const listed = (word, roles) => roles.length > 0 && `${word} ${roles.join(" ")}`;
+function eventText({ event, addr, host, site, roles: all = [], role_count, events, reason }, held) {
+  const now = { roles: all, role_count };
+  const listed = (word, member) => rolesText(member) && `${word} ${rolesText(member)}`;
   const joined = (...parts) => parts.filter(Boolean).join(", ");
   switch (event) {
     case "watching": return "shows what happens from here on";
     case "joined":
-    case "restarted": return joined(host && `on ${host}`, addr, site && `in ${site}`, listed("holds", roles));
+    case "restarted": return joined(host && `on ${host}`, addr, site && `in ${site}`, listed("holds", now));
     case "roles": {
-      const taken = roles.filter((role) => !before.includes(role));
-      const dropped = before.filter((role) => !roles.includes(role));
-      return joined(listed("registered", taken), listed("dropped", dropped)) || listed("holds", roles) || "holds no role";
+      // A role can enter or leave a shortened list without being registered or dropped.
+      if ([now, held].some(view.withInternal ? isShortened : unlistedRoles)) return `holds ${numberOf(role_count, "role")}`;
+      const taken = { roles: all.filter((role) => !held.roles.includes(role)) };
+      const dropped = { roles: held.roles.filter((role) => !all.includes(role)) };
+      return joined(listed("registered", taken), listed("dropped", dropped)) || listed("holds", now) || "holds no role";
     }
     case "left":
-    case "down": return joined(listed("held", before));
+    case "down": return listed("held", held);
     case "suspect": return "does not answer at the moment";
     case "alive": return "answers again";
     case "renewed": return "The mesh had declared this node down; it goes on with a new epoch";
@@ -56,7 +58,8 @@ function showEvent(data) {
     element("span", { class: EVENT_STYLES[data.event] ?? "" }, data.event));
   const text = element("span");
   if (data.node) text.append(button(nameOf(data.node, data.service ? data : undefined), () => reveal(data.node), { tabindex: -1, class: "plain name" }), " ");
-  const [said, before] = [element("span"), memberOf(data.node)?.roles ?? []];
+  const said = element("span");
+  const before = { roles: memberOf(data.node)?.roles ?? [], role_count: memberOf(data.node)?.role_count };
   const update = () => {
     say(said, eventText(data, before));
     line.hidden = kind === "internal" && !view.withInternal;
@@ -69,9 +72,9 @@ function showEvent(data) {
   if (lines[kind].length > EVENTS_MAX) lines[kind].shift().line.remove();
 }
 
-function kindOf({ event, node, roles }) {
+function kindOf({ event, node, roles, role_count }) {
   if (event.startsWith("link-")) return "link";
-  if (event !== "roles") return "other";
+  if (event !== "roles" || role_count !== memberOf(node)?.role_count) return "other";
   const before = memberOf(node)?.roles ?? [];
   const changed = [...roles.filter((role) => !before.includes(role)), ...before.filter((role) => !roles.includes(role))];
   // The members may have been fetched since the change, which leaves only the roles themselves to judge by.
@@ -99,17 +102,17 @@ function takeEvent({ event, data }) {
     const told = JSON.parse(data);
     showEvent({ event, ...told });
     if (event === "down") noteFailure(told.node, told.unix_ms);
-    for (const role of told.roles ?? []) lost.delete(role);
+    if (event === "joined" || event === "restarted") mesh.failures.delete(told.node);
     // The next event is compared with this one, even if it comes before the members are asked for again.
     const member = memberOf(told.node);
-    if (member && told.roles) member.roles = told.roles;
+    if (member && told.roles) Object.assign(member, { roles: told.roles, role_count: told.role_count });
     if (["left", "down"].includes(event) && [...mesh.owners, ...mesh.electors].some(({ node }) => node === told.node)) pollSoon("electors");
     if (event === "joined") newcomers.set(told.node, told);
     if (event === "left" || event === "down") [newcomers, mesh.members].forEach((members) => members.delete(told.node));
   } catch {
     // An event that this page cannot read says at least that something has changed.
   }
-  pollSoon("members");
+  pollSoon("members", "roles", "audience");
 }
 
 /** Reads events with fetch, since an EventSource cannot send a token. */
@@ -125,7 +128,7 @@ async function readEvents() {
   addEventListener("pagehide", () => stop.abort("left"), { signal: stop.signal });
   let seenAt = Date.now();
   try {
-    const response = await call("v1/events", { signal: stop.signal });
+    const response = await call(`v1/events?roles_max=${MEMBER_ROLES_MAX}`, { signal: stop.signal });
     newcomers.clear();
     const take = eventParser(takeEvent);
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();

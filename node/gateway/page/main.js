@@ -1,17 +1,18 @@
 // The live page of a node. It shows what the HTTP API says, and knows nothing else.
 
-import { showTroubles, TROUBLES_MS } from "./alerts.js";
-import { forgetToken, MEMBERS_MS, poll, QUEUES_MS, RETRY_MS } from "./api.js";
+import { refreshFailures, showTroubles, TROUBLES_MS } from "./alerts.js";
+import { forgetToken, MEMBERS_MS, poll, pollSoon, QUEUES_MS, RETRY_MS } from "./api.js";
 import { refreshClients } from "./clients.js";
-import { byId } from "./dom.js";
+import { byId, fieldById } from "./dom.js";
 import { refreshElectors } from "./electors.js";
 import { followEvents, keepEventStop } from "./events.js";
 import { dead, openDead, refreshKept, sendAgain } from "./kept.js";
 import { showMap } from "./map.js";
-import { membersMet, readAddress, refreshMembers, showInternal, showMembers } from "./members.js";
+import { filterBy, membersMet, readAddress, refreshMembers, showInternal, showMembers } from "./members.js";
 import { refreshPrograms } from "./programs.js";
 import { refreshQueues } from "./queues.js";
-import { showHolders, submitMessage } from "./send.js";
+import { refreshRoles } from "./roles.js";
+import { refreshAudience, showHolders, submitMessage } from "./send.js";
 import { mesh, view } from "./state.js";
 
 for (const choice of byId("lists").children) {
@@ -20,16 +21,14 @@ for (const choice of byId("lists").children) {
     showMembers();
   });
 }
-byId("filter").addEventListener("input", ({ target }) => {
-  view.words = target.value.trim().toLowerCase();
-  showMembers();
-});
+byId("filter").addEventListener("input", () => filterBy(fieldById("filter").value));
 byId("with-internal").addEventListener("change", ({ target }) => showInternal(target.checked));
 byId("with-links").addEventListener("change", ({ target }) => {
   byId("event-list").classList.toggle("calm", !target.checked);
   keepEventStop();
 });
 byId("message").addEventListener("input", showHolders);
+for (const event of ["focus", "input"]) byId("role").addEventListener(event, () => pollSoon("audience"));
 byId("message").addEventListener("submit", submitMessage);
 byId("payload").addEventListener("keydown", (press) => {
   if (press.key === "Enter" && (press.ctrlKey || press.metaKey)) byId("message").requestSubmit();
@@ -46,11 +45,14 @@ poll("members", refreshMembers, MEMBERS_MS);
 membersMet.then(() => {
   if (location.hash) readAddress();
   addEventListener("hashchange", readAddress);
+  poll("roles", refreshRoles, MEMBERS_MS);
+  poll("audience", refreshAudience, MEMBERS_MS);
   poll("queues", refreshQueues, QUEUES_MS);
   poll("programs", refreshPrograms, QUEUES_MS);
   poll("kept", refreshKept, QUEUES_MS);
   poll("electors", refreshElectors, MEMBERS_MS);
   poll("clients", refreshClients, MEMBERS_MS);
+  poll("failures", refreshFailures, MEMBERS_MS);
   poll("alerts", showTroubles, TROUBLES_MS);
   poll("events", followEvents, RETRY_MS);
 });

@@ -3,7 +3,7 @@
 import { byId, drawn, follow, say, set } from "./dom.js";
 import { count, duration, NO_SITE, numberOf, order, serviceOf, shortened, shortId } from "./format.js";
 import { filterBy, isShown, linkText, reveal } from "./members.js";
-import { mesh, nameAndHost, shownRoles, view } from "./state.js";
+import { mesh, nameAndHost, rolesText, view } from "./state.js";
 
 const SITES_MAX = 40;
 
@@ -128,7 +128,7 @@ export function showMap(all) {
 const showSites = follow(byId("map-sites"), ({ site }) => site.name, ({ site }) => {
   const [root, frame, name, hint] = [drawn("g", { class: "site" }), drawn("rect", { rx: 6 }), drawn("text"), drawn("title")];
   root.append(frame, name, hint);
-  root.addEventListener("click", () => filterBy(view.words === site.name.toLowerCase() ? "" : site.name));
+  root.addEventListener("click", () => filterBy(view.words === site.name ? "" : site.name));
   const update = ({ site, inner, x, y }) => {
     const top = y - inner.height / 2 + 8;
     set(frame, { x: x - inner.width / 2, y: top, width: inner.width, height: inner.height });
@@ -153,8 +153,8 @@ const showNodes = follow(byId("map-nodes"), ({ member }) => member.node, ({ memb
     set(name, { y: radius + 15 });
     say(name, pitch > LABEL_PITCH ? shortened(serviceOf(member) || member.host || shortId(node), pitch / 6) : "");
     const rtt = member.rtt_ms == null ? "" : `, ${duration(member.rtt_ms)}`;
-    const roles = shownRoles(member.roles);
-    say(hint, `${nameAndHost(node)}: ${linkText(member)}${rtt}${roles.length ? `\nholds ${roles.join(" ")}` : ""}`);
+    const roles = rolesText(member);
+    say(hint, `${nameAndHost(node)}: ${linkText(member)}${rtt}${roles ? `\nholds ${roles}` : ""}`);
   };
   return { root, update };
 });

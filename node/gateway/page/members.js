@@ -1,13 +1,14 @@
-// The tables of members and of roles, and the page's address, which restores what they show.
+// The table of members, its filter, and the page's address, which restores what it shows.
 
-import { CALM_MS, MEMBERS_MS, noteContact, read, RETRY_MS } from "./api.js";
-import { button, byId, element, follow, oneStop, say, set, sorter } from "./dom.js";
+import { CALM_MS, MEMBERS_MS, noteContact, pollSoon, read, RETRY_MS, sourceNote } from "./api.js";
+import { button, byId, element, fieldById, follow, oneStop, say, set, sorter } from "./dom.js";
 import { shownOwners, showOwners } from "./electors.js";
 import { keepEventStop, lines } from "./events.js";
-import { count, duration, hostOf, NO_SITE, numberOf, order, serviceOf, shortId } from "./format.js";
+import { count, duration, hostOf, NO_SITE, ROWS_MAX, serviceOf, shortId } from "./format.js";
 import { showMap } from "./map.js";
-import { showRoles, writeTo } from "./send.js";
-import { dutiesOf, isInternal, isPattern, mesh, nameAndHost, nameOf, setMembers, shownRoles, view } from "./state.js";
+import { filterWords, hasWord, keepRoleStop, showRoleTable } from "./roles.js";
+import { writeTo } from "./send.js";
+import { dutiesOf, isInternal, isShortened, MEMBER_ROLES_MAX, mesh, nameAndHost, nameOf, queueName, rolesText, setMembers, shownRoles, unlistedRoles, view } from "./state.js";
 
 let meetMembers;
 export const membersMet = new Promise((resolve) => { meetMembers = resolve; });
@@ -16,7 +17,7 @@ export async function refreshMembers() {
   const askedAt = Date.now();
   let answer;
   try {
-    answer = await read("v1/members");
+    answer = await read(`v1/members?roles_max=${MEMBER_ROLES_MAX}`);
     noteContact(askedAt, null);
   } catch (error) {
     noteContact(askedAt, error);
@@ -26,7 +27,6 @@ export async function refreshMembers() {
   setMembers(new Map(answer.members.map((member) => [member.node, prepared(member)])));
   showSelf();
   showMembers(true);
-  showRoles([...mesh.members.values()]);
   meetMembers();
   return MEMBERS_MS;
 }
@@ -56,21 +56,21 @@ const COLUMNS = [
   { key: "service", title: "Service", value: serviceOf },
   { key: "host", title: "Host", value: hostOf },
   { key: "site", title: "Site", value: (member) => member.site ?? "" },
-  { key: "roles", title: "Roles", value: (member) => `${shownRoles(member.roles).join(" ")} ${dutiesOf(member)}`.trim() },
+  { key: "roles", title: "Roles", value: (member) => `${rolesText(member)} ${dutiesOf(member)}`.trim() },
   { key: "link", title: "Link", value: (member) => LINKS.findIndex(({ has }) => has(member)) },
   { key: "rtt", title: "Round trip", value: (member) => member.rtt_ms ?? "" },
 ];
 
-const hasLink = (member) => LINKS.find(({ key }) => key === view.link).has(member);
+export const hasLink = (member) => LINKS.find(({ key }) => key === view.link).has(member);
 
-/** Whether a text has all words of the filter. `role=db:1` asks for this very role, and not for `db:10`. */
-function isLike(text, roles) {
-  return view.words.split(/\s+/).every((word) => text.includes(word) || roles.some((role) => `role=${role.toLowerCase()}` === word));
-}
-
+/**
+ * Whether a member passes the filter.
+ * @param {Member} member
+ */
 export function isShown(member) {
   const roles = shownRoles(member.roles);
-  return hasLink(member) && isLike(`${member.words} ${roles.join(" ").toLowerCase()}`, roles);
+  const text = `${member.words} ${roles.join(" ").toLowerCase()}`;
+  return hasLink(member) && filterWords().every((word) => hasWord(text, roles, word) || mesh.matches.get(word)?.holders.has(member.node));
 }
 
 const sortMembers = sorter(byId("member-heads"), COLUMNS, "service", () => showMembers());
@@ -79,7 +79,7 @@ export function showMembers(isFresh = false) {
   const all = [...mesh.members.values()];
   const shown = sortMembers(all.filter(isShown), isFresh);
   showRows(shown);
-  showLists({ members: [shown, all], roles: [showRoleTable(all, isFresh), rolesOf(all)] });
+  showLists({ members: { shown: shown.length, all: all.length, note: memberNote(all) }, roles: showRoleTable(isFresh) });
   keepMemberStop();
   keepRoleStop();
   showLinkCounts(all);
@@ -88,16 +88,24 @@ export function showMembers(isFresh = false) {
   addressTimer = setTimeout(showAddress, CALM_MS);
 }
 
+/** The filter finds a member by an unlisted role only if the node's search has returned that role. */
+function memberNote(all) {
+  if (!all.some(isShortened)) return "";
+  const matches = filterWords().map((word) => mesh.matches.get(word));
+  if (matches.includes(undefined)) return sourceNote("roles") || "Searching.";
+  const isPartial = matches.some((match) => match && match.total > match.roles.length);
+  return isPartial ? `More than ${count(ROWS_MAX)} roles match, so some of their holders may be missing.` : "";
+}
+
 function showLists(lists) {
-  for (const choice of byId("lists").children) {
-    const [shown, all] = lists[choice.value];
+  for (const choice of byId("lists").querySelectorAll("button")) {
+    const { shown, all, note } = lists[choice.value];
     const isChosen = choice.value === view.list;
     set(choice, { "aria-pressed": isChosen });
-    say(choice.lastChild, shown.length === all.length ? count(all.length) : `${count(shown.length)} of ${count(all.length)}`);
-    byId({ members: "member-table", roles: "role-table" }[choice.value]).hidden = !isChosen;
-    if (!isChosen) continue;
-    byId("no-member").hidden = shown.length > 0;
-    say(byId("no-member"), all.length ? "Nothing is like this." : "No node holds a role.");
+    say(choice.children[0], shown === all ? count(all) : `${count(shown)} of ${count(all)}`);
+    byId(choice.value === "members" ? "member-table" : "role-table").hidden = !isChosen;
+    const empty = all ? "Nothing matches the filter." : "No node holds a role.";
+    if (isChosen) say(byId("member-note"), note || (shown ? "" : empty));
   }
 }
 
@@ -148,7 +156,7 @@ const showRows = follow(byId("member-table"), ({ node }) => node, ({ node }) => 
       set(cells[at + 1], { title: text });
     });
     cells[2].className = member.host ? "" : "dim";
-    say(held, shownRoles(member.roles).join(" "));
+    say(held, rolesText(member));
     say(duties, view.withInternal ? "" : dutiesOf(member));
     set(cells[4], { title: `${held.textContent} ${duties.textContent}`.trim() });
     mark.className = `mark ${member.link}`;
@@ -175,16 +183,20 @@ export function linkText({ link, via, state }) {
 function factsOf(member) {
   const { node, addr, site, host, epoch, pairs, via } = member;
   const roles = shownRoles(member.roles);
-  const jobs = mesh.queues.flatMap(({ queue, workers }) =>
-    workers.filter((worker) => worker.node === node).map((worker) => `${queue}: ${workOf(worker)}`));
+  const queues = mesh.queuesOfWorker.get(node) ?? [];
+  const listed = new Set(queues.slice(0, MEMBER_ROLES_MAX));
+  const jobs = mesh.queues.filter(({ queue }) => listed.has(queue)).flatMap(({ queue, workers }) =>
+    workers.filter((worker) => worker.node === node).map((worker) => `${queueName(queue)}: ${workOf(worker)}`));
+  const owned = shownOwners().filter((owner) => owner.node === node);
+  const more = (number) => (number > 0 ? [`and ${count(number)} more`] : []);
   const elector = mesh.electors.find((elector) => elector.node === node);
   const facts = [
-    ["Holds", ...(roles.length ? roles.map((role) => ({ role })) : ["no role"])],
+    ["Holds", ...(roles.length ? roles.map((role) => ({ role })) : ["no role"]), ...more(unlistedRoles(member))],
     ["Reached", ...(via ? ["via", { node: via }] : [linkText(member)])], ["State", member.state],
     ["Attached to", ...(member.daemon ? [{ node: member.daemon }] : [])],
     ["Daemon of", ...[...mesh.members.values()].filter(({ daemon }) => daemon === node).map(({ node }) => ({ node }))],
-    ["Owns", ...shownOwners().filter((owner) => owner.node === node).map(({ role, fence }) => `${role} with fence ${fence}`)],
-    ["Works for", ...jobs],
+    ["Owns", ...owned.slice(0, MEMBER_ROLES_MAX).map(({ role, fence }) => `${role} with fence ${fence}`), ...more(owned.length - MEMBER_ROLES_MAX)],
+    ["Works on", ...jobs, ...more(queues.length - listed.size)],
     ["Elector", ...(elector ? [`${elector.seat} of ${elector.seats}, ${elector.state}`] : [])],
     ["Service", serviceOf(member)], ["Site", site], ["Address", addr], ["Host", host], ["Labels", ...pairs], ["Id", node], ["Epoch", epoch],
   ];
@@ -237,8 +249,9 @@ export function reveal(node) {
 }
 
 export function filterBy(words) {
-  view.words = words.toLowerCase();
-  byId("filter").value = view.words;
+  view.words = words.trim();
+  if (fieldById("filter").value.trim() !== view.words) fieldById("filter").value = view.words;
+  pollSoon("roles");
   showMembers();
 }
 
@@ -272,59 +285,10 @@ export function showInternal(isWanted) {
   view.withInternal = isWanted;
   byId("with-internal").checked = isWanted;
   showMembers();
-  showRoles([...mesh.members.values()]);
+  pollSoon("roles", "audience");
   showOwners();
   for (const { update } of [...lines.internal, ...lines.other]) update();
   keepEventStop();
 }
 
-/** The roles that members hold, each with how many do where. */
-function rolesOf(members) {
-  const roles = new Map();
-  for (const { site, link, roles: held } of members) {
-    for (const role of shownRoles(held)) {
-      if (!roles.has(role)) roles.set(role, { role, holders: 0, unreachable: 0, sites: new Map() });
-      const told = roles.get(role);
-      told.holders += 1;
-      told.unreachable += link === "unreachable";
-      told.sites.set(site || NO_SITE, (told.sites.get(site || NO_SITE) ?? 0) + 1);
-    }
-  }
-  return [...roles.values()].map((told) => ({ ...told, sites: [...told.sites].sort(([a], [b]) => order(a, b)).map((site) => site.join(" ")).join(", ") }));
-}
-
-const sortRoles = sorter(byId("role-heads"), [
-  { key: "role", title: "Role", value: ({ role }) => role },
-  { key: "holders", title: "Holders", value: ({ holders }) => holders, isNumber: true },
-  { key: "sites", title: "Sites", value: ({ sites }) => sites },
-], "role", () => showMembers());
-
-function showRoleTable(members, isFresh) {
-  const shown = rolesOf(members.filter(hasLink)).filter(({ role, sites }) => isLike(`${role} ${sites}`.toLowerCase(), [role]));
-  if (view.list === "roles") showRoleRows(sortRoles(shown, isFresh));
-  return shown;
-}
-
-const showRoleRows = follow(byId("role-table"), ({ role }) => role, ({ role }) => {
-  const [number, unreachable, sites] = [element("span"), element("small"), element("td")];
-  const showHolders = () => {
-    view.list = "members";
-    filterBy(`role=${role}`);
-    // The button that had the focus is hidden.
-    byId("lists").firstElementChild.focus();
-  };
-  const root = element("tbody", {}, element("tr", {},
-    element("td", {}, button(role, showHolders, { title: "Show its holders", tabindex: -1 })),
-    element("td", { class: "number" }, number, unreachable), sites,
-    element("td", {}, button("Send", () => writeTo(role), { title: "Send to this role", tabindex: -1 }))));
-  const update = (told) => {
-    say(number, isPattern(role) ? numberOf(told.holders, "subscriber") : count(told.holders));
-    say(unreachable, told.unreachable ? `${count(told.unreachable)} unreachable` : "");
-    say(sites, told.sites);
-    set(sites, { title: told.sites });
-  };
-  return { root, update };
-});
-
 const keepMemberStop = oneStop(byId("member-table"), ".name");
-const keepRoleStop = oneStop(byId("role-table"), "tbody button");

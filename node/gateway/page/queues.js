@@ -13,6 +13,7 @@ export async function refreshQueues() {
   // The page lists a queue that has only kept messages with those.
   const isShown = ({ workers, waiting, retrying }) => workers.length || waiting || retrying;
   mesh.queues = answer.queues.filter(isShown).map((queue) => ({ ...queue, waiting: queue.all_waiting ?? queue.waiting }));
+  mesh.queuesOfWorker = queuesByWorker(answer.queues);
   sampleQueues(answer.queues, Date.now());
   showQueues(true);
 }
@@ -63,4 +64,15 @@ function queueNumbers({ waiting, oldest_ms, running, workers, done, rate, failed
     [count(done), rate ? `${rate.toFixed(1)}/s` : ""],
     [count(failed), ""],
   ];
+}
+
+function queuesByWorker(queues) {
+  const byNode = new Map();
+  for (const { queue, workers } of queues) {
+    for (const { node } of workers) {
+      if (!byNode.has(node)) byNode.set(node, []);
+      byNode.get(node).push(queue);
+    }
+  }
+  return byNode;
 }

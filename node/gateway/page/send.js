@@ -1,27 +1,37 @@
 // The form that sends a message or a request.
 
-import { call, Problem } from "./api.js";
-import { byId, element, follow, say } from "./dom.js";
-import { count, duration, numberOf, order } from "./format.js";
-import { covers, isPattern, isShownRole, nameAndHost, nameOf } from "./state.js";
+import { call, pollSoon, Problem } from "./api.js";
+import { byId, element, fieldById, follow, say } from "./dom.js";
+import { count, duration, numberOf } from "./format.js";
+import { lookUpRole, searchRoles } from "./roles.js";
+import { covers, isPattern, mesh, nameAndHost, nameOf } from "./state.js";
 
 const SHOWN_BYTES_MAX = 65_536;
 
-let holdersOf = new Map();
+/**
+ * Who gets what is sent to the role in the form, or null while that is unknown.
+ * @type {{ address: string, holders: string[], subscribers: string[], isPartial: boolean } | null}
+ */
+let audience = null;
 
-/** Suggests the roles that are held, and says who would get a message. */
-export function showRoles(all) {
-  holdersOf = new Map([["*", all.map(({ node }) => node)]]);
-  for (const { node, roles } of all) {
-    for (const role of roles) holdersOf.set(role, [...(holdersOf.get(role) ?? []), node]);
+/** Suggests roles that are held, and says who would get a message. */
+export async function refreshAudience() {
+  const address = fieldById("role").value.trim();
+  if (!address && document.activeElement !== byId("role")) return;
+  try {
+    const found = await searchRoles(isPattern(address) ? address.slice(0, -1) : address);
+    showSuggestions([{ role: "*", holders: [] }, ...found.roles.filter(({ role }) => role !== "*")]);
+    audience = address ? await audienceOf(address, found) : null;
+  } catch {
+    // The status line tells of a node that does not answer, and sending tells of an invalid name.
+    audience = null;
   }
-  showSuggestions([...holdersOf].filter(([role]) => isShownRole(role)).sort(([a], [b]) => order(a, b)));
   showHolders();
 }
 
-const showSuggestions = follow(byId("roles"), ([role]) => role, ([role]) => {
+const showSuggestions = follow(byId("roles"), ({ role }) => role, ({ role }) => {
   const root = element("option", { value: role });
-  return { root, update: ([, holders]) => say(root, role === "*" ? "every node" : numberOf(holders.length, isPattern(role) ? "subscriber" : "holder")) };
+  return { root, update: ({ holders }) => say(root, role === "*" ? "every node" : numberOf(holders.length, isPattern(role) ? "subscriber" : "holder")) };
 });
 
 const showChoices = follow(byId("holder"), (node) => node, (node) => {
@@ -29,22 +39,32 @@ const showChoices = follow(byId("holder"), (node) => node, (node) => {
   return { root, update: () => say(root, node ? nameAndHost(node) : "any") };
 });
 
-/** Who gets what is sent to a role. A sender's pattern stands for the matching roles that have holders. */
-function audienceOf(address) {
-  const known = [...holdersOf.keys()];
-  const roles = isPattern(address) ? known.filter((role) => !isPattern(role) && covers(address, role)) : [address];
-  const nodesOf = (names) => [...new Set(names.flatMap((name) => holdersOf.get(name) ?? []))];
-  const patterns = known.filter((pattern) => isPattern(pattern) && roles.some((role) => covers(pattern, role)));
-  return { holders: nodesOf(roles), subscribers: nodesOf(patterns) };
+/** A sender's pattern stands for the matching roles that have holders. */
+async function audienceOf(address, found) {
+  if (address === "*") return { address, holders: [...mesh.members.keys()], subscribers: [], isPartial: false };
+  const roles = isPattern(address) ? found.roles.filter(({ role }) => !isPattern(role) && covers(address, role)) : [await lookUpRole(address)];
+  return {
+    address,
+    holders: [...new Set(roles.flatMap(({ holders }) => holders))],
+    subscribers: [...new Set(roles.flatMap(({ subscribers }) => subscribers))],
+    isPartial: isPattern(address) && found.total > found.roles.length,
+  };
 }
 
-export function showHolders() {
-  const role = byId("role").value.trim();
-  const { holders, subscribers } = audienceOf(role);
-  const how = byId("message").elements.how.value;
+function audienceText({ holders, subscribers, isPartial }, how) {
   const held = holders.length ? numberOf(holders.length, "holder") : "nobody holds it";
+  if (isPartial) return holders.length ? `at least ${held}` : "";
   // Subscribers get only what is sent to all.
-  say(byId("holders"), role && (how === "all" && subscribers.length ? `${held}, ${numberOf(subscribers.length, "subscriber")}` : held));
+  return how === "all" && subscribers.length ? `${held}, ${numberOf(subscribers.length, "subscriber")}` : held;
+}
+
+const chosenMode = () => String(new FormData(/** @type {HTMLFormElement} */ (byId("message"))).get("how"));
+
+export function showHolders() {
+  const known = audience?.address === fieldById("role").value.trim() ? audience : null;
+  const holders = known?.holders ?? [];
+  const how = chosenMode();
+  say(byId("holders"), known ? audienceText(known, how) : "");
   byId("one").hidden = how === "all";
   say(byId("submit"), how === "ask" ? "Ask" : "Send");
   showChoices(how === "all" ? [""] : ["", ...holders]);
@@ -53,13 +73,14 @@ export function showHolders() {
 export function writeTo(role) {
   byId("role").value = role;
   showHolders();
+  pollSoon("audience");
   byId("payload").focus();
 }
 
 export async function submitMessage(submit) {
   submit.preventDefault();
   const stop = new AbortController();
-  const [how, to] = [byId("message").elements.how.value, byId("holder").value];
+  const [how, to] = [chosenMode(), byId("holder").value];
   const path = `v1/roles/${encodeURIComponent(byId("role").value.trim())}/${how === "ask" ? "requests" : "messages"}`;
   const query = how === "all" ? "" : to ? `?to=${encodeURIComponent(to)}` : how === "one" ? "?to=one" : "";
   const lines = byId("headers").value.split("\n").filter((line) => line.trim());

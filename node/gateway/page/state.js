@@ -1,23 +1,30 @@
 // What the node said last, what the user chose to see, and what follows from these.
 
-import { serviceOf, shortId } from "./format.js";
+import { numberOf, serviceOf, shortId } from "./format.js";
 
 /** @type {MeshState} */
 export const mesh = {
   self: "",
   members: new Map(),
+  roles: { roles: [], total: 0 },
+  matches: new Map(),
   queues: [],
+  queuesOfWorker: new Map(),
   electors: [],
   owners: [],
   programs: [],
   kept: [],
   keepers: [],
   hadKeepers: false,
+  failures: new Map(),
   errors: new Map(),
 };
 
 /** @type {ViewState} */
 export const view = { list: "members", words: "", link: "all", chosen: "", withInternal: false };
+
+/** The page requests at most this many of a member's roles, and as many of its internal ones. */
+export const MEMBER_ROLES_MAX = 32;
 
 /** Who joined, until they are gone: a command is often gone before the members are asked for again. */
 export const newcomers = new Map();
@@ -54,11 +61,42 @@ export const suffixes = (roles, prefix) => roles.filter((role) => role.startsWit
 /** The queue of a consumer of kept messages has an internal name. */
 export const queueName = (queue) => queue.replace(/^rolecast:kept:([^:]+):(.*)$/s, "$2 as $1");
 
-/** What a member's internal roles mean to a user. */
-export function dutiesOf({ roles }) {
-  const [queues, seats] = [suffixes(roles, "rolecast:worker:"), suffixes(roles, "rolecast:elector:")];
-  const duties = [queues.length && `works on ${queues.map(queueName).join(" ")}`, seats.length && `elector ${seats[0]}`,
-    suffixes(roles, "rolecast:keeper:").length && "keeper", roles.includes("rolecast:host") && "daemon"];
+/**
+ * How many of a member's roles are missing from its list, without the internal ones.
+ * @param {RoleList} member
+ */
+export const unlistedRoles = ({ roles, role_count }) => Math.max(0, (role_count ?? 0) - roles.filter((role) => !isInternal(role)).length);
+
+/**
+ * The node does not count internal roles, so a full list of them may be incomplete.
+ * @param {RoleList} member
+ */
+const mayLackInternalRoles = ({ roles }) => roles.filter(isInternal).length >= MEMBER_ROLES_MAX;
+
+/** @param {RoleList} member */
+export const isShortened = (member) => unlistedRoles(member) > 0 || mayLackInternalRoles(member);
+
+/**
+ * A member's roles on one line. A shortened list begins with the count, since a narrow column cuts off the end.
+ * @param {RoleList} member
+ */
+export function rolesText(member) {
+  const names = shownRoles(member.roles).join(" ");
+  if (unlistedRoles(member)) return `${numberOf(member.role_count ?? 0, "role")}: ${names} …`;
+  return view.withInternal && mayLackInternalRoles(member) ? `${names} …` : names;
+}
+
+/**
+ * What a member's internal roles mean to a user. The other tables fill in what a shortened list lacks.
+ * @param {Member} member
+ */
+export function dutiesOf(member) {
+  const { node, roles } = member;
+  const queues = mayLackInternalRoles(member) ? mesh.queuesOfWorker.get(node) ?? [] : suffixes(roles, "rolecast:worker:");
+  const seat = suffixes(roles, "rolecast:elector:")[0] ?? mesh.electors.find((elector) => elector.node === node)?.seat;
+  const isKeeper = suffixes(roles, "rolecast:keeper:").length > 0 || mesh.keepers.some((keeper) => keeper.node === node);
+  const work = queues.length > MEMBER_ROLES_MAX ? numberOf(queues.length, "queue") : queues.map(queueName).join(" ");
+  const duties = [work && `works on ${work}`, seat && `elector ${seat}`, isKeeper && "keeper", roles.includes("rolecast:host") && "daemon"];
   return duties.filter(Boolean).join(", ");
 }
 
