@@ -42,3 +42,6 @@ export function size(bytes) {
 }
 
 export const rowsLeftOut = (rows) => (rows.length > ROWS_MAX ? `${count(rows.length - ROWS_MAX)} more are not shown.` : "");
+
+/** @param {number} rate */
+export const perSecond = (rate) => `${rate >= 100 || rate === 0 ? count(Math.round(rate)) : rate.toFixed(1)}/s`;

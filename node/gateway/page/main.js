@@ -11,6 +11,7 @@ import { showMap } from "./map.js";
 import { filterBy, membersMet, readAddress, refreshMembers, showInternal, showMembers } from "./members.js";
 import { refreshPrograms } from "./programs.js";
 import { refreshQueues } from "./queues.js";
+import { chooseSpan, refreshRates } from "./rates.js";
 import { refreshRoles } from "./roles.js";
 import { refreshAudience, showHolders, submitMessage } from "./send.js";
 import { mesh, view } from "./state.js";
@@ -20,6 +21,9 @@ for (const choice of byId("lists").children) {
     view.list = choice.value;
     showMembers();
   });
+}
+for (const choice of byId("spans").querySelectorAll("button")) {
+  choice.addEventListener("click", () => chooseSpan(Number(choice.value)));
 }
 byId("filter").addEventListener("input", () => filterBy(fieldById("filter").value));
 byId("with-internal").addEventListener("change", ({ target }) => showInternal(target.checked));
@@ -45,6 +49,7 @@ poll("members", refreshMembers, MEMBERS_MS);
 membersMet.then(() => {
   if (location.hash) readAddress();
   addEventListener("hashchange", readAddress);
+  poll("rates", refreshRates, MEMBERS_MS);
   poll("roles", refreshRoles, MEMBERS_MS);
   poll("audience", refreshAudience, MEMBERS_MS);
   poll("queues", refreshQueues, QUEUES_MS);

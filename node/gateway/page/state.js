@@ -16,6 +16,7 @@ export const mesh = {
   kept: [],
   keepers: [],
   hadKeepers: false,
+  rates: [],
   failures: new Map(),
   errors: new Map(),
 };

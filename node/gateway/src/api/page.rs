@@ -35,6 +35,7 @@ const FILES: &[(&str, &str)] = files![
     "members.js",
     "programs.js",
     "queues.js",
+    "rates.js",
     "roles.js",
     "send.js",
     "state.js",
