@@ -6,7 +6,7 @@ import { count, numberOf, ROWS_MAX, timeOfDay } from "./format.js";
 import { keptTrouble } from "./kept.js";
 import { factElement } from "./members.js";
 import { lookUpRole } from "./roles.js";
-import { isInternal, isPattern, isShortened, leaderOf, memberOf, mesh, nameOf, queueName, seatsOf, suffixes, unlistedRoles } from "./state.js";
+import { isInternal, isPattern, isShortened, lacksWorker, leaderOf, memberOf, mesh, nameOf, queueName, seatsOf, suffixes, unlistedRoles } from "./state.js";
 
 export const TROUBLES_MS = 1_000;
 
@@ -76,7 +76,7 @@ function unreachable() {
 }
 
 function idleQueues() {
-  return mesh.queues.filter(({ waiting, workers }) => waiting && !workers.length).map(({ queue, waiting }) => ({
+  return mesh.queues.filter(lacksWorker).map(({ queue, all_waiting: waiting }) => ({
     key: `queue ${queue}`,
     text: [`${numberOf(waiting, "job")} of ${queueName(queue)} cannot begin, since nobody works for it.`],
   }));

@@ -6,7 +6,7 @@ import { count, sum } from "./format.js";
 /** The node keeps no history, so the page samples the queues. The charts' span grows minute by minute up to this. */
 const CHART_MS = 300_000;
 /** Samples that are further apart, as when the tab was hidden, have a gap between them. */
-const GAP_MS = 10_000;
+const GAP_MS = 30_000;
 /** The rate of done jobs is the mean over so many samples. */
 const RATE_SAMPLES = 3;
 const CHART_BOX = { width: 300, height: 40 };
@@ -15,7 +15,7 @@ export const chart = { samples: new Map(), end_ms: 0, span_ms: 60_000 };
 
 export function sampleQueues(queues, now) {
   // A partial answer has no counts of workers.
-  for (const { queue, waiting, workers } of queues.filter(({ partial }) => !partial)) {
+  for (const { queue, all_waiting: waiting, workers } of queues.filter(({ partial }) => !partial)) {
     const samples = chart.samples.get(queue) ?? [];
     const last = samples.at(-1);
     const isJoined = last !== undefined && now > last.at && now - last.at <= GAP_MS;

@@ -4,6 +4,7 @@ import { call, intervalFor, load, QUEUES_MS, read, sourceNote } from "./api.js";
 import { button, byId, element, follow, say } from "./dom.js";
 import { count, duration, numberOf, order, ROWS_MAX, rowsLeftOut, shortened, size } from "./format.js";
 import { reveal } from "./members.js";
+import { showQueues } from "./queues.js";
 import { failureText } from "./send.js";
 import { leaderOf, mesh, nameAndHost, seatsOf } from "./state.js";
 
@@ -26,6 +27,7 @@ export async function refreshKept() {
   byId("kept").hidden = !mesh.hadKeepers;
   // Dead letters come first, so that the limit on rows does not hide them.
   showKeptRows([...mesh.kept].sort((a, b) => (b.dead > 0) - (a.dead > 0)).slice(0, ROWS_MAX).sort((a, b) => order(a.role, b.role)));
+  showQueues(true);
   showKeepers(seatsOf(mesh.keepers));
   byId("kept-table").hidden = mesh.kept.length === 0;
   byId("keeper-table").hidden = mesh.keepers.length === 0;
@@ -39,27 +41,22 @@ export function keptTrouble() {
   return !mesh.hadKeepers || leaderOf(mesh.keepers) ? "" : "No keeper leads, so no message is stored or delivered from disk.";
 }
 
-/** The row of a role, or of one of its consumers. */
-function keptRow(kind, name, role) {
-  const cells = [0, 1, 2, 3, 4].map(() => element("td", { class: "number" }));
+/** What a role has on disk. Its consumers are in the table of queues. */
+const showKeptRows = follow(byId("kept-table").querySelector("tbody"), ({ role }) => role, ({ role }) => {
+  const cells = [0, 1, 2, 3].map(() => element("td", { class: "number" }));
   const [open, none] = [button("", () => openDead(role), { title: `Show the dead letters of ${role}` }), element("span", {}, "0")];
   const note = element("span", { class: "dim" });
   cells[3].append(open, none);
-  const update = ({ waiting, oldest_ms, bytes, bytes_max, dead, expired, where = [] }) => {
-    [count(waiting), waiting && oldest_ms != null ? duration(oldest_ms) : "", bytes == null ? "" : size(bytes)].forEach((text, at) => say(cells[at], text));
-    say(note, where.length ? ` where ${where.join(", ")}` : bytes_max == null ? "" : ` limit ${size(bytes_max)}`);
-    say(cells[4], count(expired));
-    cells[4].classList.toggle("bad", expired > 0);
+  const update = ({ consumers, messages, bytes, bytes_max, dead }) => {
+    say(note, bytes_max == null ? "" : ` limit ${size(bytes_max)}`);
+    say(cells[0], count(consumers.length));
+    say(cells[1], count(messages));
+    say(cells[2], size(bytes));
     say(open, count(dead));
-    [open.hidden, none.hidden] = [dead === 0, dead > 0];
+    open.hidden = dead === 0;
+    none.hidden = dead > 0;
   };
-  return { root: element("tr", { class: kind }, element("td", {}, element("span", {}, name), note), ...cells), update };
-}
-
-const showKeptRows = follow(byId("kept-table"), ({ role }) => role, ({ role }) => {
-  const root = element("tbody");
-  const showOwn = follow(root, ({ name }) => name ?? "", ({ name }) => keptRow(name ? "consumer" : "kept", name ?? role, role));
-  return { root, update: (kept) => showOwn([kept, ...kept.consumers]) };
+  return { root: element("tr", {}, element("td", {}, element("span", {}, role), note), ...cells), update };
 });
 
 const showKeepers = follow(byId("keeper-table").tBodies[0], ({ seat }) => seat, ({ seat }) => {

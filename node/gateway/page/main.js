@@ -10,7 +10,7 @@ import { dead, openDead, refreshKept, sendAgain } from "./kept.js";
 import { showMap } from "./map.js";
 import { filterBy, membersMet, readAddress, refreshMembers, showInternal, showMembers } from "./members.js";
 import { refreshPrograms } from "./programs.js";
-import { refreshQueues } from "./queues.js";
+import { refreshJobs, refreshQueues, showQueues } from "./queues.js";
 import { chooseSpan, refreshRates } from "./rates.js";
 import { refreshRoles } from "./roles.js";
 import { refreshAudience, showHolders, submitMessage } from "./send.js";
@@ -26,6 +26,7 @@ for (const choice of byId("spans").querySelectorAll("button")) {
   choice.addEventListener("click", () => chooseSpan(Number(choice.value)));
 }
 byId("filter").addEventListener("input", () => filterBy(fieldById("filter").value));
+byId("queue-filter").addEventListener("input", () => showQueues());
 byId("with-internal").addEventListener("change", ({ target }) => showInternal(target.checked));
 byId("with-links").addEventListener("change", ({ target }) => {
   byId("event-list").classList.toggle("calm", !target.checked);
@@ -53,6 +54,7 @@ membersMet.then(() => {
   poll("roles", refreshRoles, MEMBERS_MS);
   poll("audience", refreshAudience, MEMBERS_MS);
   poll("queues", refreshQueues, QUEUES_MS);
+  poll("jobs", refreshJobs, QUEUES_MS);
   poll("programs", refreshPrograms, QUEUES_MS);
   poll("kept", refreshKept, QUEUES_MS);
   poll("electors", refreshElectors, MEMBERS_MS);

@@ -5,7 +5,9 @@ import { button, byId, element, fieldById, follow, oneStop, say, set, sorter } f
 import { shownOwners, showOwners } from "./electors.js";
 import { keepEventStop, lines } from "./events.js";
 import { count, duration, hostOf, NO_SITE, ROWS_MAX, serviceOf, shortId } from "./format.js";
+import { openDead } from "./kept.js";
 import { showMap } from "./map.js";
+import { revealQueue } from "./queues.js";
 import { filterWords, hasWord, keepRoleStop, showRoleTable } from "./roles.js";
 import { writeTo } from "./send.js";
 import { dutiesOf, isInternal, isShortened, MEMBER_ROLES_MAX, mesh, nameAndHost, nameOf, queueName, rolesText, setMembers, shownRoles, unlistedRoles, view } from "./state.js";
@@ -224,6 +226,8 @@ export function detailsRow(colspan) {
 export function factElement(fact) {
   if (fact.role) return button(fact.role, () => writeTo(fact.role), { title: "Send to this role" });
   if (fact.node) return button(nameAndHost(fact.node), () => reveal(fact.node));
+  if (fact.queue) return button(fact.text, () => revealQueue(fact.queue));
+  if (fact.dead) return button(fact.text, () => openDead(fact.dead));
   if (fact.only) return button(fact.text, () => { view.link = fact.only; showMembers(); });
   return element("span", {}, String(fact));
 }
@@ -256,25 +260,27 @@ export function filterBy(words) {
 }
 
 /** What the address leaves out. It says all else that the reader chose to see, so that a link leads there, at any node. */
-const UNSAID = { list: "members", filter: "", link: "all", node: "", internal: "no" };
+const UNSAID = { list: "members", filter: "", link: "all", node: "", internal: "no", queue: "" };
 /** Browsers refuse an address that changes with every letter. */
 let addressTimer;
 
-function showAddress() {
+export function showAddress() {
   const node = mesh.members.has(view.chosen) ? view.chosen : "";
-  const now = { list: view.list, filter: view.words, link: view.link, node, internal: view.withInternal ? "yes" : "no" };
+  const now = { list: view.list, filter: view.words, link: view.link, node, internal: view.withInternal ? "yes" : "no", queue: view.queue };
   const told = String(new URLSearchParams(Object.entries(now).filter(([name, value]) => value !== UNSAID[name])));
   if (told !== location.hash.slice(1)) history.replaceState(null, "", told ? `#${told}` : location.pathname);
 }
 
 export function readAddress() {
-  const { list, filter, link, node, internal } = { ...UNSAID, ...Object.fromEntries(new URLSearchParams(location.hash.slice(1))) };
+  const { list, filter, link, node, internal, queue } = { ...UNSAID, ...Object.fromEntries(new URLSearchParams(location.hash.slice(1))) };
   const isGone = node !== "" && !mesh.members.has(node);
   Object.assign(view, {
     list: list === "roles" ? list : UNSAID.list,
     link: LINKS.some(({ key }) => key === link) ? link : UNSAID.link,
     chosen: isGone ? "" : node,
+    queue,
   });
+  pollSoon("jobs");
   showInternal(internal === "yes");
   // A filter for a member that is gone says so.
   filterBy(isGone ? node : filter);

@@ -1,69 +1,36 @@
-// The table of queues.
+// The table of queues, with one row for each queue or consumer of kept messages, and the jobs of the open one.
 
-import { load, sourceNote } from "./api.js";
+import { intervalFor, load, pollSoon, QUEUES_MS, read, sourceNote } from "./api.js";
 import { chart, chartCell, sampleQueues } from "./charts.js";
-import { button, byId, element, follow, say, set, sorter } from "./dom.js";
-import { count, duration, numberOf } from "./format.js";
-import { detailsRow, workOf } from "./members.js";
-import { mesh, queueName } from "./state.js";
+import { button, byId, element, fieldById, follow, oneStop, say, set, sorter } from "./dom.js";
+import { count, duration, numberOf, perSecond, shortened } from "./format.js";
+import { openDead } from "./kept.js";
+import { detailsRow, showAddress, workOf } from "./members.js";
+import { lacksWorker, mesh, nameAndHost, nameOf, queueName, queueOfConsumer, roleOfQueue, view, waitedMs } from "./state.js";
+
+/** Each row has a chart, so this table has fewer rows than the others. */
+const QUEUE_ROWS_MAX = 50;
+const JOBS_PER_PHASE_MAX = 20;
+const ERROR_CHARS_MAX = 1_000;
+
+/**
+ * The jobs of the open queue, or why they are unknown.
+ * @type {{ queue: string, jobs: Job[], error: string }}
+ */
+let listing = { queue: "", jobs: [], error: "" };
+
+/** The consumers of kept messages by the names of their queues. @type {Map<string, Consumer>} */
+let consumers = new Map();
 
 export async function refreshQueues() {
   const answer = await load("queues", "v1/queues");
-  if (!answer) return showQueues();
-  // The page lists a queue that has only kept messages with those.
-  const isShown = ({ workers, waiting, retrying }) => workers.length || waiting || retrying;
-  mesh.queues = answer.queues.filter(isShown).map((queue) => ({ ...queue, waiting: queue.all_waiting ?? queue.waiting }));
-  mesh.queuesOfWorker = queuesByWorker(answer.queues);
-  sampleQueues(answer.queues, Date.now());
+  if (answer) {
+    mesh.queues = answer.queues;
+    mesh.queuesOfWorker = queuesByWorker(answer.queues);
+    sampleQueues(answer.queues, Date.now());
+  }
   showQueues(true);
-}
-
-const sortQueues = sorter(byId("queue-heads"), [
-  { key: "queue", title: "Queue", value: ({ queue }) => queue },
-  { key: "waiting", title: "Waiting", value: ({ waiting }) => waiting, isNumber: true },
-  { key: "running", title: "Running", value: ({ running }) => running, isNumber: true },
-  { key: "done", title: "Done", value: ({ done }) => done, isNumber: true },
-  { key: "failed", title: "Failed", value: ({ failed }) => failed, isNumber: true },
-], "queue", () => showQueues());
-
-function showQueues(isFresh = false) {
-  showQueueRows(sortQueues(mesh.queues, isFresh));
-  say(byId("chart-span"), `Last ${duration(chart.span_ms)}`);
-  byId("queue-table").hidden = mesh.queues.length === 0;
-  say(byId("queue-note"), sourceNote("queues") || (mesh.queues.length ? "" : "No queue has a worker or a job."));
-}
-
-const showQueueRows = follow(byId("queue-table"), ({ queue }) => queue, () => {
-  const [name, graph] = [button("", () => toggle(), { "aria-expanded": false }), chartCell()];
-  const numbers = [0, 1, 2, 3].map(() => [element("span"), element("small")]);
-  const cells = numbers.map((parts) => element("td", { class: "number" }, ...parts));
-  const workers = detailsRow(6);
-  const root = element("tbody", {}, element("tr", { class: "queue" }, element("td", {}, name), ...cells, graph.root));
-  const toggle = () => {
-    const isOpen = !workers.root.parentNode;
-    set(name, { "aria-expanded": isOpen });
-    if (isOpen) root.append(workers.root);
-    else workers.root.remove();
-  };
-  const update = (queue) => {
-    say(name, queueName(queue.queue));
-    queueNumbers(queue).forEach((texts, at) => texts.forEach((text, part) => say(numbers[at][part], text)));
-    numbers[1][1].className = queue.workers.length ? "" : "bad";
-    numbers[3][0].className = queue.failed ? "bad" : "";
-    graph.update(chart.samples.get(queue.queue) ?? []);
-    const failure = queue.last_failure ? [["Last failure", queue.last_failure]] : [];
-    workers.update([...queue.workers.map((worker) => [{ node: worker.node }, workOf(worker)]), ...failure]);
-  };
-  return { root, update };
-});
-
-function queueNumbers({ waiting, oldest_ms, running, workers, done, rate, failed }) {
-  return [
-    [count(waiting), waiting ? `for ${duration(oldest_ms)}` : ""],
-    [count(running), workers.length ? numberOf(workers.length, "worker") : "no worker"],
-    [count(done), rate ? `${rate.toFixed(1)}/s` : ""],
-    [count(failed), ""],
-  ];
+  return intervalFor(mesh.queues.length, QUEUES_MS);
 }
 
 function queuesByWorker(queues) {
@@ -76,3 +43,180 @@ function queuesByWorker(queues) {
   }
   return byNode;
 }
+
+export async function refreshJobs() {
+  const { queue } = view;
+  if (!queue) return;
+  try {
+    const { jobs } = await read(`v1/queues/${encodeURIComponent(queue)}/jobs`);
+    listing = { queue, jobs, error: "" };
+  } catch (error) {
+    listing = { queue, jobs: [], error: `The jobs are unknown: ${error.isFromNode ? error.message : "the node did not answer"}.` };
+  }
+  showQueues(true);
+  return intervalFor(listing.jobs.length, QUEUES_MS);
+}
+
+/** The node lists no queue for a consumer that has neither a worker nor a message, so the page adds those. */
+function allQueues() {
+  consumers = new Map(mesh.kept.flatMap(({ role, consumers }) => consumers.map((consumer) => [queueOfConsumer(role, consumer.name), consumer])));
+  const listed = new Set(mesh.queues.map(({ queue }) => queue));
+  const counts = { all_waiting: 0, all_retrying: 0, scheduled: 0, running: 0, done: 0, failed: 0, oldest_ms: 0, rate: 0 };
+  const idle = [...consumers.keys()].filter((queue) => !listed.has(queue));
+  return [...mesh.queues, ...idle.map((queue) => ({ queue, ...counts, workers: [], kept: null }))];
+}
+
+const sortQueues = sorter(byId("queue-heads"), [
+  { key: "queue", title: "Queue", value: ({ queue }) => queueName(queue) },
+  { key: "waiting", title: "Waiting", value: ({ all_waiting }) => all_waiting, isNumber: true },
+  { key: "running", title: "Running", value: ({ running }) => running, isNumber: true },
+  { key: "retrying", title: "Retrying", value: ({ all_retrying }) => all_retrying, isNumber: true },
+  { key: "scheduled", title: "Scheduled", value: ({ scheduled }) => scheduled, isNumber: true },
+  { key: "done", title: "Done", value: ({ done }) => done, isNumber: true },
+  { key: "failed", title: "Failed", value: ({ failed }) => failed, isNumber: true },
+], "queue", () => showQueues());
+
+export function showQueues(isFresh = false) {
+  const all = allQueues();
+  const words = fieldById("queue-filter").value.toLowerCase().split(/\s+/);
+  const matching = sortQueues(all.filter(({ queue }) => words.every((word) => queueName(queue).toLowerCase().includes(word))), isFresh);
+  const shown = matching.filter(({ queue }, at) => at < QUEUE_ROWS_MAX || queue === view.queue);
+  showQueueRows(shown);
+  keepQueueStop();
+  say(byId("chart-span"), `Last ${duration(chart.span_ms)}`);
+  say(byId("queue-count"), all.length ? count(all.length) : "");
+  byId("queue-table").hidden = shown.length === 0;
+  say(byId("queue-note"), sourceNote("queues") || queueNote(shown.length, matching.length, all.length));
+}
+
+function queueNote(shown, matching, all) {
+  if (all === 0) return "No queue has a worker or a job.";
+  if (matching === 0) return "No queue matches the filter.";
+  return shown < matching ? `The table shows ${count(shown)} of ${count(matching)} queues. Filter or sort it to see others.` : "";
+}
+
+/** @param {string} queue The queue whose jobs to show, or an empty text for none. */
+function openQueue(queue) {
+  view.queue = queue;
+  pollSoon("jobs");
+  showQueues();
+  showAddress();
+}
+
+/**
+ * Opens a queue that was found elsewhere on the page, even if the filter hides it.
+ * @param {string} queue
+ */
+export function revealQueue(queue) {
+  fieldById("queue-filter").value = "";
+  openQueue(queue);
+  const root = byId("queue-table").querySelector("tbody.chosen");
+  root?.querySelector("button")?.focus({ preventScroll: true });
+  root?.scrollIntoView({ block: "nearest" });
+}
+
+const showQueueRows = follow(byId("queue-table"), ({ queue }) => queue, ({ queue: key }) => {
+  const name = button(queueName(key), () => openQueue(view.queue === key ? "" : key), { class: "plain name", tabindex: -1 });
+  const dead = button("", () => openDead(roleOfQueue(key)), { class: "plain bad", title: "Show the dead letters" });
+  const [kept, expired] = [element("span"), element("span", { class: "bad" })];
+  const titles = ["Waiting", "Running", "Retrying", "Scheduled", "Done", "Failed"];
+  const cells = titles.map((title) => element("td", { class: "number", "data-title": title }, element("span"), element("small")));
+  const graph = chartCell();
+  const root = element("tbody", {}, element("tr", { class: "queue" }, element("td", {}, name, element("small", {}, kept, dead, expired)), ...cells, graph.root));
+  let details;
+  const update = (queue) => {
+    queueCells(queue).forEach(({ number, note = "", style = "", noteStyle = "" }, at) => {
+      const [top, bottom] = cells[at].children;
+      say(top, number === null ? "?" : count(number));
+      say(bottom, note);
+      top.className = number ? style : "dim";
+      bottom.className = noteStyle;
+    });
+    const consumer = consumers.get(key);
+    say(kept, queue.kept || consumer ? "kept" : "");
+    say(expired, consumer?.expired ? `${count(consumer.expired)} expired` : "");
+    say(dead, queue.kept?.dead ? `${count(queue.kept.dead)} dead` : "");
+    dead.hidden = !queue.kept?.dead;
+    graph.update(chart.samples.get(key) ?? []);
+    const isOpen = view.queue === key;
+    set(name, { "aria-expanded": isOpen });
+    root.className = isOpen ? "chosen" : "";
+    if (!isOpen) return details?.root.remove();
+    details ??= queueDetails(titles.length + 2);
+    details.update(queue);
+    if (!details.root.parentNode) root.append(details.root);
+  };
+  return { root, update };
+});
+
+/** The counts of the workers are unknown while no dispatcher answers. */
+function queueCells(queue) {
+  const { all_waiting, all_retrying, scheduled, running, workers, done, rate, failed, partial } = queue;
+  const staff = workers.length ? numberOf(workers.length, "worker") : "no worker";
+  return [
+    { number: all_waiting, note: waitedMs(queue) ? `for ${duration(waitedMs(queue))}` : "" },
+    { number: partial ? null : running, note: partial ? "no answer" : staff, noteStyle: partial || lacksWorker(queue) ? "bad" : "" },
+    { number: all_retrying, style: "warning" },
+    { number: scheduled },
+    { number: partial ? null : done, note: rate ? perSecond(rate) : "" },
+    { number: partial ? null : failed, style: "bad" },
+  ];
+}
+
+/** The row below an open queue, with its workers and its jobs. */
+function queueDetails(colspan) {
+  const facts = detailsRow(colspan);
+  const list = element("ol", { class: "jobs" });
+  const note = element("p", { class: "dim" });
+  const showJobs = follow(list, ({ key }) => key, jobLine);
+  facts.root.children[0].prepend(list, note);
+  const update = (queue) => {
+    const isKnown = listing.queue === queue.queue;
+    const { shown, leftOut } = chooseJobs(queue, isKnown ? listing.jobs : []);
+    showJobs(shown);
+    const none = shown.length ? "" : "No job is running, retrying or scheduled.";
+    say(note, isKnown ? listing.error || leftOut || none : "Loading the jobs.");
+    const where = consumers.get(queue.queue)?.where ?? [];
+    facts.update([
+      ...queue.workers.map((worker) => [{ node: worker.node }, queue.partial ? "unknown" : workOf(worker)]),
+      ...(where.length ? [["Filter", ...where]] : []),
+      ...(queue.last_failure ? [["Last failure", shortened(queue.last_failure, ERROR_CHARS_MAX)]] : []),
+    ]);
+  };
+  return { root: facts.root, update };
+}
+
+/** The first jobs of each phase, those with an error first, and a sentence on the rest. The node's list has limits too. */
+function chooseJobs(queue, jobs) {
+  const shown = [];
+  const rest = [];
+  const totals = { running: queue.running, retrying: queue.all_retrying, scheduled: queue.scheduled };
+  for (const [phase, total] of Object.entries(totals)) {
+    const listed = jobs.filter((job) => job.phase === phase).sort((a, b) => Number(!a.last_error) - Number(!b.last_error));
+    shown.push(...listed.slice(0, JOBS_PER_PHASE_MAX).map((job, at) => ({ ...job, key: job.ticket ?? `${phase} ${at}` })));
+    if (listed.length > JOBS_PER_PHASE_MAX) rest.push(`${count(Math.max(total, listed.length) - JOBS_PER_PHASE_MAX)} more ${phase}`);
+  }
+  // A kept job that is just starting may be listed by its worker and by the keepers.
+  const unique = [...new Map(shown.map((job) => [job.key, job])).values()];
+  return { shown: unique, leftOut: rest.length ? `Not shown: ${rest.join(", ")}.` : "" };
+}
+
+function jobLine() {
+  const [phase, name, state, error] = [element("b"), element("span", { class: "id" }), element("span", { class: "dim" }), element("pre", { class: "bad" })];
+  const update = (job) => {
+    say(phase, job.phase);
+    phase.className = { running: "good", retrying: "warning" }[job.phase] ?? "";
+    say(name, [job.name, job.ticket].filter(Boolean).join(" "));
+    const facts = [
+      job.attempt && `${job.phase === "running" ? "attempt" : "after attempt"} ${job.attempt}`,
+      job.node && `at ${nameAndHost(job.node)}`,
+      job.due_in_ms != null && `due in ${duration(job.due_in_ms)}`,
+      job.origin && `from ${nameOf(job.origin)}`,
+    ];
+    say(state, facts.filter(Boolean).join(", "));
+    say(error, shortened(job.last_error ?? "", ERROR_CHARS_MAX).trimEnd());
+  };
+  return { root: element("li", {}, phase, name, state, error), update };
+}
+
+const keepQueueStop = oneStop(byId("queue-table"), ".name");

@@ -22,7 +22,7 @@ export const mesh = {
 };
 
 /** @type {ViewState} */
-export const view = { list: "members", words: "", link: "all", chosen: "", withInternal: false };
+export const view = { list: "members", words: "", link: "all", chosen: "", withInternal: false, queue: "" };
 
 /** The page requests at most this many of a member's roles, and as many of its internal ones. */
 export const MEMBER_ROLES_MAX = 32;
@@ -61,6 +61,31 @@ export const suffixes = (roles, prefix) => roles.filter((role) => role.startsWit
 
 /** The queue of a consumer of kept messages has an internal name. */
 export const queueName = (queue) => queue.replace(/^rolecast:kept:([^:]+):(.*)$/s, "$2 as $1");
+
+/** @param {string} queue */
+export const roleOfQueue = (queue) => queue.replace(/^rolecast:kept:[^:]+:/, "");
+
+/**
+ * @param {string} role
+ * @param {string} consumer
+ */
+export const queueOfConsumer = (role, consumer) => (consumer === "default" ? role : `rolecast:kept:${consumer}:${role}`);
+
+/**
+ * Whether jobs are due and no worker exists. Scheduled jobs need none yet.
+ * @param {Queue} queue
+ */
+export const lacksWorker = ({ all_waiting, all_retrying, workers, partial }) => all_waiting + all_retrying > 0 && workers.length === 0 && !partial;
+
+/**
+ * How long the oldest waiting job has been in its queue, or 0 if that is unknown.
+ * The keepers know only the age of the oldest unfinished job, which says nothing if that one may be scheduled or retrying.
+ * @param {Queue} queue
+ */
+export function waitedMs({ all_waiting, oldest_ms, kept }) {
+  const stored_ms = kept?.waiting && !kept.scheduled && !kept.retrying ? kept.oldest_ms : 0;
+  return all_waiting ? Math.max(oldest_ms, stored_ms) : 0;
+}
 
 /**
  * How many of a member's roles are missing from its list, without the internal ones.
