@@ -75,6 +75,43 @@ export function sourceNote(source) {
   return `The ${source} are not up to date: ${error.isFromNode ? error.message : "the node did not answer"}.`;
 }
 
+/**
+ * Yields the server-sent events that each chunk of a response completes, unparsed, so that a reader can discard them cheaply.
+ * It searches each chunk once, however long an event is.
+ * @param {Response} response
+ * @returns {AsyncGenerator<string[]>}
+ */
+export async function* eventBlocks(response) {
+  const reader = /** @type {ReadableStream} */ (response.body).getReader();
+  const decoder = new TextDecoder();
+  let rest = "";
+  let newline = "";
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const blocks = (newline + decoder.decode(chunk.value, { stream: true })).split("\n\n");
+    const open = blocks.pop() ?? "";
+    if (blocks.length) {
+      blocks[0] = rest + blocks[0];
+      rest = "";
+    }
+    // The chunk may end between the two newlines that end an event.
+    newline = open.endsWith("\n") ? "\n" : "";
+    rest += newline ? open.slice(0, -1) : open;
+    yield blocks;
+  }
+}
+
+/**
+ * The name of an event. A keep-alive comment has none.
+ * @param {string} block
+ */
+export const eventName = (block) => /^event: ?(.*)/m.exec(block)?.[1];
+
+/**
+ * The data of an event, which the node writes as JSON on one line.
+ * @param {string} block
+ */
+export const eventData = (block) => JSON.parse(/(?:^|\n)data:([^\n]*)/.exec(block)?.[1] ?? "");
+
 export function forgetToken() {
   sessionStorage.removeItem(TOKEN_KEY);
   location.reload();

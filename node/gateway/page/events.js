@@ -1,7 +1,7 @@
 // The stream of membership events, and their list.
 
 import { noteFailure } from "./alerts.js";
-import { call, feed, pollSoon, setFeed } from "./api.js";
+import { call, eventBlocks, eventData, eventName, feed, pollSoon, setFeed } from "./api.js";
 import { button, byId, element, oneStop, say } from "./dom.js";
 import { numberOf, timeOfDay } from "./format.js";
 import { reveal } from "./members.js";
@@ -12,7 +12,7 @@ const FIRST_EVENT_MS = 3_000;
 /** The node sends a keep-alive comment every 4 s, so a stream that is silent for this long is not live. */
 const SILENCE_MS = 7_500;
 /** A silent stream is replaced after this long. */
-const DEAD_MS = 20_000;
+export const DEAD_MS = 20_000;
 /** A browser has few connections to one node, and forgotten tabs give theirs back. */
 const AWAY_MS = 600_000;
 const EVENTS_MAX = 200;
@@ -81,26 +81,11 @@ function kindOf({ event, node, roles, role_count }) {
   return (changed.length ? changed : roles).every(isInternal) ? "internal" : "other";
 }
 
-/** Takes server-sent events apart, however the network has cut them. */
-function eventParser(take) {
-  let rest = "";
-  let fields = {};
-  return (chunk) => {
-    const parts = (rest + chunk).split("\n");
-    rest = parts.pop();
-    for (const part of parts.map((part) => part.replace(/\r$/, ""))) {
-      const [, name, value] = /^([^:]*):? ?(.*)$/.exec(part);
-      if (part !== "") fields[name] = name === "data" && fields.data != null ? `${fields.data}\n${value}` : value;
-      else if (fields.data != null) take(fields);
-      if (part === "") fields = {};
-    }
-  };
-}
-
-function takeEvent({ event, data }) {
+function takeEvent(block) {
   try {
-    const told = JSON.parse(data);
-    showEvent({ event, ...told });
+    const told = eventData(block);
+    const { event } = told;
+    showEvent(told);
     if (event === "down") noteFailure(told.node, told.unix_ms);
     if (event === "joined" || event === "restarted") mesh.failures.delete(told.node);
     // The next event is compared with this one, even if it comes before the members are asked for again.
@@ -130,13 +115,11 @@ async function readEvents() {
   try {
     const response = await call(`v1/events?roles_max=${MEMBER_ROLES_MAX}`, { signal: stop.signal });
     newcomers.clear();
-    const take = eventParser(takeEvent);
-    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let part = await reader.read(); !part.done; part = await reader.read()) {
+    for await (const blocks of eventBlocks(response)) {
       expect(SILENCE_MS);
       feed.heardAt = Date.now();
       setFeed("live");
-      take(part.value);
+      blocks.filter(eventName).forEach(takeEvent);
       keepEventStop();
       if (!document.hidden) seenAt = Date.now();
       if (Date.now() - seenAt > AWAY_MS) return setFeed("connecting");

@@ -15,6 +15,7 @@ import { chooseSpan, refreshRates } from "./rates.js";
 import { refreshRoles } from "./roles.js";
 import { refreshAudience, showHolders, submitMessage } from "./send.js";
 import { mesh, view } from "./state.js";
+import { startTail, stopTail, togglePause } from "./tail.js";
 
 for (const choice of byId("lists").children) {
   choice.addEventListener("click", () => {
@@ -38,6 +39,12 @@ byId("message").addEventListener("submit", submitMessage);
 byId("payload").addEventListener("keydown", (press) => {
   if (press.key === "Enter" && (press.ctrlKey || press.metaKey)) byId("message").requestSubmit();
 });
+byId("tail-form").addEventListener("submit", (submit) => {
+  submit.preventDefault();
+  startTail();
+});
+byId("tail-pause").addEventListener("click", togglePause);
+byId("tail-stop").addEventListener("click", () => stopTail("Stopped."));
 byId("dead-again").addEventListener("click", () => confirm(`Send all dead letters of ${dead.role} again?`) && sendAgain(dead.role, ""));
 byId("dead-more").addEventListener("click", () => openDead(dead.role, dead.next));
 byId("dead-close").addEventListener("click", () => { byId("dead").hidden = true; });

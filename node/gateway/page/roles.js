@@ -7,6 +7,7 @@ import { count, NO_SITE, numberOf, order, ROWS_MAX } from "./format.js";
 import { filterBy, hasLink, showMembers } from "./members.js";
 import { writeTo } from "./send.js";
 import { isInternal, isPattern, memberOf, mesh, view } from "./state.js";
+import { watchRole } from "./tail.js";
 
 export const filterWords = () => view.words.split(/\s+/).filter(Boolean);
 
@@ -122,7 +123,7 @@ const showRoleRows = follow(byId("role-table"), ({ role }) => role, ({ role }) =
   const root = element("tbody", {}, element("tr", {},
     element("td", {}, button(role, showHolders, { title: "Show its holders", tabindex: -1 })),
     element("td", { class: "number" }, number, unreachable), sites,
-    element("td", {}, button("Send", () => writeTo(role), { title: "Send to this role", tabindex: -1 }))));
+    element("td", {}, button("Watch", () => watchRole(role), { title: "Watch its messages", tabindex: -1 }), " ", button("Send", () => writeTo(role), { title: "Send to this role", tabindex: -1 }))));
   const update = (told) => {
     say(number, isPattern(role) ? numberOf(told.holders, "subscriber") : count(told.holders));
     say(unreachable, told.unreachable ? `${count(told.unreachable)} unreachable` : "");

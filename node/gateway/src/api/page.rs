@@ -40,6 +40,7 @@ const FILES: &[(&str, &str)] = files![
     "send.js",
     "state.js",
     "style.css",
+    "tail.js",
 ];
 
 pub(crate) fn page() -> Response<Body> {
