@@ -140,6 +140,7 @@ function tokenFromReader(wasRefused) {
 function showAccess(isAsked) {
   byId("access").hidden = !isAsked;
   byId("main").hidden = isAsked;
+  byId("troubles").hidden = isAsked;
   showStatus();
   if (isAsked) byId("token").focus();
 }
@@ -198,7 +199,7 @@ export function pollSoon(...names) {
 export const intervalFor = (rows, least_ms) => Math.min(Math.max(least_ms, rows * 5), 15_000);
 
 /** The last request for the members: when it began, why it failed if it did, and when the failures began. */
-const contact = { askedAt: 0, error: null, failsSince: null };
+export const contact = { askedAt: 0, error: null, failsSince: null };
 /** The stream of events is `connecting`, `live`, `silent` or `broken`, and has been so `since` a time. */
 export const feed = { state: "connecting", since: Date.now(), heardAt: Date.now(), error: null };
 

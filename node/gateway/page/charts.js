@@ -2,6 +2,7 @@
 
 import { drawn, element, say, set } from "./dom.js";
 import { count, sum } from "./format.js";
+import { mesh } from "./state.js";
 
 /** The node keeps no history, so the page samples the queues. The charts' span grows minute by minute up to this. */
 const CHART_MS = 300_000;
@@ -10,25 +11,26 @@ const GAP_MS = 30_000;
 /** The rate of done jobs is the mean over so many samples. */
 const RATE_SAMPLES = 3;
 const CHART_BOX = { width: 300, height: 40 };
-/** Each queue's samples, oldest first, and the time that all charts show. */
-export const chart = { samples: new Map(), end_ms: 0, span_ms: 60_000 };
+/** The time that all charts show. */
+export const chart = { end_ms: 0, span_ms: 60_000 };
 
 export function sampleQueues(queues, now) {
   // A partial answer has no counts of workers.
   for (const { queue, all_waiting: waiting, workers } of queues.filter(({ partial }) => !partial)) {
-    const samples = chart.samples.get(queue) ?? [];
+    const samples = mesh.samples.get(queue) ?? [];
     const last = samples.at(-1);
     const isJoined = last !== undefined && now > last.at && now - last.at <= GAP_MS;
     // The queue's own count falls when a worker leaves, so each worker is compared with itself.
-    const counts = new Map(workers.map(({ node, done }) => [node, done]));
-    const done = isJoined ? sum([...counts].map(([node, done]) => Math.max(0, done - (last.counts.get(node) ?? 0)))) : 0;
+    const counts = new Map(workers.map((worker) => [worker.node, worker]));
+    const increase = (key) => (isJoined ? sum(workers.map((worker) => Math.max(0, worker[key] - (last.counts?.get(worker.node)?.[key] ?? 0)))) : 0);
+    samples.push({ at: now, waiting, done: increase("done"), failed: increase("failed"), counts, after_ms: isJoined ? now - last.at : 0 });
     if (last) last.counts = null;
-    chart.samples.set(queue, [...samples, { at: now, waiting, done, counts, after_ms: isJoined ? now - last.at : 0 }]);
+    mesh.samples.set(queue, samples);
   }
   let first = now;
-  for (const [queue, samples] of chart.samples) {
+  for (const [queue, samples] of mesh.samples) {
     while (samples.length && samples[0].at < now - CHART_MS) samples.shift();
-    if (samples.length === 0) chart.samples.delete(queue);
+    if (samples.length === 0) mesh.samples.delete(queue);
     else first = Math.min(first, samples[0].at);
   }
   Object.assign(chart, { end_ms: now, span_ms: Math.max(1, Math.ceil((now - first) / 60_000)) * 60_000 });

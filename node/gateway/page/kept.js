@@ -36,7 +36,7 @@ export async function refreshKept() {
   return intervalFor(mesh.kept.length, QUEUES_MS);
 }
 
-export function keptTrouble() {
+function keptTrouble() {
   if (mesh.errors.get("kept messages")) return sourceNote("kept messages");
   return !mesh.hadKeepers || leaderOf(mesh.keepers) ? "" : "No keeper leads, so no message is stored or delivered from disk.";
 }

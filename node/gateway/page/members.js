@@ -10,7 +10,7 @@ import { showMap } from "./map.js";
 import { revealQueue } from "./queues.js";
 import { filterWords, hasWord, keepRoleStop, showRoleTable } from "./roles.js";
 import { writeTo } from "./send.js";
-import { dutiesOf, isInternal, isShortened, MEMBER_ROLES_MAX, mesh, nameAndHost, nameOf, queueName, rolesText, setMembers, shownRoles, unlistedRoles, view } from "./state.js";
+import { dutiesOf, isInternal, isShortened, MEMBER_ROLES_MAX, mesh, nameAndHost, queueName, rolesText, setMembers, shownRoles, unlistedRoles, view } from "./state.js";
 
 let meetMembers;
 export const membersMet = new Promise((resolve) => { meetMembers = resolve; });
@@ -115,7 +115,6 @@ function showSelf() {
   const self = mesh.members.get(mesh.self);
   const parts = [nameAndHost(mesh.self), self?.addr, self?.site && `in ${self.site}`];
   say(byId("self"), `as seen by ${parts.filter(Boolean).join(", ")}`);
-  document.title = `${nameOf(mesh.self)} - Rolecast`;
 }
 
 /** The numbers at the top are the mesh's health, the drawing's legend, and filters. */

@@ -137,7 +137,7 @@ const showQueueRows = follow(byId("queue-table"), ({ queue }) => queue, ({ queue
     say(expired, consumer?.expired ? `${count(consumer.expired)} expired` : "");
     say(dead, queue.kept?.dead ? `${count(queue.kept.dead)} dead` : "");
     dead.hidden = !queue.kept?.dead;
-    graph.update(chart.samples.get(key) ?? []);
+    graph.update(mesh.samples.get(key) ?? []);
     const isOpen = view.queue === key;
     set(name, { "aria-expanded": isOpen });
     root.className = isOpen ? "chosen" : "";

@@ -10,6 +10,7 @@ export const mesh = {
   matches: new Map(),
   queues: [],
   queuesOfWorker: new Map(),
+  samples: new Map(),
   electors: [],
   owners: [],
   programs: [],

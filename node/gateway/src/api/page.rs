@@ -28,6 +28,7 @@ const FILES: &[(&str, &str)] = files![
     "dom.js",
     "electors.js",
     "events.js",
+    "findings.js",
     "format.js",
     "kept.js",
     "main.js",
