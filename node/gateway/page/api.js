@@ -1,6 +1,6 @@
 // Requests to the node, the token, polling, and the status line that says whether the page is live.
 
-import { byId, say } from "./dom.js";
+import { byId, fieldById, say } from "./dom.js";
 import { timeOfDay } from "./format.js";
 import { mesh } from "./state.js";
 
@@ -20,6 +20,10 @@ const TOKEN_KEY = `rolecast-token ${BASE_PATH}`;
 
 /** An answer that says what is wrong. */
 export class Problem extends Error {
+  /**
+   * @param {number} status
+   * @param {{ title?: string, detail?: string, may_have_arrived?: boolean }} body
+   */
   constructor(status, { title, detail, may_have_arrived } = {}) {
     super(detail || title || `A proxy answers with status ${status} in place of the node`);
     this.status = status;
@@ -28,7 +32,12 @@ export class Problem extends Error {
   }
 }
 
-/** Asks the node for a path below its root. Without a token that it accepts, asks the reader for one first, and then goes on. */
+/**
+ * Asks the node for a path below its root. Without a token that it accepts, asks the reader for one first, and then goes on.
+ * @param {string} path
+ * @param {RequestInit} options
+ * @returns {Promise<Response>}
+ */
 export async function call(path, options = {}) {
   const token = sessionStorage.getItem(TOKEN_KEY);
   const headers = { ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };
@@ -43,6 +52,7 @@ export async function call(path, options = {}) {
   return response;
 }
 
+/** @param {string} path */
 export const read = async (path) => (await call(path)).json();
 
 /**
@@ -117,6 +127,7 @@ export function forgetToken() {
   location.reload();
 }
 
+/** @type {Promise<void> | null} */
 let tokenAsked = null;
 
 function tokenFromReader(wasRefused) {
@@ -126,8 +137,8 @@ function tokenFromReader(wasRefused) {
     say(byId("refused"), wasRefused ? "The node does not accept this token." : "");
     byId("access").onsubmit = (submit) => {
       submit.preventDefault();
-      sessionStorage.setItem(TOKEN_KEY, byId("token").value.trim());
-      byId("token").value = "";
+      sessionStorage.setItem(TOKEN_KEY, fieldById("token").value.trim());
+      fieldById("token").value = "";
       mesh.errors.clear();
       showAccess(false);
       tokenAsked = null;
@@ -198,11 +209,21 @@ export function pollSoon(...names) {
  */
 export const intervalFor = (rows, least_ms) => Math.min(Math.max(least_ms, rows * 5), 15_000);
 
-/** The last request for the members: when it began, why it failed if it did, and when the failures began. */
+/**
+ * The last request for the members: when it began, why it failed if it did, and when the failures began.
+ * @type {{ askedAt: number, error: RequestError | null, failsSince: number | null }}
+ */
 export const contact = { askedAt: 0, error: null, failsSince: null };
-/** The stream of events is `connecting`, `live`, `silent` or `broken`, and has been so `since` a time. */
+/**
+ * The stream of events is `connecting`, `live`, `silent` or `broken`, and has been so `since` a time.
+ * @type {{ state: string, since: number, heardAt: number, error: RequestError | null }}
+ */
 export const feed = { state: "connecting", since: Date.now(), heardAt: Date.now(), error: null };
 
+/**
+ * @param {string} state
+ * @param {RequestError | null} error
+ */
 export function setFeed(state, error = null) {
   if (state !== feed.state) Object.assign(feed, { state, since: Date.now() });
   feed.error = error;
@@ -216,7 +237,7 @@ function statusLine() {
   if (!byId("access").hidden) return ["", ""];
   if (error?.isFromNode) return ["bad", `The node refuses: ${error.message}`];
   if (error instanceof Problem) return ["bad", `${error.message}. ${stale}`];
-  if (error) return ["bad", `This node has not answered since ${timeOfDay(failsSince)}. ${stale}`];
+  if (error) return ["bad", `This node has not answered since ${timeOfDay(failsSince ?? askedAt)}. ${stale}`];
   if (feed.state === "live") return ["good", "Live"];
   if (feed.state === "connecting") return ["", "Connecting"];
   // Only an answer to a later request shows that the fault is the stream's, and not the node's.
@@ -236,6 +257,10 @@ function showStatus() {
   say(byId("events-state"), feed.state === "silent" || feed.state === "broken" ? "interrupted, trying again" : "");
 }
 
+/**
+ * @param {number} askedAt
+ * @param {RequestError | null} error
+ */
 export function noteContact(askedAt, error) {
   Object.assign(contact, { askedAt, error, failsSince: error ? contact.failsSince ?? askedAt : null });
   showStatus();

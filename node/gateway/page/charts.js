@@ -14,6 +14,10 @@ const CHART_BOX = { width: 300, height: 40 };
 /** The time that all charts show. */
 export const chart = { end_ms: 0, span_ms: 60_000 };
 
+/**
+ * @param {Queue[]} queues
+ * @param {number} now
+ */
 export function sampleQueues(queues, now) {
   // A partial answer has no counts of workers.
   for (const { queue, all_waiting: waiting, workers } of queues.filter(({ partial }) => !partial)) {

@@ -1,7 +1,7 @@
 // The HTTP clients of this node.
 
 import { load, sourceNote } from "./api.js";
-import { byId, element, follow, say } from "./dom.js";
+import { byId, element, follow, say, tableBody } from "./dom.js";
 import { age, count, numberOf, order, ROWS_MAX, rowsLeftOut, sum, withoutPort } from "./format.js";
 
 export async function refreshClients() {
@@ -10,7 +10,10 @@ export async function refreshClients() {
   else say(byId("client-note"), sourceNote("clients"));
 }
 
-/** What a request says of its client: the first pattern that matches its method and path. */
+/**
+ * What a request says of its client: the first pattern that matches its method and path.
+ * @type {[RegExp, (name: string, query: URLSearchParams) => string][]}
+ */
 const ACTIVITIES = [
   [/^GET v1\/roles\/([^/]+)\/messages$/, (role, query) => `${/^(|true|1|yes)$/i.test(query.get("unique") ?? "no") ? "claims" : "reads"} ${role}`],
   [/^POST v1\/roles\/([^/]+)\/messages$/, (role) => `sends to ${role}`],
@@ -33,7 +36,7 @@ const ACTIVITIES = [
 const ACTIVITIES_MAX = 8;
 
 function activityOf(request) {
-  const [, method, path, query] = /^(\S*) ?([^?]*)\??(.*)$/s.exec(request);
+  const [, method, path = "", query] = /^(\S*) ?([^?]*)\??(.*)$/s.exec(request) ?? [];
   // A proxy may leave its own path in front of the node's.
   const resource = path.replace(/^.*?\/(?=v1\/|(?:metrics|healthz|readyz)$|$)/, "");
   for (const [pattern, describe] of ACTIVITIES) {
@@ -82,7 +85,7 @@ function showClients(connections) {
   say(byId("client-note"), `${rowsLeftOut(clients)} ${unused ? `${numberOf(unused, "connection")} without a request.` : ""}`.trim());
 }
 
-const showClientRows = follow(byId("client-table").tBodies[0], ({ key }) => key, ({ from, agent }) => {
+const showClientRows = follow(tableBody("client-table"), ({ key }) => key, ({ from, agent }) => {
   const name = element("span", { title: agent }, agentName(agent) || "no User-Agent");
   const [does, since] = [element("td"), element("td", { class: "number" })];
   const [connections, requests] = [element("span"), element("small")];

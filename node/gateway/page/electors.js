@@ -1,7 +1,7 @@
 // Unique roles, and the electors that grant them.
 
 import { intervalFor, load, MEMBERS_MS, sourceNote } from "./api.js";
-import { button, byId, element, follow, say } from "./dom.js";
+import { button, byId, element, follow, say, tableBody } from "./dom.js";
 import { age, count, numberOf, ROWS_MAX, rowsLeftOut } from "./format.js";
 import { reveal } from "./members.js";
 import { writeTo } from "./send.js";
@@ -44,7 +44,7 @@ function ownerNote(owners) {
   return owners.length ? rowsLeftOut(owners) : "No unique role has an owner.";
 }
 
-const showOwnerRows = follow(byId("owner-table").tBodies[0], ({ role }) => role, ({ role }) => {
+const showOwnerRows = follow(tableBody("owner-table"), ({ role }) => role, ({ role }) => {
   let shown;
   const owner = button("", () => reveal(shown.node));
   const numbers = [0, 1, 2].map(() => element("td", { class: "number" }));
@@ -53,7 +53,8 @@ const showOwnerRows = follow(byId("owner-table").tBodies[0], ({ role }) => role,
     shown = told;
     say(owner, nameAndHost(told.node));
     // A fence is compared digit by digit, so it is never rounded.
-    [String(told.fence), age(told.since_ms), count(told.waiting)].forEach((text, at) => say(numbers[at], text));
+    const texts = [String(told.fence), age(told.since_ms), count(told.waiting)];
+    for (const [at, text] of texts.entries()) say(numbers[at], text);
   };
   return { root: element("tr", {}, element("td", {}, name), element("td", {}, owner), ...numbers), update };
 });
@@ -69,7 +70,7 @@ function showElectors() {
   showSeats(seatsOf(electors));
 }
 
-const showSeats = follow(byId("elector-table").tBodies[0], ({ seat }) => seat, ({ seat }) => {
+const showSeats = follow(tableBody("elector-table"), ({ seat }) => seat, ({ seat }) => {
   let sitter = "";
   const node = button("", () => reveal(sitter));
   const [state, decided] = [element("td"), element("td", { class: "number" })];

@@ -21,7 +21,10 @@ const EVENT_STYLES = {
   joined: "good", restarted: "warning", alive: "good", down: "bad", suspect: "warning", left: "dim",
   watching: "dim", "link-up": "dim", "link-down": "dim", renewed: "warning", lagged: "warning", closed: "bad",
 };
-/** Lines on the page, oldest first; links and internal roles have lists of their own, so that they push out no others. */
+/**
+ * Lines on the page, oldest first; links and internal roles have lists of their own, so that they push out no others.
+ * @type {Record<string, { line: HTMLElement, update: () => void }[]>}
+ */
 export const lines = { link: [], internal: [], other: [] };
 
 /** What an event says, given the roles that its member held before. */
@@ -69,7 +72,7 @@ function showEvent(data) {
   line.append(text);
   byId("event-list").prepend(line);
   lines[kind].push({ line, update });
-  if (lines[kind].length > EVENTS_MAX) lines[kind].shift().line.remove();
+  if (lines[kind].length > EVENTS_MAX) lines[kind].shift()?.line.remove();
 }
 
 function kindOf({ event, node, roles, role_count }) {
@@ -93,7 +96,10 @@ function takeEvent(block) {
     if (member && told.roles) Object.assign(member, { roles: told.roles, role_count: told.role_count });
     if (["left", "down"].includes(event) && [...mesh.owners, ...mesh.electors].some(({ node }) => node === told.node)) pollSoon("electors");
     if (event === "joined") newcomers.set(told.node, told);
-    if (event === "left" || event === "down") [newcomers, mesh.members].forEach((members) => members.delete(told.node));
+    if (event === "left" || event === "down") {
+      newcomers.delete(told.node);
+      mesh.members.delete(told.node);
+    }
   } catch {
     // An event that this page cannot read says at least that something has changed.
   }

@@ -103,7 +103,8 @@ function keeperFindings({ keepers, hadKeepers }) {
   return [critical("keeper leader", "No keeper leads, so kept messages are neither stored nor delivered.", advice), ...found];
 }
 
-function keeperFinding({ seat, state, reason, bytes, room_bytes, missing, commit_index }, seats, leader) {
+function keeperFinding(keeper, seats, leader) {
+  const { seat, state, reason, bytes, room_bytes, missing, commit_index } = keeper;
   const key = `keeper ${seat}`;
   const makeRoom = "Let the consumers catch up, run `rolecast kept purge`, or raise `--store-max` and free disk space.";
   if (state === "empty" || state === "silent") return warning(key, `Keeper ${seat} of ${seats} is missing.`, "Bring it back before you restart another one.");

@@ -1,7 +1,7 @@
 // Kept messages, their keepers and dead letters.
 
 import { call, intervalFor, load, QUEUES_MS, read, sourceNote } from "./api.js";
-import { button, byId, element, follow, say } from "./dom.js";
+import { button, byId, element, follow, say, tableBody } from "./dom.js";
 import { count, duration, numberOf, order, ROWS_MAX, rowsLeftOut, shortened, size } from "./format.js";
 import { reveal } from "./members.js";
 import { showQueues } from "./queues.js";
@@ -9,7 +9,7 @@ import { failureText } from "./send.js";
 import { leaderOf, mesh, nameAndHost, seatsOf } from "./state.js";
 
 /** The role whose dead letters are open, the position at which they begin, and that of the next page. */
-export const dead = { role: null, from: 0, next: null, asked: 0 };
+export const dead = { role: "", from: 0, next: 0, asked: 0 };
 const DEAD_PAGE = 20;
 const LETTER_CHARS_MAX = 2_000;
 
@@ -26,7 +26,7 @@ export async function refreshKept() {
   mesh.hadKeepers ||= mesh.keepers.length > 0;
   byId("kept").hidden = !mesh.hadKeepers;
   // Dead letters come first, so that the limit on rows does not hide them.
-  showKeptRows([...mesh.kept].sort((a, b) => (b.dead > 0) - (a.dead > 0)).slice(0, ROWS_MAX).sort((a, b) => order(a.role, b.role)));
+  showKeptRows([...mesh.kept].sort((a, b) => Number(b.dead > 0) - Number(a.dead > 0)).slice(0, ROWS_MAX).sort((a, b) => order(a.role, b.role)));
   showQueues(true);
   showKeepers(seatsOf(mesh.keepers));
   byId("kept-table").hidden = mesh.kept.length === 0;
@@ -42,7 +42,7 @@ function keptTrouble() {
 }
 
 /** What a role has on disk. Its consumers are in the table of queues. */
-const showKeptRows = follow(byId("kept-table").querySelector("tbody"), ({ role }) => role, ({ role }) => {
+const showKeptRows = follow(tableBody("kept-table"), ({ role }) => role, ({ role }) => {
   const cells = [0, 1, 2, 3].map(() => element("td", { class: "number" }));
   const [open, none] = [button("", () => openDead(role), { title: `Show the dead letters of ${role}` }), element("span", {}, "0")];
   const note = element("span", { class: "dim" });
@@ -59,7 +59,7 @@ const showKeptRows = follow(byId("kept-table").querySelector("tbody"), ({ role }
   return { root: element("tr", {}, element("td", {}, element("span", {}, role), note), ...cells), update };
 });
 
-const showKeepers = follow(byId("keeper-table").tBodies[0], ({ seat }) => seat, ({ seat }) => {
+const showKeepers = follow(tableBody("keeper-table"), ({ seat }) => seat, ({ seat }) => {
   let sitter = "";
   const node = button("", () => reveal(sitter));
   const [state, disk] = [element("td"), element("td", { class: "number" })];
@@ -74,6 +74,7 @@ const showKeepers = follow(byId("keeper-table").tBodies[0], ({ seat }) => seat, 
   return { root: element("tr", {}, element("td", {}, String(seat)), element("td", {}, node), state, disk), update };
 });
 
+/** @param {string} role */
 export async function openDead(role, from = 0) {
   Object.assign(dead, { role, from });
   say(byId("dead-title"), `Dead letters of ${role}`);
@@ -105,6 +106,10 @@ function letterElement(role, { position, consumer, attempts, reason, id, key, ag
     ...(text ? [element("pre", { tabindex: 0 }, shortened(text, LETTER_CHARS_MAX))] : []));
 }
 
+/**
+ * @param {string} role
+ * @param {string} query
+ */
 export async function sendAgain(role, query) {
   const outcome = byId("dead-outcome");
   try {

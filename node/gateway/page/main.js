@@ -17,7 +17,7 @@ import { refreshAudience, showHolders, submitMessage } from "./send.js";
 import { mesh, view } from "./state.js";
 import { startTail, stopTail, togglePause } from "./tail.js";
 
-for (const choice of byId("lists").children) {
+for (const choice of byId("lists").querySelectorAll("button")) {
   choice.addEventListener("click", () => {
     view.list = choice.value;
     showMembers();
@@ -28,16 +28,16 @@ for (const choice of byId("spans").querySelectorAll("button")) {
 }
 byId("filter").addEventListener("input", () => filterBy(fieldById("filter").value));
 byId("queue-filter").addEventListener("input", () => showQueues());
-byId("with-internal").addEventListener("change", ({ target }) => showInternal(target.checked));
-byId("with-links").addEventListener("change", ({ target }) => {
-  byId("event-list").classList.toggle("calm", !target.checked);
+byId("with-internal").addEventListener("change", () => showInternal(fieldById("with-internal").checked));
+byId("with-links").addEventListener("change", () => {
+  byId("event-list").classList.toggle("calm", !fieldById("with-links").checked);
   keepEventStop();
 });
 byId("message").addEventListener("input", showHolders);
 for (const event of ["focus", "input"]) byId("role").addEventListener(event, () => pollSoon("audience"));
 byId("message").addEventListener("submit", submitMessage);
 byId("payload").addEventListener("keydown", (press) => {
-  if (press.key === "Enter" && (press.ctrlKey || press.metaKey)) byId("message").requestSubmit();
+  if (press.key === "Enter" && (press.ctrlKey || press.metaKey)) byId("submit").click();
 });
 byId("tail-form").addEventListener("submit", (submit) => {
   submit.preventDefault();

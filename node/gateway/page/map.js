@@ -18,7 +18,7 @@ function sitesOf(all) {
     sites.get(name).push(node);
   }
   const own = mesh.members.get(mesh.self)?.site || NO_SITE;
-  const bySize = ([a, { length: few }], [b, { length: many }]) => (b === own) - (a === own) || many - few || order(a, b);
+  const bySize = ([a, { length: few }], [b, { length: many }]) => Number(b === own) - Number(a === own) || many - few || order(a, b);
   const sorted = [...sites].sort(bySize);
   const rest = sorted.splice(SITES_MAX).flatMap(([, nodes]) => nodes);
   if (rest.length) sorted.push(["other sites", rest]);
@@ -32,7 +32,7 @@ function seated(site, nodes) {
   // Once most seats are empty, all move together.
   const taken = (known.length > 2 * nodes.length ? [] : known).map((node) => (present.delete(node) ? node : null));
   // This node sits in the middle, which is the first seat.
-  const newcomers = [...present].sort((a, b) => (b === mesh.self) - (a === mesh.self) || order(a, b));
+  const newcomers = [...present].sort((a, b) => Number(b === mesh.self) - Number(a === mesh.self) || order(a, b));
   for (const node of newcomers) {
     const free = taken.indexOf(null);
     taken[free < 0 ? taken.length : free] = node;
@@ -103,6 +103,7 @@ const LABEL_PITCH = 60;
 const SITE_NAME_MAX = 20;
 let plan = { told: "" };
 
+/** @param {Member[]} all */
 export function showMap(all) {
   const { clientWidth: width, clientHeight: height } = byId("map");
   if (!width || !height || all.length === 0) return;

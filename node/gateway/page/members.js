@@ -36,7 +36,7 @@ export async function refreshMembers() {
 /** A member with what the filter looks through besides its roles. A narrow column shows first what its program holds. */
 function prepared(member) {
   const { node, addr, site, host, labels, link, state } = member;
-  const roles = [...member.roles].sort((a, b) => isInternal(a) - isInternal(b));
+  const roles = [...member.roles].sort((a, b) => Number(isInternal(a)) - Number(isInternal(b)));
   const pairs = Object.entries(labels ?? {}).map((pair) => pair.join("="));
   const words = [node, addr, site || NO_SITE, host, serviceOf(member), link, state, dutiesOf(member), ...pairs];
   return { ...member, roles, pairs, words: words.join(" ").toLowerCase() };
@@ -63,7 +63,8 @@ const COLUMNS = [
   { key: "rtt", title: "Round trip", value: (member) => member.rtt_ms ?? "" },
 ];
 
-export const hasLink = (member) => LINKS.find(({ key }) => key === view.link).has(member);
+/** @param {Member} member */
+export const hasLink = (member) => LINKS.find(({ key }) => key === view.link)?.has(member);
 
 /**
  * Whether a member passes the filter.
@@ -147,7 +148,7 @@ const showRows = follow(byId("member-table"), ({ node }) => node, ({ node }) => 
   const row = element("tr", { class: "member" }, ...cells);
   const root = element("tbody", {}, row);
   // The whole row is a target for a finger or a pointer, unless it has just selected text.
-  row.addEventListener("click", ({ target }) => target !== open && getSelection().isCollapsed && choose(node));
+  row.addEventListener("click", ({ target }) => target !== open && getSelection()?.isCollapsed && choose(node));
   cells[0].append(open);
   cells[4].append(held, duties);
   cells[5].append(mark, link);
@@ -175,6 +176,7 @@ const showRows = follow(byId("member-table"), ({ node }) => node, ({ node }) => 
   return { root, update };
 });
 
+/** @param {Member} member */
 export function linkText({ link, via, state }) {
   const text = { self: "this node", daemon: "over daemons", via: `via ${shortId(via)}` }[link] ?? link;
   // Who is unreachable is soon suspect as well.
@@ -204,9 +206,13 @@ function factsOf(member) {
   return facts.filter(([, first]) => first != null && first !== "");
 }
 
+/** @param {WorkerCounts} worker */
 export const workOf = ({ running, done, failed }) => `${count(running)} running, ${count(done)} done, ${count(failed)} failed`;
 
-/** A row below another one, with facts such as `["Holds", "one", "two"]`. Only what changes is built anew. */
+/**
+ * A row below another one, with facts such as `["Holds", "one", "two"]`. Only what changes is built anew.
+ * @param {number} colspan
+ */
 export function detailsRow(colspan) {
   const list = element("dl");
   const update = follow(list, ([name]) => JSON.stringify(name), ([name]) => {
@@ -221,14 +227,24 @@ export function detailsRow(colspan) {
   return { root: element("tr", { class: "details" }, element("td", { colspan }, list)), update };
 }
 
-/** A role leads to the form that sends to it, a node to its row, a kind of link to its members, and all else is text. */
+/**
+ * A role leads to the form that sends to it, any other link to its place on the page, and all else is text.
+ * @param {Fact} fact
+ */
 export function factElement(fact) {
-  if (fact.role) return button(fact.role, () => writeTo(fact.role), { title: "Send to this role" });
-  if (fact.node) return button(nameAndHost(fact.node), () => reveal(fact.node));
-  if (fact.queue) return button(fact.text, () => revealQueue(fact.queue));
-  if (fact.dead) return button(fact.text, () => openDead(fact.dead));
-  if (fact.only) return button(fact.text, () => { view.link = fact.only; showMembers(); });
+  const { role, node, queue, dead, only, text = "" } = fact;
+  if (role) return button(role, () => writeTo(role), { title: "Send to this role" });
+  if (node) return button(nameAndHost(node), () => reveal(node));
+  if (queue) return button(text, () => revealQueue(queue));
+  if (dead) return button(text, () => openDead(dead));
+  if (only) return button(text, () => showOnly(only));
   return element("span", {}, String(fact));
+}
+
+function showOnly(link) {
+  Object.assign(view, { list: "members", link });
+  filterBy("");
+  byId("members").scrollIntoView({ block: "nearest" });
 }
 
 function choose(node) {
@@ -236,21 +252,25 @@ function choose(node) {
   showMembers();
 }
 
-/** Shows a member that was found elsewhere on the page, even if the filter hides it. */
+/**
+ * Shows a member that was found elsewhere on the page, even if the filter hides it.
+ * @param {string} node
+ */
 export function reveal(node) {
   const member = mesh.members.get(node);
   if (!member) return;
   if (!isShown(member)) {
     Object.assign(view, { words: "", link: "all" });
-    byId("filter").value = "";
+    fieldById("filter").value = "";
   }
   Object.assign(view, { list: "members", chosen: node });
   showMembers();
   const root = byId("member-table").querySelector("tbody.chosen");
-  root.querySelector(".name").focus({ preventScroll: true });
-  root.scrollIntoView({ block: "nearest" });
+  root?.querySelector("button")?.focus({ preventScroll: true });
+  root?.scrollIntoView({ block: "nearest" });
 }
 
+/** @param {string} words */
 export function filterBy(words) {
   view.words = words.trim();
   if (fieldById("filter").value.trim() !== view.words) fieldById("filter").value = view.words;
@@ -286,9 +306,10 @@ export function readAddress() {
   if (view.list === "members") reveal(node);
 }
 
+/** @param {boolean} isWanted */
 export function showInternal(isWanted) {
   view.withInternal = isWanted;
-  byId("with-internal").checked = isWanted;
+  fieldById("with-internal").checked = isWanted;
   showMembers();
   pollSoon("roles", "audience");
   showOwners();

@@ -40,7 +40,8 @@ const showProgramRows = follow(byId("program-table"), ({ program }) => program, 
   const update = (program) => {
     shown = program;
     const { state, ready, instances, version, restarts, last_exit, mayChange } = program;
-    [state, `${ready}/${instances}`, String(version), count(restarts)].forEach((text, at) => say(cells[at], text));
+    const texts = [state, `${ready}/${instances}`, String(version), count(restarts)];
+    for (const [at, text] of texts.entries()) say(cells[at], text);
     cells[0].className = PROGRAM_STYLES[state] ?? "warning";
     say(toggle, isOff(program) ? "Start" : "Stop");
     set(toggle, { "aria-label": `${toggle.textContent} ${name}` });

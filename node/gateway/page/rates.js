@@ -83,7 +83,7 @@ const showCharts = follow(byId("rate-charts"), ({ key }) => key, ({ key, title, 
   });
 
   const update = ({ samples, end_ms }) => {
-    points = samples.map(({ unix_ms, [key]: rate }) => ({ unix_ms, rate, x: BOX.width * (1 - (end_ms - unix_ms) / charts.span_ms) }));
+    points = samples.map((sample) => ({ unix_ms: sample.unix_ms, rate: sample[key], x: BOX.width * (1 - (end_ms - sample.unix_ms) / charts.span_ms) }));
     const paths = pathsOf(points);
     set(line, { d: paths.line });
     set(area, { d: paths.area });

@@ -70,32 +70,35 @@ export function showHolders() {
   showChoices(how === "all" ? [""] : ["", ...holders]);
 }
 
+/** @param {string} role */
 export function writeTo(role) {
-  byId("role").value = role;
+  fieldById("role").value = role;
   showHolders();
   pollSoon("audience");
   byId("payload").focus();
 }
 
+/** @param {Event} submit */
 export async function submitMessage(submit) {
   submit.preventDefault();
   const stop = new AbortController();
-  const [how, to] = [chosenMode(), byId("holder").value];
-  const path = `v1/roles/${encodeURIComponent(byId("role").value.trim())}/${how === "ask" ? "requests" : "messages"}`;
+  const [how, to] = [chosenMode(), fieldById("holder").value];
+  const path = `v1/roles/${encodeURIComponent(fieldById("role").value.trim())}/${how === "ask" ? "requests" : "messages"}`;
   const query = how === "all" ? "" : to ? `?to=${encodeURIComponent(to)}` : how === "one" ? "?to=one" : "";
-  const lines = byId("headers").value.split("\n").filter((line) => line.trim());
-  const pairs = lines.map((line) => /^([^=:]*)[=:](.*)$/s.exec(line)?.slice(1).map((part) => part.trim()));
-  if (pairs.includes(undefined)) {
-    const advice = `Not sent: write the header “${lines[pairs.indexOf(undefined)]}” as NAME=VALUE.`;
+  const lines = fieldById("headers").value.split("\n").filter((line) => line.trim());
+  const pairs = lines.map((line) => /^([^=:]*)[=:](.*)$/s.exec(line)?.slice(1).map((part) => part.trim()) ?? []);
+  const malformed = pairs.findIndex((pair) => pair.length === 0);
+  if (malformed >= 0) {
+    const advice = `Not sent: write the header “${lines[malformed]}” as NAME=VALUE.`;
     return byId("answer").replaceChildren(element("span", { class: "bad" }, advice));
   }
   // A browser refuses text beyond Latin-1 in a field, and merges fields with the same name.
-  const headers = pairs.length ? { "Rolecast-Headers": new URLSearchParams(pairs).toString() } : {};
+  const headers = { ...(pairs.length > 0 && { "Rolecast-Headers": new URLSearchParams(pairs).toString() }) };
   byId("cancel").onclick = () => stop.abort();
   waitForAnswer(true);
   const start = performance.now();
   try {
-    const response = await call(path + query, { method: "POST", headers, body: byId("payload").value, signal: stop.signal });
+    const response = await call(path + query, { method: "POST", headers, body: fieldById("payload").value, signal: stop.signal });
     const answer = how === "ask" ? await replyFrom(response, start) : sentText(await response.json());
     byId("answer").replaceChildren(...answer);
   } catch (error) {
@@ -106,7 +109,7 @@ export async function submitMessage(submit) {
 
 function waitForAnswer(isWaiting) {
   byId("cancel").hidden = !isWaiting;
-  byId("submit").disabled = isWaiting;
+  fieldById("submit").disabled = isWaiting;
   if (isWaiting) say(byId("answer"), "");
 }
 
@@ -132,6 +135,7 @@ async function replyFrom(response, start) {
 function headersOf(response) {
   const text = (value) => new TextDecoder().decode(Uint8Array.from(value, (byte) => byte.charCodeAt(0)));
   const fields = [...response.headers].filter(([name]) => /^(rolecast-header-|trace(parent|state)$)/.test(name));
+  /** @type {[string, string][]} */
   const plain = fields.map(([name, value]) => [name.replace(/^rolecast-header-/, ""), text(value)]);
   return new Map([...plain, ...new URLSearchParams(response.headers.get("Rolecast-Headers") ?? "")]);
 }
@@ -146,6 +150,10 @@ function payloadText(bytes, isCut) {
   }
 }
 
+/**
+ * @param {unknown} error
+ * @param {boolean} wasStopped
+ */
 export function failureText(error, wasStopped) {
   const isUnsent = error instanceof Problem && error.mayHaveArrived === false;
   const reason = wasStopped ? "You stopped waiting" : error instanceof Problem ? error.message : "The node did not answer";

@@ -32,35 +32,65 @@ export const MEMBER_ROLES_MAX = 32;
 export const newcomers = new Map();
 /** The members of the answer before the last: the event that one has gone may come after an answer without it. */
 let former = new Map();
+/**
+ * @param {string} id
+ * @returns {Member | undefined}
+ */
 export const memberOf = (id) => mesh.members.get(id) ?? newcomers.get(id) ?? former.get(id);
 
-/** What people call a node: its service, if it says one, and the start of its id. */
+/**
+ * What people call a node: its service, if it says one, and the start of its id.
+ * @param {string} id
+ */
 export function nameOf(id, member = memberOf(id)) {
   return `${member ? serviceOf(member) : ""} ${shortId(id)}`.trim();
 }
 
-/** The same with the node's host, where there is room for it. */
+/**
+ * The same with the node's host, where there is room for it.
+ * @param {string} id
+ */
 export function nameAndHost(id) {
   const host = memberOf(id)?.host;
   return host ? `${nameOf(id)} on ${host}` : nameOf(id);
 }
 
+/** @param {Map<string, Member>} members */
 export function setMembers(members) {
   former = mesh.members;
   mesh.members = members;
 }
 
-/** Roles that queues, electors and daemons hold for themselves. */
+/**
+ * Roles that queues, electors and daemons hold for themselves.
+ * @param {string} role
+ */
 export const isInternal = (role) => role.startsWith("rolecast:");
+/** @param {string} role */
 export const isShownRole = (role) => view.withInternal || !isInternal(role);
-/** A pattern, such as `orders:*`, is among the roles of its subscribers. */
+/**
+ * A pattern, such as `orders:*`, is among the roles of its subscribers.
+ * @param {string} role
+ */
 export const isPattern = (role) => role.length > 1 && role.endsWith("*");
+/**
+ * @param {string} pattern
+ * @param {string} role
+ */
 export const covers = (pattern, role) => isPattern(pattern) && role !== "*" && !isInternal(role) && role.startsWith(pattern.slice(0, -1));
+/** @param {string[]} roles */
 export const shownRoles = (roles) => roles.filter(isShownRole);
-/** What follows the prefix in those roles that have it. */
+/**
+ * What follows the prefix in those roles that have it.
+ * @param {string[]} roles
+ * @param {string} prefix
+ */
 export const suffixes = (roles, prefix) => roles.filter((role) => role.startsWith(prefix)).map((role) => role.slice(prefix.length));
 
-/** The queue of a consumer of kept messages has an internal name. */
+/**
+ * The queue of a consumer of kept messages has an internal name.
+ * @param {string} queue
+ */
 export const queueName = (queue) => queue.replace(/^rolecast:kept:([^:]+):(.*)$/s, "$2 as $1");
 
 /** @param {string} queue */
@@ -127,11 +157,16 @@ export function dutiesOf(member) {
   return duties.filter(Boolean).join(", ");
 }
 
+/** @param {Seat[]} electors */
 export const leaderOf = (electors) => electors.find(({ state }) => state === "leads");
 
-/** All seats, also those that no elector has. */
+/**
+ * All seats, also those that no elector has.
+ * @param {Seat[]} electors
+ * @returns {Seat[]}
+ */
 export function seatsOf(electors) {
-  const most = Math.max(0, ...electors.map(({ seat, seats }) => Math.max(seat, leaderOf(electors)?.seats ?? seats)));
+  const most = Math.max(0, ...electors.map(({ seat, seats }) => Math.max(seat, leaderOf(electors)?.seats ?? seats ?? 0)));
   const bySeat = new Map(electors.map((elector) => [elector.seat, elector]));
   return Array.from({ length: most }, (_, at) => bySeat.get(at + 1) ?? { seat: at + 1, state: "empty" });
 }

@@ -122,7 +122,7 @@ function lineOf(block) {
 
 /** @param {TailLine} line */
 function lineElement({ unix_ms, role, origin, headers, text, note }) {
-  const facts = [origin && `from ${nameOf(origin)}`, headers, note].filter(Boolean);
+  const facts = [origin ? `from ${nameOf(origin)}` : "", headers, note].filter(Boolean);
   return element("li", {},
     element("time", { datetime: new Date(unix_ms).toISOString() }, `${timeOfDay(unix_ms)}.${String(unix_ms % 1_000).padStart(3, "0")}`),
     element("b", {}, role ?? ""),
