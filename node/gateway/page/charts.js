@@ -58,6 +58,12 @@ function ratesOf(run) {
   });
 }
 
+/**
+ * Done jobs per second at the end of a queue's chart. The node's own rate also counts failures.
+ * @param {QueueSample[]} samples
+ */
+export const doneRate = (samples) => ratesOf(runsOf(samples).at(-1) ?? []).at(-1)?.value ?? 0;
+
 /** The path through runs of `{ at, value }`, as lines or as the areas below them, and the largest value. */
 function plot(runs, isArea) {
   const { width, height } = CHART_BOX;
@@ -80,8 +86,9 @@ export function chartCell() {
     const done = plot(runs.map(ratesOf), false);
     set(area, { d: waiting.d });
     set(line, { d: done.d });
-    say(waitingText, waiting.peak ? `up to ${count(waiting.peak)} waiting` : "none waiting");
-    say(doneText, done.peak ? `${count(sum(samples.map(({ done }) => done)))} done, up to ${done.peak.toFixed(1)}/s` : "none done");
+    graph.classList.toggle("empty", !waiting.peak && !done.peak);
+    say(waitingText, waiting.peak ? `up to ${count(waiting.peak)} waiting` : "");
+    say(doneText, done.peak ? `${count(sum(samples.map(({ done }) => done)))} done, up to ${done.peak.toFixed(1)}/s` : "");
   };
   return { root: element("td", { class: "chart" }, graph, element("small", {}, waitingText, doneText)), update };
 }

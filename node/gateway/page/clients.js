@@ -15,7 +15,7 @@ export async function refreshClients() {
  * @type {[RegExp, (name: string, query: URLSearchParams) => string][]}
  */
 const ACTIVITIES = [
-  [/^GET v1\/roles\/([^/]+)\/messages$/, (role, query) => `${/^(|true|1|yes)$/i.test(query.get("unique") ?? "no") ? "claims" : "reads"} ${role}`],
+  [/^GET v1\/roles\/([^/]+)\/messages$/, (role, query) => `${readerVerb(query)} ${role}`],
   [/^POST v1\/roles\/([^/]+)\/messages$/, (role) => `sends to ${role}`],
   [/^POST v1\/roles\/([^/]+)\/requests$/, (role) => `asks ${role}`],
   [/^POST v1\/queues\/([^/]+)\/take$/, (queue) => `works on ${queue}`],
@@ -34,6 +34,12 @@ const ACTIVITIES = [
   [/^GET (?:v1\/|favicon\.ico$|$)/, () => "watches the mesh"],
 ];
 const ACTIVITIES_MAX = 8;
+
+function readerVerb(query) {
+  const isSet = (flag) => /^(|true|1|yes)$/i.test(query.get(flag) ?? "no");
+  if (isSet("observe")) return "observes";
+  return isSet("unique") ? "claims" : "reads";
+}
 
 function activityOf(request) {
   const [, method, path = "", query] = /^(\S*) ?([^?]*)\??(.*)$/s.exec(request) ?? [];

@@ -1,7 +1,7 @@
 // The table of queues, with one row for each queue or consumer of kept messages, and the jobs of the open one.
 
 import { intervalFor, load, pollSoon, QUEUES_MS, read, sourceNote } from "./api.js";
-import { chart, chartCell, sampleQueues } from "./charts.js";
+import { chart, chartCell, doneRate, sampleQueues } from "./charts.js";
 import { button, byId, element, fieldById, follow, oneStop, say, set, sorter } from "./dom.js";
 import { count, duration, numberOf, perSecond, shortened } from "./format.js";
 import { openDead } from "./kept.js";
@@ -61,7 +61,7 @@ export async function refreshJobs() {
 function allQueues() {
   consumers = new Map(mesh.kept.flatMap(({ role, consumers }) => consumers.map((consumer) => [queueOfConsumer(role, consumer.name), consumer])));
   const listed = new Set(mesh.queues.map(({ queue }) => queue));
-  const counts = { all_waiting: 0, all_retrying: 0, scheduled: 0, running: 0, done: 0, failed: 0, oldest_ms: 0, rate: 0 };
+  const counts = { all_waiting: 0, all_retrying: 0, scheduled: 0, running: 0, done: 0, failed: 0, oldest_ms: 0 };
   const idle = [...consumers.keys()].filter((queue) => !listed.has(queue));
   return [...mesh.queues, ...idle.map((queue) => ({ queue, ...counts, workers: [], kept: null }))];
 }
@@ -151,7 +151,8 @@ const showQueueRows = follow(byId("queue-table"), ({ queue }) => queue, ({ queue
 
 /** The counts of the workers are unknown while no dispatcher answers. */
 function queueCells(queue) {
-  const { all_waiting, all_retrying, scheduled, running, workers, done, rate, failed, partial } = queue;
+  const { all_waiting, all_retrying, scheduled, running, workers, done, failed, partial } = queue;
+  const rate = doneRate(mesh.samples.get(queue.queue) ?? []);
   const staff = workers.length ? numberOf(workers.length, "worker") : "no worker";
   return [
     { number: all_waiting, note: waitedMs(queue) ? `for ${duration(waitedMs(queue))}` : "" },

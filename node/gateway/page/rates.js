@@ -44,8 +44,11 @@ export function chooseSpan(span_ms) {
 function showRates() {
   const end_ms = mesh.rates.at(-1)?.unix_ms ?? Date.now();
   const samples = mesh.rates.filter(({ unix_ms }) => unix_ms > end_ms - charts.span_ms);
+  // The charts of a node that has just started grow minute by minute.
+  const minutes = Math.ceil((end_ms - (samples[0]?.unix_ms ?? end_ms)) / 60_000);
+  const span_ms = Math.max(1, minutes) * 60_000;
   const shown = SERIES.filter(({ key, isLoss }) => !isLoss || samples.some((sample) => sample[key] > 0));
-  showCharts(shown.map((series) => ({ ...series, samples, end_ms })));
+  showCharts(shown.map((series) => ({ ...series, samples, end_ms, span_ms })));
   for (const choice of byId("spans").querySelectorAll("button")) set(choice, { "aria-pressed": Number(choice.value) === charts.span_ms });
   say(byId("rate-note"), sourceNote("rates"));
 }
@@ -82,12 +85,12 @@ const showCharts = follow(byId("rate-charts"), ({ key }) => key, ({ key, title, 
     showReadout();
   });
 
-  const update = ({ samples, end_ms }) => {
-    points = samples.map((sample) => ({ unix_ms: sample.unix_ms, rate: sample[key], x: BOX.width * (1 - (end_ms - sample.unix_ms) / charts.span_ms) }));
+  const update = ({ samples, end_ms, span_ms }) => {
+    points = samples.map((sample) => ({ unix_ms: sample.unix_ms, rate: sample[key], x: BOX.width * (1 - (end_ms - sample.unix_ms) / span_ms) }));
     const paths = pathsOf(points);
     set(line, { d: paths.line });
     set(area, { d: paths.area });
-    say(from, timeOfDay(end_ms - charts.span_ms).slice(0, 5));
+    say(from, timeOfDay(end_ms - span_ms).slice(0, 5));
     say(to, timeOfDay(end_ms).slice(0, 5));
     showReadout();
   };
