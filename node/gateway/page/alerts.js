@@ -47,22 +47,33 @@ export async function refreshFailures() {
   }
 }
 
-const showAlertLines = follow(byId("trouble-list"), ({ key }) => key, () => {
-  const [label, text, advice, links] = [element("b"), element("span"), element("span", { class: "dim" }), element("span", { class: "links" })];
-  let shown = "";
-  const update = (finding) => {
-    say(label, finding.severity === "critical" ? "Critical" : "Warning");
-    label.className = finding.severity === "critical" ? "bad" : "warning";
-    say(text, finding.text);
-    // The counts in the text change all the time, which must not take the focus from a link.
-    if (shown === JSON.stringify([finding.advice, finding.links])) return;
-    shown = JSON.stringify([finding.advice, finding.links]);
-    advice.replaceChildren(...finding.advice.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part)));
-    links.replaceChildren(...finding.links.map(factElement));
-    if (finding.failure) links.append(button("Dismiss", () => dismiss(finding.failure)));
-  };
-  return { root: element("li", {}, label, element("p", {}, text, " ", advice, " ", links)), update };
-});
+const showAlertLines = follow(
+  byId("trouble-list"),
+  ({ key }) => key,
+  () => {
+    const [label, text, advice, links] = [
+      element("b"),
+      element("span"),
+      element("span", { class: "dim" }),
+      element("span", { class: "links" }),
+    ];
+    let shown = "";
+    const update = (finding) => {
+      say(label, finding.severity === "critical" ? "Critical" : "Warning");
+      label.className = finding.severity === "critical" ? "bad" : "warning";
+      say(text, finding.text);
+      // The counts in the text change all the time, which must not take the focus from a link.
+      if (shown === JSON.stringify([finding.advice, finding.links])) return;
+      shown = JSON.stringify([finding.advice, finding.links]);
+      advice.replaceChildren(
+        ...finding.advice.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part)),
+      );
+      links.replaceChildren(...finding.links.map(factElement));
+      if (finding.failure) links.append(button("Dismiss", () => dismiss(finding.failure)));
+    };
+    return { root: element("li", {}, label, element("p", {}, text, " ", advice, " ", links)), update };
+  },
+);
 
 function dismiss(node) {
   mesh.failures.delete(node);
@@ -82,9 +93,13 @@ export async function showAlerts() {
   showAlertLines(lasting);
 
   const isBlind = contact.error !== null;
-  const summary = isBlind ? "The state of the mesh is unknown, because the page cannot read it from this node." : summaryOf(lasting, mesh.errors);
+  const summary = isBlind
+    ? "The state of the mesh is unknown, because the page cannot read it from this node."
+    : summaryOf(lasting, mesh.errors);
   say(byId("trouble-summary"), summary);
-  byId("troubles").className = isBlind ? "critical" : lasting[0]?.severity ?? (summary.startsWith("Nothing") ? "healthy" : "");
+  byId("troubles").className = isBlind
+    ? "critical"
+    : (lasting[0]?.severity ?? (summary.startsWith("Nothing") ? "healthy" : ""));
   const problems = isBlind ? "?" : lasting.length && count(problemCount(lasting));
   document.title = `${problems ? `(${problems}) ` : ""}${nameOf(mesh.self)} - Rolecast`;
 }

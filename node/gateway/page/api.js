@@ -241,10 +241,12 @@ function statusLine() {
   if (feed.state === "live") return ["good", "Live"];
   if (feed.state === "connecting") return ["", "Connecting"];
   // Only an answer to a later request shows that the fault is the stream's, and not the node's.
-  if (askedAt < feed.since) return ["bad", `Nothing has come from this node since ${timeOfDay(feed.heardAt)}. ${stale}`];
-  const why = feed.state === "silent"
-    ? "A proxy may be buffering them; for nginx, set proxy_buffering off."
-    : `${feed.error instanceof Problem ? feed.error.message : "Their stream breaks off"}.`;
+  if (askedAt < feed.since)
+    return ["bad", `Nothing has come from this node since ${timeOfDay(feed.heardAt)}. ${stale}`];
+  const why =
+    feed.state === "silent"
+      ? "A proxy may be buffering them; for nginx, set proxy_buffering off."
+      : `${feed.error instanceof Problem ? feed.error.message : "Their stream breaks off"}.`;
   return ["warning", `The node answers, but no events arrive. ${why} The tables are refreshed every few seconds.`];
 }
 
@@ -262,6 +264,6 @@ function showStatus() {
  * @param {RequestError | null} error
  */
 export function noteContact(askedAt, error) {
-  Object.assign(contact, { askedAt, error, failsSince: error ? contact.failsSince ?? askedAt : null });
+  Object.assign(contact, { askedAt, error, failsSince: error ? (contact.failsSince ?? askedAt) : null });
   showStatus();
 }

@@ -26,8 +26,18 @@ export function sampleQueues(queues, now) {
     const isJoined = last !== undefined && now > last.at && now - last.at <= GAP_MS;
     // The queue's own count falls when a worker leaves, so each worker is compared with itself.
     const counts = new Map(workers.map((worker) => [worker.node, worker]));
-    const increase = (key) => (isJoined ? sum(workers.map((worker) => Math.max(0, worker[key] - (last.counts?.get(worker.node)?.[key] ?? 0)))) : 0);
-    samples.push({ at: now, waiting, done: increase("done"), failed: increase("failed"), counts, after_ms: isJoined ? now - last.at : 0 });
+    const increase = (key) =>
+      isJoined
+        ? sum(workers.map((worker) => Math.max(0, worker[key] - (last.counts?.get(worker.node)?.[key] ?? 0))))
+        : 0;
+    samples.push({
+      at: now,
+      waiting,
+      done: increase("done"),
+      failed: increase("failed"),
+      counts,
+      after_ms: isJoined ? now - last.at : 0,
+    });
     if (last) last.counts = null;
     mesh.samples.set(queue, samples);
   }
@@ -54,7 +64,7 @@ function runsOf(samples) {
 function ratesOf(run) {
   return run.slice(1).map(({ at }, index, rest) => {
     const recent = rest.slice(Math.max(0, index + 1 - RATE_SAMPLES), index + 1);
-    return { at, value: 1_000 * sum(recent.map(({ done }) => done)) / sum(recent.map(({ after_ms }) => after_ms)) };
+    return { at, value: (1_000 * sum(recent.map(({ done }) => done))) / sum(recent.map(({ after_ms }) => after_ms)) };
   });
 }
 
@@ -69,26 +79,39 @@ function plot(runs, isArea) {
   const { width, height } = CHART_BOX;
   const peak = Math.max(0, ...runs.flat().map(({ value }) => value));
   const x = ({ at }) => (width * (1 - (chart.end_ms - at) / chart.span_ms)).toFixed(1);
-  const y = ({ value }) => (height - (peak ? (height - 2) * value / peak : 0)).toFixed(1);
-  const paths = runs.filter((run) => run.length).map((run) =>
-    `M${run.map((point) => `${x(point)} ${y(point)}`).join("L")}${isArea ? `V${height}H${x(run[0])}Z` : ""}`);
+  const y = ({ value }) => (height - (peak ? ((height - 2) * value) / peak : 0)).toFixed(1);
+  const paths = runs
+    .filter((run) => run.length)
+    .map(
+      (run) => `M${run.map((point) => `${x(point)} ${y(point)}`).join("L")}${isArea ? `V${height}H${x(run[0])}Z` : ""}`,
+    );
   return { d: peak ? paths.join("") : "", peak };
 }
 
 export function chartCell() {
   const [area, line] = [drawn("path", { class: "waiting" }), drawn("path", { class: "done" })];
   const [waitingText, doneText] = [element("span", { class: "waiting" }), element("span", { class: "done" })];
-  const graph = drawn("svg", { viewBox: `0 0 ${CHART_BOX.width} ${CHART_BOX.height}`, preserveAspectRatio: "none", "aria-hidden": true });
+  const graph = drawn("svg", {
+    viewBox: `0 0 ${CHART_BOX.width} ${CHART_BOX.height}`,
+    preserveAspectRatio: "none",
+    "aria-hidden": true,
+  });
   graph.append(area, line);
   const update = (samples) => {
     const runs = runsOf(samples);
-    const waiting = plot(runs.map((run) => run.map(({ at, waiting }) => ({ at, value: waiting }))), true);
+    const waiting = plot(
+      runs.map((run) => run.map(({ at, waiting }) => ({ at, value: waiting }))),
+      true,
+    );
     const done = plot(runs.map(ratesOf), false);
     set(area, { d: waiting.d });
     set(line, { d: done.d });
     graph.classList.toggle("empty", !waiting.peak && !done.peak);
     say(waitingText, waiting.peak ? `up to ${count(waiting.peak)} waiting` : "");
-    say(doneText, done.peak ? `${count(sum(samples.map(({ done }) => done)))} done, up to ${done.peak.toFixed(1)}/s` : "");
+    say(
+      doneText,
+      done.peak ? `${count(sum(samples.map(({ done }) => done)))} done, up to ${done.peak.toFixed(1)}/s` : "",
+    );
   };
   return { root: element("td", { class: "chart" }, graph, element("small", {}, waitingText, doneText)), update };
 }

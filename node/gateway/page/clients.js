@@ -62,8 +62,10 @@ function unescaped(segment) {
 
 /** A browser's long `User-Agent` as its name and version, and any other as it is. */
 function agentName(agent) {
-  const found = ["Firefox", "Edg", "Chrome", "Safari"].map((name) => new RegExp(`^Mozilla/.*(${name})/(\\d+)`).exec(agent)).find(Boolean);
-  return found ? { Edg: `Edge ${found[2]}`, Safari: "Safari" }[found[1]] ?? `${found[1]} ${found[2]}` : agent;
+  const found = ["Firefox", "Edg", "Chrome", "Safari"]
+    .map((name) => new RegExp(`^Mozilla/.*(${name})/(\\d+)`).exec(agent))
+    .find(Boolean);
+  return found ? ({ Edg: `Edge ${found[2]}`, Safari: "Safari" }[found[1]] ?? `${found[1]} ${found[2]}`) : agent;
 }
 
 /** Connections with the same machine and `User-Agent` count as one client, since the node cannot tell processes apart. */
@@ -73,7 +75,8 @@ function clientsOf(connections) {
     const peer = withoutPort(address);
     const from = forwarded_for ? `${forwarded_for} via ${peer}` : peer;
     const key = JSON.stringify([from, agent]);
-    if (!clients.has(key)) clients.set(key, { key, from, agent: agent ?? "", since_ms, connections: 0, requests: 0, activities: new Set() });
+    if (!clients.has(key))
+      clients.set(key, { key, from, agent: agent ?? "", since_ms, connections: 0, requests: 0, activities: new Set() });
     const client = clients.get(key);
     client.since_ms = Math.min(client.since_ms, since_ms);
     client.connections += 1;
@@ -88,21 +91,35 @@ function showClients(connections) {
   const clients = clientsOf(connections.filter(({ last_request }) => last_request));
   const unused = connections.length - sum(clients.map((client) => client.connections));
   showClientRows(clients.slice(0, ROWS_MAX));
-  say(byId("client-note"), `${rowsLeftOut(clients)} ${unused ? `${numberOf(unused, "connection")} without a request.` : ""}`.trim());
+  say(
+    byId("client-note"),
+    `${rowsLeftOut(clients)} ${unused ? `${numberOf(unused, "connection")} without a request.` : ""}`.trim(),
+  );
 }
 
-const showClientRows = follow(tableBody("client-table"), ({ key }) => key, ({ from, agent }) => {
-  const name = element("span", { title: agent }, agentName(agent) || "no User-Agent");
-  const [does, since] = [element("td"), element("td", { class: "number" })];
-  const [connections, requests] = [element("span"), element("small")];
-  const root = element("tr", {}, element("td", {}, name, element("small", {}, from)), does, element("td", { class: "number" }, connections, requests), since);
-  const update = (client) => {
-    const activities = [...client.activities].sort(order);
-    const rest = activities.splice(ACTIVITIES_MAX);
-    say(does, [...activities, ...(rest.length ? [`and ${count(rest.length)} more`] : [])].join(", "));
-    say(connections, count(client.connections));
-    say(requests, numberOf(client.requests, "request"));
-    say(since, age(client.since_ms));
-  };
-  return { root, update };
-});
+const showClientRows = follow(
+  tableBody("client-table"),
+  ({ key }) => key,
+  ({ from, agent }) => {
+    const name = element("span", { title: agent }, agentName(agent) || "no User-Agent");
+    const [does, since] = [element("td"), element("td", { class: "number" })];
+    const [connections, requests] = [element("span"), element("small")];
+    const root = element(
+      "tr",
+      {},
+      element("td", {}, name, element("small", {}, from)),
+      does,
+      element("td", { class: "number" }, connections, requests),
+      since,
+    );
+    const update = (client) => {
+      const activities = [...client.activities].sort(order);
+      const rest = activities.splice(ACTIVITIES_MAX);
+      say(does, [...activities, ...(rest.length ? [`and ${count(rest.length)} more`] : [])].join(", "));
+      say(connections, count(client.connections));
+      say(requests, numberOf(client.requests, "request"));
+      say(since, age(client.since_ms));
+    };
+    return { root, update };
+  },
+);

@@ -98,7 +98,10 @@ export function follow(parent, key, create) {
 
 function arrange(parent, roots) {
   if (roots.length === 0) return;
-  const fixed = Math.max(0, roots.findIndex((root) => root.contains(document.activeElement)));
+  const fixed = Math.max(
+    0,
+    roots.findIndex((root) => root.contains(document.activeElement)),
+  );
   if (roots[fixed].parentNode !== parent) parent.append(roots[fixed]);
   for (let at = fixed - 1; at >= 0; at--) {
     if (roots[at].nextSibling !== roots[at + 1]) parent.insertBefore(roots[at], roots[at + 1]);
@@ -130,7 +133,8 @@ export function oneStop(container, selector) {
   });
   return () => {
     const all = stops();
-    if (!all.some((stop) => stop.tabIndex === 0 && stop.offsetParent)) all.find((stop) => stop.offsetParent)?.setAttribute("tabindex", "0");
+    if (!all.some((stop) => stop.tabIndex === 0 && stop.offsetParent))
+      all.find((stop) => stop.offsetParent)?.setAttribute("tabindex", "0");
   };
 }
 
@@ -148,24 +152,35 @@ export function sorter(heads, columns, first, show) {
   let isDescending = false;
   let places = new Map();
   const id = (row) => String(columns[0].value(row));
-  const mark = () => columns.forEach((column, at) => {
-    if (column === chosen) set(heads.children[at], { "aria-sort": isDescending ? "descending" : "ascending" });
-    else heads.children[at].removeAttribute("aria-sort");
-  });
+  const mark = () =>
+    columns.forEach((column, at) => {
+      if (column === chosen) set(heads.children[at], { "aria-sort": isDescending ? "descending" : "ascending" });
+      else heads.children[at].removeAttribute("aria-sort");
+    });
   const choose = (column) => {
     isDescending = column === chosen ? !isDescending : column.isNumber === true;
     chosen = column;
     mark();
     show();
   };
-  heads.prepend(...columns.map((column) =>
-    element("th", { scope: "col", "data-key": column.key, class: column.isNumber ? "number" : "" }, button(column.title, () => choose(column), { class: "" }))));
+  heads.prepend(
+    ...columns.map((column) =>
+      element(
+        "th",
+        { scope: "col", "data-key": column.key, class: column.isNumber ? "number" : "" },
+        button(column.title, () => choose(column), { class: "" }),
+      ),
+    ),
+  );
   mark();
   const byColumn = (one, other) => {
     const [a, b] = [chosen.value(one), chosen.value(other)];
     // What is empty comes last in either direction.
     if ((a === "") !== (b === "")) return a === "" ? 1 : -1;
-    return (isDescending ? -1 : 1) * (typeof a === "number" ? a - Number(b) : order(a, String(b))) || order(id(one), id(other));
+    return (
+      (isDescending ? -1 : 1) * (typeof a === "number" ? a - Number(b) : order(a, String(b))) ||
+      order(id(one), id(other))
+    );
   };
   const byPlace = (one, other) => (places.get(id(one)) ?? places.size) - (places.get(id(other)) ?? places.size);
   return (rows, isFresh) => {

@@ -44,20 +44,24 @@ function ownerNote(owners) {
   return owners.length ? rowsLeftOut(owners) : "No unique role has an owner.";
 }
 
-const showOwnerRows = follow(tableBody("owner-table"), ({ role }) => role, ({ role }) => {
-  let shown;
-  const owner = button("", () => reveal(shown.node));
-  const numbers = [0, 1, 2].map(() => element("td", { class: "number" }));
-  const name = button(role, () => writeTo(role), { title: "Send to this role" });
-  const update = (told) => {
-    shown = told;
-    say(owner, nameAndHost(told.node));
-    // A fence is compared digit by digit, so it is never rounded.
-    const texts = [String(told.fence), age(told.since_ms), count(told.waiting)];
-    for (const [at, text] of texts.entries()) say(numbers[at], text);
-  };
-  return { root: element("tr", {}, element("td", {}, name), element("td", {}, owner), ...numbers), update };
-});
+const showOwnerRows = follow(
+  tableBody("owner-table"),
+  ({ role }) => role,
+  ({ role }) => {
+    let shown;
+    const owner = button("", () => reveal(shown.node));
+    const numbers = [0, 1, 2].map(() => element("td", { class: "number" }));
+    const name = button(role, () => writeTo(role), { title: "Send to this role" });
+    const update = (told) => {
+      shown = told;
+      say(owner, nameAndHost(told.node));
+      // A fence is compared digit by digit, so it is never rounded.
+      const texts = [String(told.fence), age(told.since_ms), count(told.waiting)];
+      for (const [at, text] of texts.entries()) say(numbers[at], text);
+    };
+    return { root: element("tr", {}, element("td", {}, name), element("td", {}, owner), ...numbers), update };
+  },
+);
 
 function showElectors() {
   const { electors } = mesh;
@@ -70,18 +74,22 @@ function showElectors() {
   showSeats(seatsOf(electors));
 }
 
-const showSeats = follow(tableBody("elector-table"), ({ seat }) => seat, ({ seat }) => {
-  let sitter = "";
-  const node = button("", () => reveal(sitter));
-  const [state, decided] = [element("td"), element("td", { class: "number" })];
-  const root = element("tr", {}, element("td", {}, String(seat)), element("td", {}, node), state, decided);
-  const update = (elector) => {
-    sitter = elector.node;
-    node.hidden = !sitter;
-    say(node, nameAndHost(sitter));
-    say(state, elector.state);
-    state.className = { leads: "good", votes: "", waits: "warning", empty: "warning" }[elector.state] ?? "bad";
-    say(decided, elector.decided == null || elector.state === "silent" ? "" : count(elector.decided));
-  };
-  return { root, update };
-});
+const showSeats = follow(
+  tableBody("elector-table"),
+  ({ seat }) => seat,
+  ({ seat }) => {
+    let sitter = "";
+    const node = button("", () => reveal(sitter));
+    const [state, decided] = [element("td"), element("td", { class: "number" })];
+    const root = element("tr", {}, element("td", {}, String(seat)), element("td", {}, node), state, decided);
+    const update = (elector) => {
+      sitter = elector.node;
+      node.hidden = !sitter;
+      say(node, nameAndHost(sitter));
+      say(state, elector.state);
+      state.className = { leads: "good", votes: "", waits: "warning", empty: "warning" }[elector.state] ?? "bad";
+      say(decided, elector.decided == null || elector.state === "silent" ? "" : count(elector.decided));
+    };
+    return { root, update };
+  },
+);

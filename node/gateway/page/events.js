@@ -5,7 +5,18 @@ import { call, eventBlocks, eventData, eventName, feed, pollSoon, setFeed } from
 import { button, byId, element, oneStop, say } from "./dom.js";
 import { numberOf, timeOfDay } from "./format.js";
 import { reveal } from "./members.js";
-import { isInternal, isShortened, MEMBER_ROLES_MAX, memberOf, mesh, nameOf, newcomers, rolesText, unlistedRoles, view } from "./state.js";
+import {
+  isInternal,
+  isShortened,
+  MEMBER_ROLES_MAX,
+  memberOf,
+  mesh,
+  nameOf,
+  newcomers,
+  rolesText,
+  unlistedRoles,
+  view,
+} from "./state.js";
 
 /** A stream of events begins with an event at once. */
 const FIRST_EVENT_MS = 3_000;
@@ -18,8 +29,18 @@ const AWAY_MS = 600_000;
 const EVENTS_MAX = 200;
 
 const EVENT_STYLES = {
-  joined: "good", restarted: "warning", alive: "good", down: "bad", suspect: "warning", left: "dim",
-  watching: "dim", "link-up": "dim", "link-down": "dim", renewed: "warning", lagged: "warning", closed: "bad",
+  joined: "good",
+  restarted: "warning",
+  alive: "good",
+  down: "bad",
+  suspect: "warning",
+  left: "dim",
+  watching: "dim",
+  "link-up": "dim",
+  "link-down": "dim",
+  renewed: "warning",
+  lagged: "warning",
+  closed: "bad",
 };
 /**
  * Lines on the page, oldest first; links and internal roles have lists of their own, so that they push out no others.
@@ -33,34 +54,53 @@ function eventText({ event, addr, host, site, roles: all = [], role_count, event
   const listed = (word, member) => rolesText(member) && `${word} ${rolesText(member)}`;
   const joined = (...parts) => parts.filter(Boolean).join(", ");
   switch (event) {
-    case "watching": return "shows what happens from here on";
+    case "watching":
+      return "shows what happens from here on";
     case "joined":
-    case "restarted": return joined(host && `on ${host}`, addr, site && `in ${site}`, listed("holds", now));
+    case "restarted":
+      return joined(host && `on ${host}`, addr, site && `in ${site}`, listed("holds", now));
     case "roles": {
       // A role can enter or leave a shortened list without being registered or dropped.
-      if ([now, held].some(view.withInternal ? isShortened : unlistedRoles)) return `holds ${numberOf(role_count, "role")}`;
+      if ([now, held].some(view.withInternal ? isShortened : unlistedRoles))
+        return `holds ${numberOf(role_count, "role")}`;
       const taken = { roles: all.filter((role) => !held.roles.includes(role)) };
       const dropped = { roles: held.roles.filter((role) => !all.includes(role)) };
       return joined(listed("registered", taken), listed("dropped", dropped)) || listed("holds", now) || "holds no role";
     }
     case "left":
-    case "down": return listed("held", held);
-    case "suspect": return "does not answer at the moment";
-    case "alive": return "answers again";
-    case "renewed": return "The mesh had declared this node down; it goes on with a new epoch";
-    case "lagged": return `${numberOf(events, "event")} could not be shown`;
-    default: return reason ?? "";
+    case "down":
+      return listed("held", held);
+    case "suspect":
+      return "does not answer at the moment";
+    case "alive":
+      return "answers again";
+    case "renewed":
+      return "The mesh had declared this node down; it goes on with a new epoch";
+    case "lagged":
+      return `${numberOf(events, "event")} could not be shown`;
+    default:
+      return reason ?? "";
   }
 }
 
 function showEvent(data) {
   const kind = kindOf(data);
   const at = data.unix_ms ?? Date.now();
-  const line = element("li", { class: kind },
+  const line = element(
+    "li",
+    { class: kind },
     element("time", { datetime: new Date(at).toISOString() }, timeOfDay(at)),
-    element("span", { class: EVENT_STYLES[data.event] ?? "" }, data.event));
+    element("span", { class: EVENT_STYLES[data.event] ?? "" }, data.event),
+  );
   const text = element("span");
-  if (data.node) text.append(button(nameOf(data.node, data.service ? data : undefined), () => reveal(data.node), { tabindex: -1, class: "plain name" }), " ");
+  if (data.node)
+    text.append(
+      button(nameOf(data.node, data.service ? data : undefined), () => reveal(data.node), {
+        tabindex: -1,
+        class: "plain name",
+      }),
+      " ",
+    );
   const said = element("span");
   const before = { roles: memberOf(data.node)?.roles ?? [], role_count: memberOf(data.node)?.role_count };
   const update = () => {
@@ -79,7 +119,10 @@ function kindOf({ event, node, roles, role_count }) {
   if (event.startsWith("link-")) return "link";
   if (event !== "roles" || role_count !== memberOf(node)?.role_count) return "other";
   const before = memberOf(node)?.roles ?? [];
-  const changed = [...roles.filter((role) => !before.includes(role)), ...before.filter((role) => !roles.includes(role))];
+  const changed = [
+    ...roles.filter((role) => !before.includes(role)),
+    ...before.filter((role) => !roles.includes(role)),
+  ];
   // The members may have been fetched since the change, which leaves only the roles themselves to judge by.
   return (changed.length ? changed : roles).every(isInternal) ? "internal" : "other";
 }
@@ -94,7 +137,8 @@ function takeEvent(block) {
     // The next event is compared with this one, even if it comes before the members are asked for again.
     const member = memberOf(told.node);
     if (member && told.roles) Object.assign(member, { roles: told.roles, role_count: told.role_count });
-    if (["left", "down"].includes(event) && [...mesh.owners, ...mesh.electors].some(({ node }) => node === told.node)) pollSoon("electors");
+    if (["left", "down"].includes(event) && [...mesh.owners, ...mesh.electors].some(({ node }) => node === told.node))
+      pollSoon("electors");
     if (event === "joined") newcomers.set(told.node, told);
     if (event === "left" || event === "down") {
       newcomers.delete(told.node);

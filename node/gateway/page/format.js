@@ -6,7 +6,8 @@ export const NO_SITE = "no site";
 
 export const order = new Intl.Collator("en", { numeric: true }).compare;
 /** @param {number | undefined} number */
-export const count = (number = 0) => Number(number).toLocaleString("en", number < 1e6 ? {} : { notation: "compact", maximumSignificantDigits: 4 });
+export const count = (number = 0) =>
+  Number(number).toLocaleString("en", number < 1e6 ? {} : { notation: "compact", maximumSignificantDigits: 4 });
 /**
  * @param {number | undefined} number
  * @param {string} thing
@@ -68,7 +69,8 @@ export function size(bytes) {
 }
 
 /** @param {unknown[]} rows */
-export const rowsLeftOut = (rows) => (rows.length > ROWS_MAX ? `${count(rows.length - ROWS_MAX)} more are not shown.` : "");
+export const rowsLeftOut = (rows) =>
+  rows.length > ROWS_MAX ? `${count(rows.length - ROWS_MAX)} more are not shown.` : "";
 
 /** @param {number} rate */
 export const perSecond = (rate) => `${rate >= 100 || rate === 0 ? count(Math.round(rate)) : rate.toFixed(1)}/s`;

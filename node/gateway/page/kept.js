@@ -26,7 +26,12 @@ export async function refreshKept() {
   mesh.hadKeepers ||= mesh.keepers.length > 0;
   byId("kept").hidden = !mesh.hadKeepers;
   // Dead letters come first, so that the limit on rows does not hide them.
-  showKeptRows([...mesh.kept].sort((a, b) => Number(b.dead > 0) - Number(a.dead > 0)).slice(0, ROWS_MAX).sort((a, b) => order(a.role, b.role)));
+  showKeptRows(
+    [...mesh.kept]
+      .sort((a, b) => Number(b.dead > 0) - Number(a.dead > 0))
+      .slice(0, ROWS_MAX)
+      .sort((a, b) => order(a.role, b.role)),
+  );
   showQueues(true);
   showKeepers(seatsOf(mesh.keepers));
   byId("kept-table").hidden = mesh.kept.length === 0;
@@ -38,41 +43,54 @@ export async function refreshKept() {
 
 function keptTrouble() {
   if (mesh.errors.get("kept messages")) return sourceNote("kept messages");
-  return !mesh.hadKeepers || leaderOf(mesh.keepers) ? "" : "No keeper leads, so no message is stored or delivered from disk.";
+  return !mesh.hadKeepers || leaderOf(mesh.keepers)
+    ? ""
+    : "No keeper leads, so no message is stored or delivered from disk.";
 }
 
 /** What a role has on disk. Its consumers are in the table of queues. */
-const showKeptRows = follow(tableBody("kept-table"), ({ role }) => role, ({ role }) => {
-  const cells = [0, 1, 2, 3].map(() => element("td", { class: "number" }));
-  const [open, none] = [button("", () => openDead(role), { title: `Show the dead letters of ${role}` }), element("span", {}, "0")];
-  const note = element("span", { class: "dim" });
-  cells[3].append(open, none);
-  const update = ({ consumers, messages, bytes, bytes_max, dead }) => {
-    say(note, bytes_max == null ? "" : ` limit ${size(bytes_max)}`);
-    say(cells[0], count(consumers.length));
-    say(cells[1], count(messages));
-    say(cells[2], size(bytes));
-    say(open, count(dead));
-    open.hidden = dead === 0;
-    none.hidden = dead > 0;
-  };
-  return { root: element("tr", {}, element("td", {}, element("span", {}, role), note), ...cells), update };
-});
+const showKeptRows = follow(
+  tableBody("kept-table"),
+  ({ role }) => role,
+  ({ role }) => {
+    const cells = [0, 1, 2, 3].map(() => element("td", { class: "number" }));
+    const [open, none] = [
+      button("", () => openDead(role), { title: `Show the dead letters of ${role}` }),
+      element("span", {}, "0"),
+    ];
+    const note = element("span", { class: "dim" });
+    cells[3].append(open, none);
+    const update = ({ consumers, messages, bytes, bytes_max, dead }) => {
+      say(note, bytes_max == null ? "" : ` limit ${size(bytes_max)}`);
+      say(cells[0], count(consumers.length));
+      say(cells[1], count(messages));
+      say(cells[2], size(bytes));
+      say(open, count(dead));
+      open.hidden = dead === 0;
+      none.hidden = dead > 0;
+    };
+    return { root: element("tr", {}, element("td", {}, element("span", {}, role), note), ...cells), update };
+  },
+);
 
-const showKeepers = follow(tableBody("keeper-table"), ({ seat }) => seat, ({ seat }) => {
-  let sitter = "";
-  const node = button("", () => reveal(sitter));
-  const [state, disk] = [element("td"), element("td", { class: "number" })];
-  const update = (keeper) => {
-    sitter = keeper.node;
-    node.hidden = !sitter;
-    say(node, nameAndHost(sitter));
-    say(state, keeper.reason ?? keeper.state);
-    state.className = { leads: "good", follows: "", silent: "bad" }[keeper.state] ?? "warning";
-    say(disk, keeper.bytes_max ? `${size(keeper.bytes)} of ${size(keeper.bytes_max)}` : "");
-  };
-  return { root: element("tr", {}, element("td", {}, String(seat)), element("td", {}, node), state, disk), update };
-});
+const showKeepers = follow(
+  tableBody("keeper-table"),
+  ({ seat }) => seat,
+  ({ seat }) => {
+    let sitter = "";
+    const node = button("", () => reveal(sitter));
+    const [state, disk] = [element("td"), element("td", { class: "number" })];
+    const update = (keeper) => {
+      sitter = keeper.node;
+      node.hidden = !sitter;
+      say(node, nameAndHost(sitter));
+      say(state, keeper.reason ?? keeper.state);
+      state.className = { leads: "good", follows: "", silent: "bad" }[keeper.state] ?? "warning";
+      say(disk, keeper.bytes_max ? `${size(keeper.bytes)} of ${size(keeper.bytes_max)}` : "");
+    };
+    return { root: element("tr", {}, element("td", {}, String(seat)), element("td", {}, node), state, disk), update };
+  },
+);
 
 /** @param {string} role */
 export async function openDead(role, from = 0) {
@@ -87,23 +105,46 @@ export async function openDead(role, from = 0) {
 
 async function refreshDead() {
   const asked = ++dead.asked;
-  const answer = await read(`v1/kept/${encodeURIComponent(dead.role)}/dead?from=${dead.from}&limit=${DEAD_PAGE}`).catch((error) => ({ error }));
+  const answer = await read(`v1/kept/${encodeURIComponent(dead.role)}/dead?from=${dead.from}&limit=${DEAD_PAGE}`).catch(
+    (error) => ({ error }),
+  );
   if (asked !== dead.asked) return;
   dead.next = answer.next;
   byId("dead-list").replaceChildren(...(answer.dead ?? []).map((letter) => letterElement(dead.role, letter)));
   byId("dead-more").hidden = answer.next == null;
-  say(byId("dead-note"), answer.error?.message ?? (answer.dead.length ? "" : `There are no ${dead.from ? "more " : ""}dead letters.`));
+  say(
+    byId("dead-note"),
+    answer.error?.message ?? (answer.dead.length ? "" : `There are no ${dead.from ? "more " : ""}dead letters.`),
+  );
 }
 
 function letterElement(role, { position, consumer, attempts, reason, id, key, age_ms, headers, payload, payload_hex }) {
-  const names = [id && `id ${id}`, key && `key ${key}`, `stored ${duration(age_ms)} ago`, ...Object.entries(headers).map((pair) => pair.join("="))];
+  const names = [
+    id && `id ${id}`,
+    key && `key ${key}`,
+    `stored ${duration(age_ms)} ago`,
+    ...Object.entries(headers).map((pair) => pair.join("=")),
+  ];
   const text = payload ?? payload_hex.slice(0, LETTER_CHARS_MAX).replace(/..(?!$)/g, "$& ");
   const again = () => sendAgain(role, `?${new URLSearchParams({ as: consumer, position })}`);
-  return element("li", {},
+  return element(
+    "li",
+    {},
     button("Send again", again, { "aria-label": `Send ${position} again to ${consumer}` }),
-    element("p", {}, element("b", {}, `${position} `), `${consumer} gave up after ${numberOf(attempts, "attempt")}: `, element("span", { class: "bad" }, reason)),
-    element("p", { class: "dim" }, ...names.filter(Boolean).flatMap((name, at) => [at ? ", " : "", element("span", {}, name)])),
-    ...(text ? [element("pre", { tabindex: 0 }, shortened(text, LETTER_CHARS_MAX))] : []));
+    element(
+      "p",
+      {},
+      element("b", {}, `${position} `),
+      `${consumer} gave up after ${numberOf(attempts, "attempt")}: `,
+      element("span", { class: "bad" }, reason),
+    ),
+    element(
+      "p",
+      { class: "dim" },
+      ...names.filter(Boolean).flatMap((name, at) => [at ? ", " : "", element("span", {}, name)]),
+    ),
+    ...(text ? [element("pre", { tabindex: 0 }, shortened(text, LETTER_CHARS_MAX))] : []),
+  );
 }
 
 /**
@@ -113,7 +154,9 @@ function letterElement(role, { position, consumer, attempts, reason, id, key, ag
 export async function sendAgain(role, query) {
   const outcome = byId("dead-outcome");
   try {
-    const { again } = await (await call(`v1/kept/${encodeURIComponent(role)}/again${query}`, { method: "POST" })).json();
+    const { again } = await (
+      await call(`v1/kept/${encodeURIComponent(role)}/again${query}`, { method: "POST" })
+    ).json();
     outcome.replaceChildren(element("span", { class: "good" }, `Sent ${numberOf(again, "message")} again.`));
   } catch (error) {
     outcome.replaceChildren(...failureText(error, false));

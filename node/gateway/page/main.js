@@ -45,9 +45,14 @@ byId("tail-form").addEventListener("submit", (submit) => {
 });
 byId("tail-pause").addEventListener("click", togglePause);
 byId("tail-stop").addEventListener("click", () => stopTail("Stopped."));
-byId("dead-again").addEventListener("click", () => confirm(`Send all dead letters of ${dead.role} again?`) && sendAgain(dead.role, ""));
+byId("dead-again").addEventListener(
+  "click",
+  () => confirm(`Send all dead letters of ${dead.role} again?`) && sendAgain(dead.role, ""),
+);
 byId("dead-more").addEventListener("click", () => openDead(dead.role, dead.next));
-byId("dead-close").addEventListener("click", () => { byId("dead").hidden = true; });
+byId("dead-close").addEventListener("click", () => {
+  byId("dead").hidden = true;
+});
 new ResizeObserver(() => showMap([...mesh.members.values()])).observe(byId("map"));
 
 byId("change-token").addEventListener("click", forgetToken);

@@ -1,6 +1,6 @@
 // The table of members, its filter, and the page's address, which restores what it shows.
 
-import { CALM_MS, MEMBERS_MS, noteContact, pollSoon, read, RETRY_MS, sourceNote } from "./api.js";
+import { CALM_MS, MEMBERS_MS, noteContact, pollSoon, RETRY_MS, read, sourceNote } from "./api.js";
 import { button, byId, element, fieldById, follow, oneStop, say, set, sorter } from "./dom.js";
 import { shownOwners, showOwners } from "./electors.js";
 import { keepEventStop, lines } from "./events.js";
@@ -10,10 +10,25 @@ import { showMap } from "./map.js";
 import { revealQueue } from "./queues.js";
 import { filterWords, hasWord, keepRoleStop, showRoleTable } from "./roles.js";
 import { writeTo } from "./send.js";
-import { dutiesOf, isInternal, isShortened, MEMBER_ROLES_MAX, mesh, nameAndHost, queueName, rolesText, setMembers, shownRoles, unlistedRoles, view } from "./state.js";
+import {
+  dutiesOf,
+  isInternal,
+  isShortened,
+  MEMBER_ROLES_MAX,
+  mesh,
+  nameAndHost,
+  queueName,
+  rolesText,
+  setMembers,
+  shownRoles,
+  unlistedRoles,
+  view,
+} from "./state.js";
 
 let meetMembers;
-export const membersMet = new Promise((resolve) => { meetMembers = resolve; });
+export const membersMet = new Promise((resolve) => {
+  meetMembers = resolve;
+});
 
 export async function refreshMembers() {
   const askedAt = Date.now();
@@ -73,7 +88,10 @@ export const hasLink = (member) => LINKS.find(({ key }) => key === view.link)?.h
 export function isShown(member) {
   const roles = shownRoles(member.roles);
   const text = `${member.words} ${roles.join(" ").toLowerCase()}`;
-  return hasLink(member) && filterWords().every((word) => hasWord(text, roles, word) || mesh.matches.get(word)?.holders.has(member.node));
+  return (
+    hasLink(member) &&
+    filterWords().every((word) => hasWord(text, roles, word) || mesh.matches.get(word)?.holders.has(member.node))
+  );
 }
 
 const sortMembers = sorter(byId("member-heads"), COLUMNS, "service", () => showMembers());
@@ -82,7 +100,10 @@ export function showMembers(isFresh = false) {
   const all = [...mesh.members.values()];
   const shown = sortMembers(all.filter(isShown), isFresh);
   showRows(shown);
-  showLists({ members: { shown: shown.length, all: all.length, note: memberNote(all) }, roles: showRoleTable(isFresh) });
+  showLists({
+    members: { shown: shown.length, all: all.length, note: memberNote(all) },
+    roles: showRoleTable(isFresh),
+  });
   keepMemberStop();
   keepRoleStop();
   showLinkCounts(all);
@@ -119,62 +140,70 @@ function showSelf() {
 }
 
 /** The numbers at the top are the mesh's health, the drawing's legend, and filters. */
-const showLinks = follow(byId("links"), ({ key }) => key, ({ key, title }) => {
-  const number = element("b");
-  const choose = () => {
-    view.link = view.link === key ? "all" : key;
-    showMembers();
-  };
-  const root = button("", choose);
-  root.append(element("span", { class: `mark ${key}` }), `${title} `, number);
-  const update = ({ number: now }) => {
-    say(number, count(now));
-    root.className = now === 0 ? "none" : "";
-    set(root, { "aria-pressed": view.link === key });
-  };
-  return { root, update };
-});
+const showLinks = follow(
+  byId("links"),
+  ({ key }) => key,
+  ({ key, title }) => {
+    const number = element("b");
+    const choose = () => {
+      view.link = view.link === key ? "all" : key;
+      showMembers();
+    };
+    const root = button("", choose);
+    root.append(element("span", { class: `mark ${key}` }), `${title} `, number);
+    const update = ({ number: now }) => {
+      say(number, count(now));
+      root.className = now === 0 ? "none" : "";
+      set(root, { "aria-pressed": view.link === key });
+    };
+    return { root, update };
+  },
+);
 
 function showLinkCounts(all) {
   showLinks(LINKS.map((link) => ({ ...link, number: all.filter(link.has).length })).reverse());
 }
 
-const showRows = follow(byId("member-table"), ({ node }) => node, ({ node }) => {
-  const cells = COLUMNS.map(() => element("td"));
-  const open = button(shortId(node), () => choose(node), { class: "plain id name", tabindex: -1, title: node });
-  const [mark, link] = [element("span"), element("span")];
-  const [held, duties] = [element("span", { class: "held" }), element("span", { class: "duties" })];
-  let details;
-  const row = element("tr", { class: "member" }, ...cells);
-  const root = element("tbody", {}, row);
-  // The whole row is a target for a finger or a pointer, unless it has just selected text.
-  row.addEventListener("click", ({ target }) => target !== open && getSelection()?.isCollapsed && choose(node));
-  cells[0].append(open);
-  cells[4].append(held, duties);
-  cells[5].append(mark, link);
-  const update = (member) => {
-    [serviceOf(member), hostOf(member), member.site ?? ""].forEach((text, at) => {
-      say(cells[at + 1], text);
-      set(cells[at + 1], { title: text });
-    });
-    cells[2].className = member.host ? "" : "dim";
-    say(held, rolesText(member));
-    say(duties, view.withInternal ? "" : dutiesOf(member));
-    set(cells[4], { title: `${held.textContent} ${duties.textContent}`.trim() });
-    mark.className = `mark ${member.link}`;
-    link.className = { unreachable: "bad" }[member.link] ?? (member.state === "suspect" ? "warning" : "");
-    say(link, linkText(member));
-    say(cells[6], member.rtt_ms == null ? "" : duration(member.rtt_ms));
-    const isChosen = member.node === view.chosen;
-    set(open, { "aria-expanded": isChosen });
-    root.className = isChosen ? "chosen" : "";
-    if (!isChosen) return details?.root.remove();
-    details ??= detailsRow(COLUMNS.length);
-    details.update(factsOf(member));
-    if (!details.root.parentNode) root.append(details.root);
-  };
-  return { root, update };
-});
+const showRows = follow(
+  byId("member-table"),
+  ({ node }) => node,
+  ({ node }) => {
+    const cells = COLUMNS.map(() => element("td"));
+    const open = button(shortId(node), () => choose(node), { class: "plain id name", tabindex: -1, title: node });
+    const [mark, link] = [element("span"), element("span")];
+    const [held, duties] = [element("span", { class: "held" }), element("span", { class: "duties" })];
+    let details;
+    const row = element("tr", { class: "member" }, ...cells);
+    const root = element("tbody", {}, row);
+    // The whole row is a target for a finger or a pointer, unless it has just selected text.
+    row.addEventListener("click", ({ target }) => target !== open && getSelection()?.isCollapsed && choose(node));
+    cells[0].append(open);
+    cells[4].append(held, duties);
+    cells[5].append(mark, link);
+    const update = (member) => {
+      [serviceOf(member), hostOf(member), member.site ?? ""].forEach((text, at) => {
+        say(cells[at + 1], text);
+        set(cells[at + 1], { title: text });
+      });
+      cells[2].className = member.host ? "" : "dim";
+      say(held, rolesText(member));
+      say(duties, view.withInternal ? "" : dutiesOf(member));
+      set(cells[4], { title: `${held.textContent} ${duties.textContent}`.trim() });
+      mark.className = `mark ${member.link}`;
+      link.className = { unreachable: "bad" }[member.link] ?? (member.state === "suspect" ? "warning" : "");
+      say(link, linkText(member));
+      say(cells[6], member.rtt_ms == null ? "" : duration(member.rtt_ms));
+      const isChosen = member.node === view.chosen;
+      set(open, { "aria-expanded": isChosen });
+      root.className = isChosen ? "chosen" : "";
+      if (!isChosen) return details?.root.remove();
+      details ??= detailsRow(COLUMNS.length);
+      details.update(factsOf(member));
+      if (!details.root.parentNode) root.append(details.root);
+    };
+    return { root, update };
+  },
+);
 
 /** @param {Member} member */
 export function linkText({ link, via, state }) {
@@ -188,26 +217,41 @@ function factsOf(member) {
   const roles = shownRoles(member.roles);
   const queues = mesh.queuesOfWorker.get(node) ?? [];
   const listed = new Set(queues.slice(0, MEMBER_ROLES_MAX));
-  const jobs = mesh.queues.filter(({ queue }) => listed.has(queue)).flatMap(({ queue, workers }) =>
-    workers.filter((worker) => worker.node === node).map((worker) => `${queueName(queue)}: ${workOf(worker)}`));
+  const jobs = mesh.queues
+    .filter(({ queue }) => listed.has(queue))
+    .flatMap(({ queue, workers }) =>
+      workers.filter((worker) => worker.node === node).map((worker) => `${queueName(queue)}: ${workOf(worker)}`),
+    );
   const owned = shownOwners().filter((owner) => owner.node === node);
   const more = (number) => (number > 0 ? [`and ${count(number)} more`] : []);
   const elector = mesh.electors.find((elector) => elector.node === node);
   const facts = [
     ["Holds", ...(roles.length ? roles.map((role) => ({ role })) : ["no role"]), ...more(unlistedRoles(member))],
-    ["Reached", ...(via ? ["via", { node: via }] : [linkText(member)])], ["State", member.state],
+    ["Reached", ...(via ? ["via", { node: via }] : [linkText(member)])],
+    ["State", member.state],
     ["Attached to", ...(member.daemon ? [{ node: member.daemon }] : [])],
     ["Daemon of", ...[...mesh.members.values()].filter(({ daemon }) => daemon === node).map(({ node }) => ({ node }))],
-    ["Owns", ...owned.slice(0, MEMBER_ROLES_MAX).map(({ role, fence }) => `${role} with fence ${fence}`), ...more(owned.length - MEMBER_ROLES_MAX)],
+    [
+      "Owns",
+      ...owned.slice(0, MEMBER_ROLES_MAX).map(({ role, fence }) => `${role} with fence ${fence}`),
+      ...more(owned.length - MEMBER_ROLES_MAX),
+    ],
     ["Works on", ...jobs, ...more(queues.length - listed.size)],
     ["Elector", ...(elector ? [`${elector.seat} of ${elector.seats}, ${elector.state}`] : [])],
-    ["Service", serviceOf(member)], ["Site", site], ["Address", addr], ["Host", host], ["Labels", ...pairs], ["Id", node], ["Epoch", epoch],
+    ["Service", serviceOf(member)],
+    ["Site", site],
+    ["Address", addr],
+    ["Host", host],
+    ["Labels", ...pairs],
+    ["Id", node],
+    ["Epoch", epoch],
   ];
   return facts.filter(([, first]) => first != null && first !== "");
 }
 
 /** @param {WorkerCounts} worker */
-export const workOf = ({ running, done, failed }) => `${count(running)} running, ${count(done)} done, ${count(failed)} failed`;
+export const workOf = ({ running, done, failed }) =>
+  `${count(running)} running, ${count(done)} done, ${count(failed)} failed`;
 
 /**
  * A row below another one, with facts such as `["Holds", "one", "two"]`. Only what changes is built anew.
@@ -215,15 +259,19 @@ export const workOf = ({ running, done, failed }) => `${count(running)} running,
  */
 export function detailsRow(colspan) {
   const list = element("dl");
-  const update = follow(list, ([name]) => JSON.stringify(name), ([name]) => {
-    const text = element("dd");
-    let told = "";
-    const update = ([, ...values]) => {
-      if (told !== JSON.stringify(values)) text.replaceChildren(...values.map(factElement));
-      told = JSON.stringify(values);
-    };
-    return { root: element("div", {}, element("dt", {}, factElement(name)), text), update };
-  });
+  const update = follow(
+    list,
+    ([name]) => JSON.stringify(name),
+    ([name]) => {
+      const text = element("dd");
+      let told = "";
+      const update = ([, ...values]) => {
+        if (told !== JSON.stringify(values)) text.replaceChildren(...values.map(factElement));
+        told = JSON.stringify(values);
+      };
+      return { root: element("div", {}, element("dt", {}, factElement(name)), text), update };
+    },
+  );
   return { root: element("tr", { class: "details" }, element("td", { colspan }, list)), update };
 }
 
@@ -285,13 +333,23 @@ let addressTimer;
 
 export function showAddress() {
   const node = mesh.members.has(view.chosen) ? view.chosen : "";
-  const now = { list: view.list, filter: view.words, link: view.link, node, internal: view.withInternal ? "yes" : "no", queue: view.queue };
+  const now = {
+    list: view.list,
+    filter: view.words,
+    link: view.link,
+    node,
+    internal: view.withInternal ? "yes" : "no",
+    queue: view.queue,
+  };
   const told = String(new URLSearchParams(Object.entries(now).filter(([name, value]) => value !== UNSAID[name])));
   if (told !== location.hash.slice(1)) history.replaceState(null, "", told ? `#${told}` : location.pathname);
 }
 
 export function readAddress() {
-  const { list, filter, link, node, internal, queue } = { ...UNSAID, ...Object.fromEntries(new URLSearchParams(location.hash.slice(1))) };
+  const { list, filter, link, node, internal, queue } = {
+    ...UNSAID,
+    ...Object.fromEntries(new URLSearchParams(location.hash.slice(1))),
+  };
   const isGone = node !== "" && !mesh.members.has(node);
   Object.assign(view, {
     list: list === "roles" ? list : UNSAID.list,

@@ -6,7 +6,17 @@ import { button, byId, element, fieldById, follow, oneStop, say, set, sorter } f
 import { count, duration, numberOf, perSecond, shortened } from "./format.js";
 import { openDead } from "./kept.js";
 import { detailsRow, showAddress, workOf } from "./members.js";
-import { lacksWorker, mesh, nameAndHost, nameOf, queueName, queueOfConsumer, roleOfQueue, view, waitedMs } from "./state.js";
+import {
+  lacksWorker,
+  mesh,
+  nameAndHost,
+  nameOf,
+  queueName,
+  queueOfConsumer,
+  roleOfQueue,
+  view,
+  waitedMs,
+} from "./state.js";
 
 /** Each row has a chart, so this table has fewer rows than the others. */
 const QUEUE_ROWS_MAX = 50;
@@ -51,7 +61,11 @@ export async function refreshJobs() {
     const { jobs } = await read(`v1/queues/${encodeURIComponent(queue)}/jobs`);
     listing = { queue, jobs, error: "" };
   } catch (error) {
-    listing = { queue, jobs: [], error: `The jobs are unknown: ${error.isFromNode ? error.message : "the node did not answer"}.` };
+    listing = {
+      queue,
+      jobs: [],
+      error: `The jobs are unknown: ${error.isFromNode ? error.message : "the node did not answer"}.`,
+    };
   }
   showQueues(true);
   return intervalFor(listing.jobs.length, QUEUES_MS);
@@ -59,27 +73,39 @@ export async function refreshJobs() {
 
 /** The node lists no queue for a consumer that has neither a worker nor a message, so the page adds those. */
 function allQueues() {
-  consumers = new Map(mesh.kept.flatMap(({ role, consumers }) => consumers.map((consumer) => [queueOfConsumer(role, consumer.name), consumer])));
+  consumers = new Map(
+    mesh.kept.flatMap(({ role, consumers }) =>
+      consumers.map((consumer) => [queueOfConsumer(role, consumer.name), consumer]),
+    ),
+  );
   const listed = new Set(mesh.queues.map(({ queue }) => queue));
   const counts = { all_waiting: 0, all_retrying: 0, scheduled: 0, running: 0, done: 0, failed: 0, oldest_ms: 0 };
   const idle = [...consumers.keys()].filter((queue) => !listed.has(queue));
   return [...mesh.queues, ...idle.map((queue) => ({ queue, ...counts, workers: [], kept: null }))];
 }
 
-const sortQueues = sorter(byId("queue-heads"), [
-  { key: "queue", title: "Queue", value: ({ queue }) => queueName(queue) },
-  { key: "waiting", title: "Waiting", value: ({ all_waiting }) => all_waiting, isNumber: true },
-  { key: "running", title: "Running", value: ({ running }) => running, isNumber: true },
-  { key: "retrying", title: "Retrying", value: ({ all_retrying }) => all_retrying, isNumber: true },
-  { key: "scheduled", title: "Scheduled", value: ({ scheduled }) => scheduled, isNumber: true },
-  { key: "done", title: "Done", value: ({ done }) => done, isNumber: true },
-  { key: "failed", title: "Failed", value: ({ failed }) => failed, isNumber: true },
-], "queue", () => showQueues());
+const sortQueues = sorter(
+  byId("queue-heads"),
+  [
+    { key: "queue", title: "Queue", value: ({ queue }) => queueName(queue) },
+    { key: "waiting", title: "Waiting", value: ({ all_waiting }) => all_waiting, isNumber: true },
+    { key: "running", title: "Running", value: ({ running }) => running, isNumber: true },
+    { key: "retrying", title: "Retrying", value: ({ all_retrying }) => all_retrying, isNumber: true },
+    { key: "scheduled", title: "Scheduled", value: ({ scheduled }) => scheduled, isNumber: true },
+    { key: "done", title: "Done", value: ({ done }) => done, isNumber: true },
+    { key: "failed", title: "Failed", value: ({ failed }) => failed, isNumber: true },
+  ],
+  "queue",
+  () => showQueues(),
+);
 
 export function showQueues(isFresh = false) {
   const all = allQueues();
   const words = fieldById("queue-filter").value.toLowerCase().split(/\s+/);
-  const matching = sortQueues(all.filter(({ queue }) => words.every((word) => queueName(queue).toLowerCase().includes(word))), isFresh);
+  const matching = sortQueues(
+    all.filter(({ queue }) => words.every((word) => queueName(queue).toLowerCase().includes(word))),
+    isFresh,
+  );
   const shown = matching.filter(({ queue }, at) => at < QUEUE_ROWS_MAX || queue === view.queue);
   showQueueRows(shown);
   keepQueueStop();
@@ -92,7 +118,9 @@ export function showQueues(isFresh = false) {
 function queueNote(shown, matching, all) {
   if (all === 0) return "No queue has a worker or a job.";
   if (matching === 0) return "No queue matches the filter.";
-  return shown < matching ? `The table shows ${count(shown)} of ${count(matching)} queues. Filter or sort it to see others.` : "";
+  return shown < matching
+    ? `The table shows ${count(shown)} of ${count(matching)} queues. Filter or sort it to see others.`
+    : "";
 }
 
 /** @param {string} queue The queue whose jobs to show, or an empty text for none. */
@@ -115,39 +143,58 @@ export function revealQueue(queue) {
   root?.scrollIntoView({ block: "nearest" });
 }
 
-const showQueueRows = follow(byId("queue-table"), ({ queue }) => queue, ({ queue: key }) => {
-  const name = button(queueName(key), () => openQueue(view.queue === key ? "" : key), { class: "plain name", tabindex: -1 });
-  const dead = button("", () => openDead(roleOfQueue(key)), { class: "plain bad", title: "Show the dead letters" });
-  const [kept, expired] = [element("span"), element("span", { class: "bad" })];
-  const titles = ["Waiting", "Running", "Retrying", "Scheduled", "Done", "Failed"];
-  const cells = titles.map((title) => element("td", { class: "number", "data-title": title }, element("span"), element("small")));
-  const graph = chartCell();
-  const root = element("tbody", {}, element("tr", { class: "queue" }, element("td", {}, name, element("small", {}, kept, dead, expired)), ...cells, graph.root));
-  let details;
-  const update = (queue) => {
-    queueCells(queue).forEach(({ number, note = "", style = "", noteStyle = "" }, at) => {
-      const [top, bottom] = cells[at].children;
-      say(top, number === null ? "?" : count(number));
-      say(bottom, note);
-      top.className = number ? style : "dim";
-      bottom.className = noteStyle;
+const showQueueRows = follow(
+  byId("queue-table"),
+  ({ queue }) => queue,
+  ({ queue: key }) => {
+    const name = button(queueName(key), () => openQueue(view.queue === key ? "" : key), {
+      class: "plain name",
+      tabindex: -1,
     });
-    const consumer = consumers.get(key);
-    say(kept, queue.kept || consumer ? "kept" : "");
-    say(expired, consumer?.expired ? `${count(consumer.expired)} expired` : "");
-    say(dead, queue.kept?.dead ? `${count(queue.kept.dead)} dead` : "");
-    dead.hidden = !queue.kept?.dead;
-    graph.update(mesh.samples.get(key) ?? []);
-    const isOpen = view.queue === key;
-    set(name, { "aria-expanded": isOpen });
-    root.className = isOpen ? "chosen" : "";
-    if (!isOpen) return details?.root.remove();
-    details ??= queueDetails(titles.length + 2);
-    details.update(queue);
-    if (!details.root.parentNode) root.append(details.root);
-  };
-  return { root, update };
-});
+    const dead = button("", () => openDead(roleOfQueue(key)), { class: "plain bad", title: "Show the dead letters" });
+    const [kept, expired] = [element("span"), element("span", { class: "bad" })];
+    const titles = ["Waiting", "Running", "Retrying", "Scheduled", "Done", "Failed"];
+    const cells = titles.map((title) =>
+      element("td", { class: "number", "data-title": title }, element("span"), element("small")),
+    );
+    const graph = chartCell();
+    const root = element(
+      "tbody",
+      {},
+      element(
+        "tr",
+        { class: "queue" },
+        element("td", {}, name, element("small", {}, kept, dead, expired)),
+        ...cells,
+        graph.root,
+      ),
+    );
+    let details;
+    const update = (queue) => {
+      queueCells(queue).forEach(({ number, note = "", style = "", noteStyle = "" }, at) => {
+        const [top, bottom] = cells[at].children;
+        say(top, number === null ? "?" : count(number));
+        say(bottom, note);
+        top.className = number ? style : "dim";
+        bottom.className = noteStyle;
+      });
+      const consumer = consumers.get(key);
+      say(kept, queue.kept || consumer ? "kept" : "");
+      say(expired, consumer?.expired ? `${count(consumer.expired)} expired` : "");
+      say(dead, queue.kept?.dead ? `${count(queue.kept.dead)} dead` : "");
+      dead.hidden = !queue.kept?.dead;
+      graph.update(mesh.samples.get(key) ?? []);
+      const isOpen = view.queue === key;
+      set(name, { "aria-expanded": isOpen });
+      root.className = isOpen ? "chosen" : "";
+      if (!isOpen) return details?.root.remove();
+      details ??= queueDetails(titles.length + 2);
+      details.update(queue);
+      if (!details.root.parentNode) root.append(details.root);
+    };
+    return { root, update };
+  },
+);
 
 /** The counts of the workers are unknown while no dispatcher answers. */
 function queueCells(queue) {
@@ -156,7 +203,11 @@ function queueCells(queue) {
   const staff = workers.length ? numberOf(workers.length, "worker") : "no worker";
   return [
     { number: all_waiting, note: waitedMs(queue) ? `for ${duration(waitedMs(queue))}` : "" },
-    { number: partial ? null : running, note: partial ? "no answer" : staff, noteStyle: partial || lacksWorker(queue) ? "bad" : "" },
+    {
+      number: partial ? null : running,
+      note: partial ? "no answer" : staff,
+      noteStyle: partial || lacksWorker(queue) ? "bad" : "",
+    },
     { number: all_retrying, style: "warning" },
     { number: scheduled },
     { number: partial ? null : done, note: rate ? perSecond(rate) : "" },
@@ -193,9 +244,14 @@ function chooseJobs(queue, jobs) {
   const rest = [];
   const totals = { running: queue.running, retrying: queue.all_retrying, scheduled: queue.scheduled };
   for (const [phase, total] of Object.entries(totals)) {
-    const listed = jobs.filter((job) => job.phase === phase).sort((a, b) => Number(!a.last_error) - Number(!b.last_error));
-    shown.push(...listed.slice(0, JOBS_PER_PHASE_MAX).map((job, at) => ({ ...job, key: job.ticket ?? `${phase} ${at}` })));
-    if (listed.length > JOBS_PER_PHASE_MAX) rest.push(`${count(Math.max(total, listed.length) - JOBS_PER_PHASE_MAX)} more ${phase}`);
+    const listed = jobs
+      .filter((job) => job.phase === phase)
+      .sort((a, b) => Number(!a.last_error) - Number(!b.last_error));
+    shown.push(
+      ...listed.slice(0, JOBS_PER_PHASE_MAX).map((job, at) => ({ ...job, key: job.ticket ?? `${phase} ${at}` })),
+    );
+    if (listed.length > JOBS_PER_PHASE_MAX)
+      rest.push(`${count(Math.max(total, listed.length) - JOBS_PER_PHASE_MAX)} more ${phase}`);
   }
   // A kept job that is just starting may be listed by its worker and by the keepers.
   const unique = [...new Map(shown.map((job) => [job.key, job])).values()];
@@ -203,7 +259,12 @@ function chooseJobs(queue, jobs) {
 }
 
 function jobLine() {
-  const [phase, name, state, error] = [element("b"), element("span", { class: "id" }), element("span", { class: "dim" }), element("pre", { class: "bad" })];
+  const [phase, name, state, error] = [
+    element("b"),
+    element("span", { class: "id" }),
+    element("span", { class: "dim" }),
+    element("pre", { class: "bad" }),
+  ];
   const update = (job) => {
     say(phase, job.phase);
     phase.className = { running: "good", retrying: "warning" }[job.phase] ?? "";

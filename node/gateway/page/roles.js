@@ -17,7 +17,8 @@ export const filterWords = () => view.words.split(/\s+/).filter(Boolean);
  * @param {string[]} roles
  * @param {string} word
  */
-export const hasWord = (text, roles, word) => text.includes(word.toLowerCase()) || roles.some((role) => `role=${role}` === word);
+export const hasWord = (text, roles, word) =>
+  text.includes(word.toLowerCase()) || roles.some((role) => `role=${role}` === word);
 
 /**
  * The first roles whose names contain a text.
@@ -57,7 +58,8 @@ export async function refreshRoles() {
 
 async function rolesWithWord(first, word) {
   const all = (roles) => ({ roles, total: roles.length });
-  if (first.total === first.roles.length) return all(first.roles.filter(({ role }) => hasWord(role.toLowerCase(), [role], word)));
+  if (first.total === first.roles.length)
+    return all(first.roles.filter(({ role }) => hasWord(role.toLowerCase(), [role], word)));
   if (!word.startsWith("role=")) return searchRoles(word);
   try {
     return all([await lookUpRole(word.slice("role=".length))].filter(({ holders }) => holders.length));
@@ -102,35 +104,61 @@ function rowOf({ role, holders }) {
     role,
     holders: members.length,
     unreachable: members.filter(({ link }) => link === "unreachable").length,
-    sites: [...sites].sort(([a], [b]) => order(a, b)).map((site) => site.join(" ")).join(", "),
+    sites: [...sites]
+      .sort(([a], [b]) => order(a, b))
+      .map((site) => site.join(" "))
+      .join(", "),
   };
 }
 
-const sortRoles = sorter(byId("role-heads"), [
-  { key: "role", title: "Role", value: ({ role }) => role },
-  { key: "holders", title: "Holders", value: ({ holders }) => holders, isNumber: true },
-  { key: "sites", title: "Sites", value: ({ sites }) => sites },
-], "role", () => showMembers());
+const sortRoles = sorter(
+  byId("role-heads"),
+  [
+    { key: "role", title: "Role", value: ({ role }) => role },
+    { key: "holders", title: "Holders", value: ({ holders }) => holders, isNumber: true },
+    { key: "sites", title: "Sites", value: ({ sites }) => sites },
+  ],
+  "role",
+  () => showMembers(),
+);
 
-const showRoleRows = follow(byId("role-table"), ({ role }) => role, ({ role }) => {
-  const [number, unreachable, sites] = [element("span"), element("small"), element("td")];
-  const showHolders = () => {
-    view.list = "members";
-    filterBy(`role=${role}`);
-    // The button that had the focus is hidden.
-    byId("lists").querySelector("button")?.focus();
-  };
-  const root = element("tbody", {}, element("tr", {},
-    element("td", {}, button(role, showHolders, { title: "Show its holders", tabindex: -1 })),
-    element("td", { class: "number" }, number, unreachable), sites,
-    element("td", {}, button("Watch", () => watchRole(role), { title: "Watch its messages", tabindex: -1 }), " ", button("Send", () => writeTo(role), { title: "Send to this role", tabindex: -1 }))));
-  const update = (told) => {
-    say(number, isPattern(role) ? numberOf(told.holders, "subscriber") : count(told.holders));
-    say(unreachable, told.unreachable ? `${count(told.unreachable)} unreachable` : "");
-    say(sites, told.sites);
-    set(sites, { title: told.sites });
-  };
-  return { root, update };
-});
+const showRoleRows = follow(
+  byId("role-table"),
+  ({ role }) => role,
+  ({ role }) => {
+    const [number, unreachable, sites] = [element("span"), element("small"), element("td")];
+    const showHolders = () => {
+      view.list = "members";
+      filterBy(`role=${role}`);
+      // The button that had the focus is hidden.
+      byId("lists").querySelector("button")?.focus();
+    };
+    const root = element(
+      "tbody",
+      {},
+      element(
+        "tr",
+        {},
+        element("td", {}, button(role, showHolders, { title: "Show its holders", tabindex: -1 })),
+        element("td", { class: "number" }, number, unreachable),
+        sites,
+        element(
+          "td",
+          {},
+          button("Watch", () => watchRole(role), { title: "Watch its messages", tabindex: -1 }),
+          " ",
+          button("Send", () => writeTo(role), { title: "Send to this role", tabindex: -1 }),
+        ),
+      ),
+    );
+    const update = (told) => {
+      say(number, isPattern(role) ? numberOf(told.holders, "subscriber") : count(told.holders));
+      say(unreachable, told.unreachable ? `${count(told.unreachable)} unreachable` : "");
+      say(sites, told.sites);
+      set(sites, { title: told.sites });
+    };
+    return { root, update };
+  },
+);
 
 export const keepRoleStop = oneStop(byId("role-table"), "tbody button");

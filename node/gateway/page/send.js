@@ -1,6 +1,6 @@
 // The form that sends a message or a request.
 
-import { call, pollSoon, Problem } from "./api.js";
+import { call, Problem, pollSoon } from "./api.js";
 import { byId, element, fieldById, follow, say } from "./dom.js";
 import { count, duration, numberOf } from "./format.js";
 import { lookUpRole, searchRoles } from "./roles.js";
@@ -29,20 +29,34 @@ export async function refreshAudience() {
   showHolders();
 }
 
-const showSuggestions = follow(byId("roles"), ({ role }) => role, ({ role }) => {
-  const root = element("option", { value: role });
-  return { root, update: ({ holders }) => say(root, role === "*" ? "every node" : numberOf(holders.length, isPattern(role) ? "subscriber" : "holder")) };
-});
+const showSuggestions = follow(
+  byId("roles"),
+  ({ role }) => role,
+  ({ role }) => {
+    const root = element("option", { value: role });
+    return {
+      root,
+      update: ({ holders }) =>
+        say(root, role === "*" ? "every node" : numberOf(holders.length, isPattern(role) ? "subscriber" : "holder")),
+    };
+  },
+);
 
-const showChoices = follow(byId("holder"), (node) => node, (node) => {
-  const root = element("option", { value: node });
-  return { root, update: () => say(root, node ? nameAndHost(node) : "any") };
-});
+const showChoices = follow(
+  byId("holder"),
+  (node) => node,
+  (node) => {
+    const root = element("option", { value: node });
+    return { root, update: () => say(root, node ? nameAndHost(node) : "any") };
+  },
+);
 
 /** A sender's pattern stands for the matching roles that have holders. */
 async function audienceOf(address, found) {
   if (address === "*") return { address, holders: [...mesh.members.keys()], subscribers: [], isPartial: false };
-  const roles = isPattern(address) ? found.roles.filter(({ role }) => !isPattern(role) && covers(address, role)) : [await lookUpRole(address)];
+  const roles = isPattern(address)
+    ? found.roles.filter(({ role }) => !isPattern(role) && covers(address, role))
+    : [await lookUpRole(address)];
   return {
     address,
     holders: [...new Set(roles.flatMap(({ holders }) => holders))],
@@ -85,8 +99,16 @@ export async function submitMessage(submit) {
   const [how, to] = [chosenMode(), fieldById("holder").value];
   const path = `v1/roles/${encodeURIComponent(fieldById("role").value.trim())}/${how === "ask" ? "requests" : "messages"}`;
   const query = how === "all" ? "" : to ? `?to=${encodeURIComponent(to)}` : how === "one" ? "?to=one" : "";
-  const lines = fieldById("headers").value.split("\n").filter((line) => line.trim());
-  const pairs = lines.map((line) => /^([^=:]*)[=:](.*)$/s.exec(line)?.slice(1).map((part) => part.trim()) ?? []);
+  const lines = fieldById("headers")
+    .value.split("\n")
+    .filter((line) => line.trim());
+  const pairs = lines.map(
+    (line) =>
+      /^([^=:]*)[=:](.*)$/s
+        .exec(line)
+        ?.slice(1)
+        .map((part) => part.trim()) ?? [],
+  );
   const malformed = pairs.findIndex((pair) => pair.length === 0);
   if (malformed >= 0) {
     const advice = `Not sent: write the header “${lines[malformed]}” as NAME=VALUE.`;
@@ -98,7 +120,12 @@ export async function submitMessage(submit) {
   waitForAnswer(true);
   const start = performance.now();
   try {
-    const response = await call(path + query, { method: "POST", headers, body: fieldById("payload").value, signal: stop.signal });
+    const response = await call(path + query, {
+      method: "POST",
+      headers,
+      body: fieldById("payload").value,
+      signal: stop.signal,
+    });
     const answer = how === "ask" ? await replyFrom(response, start) : sentText(await response.json());
     byId("answer").replaceChildren(...answer);
   } catch (error) {
@@ -115,7 +142,9 @@ function waitForAnswer(isWaiting) {
 
 function sentText({ node, holders }) {
   const number = Array.isArray(holders) ? holders.length : holders;
-  return [element("span", { class: "good" }, node ? `Sent to ${nameOf(node)}.` : `Sent to ${numberOf(number, "holder")}.`)];
+  return [
+    element("span", { class: "good" }, node ? `Sent to ${nameOf(node)}.` : `Sent to ${numberOf(number, "holder")}.`),
+  ];
 }
 
 async function replyFrom(response, start) {
@@ -123,9 +152,15 @@ async function replyFrom(response, start) {
   const node = response.headers.get("Rolecast-Node");
   const head = `${node ? nameOf(node) : "A holder"} replied in ${duration(performance.now() - start)}, ${numberOf(bytes.length, "byte")}`;
   const isCut = bytes.length > SHOWN_BYTES_MAX;
-  const headers = [...headersOf(response)].map(([name, value]) => element("li", {}, element("span", { class: "dim" }, `${name}=`), value));
+  const headers = [...headersOf(response)].map(([name, value]) =>
+    element("li", {}, element("span", { class: "dim" }, `${name}=`), value),
+  );
   return [
-    element("span", { class: "good" }, isCut ? `${head}. The first ${count(SHOWN_BYTES_MAX)}:` : `${head}${bytes.length ? ":" : "."}`),
+    element(
+      "span",
+      { class: "good" },
+      isCut ? `${head}. The first ${count(SHOWN_BYTES_MAX)}:` : `${head}${bytes.length ? ":" : "."}`,
+    ),
     ...(bytes.length ? [element("pre", { tabindex: 0 }, payloadText(bytes.subarray(0, SHOWN_BYTES_MAX), isCut))] : []),
     ...(headers.length ? [element("ul", { "aria-label": "Headers of the reply", tabindex: 0 }, ...headers)] : []),
   ];
@@ -156,7 +191,11 @@ function payloadText(bytes, isCut) {
  */
 export function failureText(error, wasStopped) {
   const isUnsent = error instanceof Problem && error.mayHaveArrived === false;
-  const reason = wasStopped ? "You stopped waiting" : error instanceof Problem ? error.message : "The node did not answer";
+  const reason = wasStopped
+    ? "You stopped waiting"
+    : error instanceof Problem
+      ? error.message
+      : "The node did not answer";
   const advice = isUnsent ? "Nothing reached a program: trying again is safe." : "It may have arrived.";
   return [element("span", { class: "bad" }, `${reason}. `), advice];
 }

@@ -77,7 +77,8 @@ export const isPattern = (role) => role.length > 1 && role.endsWith("*");
  * @param {string} pattern
  * @param {string} role
  */
-export const covers = (pattern, role) => isPattern(pattern) && role !== "*" && !isInternal(role) && role.startsWith(pattern.slice(0, -1));
+export const covers = (pattern, role) =>
+  isPattern(pattern) && role !== "*" && !isInternal(role) && role.startsWith(pattern.slice(0, -1));
 /** @param {string[]} roles */
 export const shownRoles = (roles) => roles.filter(isShownRole);
 /**
@@ -85,7 +86,8 @@ export const shownRoles = (roles) => roles.filter(isShownRole);
  * @param {string[]} roles
  * @param {string} prefix
  */
-export const suffixes = (roles, prefix) => roles.filter((role) => role.startsWith(prefix)).map((role) => role.slice(prefix.length));
+export const suffixes = (roles, prefix) =>
+  roles.filter((role) => role.startsWith(prefix)).map((role) => role.slice(prefix.length));
 
 /**
  * The queue of a consumer of kept messages has an internal name.
@@ -100,13 +102,15 @@ export const roleOfQueue = (queue) => queue.replace(/^rolecast:kept:[^:]+:/, "")
  * @param {string} role
  * @param {string} consumer
  */
-export const queueOfConsumer = (role, consumer) => (consumer === "default" ? role : `rolecast:kept:${consumer}:${role}`);
+export const queueOfConsumer = (role, consumer) =>
+  consumer === "default" ? role : `rolecast:kept:${consumer}:${role}`;
 
 /**
  * Whether jobs are due and no worker exists. Scheduled jobs need none yet.
  * @param {Queue} queue
  */
-export const lacksWorker = ({ all_waiting, all_retrying, workers, partial }) => all_waiting + all_retrying > 0 && workers.length === 0 && !partial;
+export const lacksWorker = ({ all_waiting, all_retrying, workers, partial }) =>
+  all_waiting + all_retrying > 0 && workers.length === 0 && !partial;
 
 /**
  * How long the oldest waiting job has been in its queue, or 0 if that is unknown.
@@ -122,7 +126,8 @@ export function waitedMs({ all_waiting, oldest_ms, kept }) {
  * How many of a member's roles are missing from its list, without the internal ones.
  * @param {RoleList} member
  */
-export const unlistedRoles = ({ roles, role_count }) => Math.max(0, (role_count ?? 0) - roles.filter((role) => !isInternal(role)).length);
+export const unlistedRoles = ({ roles, role_count }) =>
+  Math.max(0, (role_count ?? 0) - roles.filter((role) => !isInternal(role)).length);
 
 /**
  * The node does not count internal roles, so a full list of them may be incomplete.
@@ -149,11 +154,19 @@ export function rolesText(member) {
  */
 export function dutiesOf(member) {
   const { node, roles } = member;
-  const queues = mayLackInternalRoles(member) ? mesh.queuesOfWorker.get(node) ?? [] : suffixes(roles, "rolecast:worker:");
+  const queues = mayLackInternalRoles(member)
+    ? (mesh.queuesOfWorker.get(node) ?? [])
+    : suffixes(roles, "rolecast:worker:");
   const seat = suffixes(roles, "rolecast:elector:")[0] ?? mesh.electors.find((elector) => elector.node === node)?.seat;
-  const isKeeper = suffixes(roles, "rolecast:keeper:").length > 0 || mesh.keepers.some((keeper) => keeper.node === node);
+  const isKeeper =
+    suffixes(roles, "rolecast:keeper:").length > 0 || mesh.keepers.some((keeper) => keeper.node === node);
   const work = queues.length > MEMBER_ROLES_MAX ? numberOf(queues.length, "queue") : queues.map(queueName).join(" ");
-  const duties = [work && `works on ${work}`, seat && `elector ${seat}`, isKeeper && "keeper", roles.includes("rolecast:host") && "daemon"];
+  const duties = [
+    work && `works on ${work}`,
+    seat && `elector ${seat}`,
+    isKeeper && "keeper",
+    roles.includes("rolecast:host") && "daemon",
+  ];
   return duties.filter(Boolean).join(", ");
 }
 
@@ -166,7 +179,10 @@ export const leaderOf = (electors) => electors.find(({ state }) => state === "le
  * @returns {Seat[]}
  */
 export function seatsOf(electors) {
-  const most = Math.max(0, ...electors.map(({ seat, seats }) => Math.max(seat, leaderOf(electors)?.seats ?? seats ?? 0)));
+  const most = Math.max(
+    0,
+    ...electors.map(({ seat, seats }) => Math.max(seat, leaderOf(electors)?.seats ?? seats ?? 0)),
+  );
   const bySeat = new Map(electors.map((elector) => [elector.seat, elector]));
   return Array.from({ length: most }, (_, at) => bySeat.get(at + 1) ?? { seat: at + 1, state: "empty" });
 }

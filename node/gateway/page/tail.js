@@ -18,7 +18,8 @@ const RENDER_MS = 250;
 const HIDDEN_MS = 30_000;
 
 const SHOWN_EVENTS = new Set(["message", "large", "gap", "lagged", "missed"]);
-const TOO_SLOW = "Stopped, because messages arrive faster than this tab can read them. Choose a narrower pattern, or filter by a header.";
+const TOO_SLOW =
+  "Stopped, because messages arrive faster than this tab can read them. Choose a narrower pattern, or filter by a header.";
 
 /**
  * @typedef {object} Tail
@@ -44,7 +45,15 @@ export function watchRole(role) {
 export async function startTail() {
   stopTail("Stopped.");
   const role = fieldById("tail-role").value.trim();
-  const tail = { role, stop: new AbortController(), pending: [], received: 0, heardAt: Date.now(), isOpen: false, isPaused: false };
+  const tail = {
+    role,
+    stop: new AbortController(),
+    pending: [],
+    received: 0,
+    heardAt: Date.now(),
+    isOpen: false,
+    isPaused: false,
+  };
   current = tail;
   byId("tail-list").replaceChildren();
   const { signal } = tail.stop;
@@ -83,7 +92,9 @@ export function togglePause() {
 async function readMessages(tail) {
   const conditions = fieldById("tail-where").value.split(/\s+/).filter(Boolean);
   const where = conditions.map((condition) => `&where=${encodeURIComponent(condition)}`).join("");
-  const response = await call(`v1/roles/${encodeURIComponent(tail.role)}/messages?observe=true&release=true${where}`, { signal: tail.stop.signal });
+  const response = await call(`v1/roles/${encodeURIComponent(tail.role)}/messages?observe=true&release=true${where}`, {
+    signal: tail.stop.signal,
+  });
   for await (const blocks of eventBlocks(response)) {
     tail.isOpen = true;
     tail.heardAt = Date.now();
@@ -93,7 +104,8 @@ async function readMessages(tail) {
       if (name === "skipped") return tail.stop.abort(TOO_SLOW);
       if (name === "closed") return tail.stop.abort(`Stopped by the node: ${eventData(block).reason}.`);
       if (name === "message" || name === "large") tail.received += 1;
-      if (SHOWN_EVENTS.has(name) && !tail.isPaused) tail.pending.push(block.length > BLOCK_CHARS_MAX ? lineOf(block) : block);
+      if (SHOWN_EVENTS.has(name) && !tail.isPaused)
+        tail.pending.push(block.length > BLOCK_CHARS_MAX ? lineOf(block) : block);
     }
     tail.pending = tail.pending.slice(-MESSAGES_MAX);
   }
@@ -110,10 +122,21 @@ function lineOf(block) {
   if (event !== "message" && event !== "large") return { ...line, note: "some messages did not reach this node" };
   const isCut = (payload?.length ?? (payload_hex?.length ?? 0) * 1.5) > PAYLOAD_CHARS_MAX;
   const text = payload ?? payload_hex?.slice(0, PAYLOAD_CHARS_MAX).replace(/..(?!$)/g, "$& ");
-  const notes = [bytes != null && size(bytes), payload_hex && "binary", isCut && "shortened", text == null && (problem ?? "too large to show"), text === "" && "empty"];
+  const notes = [
+    bytes != null && size(bytes),
+    payload_hex && "binary",
+    isCut && "shortened",
+    text == null && (problem ?? "too large to show"),
+    text === "" && "empty",
+  ];
   return {
     ...line,
-    headers: shortened(Object.entries(headers).map((pair) => pair.join("=")).join(" "), HEADER_CHARS_MAX),
+    headers: shortened(
+      Object.entries(headers)
+        .map((pair) => pair.join("="))
+        .join(" "),
+      HEADER_CHARS_MAX,
+    ),
     // A slice would keep the whole payload in memory, so this makes a copy.
     text: [...shortened(text ?? "", PAYLOAD_CHARS_MAX)].join(""),
     note: notes.filter(Boolean).join(", "),
@@ -123,11 +146,18 @@ function lineOf(block) {
 /** @param {TailLine} line */
 function lineElement({ unix_ms, role, origin, headers, text, note }) {
   const facts = [origin ? `from ${nameOf(origin)}` : "", headers, note].filter(Boolean);
-  return element("li", {},
-    element("time", { datetime: new Date(unix_ms).toISOString() }, `${timeOfDay(unix_ms)}.${String(unix_ms % 1_000).padStart(3, "0")}`),
+  return element(
+    "li",
+    {},
+    element(
+      "time",
+      { datetime: new Date(unix_ms).toISOString() },
+      `${timeOfDay(unix_ms)}.${String(unix_ms % 1_000).padStart(3, "0")}`,
+    ),
     element("b", {}, role ?? ""),
     ...facts.map((fact) => element("span", { class: "dim" }, fact)),
-    ...(text ? [element("pre", {}, text)] : []));
+    ...(text ? [element("pre", {}, text)] : []),
+  );
 }
 
 function showTail() {
