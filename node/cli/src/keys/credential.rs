@@ -151,7 +151,7 @@ fn issue(args: NewArgs, output: &Output) -> Result<(), Failure> {
 }
 
 fn issue_for_visitor(args: &VisitorArgs, output: &Output) -> Result<(), Failure> {
-    let settings = args.node.settings(Part::Visitor("credential"), output)?;
+    let settings = args.node.settings(Part::Companion("credential"), output)?;
     with_node(
         settings,
         OnInterrupt::Incomplete,
