@@ -5,9 +5,12 @@ export const ROWS_MAX = 200;
 export const NO_SITE = "no site";
 
 export const order = new Intl.Collator("en", { numeric: true }).compare;
+// Making a format takes far longer than using it.
+const EXACT = new Intl.NumberFormat("en");
+const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 4 });
+
 /** @param {number | undefined} number */
-export const count = (number = 0) =>
-  Number(number).toLocaleString("en", number < 1e6 ? {} : { notation: "compact", maximumSignificantDigits: 4 });
+export const count = (number = 0) => (number < 1e6 ? EXACT : COMPACT).format(number);
 /**
  * @param {number | undefined} number
  * @param {string} thing

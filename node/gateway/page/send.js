@@ -7,6 +7,7 @@ import { lookUpRole, searchRoles } from "./roles.js";
 import { covers, isPattern, mesh, nameAndHost, nameOf } from "./state.js";
 
 const SHOWN_BYTES_MAX = 65_536;
+const SUGGESTIONS_MAX = 30;
 
 /**
  * Who gets what is sent to the role in the form, or null while that is unknown.
@@ -20,7 +21,10 @@ export async function refreshAudience() {
   if (!address && document.activeElement !== byId("role")) return;
   try {
     const found = await searchRoles(isPattern(address) ? address.slice(0, -1) : address);
-    showSuggestions([{ role: "*", holders: [] }, ...found.roles.filter(({ role }) => role !== "*")]);
+    showSuggestions([
+      { role: "*", holders: [] },
+      ...found.roles.filter(({ role }) => role !== "*").slice(0, SUGGESTIONS_MAX),
+    ]);
     audience = address ? await audienceOf(address, found) : null;
   } catch {
     // The status line tells of a node that does not answer, and sending tells of an invalid name.
