@@ -25,6 +25,8 @@ T = TypeVar("T")
 
 PATIENCE_S = 10.0
 POLL_S = 0.1
+# Without a space, so that it can be the name of a role as well.
+MARKUP = """<img/src="x"onerror="document.title='broken'">"""
 
 
 class Failure(Exception):
@@ -45,6 +47,11 @@ def soon(what: str, read: Callable[[], T], is_right: Callable[[T], object]) -> T
         if time.monotonic() > deadline:
             raise Failure(f"{what}: after {PATIENCE_S:.0f} s it is still {value!r}")
         time.sleep(POLL_S)
+
+
+def expect(what: str, value: object, right: object) -> None:
+    if value != right:
+        raise Failure(f"{what}: {value!r}, not {right!r}")
 
 
 def passed(what: str) -> None:
@@ -128,7 +135,9 @@ class Mesh:
         return process, started
 
     def command(self, *arguments: str) -> list[str]:
-        joining = ["--secret-file", str(self.secret), "--profile", "fast", *self.seed]
+        has_credential = "--credential" in arguments
+        secret = [] if has_credential else ["--secret-file", str(self.secret)]
+        joining = [*secret, "--profile", "fast", *self.seed]
         return [self.rolecast, "--json", *arguments, *joining]
 
     def members(self) -> list[dict[str, Any]]:
@@ -258,6 +267,31 @@ class Browser:
         script = "return document.querySelector(arguments[0])?.textContent ?? ''"
         return str(self.run(script, selector))
 
+    def texts(self, selector: str) -> list[str]:
+        script = "return [...document.querySelectorAll(arguments[0])].map((found) => found.textContent)"
+        return list(self.run(script, selector))
+
+    def press(self, keys: str) -> None:
+        """Presses keys on whichever element has the focus."""
+        strokes = [
+            {"type": way, "value": key} for key in keys for way in ("keyDown", "keyUp")
+        ]
+        keyboard = {"type": "key", "id": "keyboard", "actions": strokes}
+        self.call("POST", "/actions", {"actions": [keyboard]})
+
+    def devtools(self, command: str, parameters: dict[str, Any]) -> Any:
+        return self.call(
+            "POST", "/goog/cdp/execute", {"cmd": command, "params": parameters}
+        )
+
+    def fetched(self, path: str) -> list[int]:
+        """The sizes of the answers that the page has received from URLs with this path."""
+        script = """
+            const answers = performance.getEntriesByType("resource");
+            return answers.filter(({ name }) => name.includes(arguments[0])).map((answer) => answer.encodedBodySize);
+        """
+        return list(self.run(script, path))
+
     def shows(self, selector: str, text: str) -> None:
         """Waits until an element contains a text."""
         read = functools.partial(self.text, selector)
@@ -288,12 +322,20 @@ def await_live(browser: Browser) -> None:
     soon("the page is live", lambda: browser.text("#status"), "Live".__eq__)
 
 
-def await_keeper(stack: ExitStack, url: str) -> None:
+def await_keeper(
+    stack: ExitStack, url: str, fields: dict[str, str] | None = None
+) -> None:
     soon(
         "a keeper leads",
-        lambda: body_of(request(stack, url, "GET v1/kept/keepers")),
+        lambda: body_of(request(stack, url, "GET v1/kept/keepers", fields=fields)),
         lambda keepers: b'"leads"' in keepers,
     )
+
+
+def check_console(browser: Browser) -> None:
+    if complaints := browser.complaints():
+        raise Failure("the console says: " + "; ".join(complaints))
+    passed("the console has no errors and no violations of the page's security policy")
 
 
 def main(check: Callable[[str, str, Path, ExitStack], None], summary: str) -> int:

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from harness import (
+    MARKUP,
     Browser,
     Failure,
     Mesh,
@@ -30,6 +31,7 @@ from harness import (
     await_keeper,
     await_live,
     body_of,
+    check_console,
     enter_token,
     main,
     next_event,
@@ -39,8 +41,6 @@ from harness import (
     soon,
 )
 
-# Without a space, so that it can be the name of a role as well.
-MARKUP = """<img/src="x"onerror="document.title='broken'">"""
 REPLY = f"not today {MARKUP}"
 INTERNAL = "rolecast:"
 
@@ -84,7 +84,9 @@ def check_roles(browser: Browser, role: str, holders: list[str]) -> None:
     """The list of roles leads to the holders of one."""
     browser.click("#lists [value=roles]")
     browser.write("#filter", role)
-    browser.click("#role-table tbody button")
+    names = "#role-table td:first-child button"
+    soon("the filter leaves one role", lambda: browser.texts(names), [role].__eq__)
+    browser.click(names)
     soon(f"the holders of {role}", lambda: shown_nodes(browser), sorted(holders).__eq__)
     browser.write("#filter", " ")
     passed(f"the list of roles leads to the {len(holders)} holders of {role}")
@@ -178,7 +180,8 @@ def check_markup(browser: Browser, mesh: Mesh, node: str, title: str) -> None:
     made = browser.run("return document.querySelectorAll('img, [onerror]').length")
     if made != 0:
         raise Failure(f"the page has made {made} elements of what other nodes say")
-    if (now := browser.run("return document.title")) != title:
+    # The title begins with the number of problems.
+    if not (now := browser.run("return document.title")).endswith(title):
         raise Failure(f"the page's title has become {now!r}")
     passed("markup from other nodes stays text")
 
@@ -236,7 +239,7 @@ def check_chart(browser: Browser, stack: ExitStack, url: str) -> None:
         body_of(request(stack, url, f"POST v1/jobs/{job}/done"), 204)
     browser.shows("#queue-table", "up to 3 waiting3 done, up to")
     script = """
-        const row = [...document.querySelectorAll("#queue-table .queue")].find((row) => row.cells[0].innerText === "resize");
+        const row = [...document.querySelectorAll("#queue-table .queue")].find((row) => row.querySelector(".name").textContent === "resize");
         return [...row.querySelectorAll("path")].map((path) => path.getBBox().height);
     """
     soon("the chart has two curves", lambda: browser.run(script), all)
@@ -244,7 +247,11 @@ def check_chart(browser: Browser, stack: ExitStack, url: str) -> None:
         "return ['queues', 'send'].map((id) => document.getElementById(id).offsetWidth)"
     )
     soon("the queues are wide", lambda: browser.run(widths), lambda w: w[0] > w[1])
-    soon("the trouble is over", lambda: browser.text("#troubles"), "".__eq__)
+    soon(
+        "the trouble is over",
+        lambda: browser.text("#troubles").strip(),
+        "Nothing is wrong.".__eq__,
+    )
     passed("a queue's chart shows the jobs that waited and those that were done")
 
 
@@ -371,20 +378,18 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
         body_of(request(stack, url, reject, MARKUP.encode()), 204)
     browser.open(url)
     soon(
-        "the role and its consumer have two dead letters",
+        "the role has two dead letters",
         lambda: [(row[0], row[4]) for row in browser.rows("#kept-table")],
-        lambda rows: rows == [(MARKUP, "2"), ("billing", "2")],
+        lambda rows: rows == [(MARKUP, "2")],
     )
+    browser.shows("#queue-table", f"{MARKUP} as billingkept2 dead")
     browser.shows("#keeper-table", "leads")
     expiring = f"POST v1/roles/{odd}/messages?keep=50ms"
     body_of(request(stack, url, expiring))
     body_of(request(stack, url, f"POST v1/kept/{odd}/limit?bytes_max=1G"), 204)
-    soon(
-        "the role shows its limit, and one message has expired",
-        lambda: [(row[0], row[5]) for row in browser.rows("#kept-table")],
-        lambda rows: rows == [(f"{MARKUP} limit 1.0 GiB", "1"), ("billing", "1")],
-    )
-    browser.click("#kept-table .kept button")
+    browser.shows("#kept-table", f"{MARKUP} limit 1.0 GiB")
+    browser.shows("#queue-table", "2 dead1 expired")
+    browser.click("#queue-table button.bad")
     soon(
         "each letter has its reason, id, key, header and payload as text",
         lambda: browser.text("#dead-list"),
@@ -398,12 +403,6 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
     browser.call("POST", "/alert/accept", {})
     browser.shows("#dead-note", "There are no dead letters")
     passed("the page lists kept messages, and shows dead letters and sends them again")
-
-
-def check_console(browser: Browser) -> None:
-    if complaints := browser.complaints():
-        raise Failure("the console says: " + "; ".join(complaints))
-    passed("the console has no errors and no violations of the page's security policy")
 
 
 def check_page(
@@ -426,7 +425,7 @@ def check_page(
     browser.open(served["http"])
     await_live(browser)
     soon("the page follows events", lambda: browser.text("#event-list"), len)
-    title = browser.run("return document.title")
+    title = f"{served['node'][:10]} - Rolecast"
 
     # These come while the page is open, so that it tells of them as events as well.
     odd = [*("--role", MARKUP), *("--site", MARKUP), *("--label", f"note={MARKUP}")]
@@ -435,7 +434,7 @@ def check_page(
     mesh.start("worker", "work", MARKUP, "--with", failing)
     # What appears above the members moves their rows, so it comes before any is clicked.
     soon("three queues", lambda: browser.rows("#queue-table"), lambda q: len(q) == 3)
-    browser.shows("#troubles", "3 jobs of resize cannot begin")
+    browser.shows("#troubles", "resize has 3 jobs and no worker")
 
     check_members(browser, mesh)
     check_roles(browser, "chat", [told["node"] for _, told in chat])
