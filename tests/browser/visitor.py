@@ -1,0 +1,257 @@
+"""Checks the TypeScript client in Chromium, on a page of another origin than the node's.
+
+    visitor.py [ROLECAST] [--browser NAME]
+
+It needs the client's folder `dist`, which `.ci/typescript --build` writes.
+One node issues the tokens and publishes. The page listens at a second one, which restarts.
+"""
+
+from __future__ import annotations
+
+import http.server
+import json
+import signal
+import sys
+import threading
+import urllib.parse
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from harness import (
+    PATIENCE_S,
+    Browser,
+    Failure,
+    Mesh,
+    Missing,
+    Process,
+    expect,
+    main,
+    passed,
+    request,
+    soon,
+)
+
+DIST = Path(__file__).resolve().parents[2] / "node/clients/typescript/dist"
+ADMIN_TOKEN = "the-token-of-the-web-server"
+OWN_NAMES = "user:17:*"
+
+PAGE = b"""<!doctype html>
+<script type="module">
+  import { Mesh } from "/index.js";
+
+  const query = new URLSearchParams(location.search);
+  const token = async () => (await fetch("/token")).text();
+  const mesh = new Mesh({ url: query.get("node"), token, patience: 500 });
+  const page = (window.page = { state: "loaded", numbers: [], losses: [] });
+  try {
+    const events = await mesh.events(query.get("name"));
+    page.state = "listening";
+    for await (const item of events) {
+      if (item.event === "message") page.numbers.push(item.json());
+      else if (["gap", "lagged", "missed", "skipped"].includes(item.event)) page.losses.push(item.event);
+    }
+    page.state = "ended";
+  } catch (error) {
+    page.state = `failed: ${error.type}`;
+  }
+</script>
+"""
+
+
+class Site:
+    """A web server with the page, the client's modules, and tokens for user 17."""
+
+    def __init__(self, stack: ExitStack, issue: Callable[[], str]) -> None:
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                name = urllib.parse.urlsplit(self.path).path.rpartition("/")[2]
+                if name == "token":
+                    kind, body = "text/plain", issue().encode()
+                elif name.endswith(".js"):
+                    kind, body = "text/javascript", (DIST / name).read_bytes()
+                else:
+                    kind, body = "text/html", PAGE
+                self.send_response(200)
+                self.send_header("Content-Type", kind)
+                self.end_headers()
+                self.wfile.write(body)
+
+            def log_message(self, format: str, *args: Any) -> None:
+                """Keeps the requests out of the test's output."""
+
+        server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        stack.callback(server.server_close)
+        stack.callback(server.shutdown)
+        self.origin = f"http://localhost:{server.server_port}"
+
+
+class Application:
+    """The two nodes, and what the web server does with the first of them."""
+
+    def __init__(self, rolecast: str, directory: Path, stack: ExitStack) -> None:
+        self.mesh = Mesh(rolecast, directory, stack)
+        self.site = Site(stack, self.issue)
+        self.valid_for = "2s"
+        # While this is clear, the page waits for its next token.
+        self.may_issue = threading.Event()
+        self.may_issue.set()
+        self.is_page_waiting = False
+        self.tokens_asked = 0
+        self.published = 0
+        self.token_file = directory / "admin.token"
+        self.token_file.write_text(ADMIN_TOKEN)
+        _, self.back_url = self.start_node("back", "127.0.0.1:0")
+        self.front, self.front_url = self.start_front("127.0.0.1:0")
+
+    def start_node(self, name: str, address: str, *flags: str) -> tuple[Process, str]:
+        http = ["--http", address, "--http-token-file", str(self.token_file)]
+        process, _ = self.mesh.start(name, "node", *http, *flags)
+        return process, process.find(r'"(http://127\.0\.0\.1:\d+/)')
+
+    def start_front(self, address: str) -> tuple[Process, str]:
+        flags = ["--http-allow-origin", self.site.origin]
+        return self.start_node("front", address, *flags)
+
+    def post(self, path: str, document: object) -> Any:
+        fields = {"Authorization": f"Bearer {ADMIN_TOKEN}"}
+        body = json.dumps(document).encode()
+        with ExitStack() as stack:
+            sent = request(stack, self.back_url, f"POST {path}", body, fields=fields)
+            response = sent.getresponse()
+            answer = response.read()
+        if response.status >= 300:
+            raise Failure(f"{path} answers with {response.status}: {answer!r}")
+        return json.loads(answer)
+
+    def issue(self) -> str:
+        self.tokens_asked += 1
+        self.is_page_waiting = not self.may_issue.is_set()
+        self.may_issue.wait(PATIENCE_S)
+        path = f"v1/tokens?valid_for={self.valid_for}"
+        return str(self.post(path, {"subscribe": [OWN_NAMES]})["token"])
+
+    def publish(self, role: str = "user:17:news") -> int:
+        """Publishes the next number, and returns it."""
+        self.published += 1
+        self.post(f"v1/roles/{role}/messages?if_nobody=drop", self.published)
+        return self.published
+
+
+class Visit:
+    """The page, which has just tried to listen to a name."""
+
+    def __init__(self, browser: Browser, origin: str, node: str, name: str) -> None:
+        self.browser = browser
+        query = urllib.parse.urlencode({"node": node, "name": name})
+        browser.open(f"{origin}/?{query}")
+        self.outcome = soon(
+            f"the page has tried to listen to {name}",
+            lambda: self.read("state"),
+            lambda state: state not in (None, "loaded"),
+        )
+
+    def read(self, field: str) -> Any:
+        return self.browser.run("return window.page?.[arguments[0]]", field)
+
+    def numbers_up_to(self, last: int) -> list[int]:
+        numbers: list[int] = soon(
+            f"the page has message {last}",
+            lambda: self.read("numbers"),
+            lambda numbers: last in numbers,
+        )
+        return numbers
+
+
+def check_messages(app: Application, visit: Visit) -> None:
+    expect("the page of the allowed origin", visit.outcome, "listening")
+    sent = [app.publish()]
+    app.publish("user:170:news")
+    sent += [app.publish() for _ in range(20)]
+    expect("the messages", visit.numbers_up_to(sent[-1]), sent)
+    passed("a page of another origin gets its user's messages in order, and no others")
+
+
+def check_expiry(app: Application, visit: Visit) -> None:
+    """Publishes while the token runs out, while the page has none, and afterwards."""
+    expected = list(visit.read("numbers"))
+    app.may_issue.clear()
+
+    def publish_and_look() -> bool:
+        expected.extend(app.publish() for _ in range(5))
+        return app.is_page_waiting
+
+    soon("the page asks for another token", publish_and_look, bool)
+    expected.extend(app.publish() for _ in range(20))
+    if expected[-1] in visit.read("numbers"):
+        raise Failure("the page gets messages although its token has expired")
+    app.valid_for = "10m"
+    app.may_issue.set()
+    visit.numbers_up_to(expected[-1])
+    expected.append(app.publish())
+    expect("the messages", visit.numbers_up_to(expected[-1]), expected)
+    expect("the losses that the page was told of", visit.read("losses"), [])
+    passed(
+        "the stream continues across the expiry of its token, without loss or repeats"
+    )
+
+
+def check_restart(app: Application, visit: Visit) -> None:
+    before = list(visit.read("numbers"))
+    tokens_asked = app.tokens_asked
+    app.front.end(signal.SIGKILL)
+    app.front, _ = app.start_front(urllib.parse.urlsplit(app.front_url).netloc)
+
+    def publish_and_read() -> list[int]:
+        app.publish()
+        return list(visit.read("numbers")[len(before) :])
+
+    first = soon("the page gets a message after the restart", publish_and_read, bool)[0]
+    last = [app.publish() for _ in range(20)][-1]
+    expected = [*before, *range(first, last + 1)]
+    expect("the messages", visit.numbers_up_to(last), expected)
+    if first <= before[-1]:
+        raise Failure(f"message {first} has come twice")
+    expect("the tokens after the restart", app.tokens_asked, tokens_asked)
+    expect("the losses that the page was told of", visit.read("losses"), ["skipped"])
+    passed("the page survives a restart of its node with the token that it had")
+
+
+def check_other_names(app: Application, browser: Browser) -> None:
+    for name in ("user:18:*", "user:18:news", "user:*", "user:17*"):
+        visit = Visit(browser, app.site.origin, app.front_url, name)
+        expect(f"the page that listens to {name}", visit.outcome, "failed: not-allowed")
+    passed("the page is refused another user's name, and wider patterns")
+
+
+def check_other_origin(app: Application, browser: Browser) -> None:
+    """The page and the token are the same; only the name of the web server differs."""
+    origin = app.site.origin.replace("localhost", "127.0.0.1")
+    browser.complaints()
+    visit = Visit(browser, origin, app.front_url, OWN_NAMES)
+    if not visit.outcome.startswith("failed"):
+        raise Failure(f"the page of {origin} is {visit.outcome}")
+    if not any("blocked by CORS policy" in line for line in browser.complaints()):
+        raise Failure(
+            f"the page of {origin} has {visit.outcome}, but not for its origin"
+        )
+    passed("a page of an origin that is not allowed cannot listen")
+
+
+def check(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
+    if not (DIST / "index.js").exists():
+        raise Missing("the client is not built: run `.ci/typescript --build`.")
+    app = Application(rolecast, directory, stack)
+    browser = Browser(browser_name, directory, stack)
+    visit = Visit(browser, app.site.origin, app.front_url, OWN_NAMES)
+    check_messages(app, visit)
+    check_expiry(app, visit)
+    check_restart(app, visit)
+    check_other_names(app, browser)
+    check_other_origin(app, browser)
+
+
+if __name__ == "__main__":
+    sys.exit(main(check, __doc__))
