@@ -18,6 +18,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tarfile
 import tempfile
 import threading
 import time
@@ -25,11 +26,18 @@ import traceback
 import tty
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "browser"))
+
+from harness import Browser
+
 ROOT = Path(__file__).resolve().parents[2]
+TYPESCRIPT = ROOT / "node/clients/typescript"
+BROWSER_TOOLS = ("node", "npm", "chromium", "chromedriver")
 README = "README.md"
 RECIPES = "docs/recipes.md"
 UNSHARE = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
@@ -371,6 +379,39 @@ def deploy(reader: Reader) -> None:
     assert replies == {old, new}, f"requests failed: {replies - {old, new}}"
 
 
+def live_notifications(reader: Reader) -> None:
+    terminal = reader.terminal
+    # `npm pack` would delete and rebuild dist, which other tests may be reading.
+    with tarfile.open("rolecast-local.tgz", "w:gz") as tarball:
+        for name in ("package.json", "dist"):
+            tarball.add(TYPESCRIPT / name, f"package/{name}")
+    terminal.run("export npm_config_offline=true")
+    start_node = reader.unread[0].code.split("admin.token\n", 1)[1]
+    reader.paste()
+    terminal.run("node=$!")
+    reader.save("js")
+    reader.save("html")
+    reader.paste()
+    order = reader.unread[0].code
+
+    with ExitStack() as stack:
+        browser = Browser("chromium", HOME, stack)
+        browser.open("http://localhost:3000/")
+        browser.shows("p", "Listening")
+        reader.paste()
+        shown = ["Listening", "Your order has shipped"]
+        eventually("the notification", lambda: browser.texts("p") == shown)
+
+        terminal.run("kill -9 $node; wait $node || true")
+        terminal.run(start_node)
+
+        def is_notified_again() -> bool:
+            terminal.run(order)
+            return browser.texts("p")[:3] == [*shown, shown[1]]
+
+        eventually("a notification after the restart", is_notified_again)
+
+
 def waiting_jobs(queue: str) -> int:
     """Counts the kept jobs that have not finished."""
     events = rolecast("kept", queue)
@@ -398,6 +439,7 @@ def start_as_cron(crontab: str, zone: str) -> "subprocess.Popen[bytes]":
 # The longest tests come first.
 TESTS: dict[Callable[[Reader], None], tuple[str, str]] = {
     leader_election: (RECIPES, "Leader election"),
+    live_notifications: (RECIPES, "Live notifications in a browser"),
     deploy: (RECIPES, "A deploy without downtime"),
     background_jobs: (RECIPES, "Background jobs that survive a restart"),
     cron_job: (RECIPES, "A cron job that runs once"),
@@ -475,6 +517,11 @@ def run_isolated(name: str, binary: str, directory: Path) -> bool:
     try:
         if name == readme_rust.__name__:
             env["RUST_EXAMPLE"] = str(compile_rust(directory))
+        if name == live_notifications.__name__:
+            build = [str(ROOT / ".ci/typescript"), "--build"]
+            subprocess.run(build, stdout=subprocess.PIPE, text=True, check=True)
+            for tool in filter(None, map(shutil.which, BROWSER_TOOLS)):
+                env["PATH"] += f":{Path(tool).parent}"
         subprocess.run(
             [
                 *UNSHARE,
@@ -538,6 +585,12 @@ def main() -> int:
     ]
     if not names:
         parser.error("no test is selected")
+    missing = [tool for tool in BROWSER_TOOLS if not shutil.which(tool)]
+    if missing and live_notifications.__name__ in names:
+        print(f"SKIPPED live_notifications: it needs {' and '.join(missing)}")
+        if "NO_SKIPS" in os.environ:
+            return 1
+        names.remove(live_notifications.__name__)
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(3) as pool:
         runs = [
             pool.submit(run_isolated, name, args.rolecast, Path(directory))
