@@ -14,6 +14,20 @@ jobs:
     timeout-minutes: 350
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The upgrade builds a released commit, and cargo cannot install from a shallow clone.
+          fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - run: .ci/night
+
+  # .ci/night skips this test above, because it needs root.
+  kubernetes:
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      - uses: mamba-org/setup-micromamba@v2
+      - run: cargo build --release --locked -p rolecast-cli
+      - run: sudo env "PATH=$PATH" NO_SKIPS=1 .ci/kubernetes target/release/rolecast
