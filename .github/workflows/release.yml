@@ -8,17 +8,29 @@ permissions:
   contents: read
 
 jobs:
-  build:
+  command:
     strategy:
       matrix:
-        # The oldest runners, so that the command needs no newer glibc than 2.35.
-        include:
-          - { what: command, runner: ubuntu-22.04 }
-          - { what: command, runner: ubuntu-22.04-arm }
-          - { what: wheel, runner: ubuntu-22.04 }
-          - { what: npm, runner: ubuntu-22.04 }
-          - { what: crates, runner: ubuntu-22.04 }
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
+    # The command is linked and tried with this image's glibc 2.35, which the README promises. The runner's is newer.
+    container: ubuntu:22.04
+    timeout-minutes: 45
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@1.95.0
+      - run: .ci/release command "$GITHUB_REF_NAME"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: command-${{ matrix.runner }}
+          path: dist/
+
+  packages:
+    strategy:
+      matrix:
+        what: [wheel, npm, crates]
+    runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
@@ -33,12 +45,12 @@ jobs:
       - run: .ci/release ${{ matrix.what }} "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.what }}-${{ matrix.runner }}
+          name: ${{ matrix.what }}
           path: dist/
 
   publish:
-    needs: build
-    runs-on: ubuntu-22.04
+    needs: [command, packages]
+    runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
