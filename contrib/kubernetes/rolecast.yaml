@@ -27,7 +27,7 @@ metadata:
   name: rolecast
 spec:
   clusterIP: None
-  # A pod is ready only after it has found the others.
+  # The pods must find each other before they are ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: rolecast
