@@ -165,6 +165,22 @@ def check_flood(browser: Browser, url: str) -> None:
     passed("a tab that has fallen behind stops watching")
 
 
+def add_queues(stack: ExitStack, url: str) -> None:
+    """Every other queue has a worker, and the rest have a scheduled job."""
+
+    def with_worker() -> int:
+        queues = call(url, "GET v1/queues")["queues"]
+        return sum(bool(queue["workers"]) for queue in queues)
+
+    for number in range(1, QUEUES, 2):
+        job = f"POST v1/queues/queue-{number}/jobs?keep=1h&delay=30m&wait=0"
+        call(url, job, status=202)
+    for workers, number in enumerate(range(0, QUEUES, 2), 1):
+        request(stack, url, f"POST v1/queues/queue-{number}/take?wait=60")
+        if workers % 250 == 0 or workers == QUEUES // 2:
+            soon("the queues with a worker", with_worker, workers.__eq__)
+
+
 def check_large(
     rolecast: str, browser_name: str, directory: Path, stack: ExitStack
 ) -> None:
@@ -183,10 +199,7 @@ def check_large(
     )
     browser = Browser(browser_name, directory, stack)
     await_keeper(stack, url)
-    for number in range(0, QUEUES, 2):
-        request(stack, url, f"POST v1/queues/queue-{number}/take?wait=60")
-        job = f"POST v1/queues/queue-{number + 1}/jobs?keep=1h&delay=30m&wait=0"
-        call(url, job, status=202)
+    add_queues(stack, url)
     soon("the roles", lambda: call(url, f"GET v1/roles/{LAST_ROLE}")["holders"], len)
 
     browser.devtools("Page.addScriptToEvaluateOnNewDocument", {"source": RECORDER})

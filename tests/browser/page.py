@@ -54,7 +54,7 @@ def shown_nodes(browser: Browser) -> list[str]:
 def chosen_member(browser: Browser) -> dict[str, Any]:
     """The row that was clicked, and the address in the details below it."""
     script = """
-        const chosen = document.querySelector("tbody.chosen");
+        const chosen = document.querySelector("#member-table .chosen");
         const cells = [...chosen.querySelectorAll(".member td")].map((cell) => cell.textContent);
         const facts = [...chosen.querySelectorAll("dl > div")].map((fact) => [...fact.children]);
         const address = facts.find(([name]) => name.textContent === "Address")?.[1];
@@ -76,7 +76,7 @@ def check_members(browser: Browser, mesh: Mesh) -> None:
         told["roles"] = [role for role in member["roles"] if INTERNAL not in role]
         browser.click(f"#member-table .name[title='{member['node']}']")
         soon(f"the page shows {told}", lambda: chosen_member(browser), told.__eq__)
-        browser.click("tbody.chosen .name")
+        browser.click("#member-table .chosen .name")
     passed(f"the table shows the {len(members)} members that `rolecast members` names")
 
 
@@ -276,7 +276,7 @@ def check_address(browser: Browser, node: str) -> None:
     address = soon("the address names the node", read, lambda url: node in url)
     browser.open("about:blank")
     browser.open(address)
-    script = "return document.querySelector('tbody.chosen .name')?.title"
+    script = "return document.querySelector('#member-table .chosen .name')?.title"
     soon("the address leads there", lambda: browser.run(script), node.__eq__)
     browser.shows("#member-table", INTERNAL)
     soon("the page follows events", lambda: browser.text("#event-list"), len)
