@@ -15,7 +15,12 @@ DAY_MS = 86_400_000
 
 def queue(name: str = "mail", **fields: Any) -> Json:
     counts = ("all_waiting", "all_retrying", "oldest_ms", "done", "failed")
-    idle: Json = {**dict.fromkeys(counts, 0), "workers": [{}], "partial": False, "kept": None}
+    idle: Json = {
+        **dict.fromkeys(counts, 0),
+        "workers": [{}],
+        "partial": False,
+        "kept": None,
+    }
     return {"queue": name, **idle, **fields}
 
 
