@@ -98,6 +98,13 @@ impl Entry {
 }
 
 impl EventLog {
+    /// Tells the sender that this log's readers miss an entry, unless they only observe: a slow browser tab must not fail a send.
+    pub(crate) fn report_skip(&self, entry: &Entry) {
+        if self.selection.observed.is_none() {
+            entry.report_skip();
+        }
+    }
+
     /// An empty log, whose first reader is told that it has `missed` this many events.
     pub(crate) fn new(selection: Selection, missed: u64) -> Self {
         EventLog {

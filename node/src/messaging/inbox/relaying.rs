@@ -15,13 +15,14 @@ use super::message::{Message, Source};
 use super::{Arrival, Inbox, refuse};
 use crate::messaging::calls::responder::Responder;
 use crate::node::driver::command::Command;
-use crate::node::shared::Shared;
+use crate::node::shared::{Shared, ShutdownGuard};
 
 /// Acknowledges multicasts when it is dropped.
 #[doc(hidden)]
 pub struct DeferredAck {
     shared: Arc<Shared>,
     ticket: Ticket,
+    guard: Option<ShutdownGuard>,
 }
 
 /// Can tell the sender of a multicast that it was skipped, until it is acknowledged.
@@ -50,7 +51,11 @@ impl Inbox {
     pub(super) fn acknowledge(&mut self, ticket: Ticket) {
         if self.defers_acks {
             let shared = Arc::clone(&self.shared);
-            self.deferred = Some(DeferredAck { shared, ticket });
+            self.deferred = Some(DeferredAck {
+                shared,
+                ticket,
+                guard: None,
+            });
         } else {
             self.shared.consume(ticket);
         }
@@ -130,6 +135,13 @@ impl Responder {
                 let _ = ended.await;
             }
         }
+    }
+}
+
+impl DeferredAck {
+    /// Makes a later shutdown of the node wait for it. One that has begun does not, since multicasts may keep arriving.
+    pub fn delay_shutdown(&mut self) {
+        self.guard = (!self.shared.is_stopping()).then(|| self.shared.delay_shutdown());
     }
 }
 

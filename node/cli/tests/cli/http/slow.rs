@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::{Served, output};
@@ -23,13 +24,13 @@ fn parse(text: &str) -> Value {
 }
 
 /// The events of a reader that reads only when it is asked for the next one.
-fn lazy_reader(served: &Served, role: &str) -> impl Iterator<Item = Value> + use<> {
+fn lazy_reader(served: &Served, path: &str) -> impl Iterator<Item = Value> + use<> {
     let mut stream = TcpStream::connect(served.address()).unwrap();
     stream
         .set_read_timeout(Some(Duration::from_secs(30)))
         .unwrap();
     // HTTP/1.0 has no chunks.
-    let request = format!("GET /v1/roles/{role}/messages HTTP/1.0\r\nHost: localhost\r\n\r\n");
+    let request = format!("GET /v1/roles/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
     let lines = BufReader::new(stream).lines();
     let mut events = lines.filter_map(|line| Some(parse(line.unwrap().strip_prefix("data: ")?)));
@@ -47,7 +48,7 @@ fn a_receipt_names_the_node_for_exactly_the_messages_that_a_reader_has_missed() 
     let payload = format!("@{}", place.path("payload").display());
     let mut skipped_in_all = 0;
     for (role, sender) in [("far", &other), ("near", &holder)] {
-        let mut slow = lazy_reader(&holder, role);
+        let mut slow = lazy_reader(&holder, &format!("{role}/messages"));
         let path = format!("v1/roles/{role}/messages?ack=true&timeout=[31-130]");
         let sending = sender.curl(&path, &["--data-binary", &payload]).spawn();
         let receipts = Vec::from_iter(output(sending.unwrap()).lines().map(parse));
@@ -72,6 +73,25 @@ fn a_receipt_names_the_node_for_exactly_the_messages_that_a_reader_has_missed() 
         let counted = holder.figure("rolecast_http_events_skipped_total");
         assert_eq!(counted as usize, skipped_in_all);
     }
+}
+
+#[test]
+fn a_slow_observer_misses_messages_and_fails_no_sender() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    place.write("payload", &"\u{1}".repeat(60_000));
+    let payload = format!("@{}", place.path("payload").display());
+    let mut slow = lazy_reader(&served, "news/messages?observe=true");
+    let path = "v1/roles/news/messages?ack=true&timeout=[31-130]";
+    let sending = served.curl(path, &["--data-binary", &payload]).spawn();
+    let receipts = Vec::from_iter(output(sending.unwrap()).lines().map(parse));
+    assert_eq!(receipts.len(), 100);
+    assert!(
+        receipts
+            .iter()
+            .all(|receipt| receipt["skipped"] == json!([]))
+    );
+    assert!(slow.any(|event| event["event"] == "skipped"));
 }
 
 #[test]
@@ -134,4 +154,21 @@ fn requests_that_a_closing_reader_has_not_begun_go_to_another_holder() {
     );
     stays.post("v1/roles/pricing/messages", "nothing else");
     assert_eq!(other.next("message").1["payload"], "nothing else");
+}
+
+#[test]
+fn a_node_that_stops_waits_until_its_reader_has_confirmed() {
+    let place = Place::new();
+    let (holder, sender) = two_nodes(&place);
+    let reader = holder.stream("v1/roles/news/messages?slow=wait", None);
+    reader.next("holding");
+    let path = "v1/roles/news/messages?ack=true&timeout=20";
+    let sending = sender.curl(path, &["-d", "last"]).spawn().unwrap();
+    let (id, _) = reader.next("message");
+    holder.node.signal(Signal::SIGTERM);
+    eventually("it stops", || holder.get("readyz", &[]).status == 503);
+    // Longer than a node takes to leave when nothing delays it.
+    std::thread::sleep(Duration::from_millis(300));
+    holder.post(&format!("v1/roles/news/ack?upto={id}"), "");
+    assert_eq!(parse(&output(sending))["acknowledged"], 1);
 }

@@ -28,8 +28,9 @@ pub(super) struct Confirming {
 
 impl Backlog {
     /// Sends an acknowledgement as soon as all events so far are confirmed.
-    pub(crate) fn acknowledge(&mut self, ack: DeferredAck) {
+    pub(crate) fn acknowledge(&mut self, mut ack: DeferredAck) {
         if self.has_confirming_reader() {
+            ack.delay_shutdown();
             self.confirming.acks.push_back((self.last_serial, ack));
             self.settle();
         }
@@ -107,10 +108,10 @@ impl Backlog {
         confirming.map(|reader| self.position(*reader)).min()
     }
 
-    /// Stops waiting for a reader that has ended while others go on. Another one of its log that confirms has all that it leaves.
+    /// Stops waiting for a reader that has ended while others go on. A later one of its log that confirms is its successor, and has all that it leaves.
     pub(super) fn retire(&mut self, reader: u64) {
         let mut others = self.log_read_by(reader).readers.iter();
-        if others.any(|other| *other != reader && self.confirming.readers.contains_key(other)) {
+        if others.any(|other| *other > reader && self.confirming.readers.contains_key(other)) {
             self.confirming.readers.remove(&reader);
             self.settle();
         } else {

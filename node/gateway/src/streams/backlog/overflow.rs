@@ -97,7 +97,7 @@ impl Backlog {
             return;
         };
         if is_missed {
-            gone.report_skip();
+            log.report_skip(&gone);
         }
         if let Audience::One { reader, request } = gone.audience
             && log.readers.contains(&reader)
@@ -112,7 +112,7 @@ impl Backlog {
 pub(super) fn append_or_skip(log: &mut EventLog, entry: &Entry) -> bool {
     if log.is_full() {
         log.skipped += 1;
-        entry.report_skip();
+        log.report_skip(entry);
         return false;
     }
     append(log, entry.clone());

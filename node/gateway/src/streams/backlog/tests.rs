@@ -320,6 +320,17 @@ fn a_successor_that_confirms_misses_nothing_beside_other_readers() {
 }
 
 #[test]
+fn an_earlier_reader_is_no_successor() {
+    let mut backlog = Backlog::new(7);
+    join_confirming(&mut backlog);
+    let stops = join_confirming(&mut backlog);
+    push(&mut backlog, 0..3, Recipient::All);
+    read(&mut backlog, stops);
+    assert!(backlog.hand_back(Instant::now(), "7-2-1", false, |_| true));
+    assert_eq!(backlog.take_skipped(), 2);
+}
+
+#[test]
 fn a_reader_that_confirms_gets_one_large_payload_at_a_time() {
     let mut backlog = Backlog::new(7);
     let is_behind = backlog.watch_behind();
