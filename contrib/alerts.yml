@@ -5,6 +5,7 @@
 # The rules aggregate those metrics, so that one fault raises one alert.
 groups:
   - name: rolecast
+    interval: 15s
     rules:
       - alert: RolecastNoElectorLeader
         expr: max by (job) (rolecast_electors_leader) == 0
@@ -24,7 +25,7 @@ groups:
 
       - alert: RolecastNodeDown
         expr: up{job="rolecast"} == 0
-        for: 2m
+        for: 90s
         labels:
           severity: critical
         annotations:
@@ -32,7 +33,7 @@ groups:
 
       - alert: RolecastElectorDown
         expr: max by (job, seat) (rolecast_elector_state) == 0
-        for: 5m
+        for: 1m
         labels:
           severity: warning
         annotations:
@@ -40,11 +41,28 @@ groups:
 
       - alert: RolecastKeeperDown
         expr: max by (job, seat) (rolecast_keeper_state) == 0
-        for: 5m
+        for: 1m
         labels:
           severity: warning
         annotations:
           summary: Keeper {{ $labels.seat }} does not work.
+
+      - alert: RolecastKeeperBehind
+        expr: |
+          max by (job, seat) (rolecast_keeper_commit_index)
+            < on (job) group_left max by (job) (rolecast_keeper_commit_index offset 15s)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Keeper {{ $labels.seat }} stays behind the others.
+
+      - alert: RolecastKeptSendsFailing
+        expr: increase(rolecast_kept_sends_failed_total[5m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Senders on {{ $labels.instance }} have failed to store kept messages.
 
       # The room depends on both store-max and the free disk space.
       - alert: RolecastStoreAlmostFull
@@ -52,7 +70,7 @@ groups:
           max by (job, seat) (
             rolecast_keeper_room_bytes / (rolecast_keeper_room_bytes + rolecast_keeper_disk_bytes)
           ) < 0.2
-        for: 10m
+        for: 1m
         labels:
           severity: warning
         annotations:
@@ -82,7 +100,7 @@ groups:
 
       - alert: RolecastRoleAlmostFull
         expr: max by (job, role) (rolecast_kept_bytes / rolecast_kept_limit_bytes) > 0.8
-        for: 10m
+        for: 1m
         labels:
           severity: warning
         annotations:
@@ -97,13 +115,19 @@ groups:
         annotations:
           summary: A kept message for {{ $labels.role }} has waited for more than an hour.
 
+      # Without a worker, no job starts, so that case does not wait for the jobs to grow old.
       - alert: RolecastQueueBacklog
-        expr: max by (job, queue) (rolecast_queue_oldest_seconds) > 300
-        for: 5m
+        expr: |
+          max by (job, queue) (min_over_time(rolecast_queue_oldest_seconds[4m])) > 300
+            or (
+              max by (job, queue) (rolecast_queue_waiting > 0 or rolecast_queue_kept_waiting > 0)
+                and max by (job, queue) (rolecast_queue_workers) == 0
+            )
+        for: 1m
         labels:
           severity: warning
         annotations:
-          summary: A job in the queue {{ $labels.queue }} has waited for more than five minutes.
+          summary: The queue {{ $labels.queue }} has jobs and no worker, or a job that has waited for more than five minutes.
 
       - alert: RolecastProgramFailing
         expr: increase(rolecast_program_restarts_total[15m]) > 3
@@ -120,12 +144,19 @@ groups:
           summary: A receiver on {{ $labels.instance }} has missed messages.
 
       - alert: RolecastSlowReceiver
-        expr: rate(rolecast_window_full_total[5m]) > 0
-        for: 15m
+        expr: max by (job, role, holder) (rolecast_stuck_holder) > 0
+        for: 1m
         labels:
           severity: warning
         annotations:
-          summary: Senders on {{ $labels.instance }} keep waiting for a slow receiver.
+          summary: Senders keep waiting for {{ $labels.holder }}, which holds {{ $labels.role }}.
+
+      - alert: RolecastExpiresSoon
+        expr: min by (job, kind, name) (rolecast_expiry_seconds) < 7 * 24 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: The {{ $labels.kind }} of {{ $labels.name }} expires in {{ $value | humanizeDuration }}.
 
       - alert: RolecastProtocolViolation
         expr: increase(rolecast_violations_total[15m]) > 0

@@ -21,8 +21,8 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: .ci/night
 
-  # .ci/night skips this test above, because it needs root.
-  kubernetes:
+  # .ci/night skips these tests above, because they need root.
+  as-root:
     runs-on: ubuntu-latest
     timeout-minutes: 45
     steps:
@@ -31,3 +31,4 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: cargo build --release --locked -p rolecast-cli
       - run: sudo env "PATH=$PATH" NO_SKIPS=1 .ci/kubernetes target/release/rolecast
+      - run: sudo env NO_SKIPS=1 tests/systemd/run target/release/rolecast

@@ -43,6 +43,7 @@ pub use record::may::{
 };
 pub use record::patterns::INTERNAL_PREFIX;
 pub use record::place::{Place, Placed};
+pub use record::vitals::Vitals;
 pub use record::{
     Attached, LABEL_BYTES_MAX, LABELS_MAX, OLD_ROLES_MAX, RECORD_BYTES_MAX, REVISION,
     ROLE_NAME_BYTES_MAX, ROLES_MAX, Record, RecordError, Registration, RoleName, RoleNameError,

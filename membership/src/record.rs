@@ -5,6 +5,7 @@ pub(crate) mod difference;
 pub(crate) mod may;
 pub(crate) mod patterns;
 pub(crate) mod place;
+pub(crate) mod vitals;
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -21,7 +21,7 @@ pub(crate) use joining::lasts;
 pub use sending::{CutShort, NotSent, NotStable, SendError, Unknown};
 
 /// The error text for a mesh without electors.
-pub(crate) const NO_ELECTORS: &str = "no node of this mesh is an elector: start one with `rolecast node --elector 1/1`, or three on three machines with `--elector 1/3`, `2/3` and `3/3`";
+pub(crate) const NO_ELECTORS: &str = "no node of this mesh is an elector: bring its electors back, or if it never had any, start one with `rolecast node --elector 1/1`, or three on three machines with `--elector 1/3`, `2/3` and `3/3`";
 /// The error text for a long lease that the electors do not grant.
 pub(crate) const LEASE_REFUSED: &str = "a lease of more than 2 s needs electors that can remember it: upgrade all of them and give each a state directory, or choose a shorter lease";
 

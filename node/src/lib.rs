@@ -61,7 +61,7 @@
 //! - at `info` members that come and go;
 //! - at `debug` links.
 //!
-//! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links`, `rolecast_members` and, with a credential, `rolecast_credential_expiry_seconds`.
+//! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_kept_sends_failed_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links`, `rolecast_members` and, with a credential, `rolecast_credential_expiry_seconds`.
 //! A recorder has to be installed before the node starts.
 
 mod electors;
@@ -118,7 +118,7 @@ pub use node::builder::{
     DEFAULT_LISTEN, DEFAULT_STORE_MAX, IntoSeeds, ManySeeds, NodeBuilder, OneSeed, SecretText,
 };
 pub use node::describe::{Describe, DescribeError};
-pub use node::members::{LinkState, MemberInfo, MeshEvent, MeshEvents};
+pub use node::members::{LinkState, MemberInfo, MeshEvent, MeshEvents, StuckHolder};
 pub use node::revoking::{RevokeError, Revoked};
 #[cfg(feature = "simulation")]
 pub use node::simulation;

@@ -95,6 +95,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     let mut record = record(&builder, id, listen);
     if !surroundings.are_simulated() {
         record.secrets = trust.secrets();
+        record.set_vitals(&crate::node::driver::vitals::initial(&trust));
     }
     let revocations = match state.clone() {
         Some(state) => beside_the_runtime(move || state.revocations()).await?,
@@ -134,6 +135,9 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     };
     let limits = builder.limits.clone();
     let join_state = JoinState::new(is_seedless, seeds.unknown());
+    if seeds.have_names() {
+        join_state.set_seed_addrs(seeds.addrs().into_iter().collect());
+    }
     let shared = Shared::new(
         &record,
         limits,

@@ -331,7 +331,7 @@ pub(crate) fn encode_head(head: &DataHead) -> Bytes {
     }
 }
 
-/// Like [`encode_head`], with encoded headers as a last field, which release `49012fe` skips.
+/// Like [`encode_head`], with encoded headers as a last field, which release 0.1.1 skips.
 #[inline]
 pub(crate) fn encode_head_with(head: &DataHead, headers: &str) -> Bytes {
     if headers.is_empty() {

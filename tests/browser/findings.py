@@ -10,7 +10,6 @@ Json = dict[str, Any]
 
 NOW_MS = 1_800_000_000_000
 MINUTE_MS = 60_000
-DAY_MS = 86_400_000
 
 
 def queue(name: str = "mail", **fields: Any) -> Json:
@@ -24,31 +23,9 @@ def queue(name: str = "mail", **fields: Any) -> Json:
     return {"queue": name, **idle, **fields}
 
 
-def kept_queue(**counts: int) -> Json:
-    return queue(all_waiting=1, kept={"waiting": 1, **counts})
-
-
-def keepers(**second: Any) -> Json:
-    """Two keepers, of which the first leads."""
-    well = {"seats": 2, "bytes": 10, "room_bytes": 90, "commit_index": 50_000}
-    leader = {**well, "seat": 1, "state": "leads"}
-    follower = {**well, "seat": 2, "state": "follows", **second}
-    return {"keepers": [leader, follower], "hadKeepers": True}
-
-
-def electors(*states: str) -> Json:
-    seats = enumerate(states, 1)
-    return {"electors": [{"seat": n, "seats": 3, "state": s} for n, s in seats]}
-
-
-def members(*all: Json) -> Json:
-    well = {"link": "direct", "state": "alive"}
-    return {"members": {str(n): {**well, **one} for n, one in enumerate(all)}}
-
-
-def credential(left_ms: int) -> Json:
-    expires = NOW_MS + left_ms
-    return {"credential": {"id": "1", "name": "shop", "expires_unix_ms": expires}}
+def reported(severity: str, problem: str) -> Json:
+    finding = {"kind": "backlog", "subject": "mail", "nodes": [], "stands_for": 1}
+    return {"reported": [{**finding, "severity": severity, "problem": problem}]}
 
 
 def attempts(ago_ms: int, done: int, failed: int) -> Json:
@@ -61,51 +38,20 @@ def skipped(ago_ms: int) -> Json:
     return {"rates": [then, {"unix_ms": NOW_MS, "skipped": 0}]}
 
 
-def limit(bytes: int) -> Json:
-    return {"kept": [{"role": "logs", "dead": 0, "bytes": bytes, "bytes_max": 100}]}
-
-
 # Each state is followed by the beginning of each finding. A state without one is healthy.
 CASES: list[tuple[Json, *tuple[str, ...]]] = [
-    (electors("leads", "votes", "votes"),),
-    (electors("leads", "votes"), "warning: Elector 3 of 3 is missing"),
-    (electors("leads", "waits", "votes"), "warning: Elector 2 of 3 does not vote"),
-    (electors("no-quorum"), "critical: No elector leads"),
-    (keepers(commit_index=49_000),),
-    (keepers(commit_index=0), "warning: Keeper 2 is 50,000 entries behind"),
-    (keepers(state="silent", room_bytes=0), "warning: Keeper 2 of 2 is missing"),
-    (keepers(state="waits", reason="x"), "warning: Keeper 2 does not work: x"),
-    (keepers(missing=3), "warning: Keeper 2 has no intact copy of 3 messages"),
-    (keepers(room_bytes=2), "warning: The store of keeper 2 has room for only 2 B"),
-    (keepers(room_bytes=0), "critical: The store of keeper 2 is full"),
-    ({"hadKeepers": True}, "critical: No keeper leads"),
-    (members({"link": "resting"}, {"link": "via"}, credential(8 * DAY_MS)),),
-    (members({"state": "suspect"}), "warning: 1 member does not answer"),
     (
-        members({"state": "suspect", "link": "unreachable"}),
-        "critical: This node cannot reach 1 member",
+        {**reported("warning", "It waits."), "hadKeepers": True},
+        "critical: All keepers are gone",
+        "warning: It waits.",
     ),
+    ({"hadKeepers": True, "keepers": [{}]},),
     (
-        members(credential(MINUTE_MS), credential(MINUTE_MS)),
-        "critical: The credential shop expires in 1 min",
-    ),
-    ({"queues": [queue(workers=[]), queue(all_waiting=9, oldest_ms=MINUTE_MS)]},),
-    (
-        {"queues": [queue(all_waiting=9, oldest_ms=6 * MINUTE_MS)]},
-        "warning: In mail, 9 jobs wait, and the oldest unfinished one is 6 min old",
-    ),
-    ({"queues": [kept_queue(oldest_ms=DAY_MS)]}, "warning: In mail, 1 job waits"),
-    ({"queues": [kept_queue(oldest_ms=DAY_MS, scheduled=1)]},),
-    (
-        {"queues": [queue(all_waiting=1, workers=[], partial=True)]},
-        "warning: The dispatcher of mail does not answer",
-    ),
-    (
-        {"queues": [queue(f"q{n}", all_waiting=n, workers=[]) for n in range(1, 10)]},
-        "critical: The queue q9 has 9 jobs and no worker",
-        "critical: The queue q8",
-        "critical: The queue q7",
-        "critical: There are 6 more queues with jobs and no worker",
+        {"programs": [{"program": f"p{n}", "state": "failing"} for n in range(9)]},
+        "critical: The program p0 keeps failing",
+        "critical: The program p1",
+        "critical: The program p2",
+        "critical: There are 6 more programs that keep failing",
     ),
     (attempts(1_000, done=100, failed=9),),
     (attempts(2 * MINUTE_MS, done=0, failed=9),),
@@ -114,9 +60,6 @@ CASES: list[tuple[Json, *tuple[str, ...]]] = [
         {"queues": [queue(all_retrying=1, failed=5, last_failure="451")]},
         "warning: The jobs of mail keep failing. The last error is “451”",
     ),
-    (limit(80),),
-    (limit(81), "warning: The role logs has used 81 B of its limit"),
-    (limit(100), "critical: The role logs is at its limit"),
     (skipped(6 * MINUTE_MS),),
     (
         {**skipped(MINUTE_MS), "programs": [{"program": "api", "state": "failing"}]},
@@ -133,7 +76,7 @@ def check_findings(browser: Browser) -> None:
     script = """
         const [states, now_ms] = arguments;
         return import("./v1/page/findings.js").then(({ findingsOf }) => states.map((state) => {
-          const mesh = { queues: [], electors: [], keepers: [], kept: [], programs: [], rates: [], ...state };
+          const mesh = { queues: [], electors: [], keepers: [], reported: [], programs: [], rates: [], ...state };
           for (const name of ["members", "samples", "failures", "errors"]) mesh[name] = new Map(Object.entries(state[name] ?? {}));
           return findingsOf(mesh, now_ms).map(({ severity, text }) => `${severity}: ${text}`);
         }));

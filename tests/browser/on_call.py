@@ -137,8 +137,8 @@ def cause_trouble(api: Api, mesh: Mesh) -> None:
 def check_alerts(browser: Browser) -> None:
     wrong = [
         "The queue invoices has 2 jobs and no worker.",
+        "The credential shop expires in 2 days.",
         "The role mail has 1 dead letter.",
-        "The credential shop expires in 3.0 d.",
     ]
     texts = "#trouble-list p > :first-child"
     soon("the findings", lambda: browser.texts(texts), wrong.__eq__)

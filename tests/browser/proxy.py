@@ -30,7 +30,6 @@ from harness import (
     await_live,
     body_of,
     enter_token,
-    expect,
     main,
     next_event,
     passed,
@@ -101,17 +100,6 @@ def check_form(browser: Browser, listener: Process, url: str, where: str) -> Non
     browser.shows("#answer", "Sent to 1 holder.")
     soon("the message arrives", listener.text, lambda text: f'"{url}"' in text)
     passed(f"the page is live, and its form sends, {where}")
-
-
-def check_missing_slash(browser: Browser, url: str) -> None:
-    """The page's files have relative URLs, which lead outside of a sub-path without its slash."""
-    is_advised = (
-        "return document.body.innerText.includes('end the address with a slash')"
-    )
-    expect("the advice on a page that works", browser.run(is_advised), False)
-    browser.open(url)
-    expect("the advice on a page without its files", browser.run(is_advised), True)
-    passed("at a path without its slash, the page says to add one")
 
 
 def check_streamed_body(stack: ExitStack, url: str) -> None:
@@ -245,8 +233,7 @@ def check_proxy(
     ):
         check_events(stack, url, where)
         check_form(browser, listener, url, where)
-    check_missing_slash(browser, f"{below}/no-slash")
-    check_form(browser, listener, f"{below}/no-slash/", "once the slash is added")
+    check_form(browser, listener, f"{below}/no-slash", "at a path without its slash")
     check_streamed_body(stack, f"{recommended}/mesh/")
     check_long_headers(stack, f"{recommended}/mesh/")
     check_slash_in_name(stack, f"{recommended}/mesh/")

@@ -104,6 +104,8 @@ impl FromStr for Credential {
             what: "the credential",
             why: why.to_owned(),
         };
+        // YAML and e-mail indent the lines, which PEM does not allow.
+        let text = &Vec::from_iter(text.lines().map(str::trim)).join("\n");
         let none = match text.parse::<crate::MeshSecrets>() {
             Ok(_) => unusable("it is a mesh secret"),
             Err(_) => {

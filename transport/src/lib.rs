@@ -61,5 +61,6 @@ pub use link::{CloseCode, Link, LinkStats};
 pub use qlog::Qlog;
 pub use secret::{MeshSecret, MeshSecrets, ParseSecretError};
 pub use shared::Tasks;
+pub use tls::expiry_of;
 pub use trust::{Trust, TrustError};
 pub use visitor::{VisitorToken, VisitorTokenError};

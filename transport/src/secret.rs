@@ -88,6 +88,10 @@ impl FromStr for MeshSecrets {
     type Err = ParseSecretError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // One pair of quotation marks may enclose both lines.
+        let inner = bare(text);
+        let is_enclosed = !inner.contains(|c| QUOTES.iter().any(|(open, _)| c == *open));
+        let text = if is_enclosed { inner } else { text };
         let lines: Vec<&str> = text.lines().filter(|line| !trim(line).is_empty()).collect();
         match (text.parse::<MeshSecret>(), &lines[..]) {
             (Err(_), [first, second]) if second.to_ascii_lowercase().contains(PREFIX) => {
@@ -193,7 +197,13 @@ fn trim(text: &str) -> &str {
 /// The environment variable that holds a secret, as a line of a script or of an environment file sets it.
 const VARIABLE: &str = "ROLECAST_SECRET";
 /// Quotation marks around a value; chats and word processors turn straight ones into curly ones.
-const QUOTES: [(char, char); 3] = [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}')];
+const QUOTES: [(char, char); 5] = [
+    ('"', '"'),
+    ('\'', '\''),
+    ('`', '`'),
+    ('\u{201c}', '\u{201d}'),
+    ('\u{2018}', '\u{2019}'),
+];
 /// What every secret starts with; the digit is the version of the derivation.
 const PREFIX: &str = "rolecast1-";
 /// How many bytes a secret has.
@@ -232,6 +242,19 @@ mod tests {
             format!("\u{a0}{secret}\u{a0}"),
         ] {
             assert_eq!(text.parse(), Ok(secret.clone()), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn one_pair_of_quotation_marks_may_enclose_two_secrets() {
+        let [one, other] = [7, 8].map(|byte| MeshSecret::from_bytes([byte; 32]));
+        let plain = format!("{one}\n{other}").parse::<MeshSecrets>().unwrap();
+        for text in [
+            format!("ROLECAST_SECRET=\"{one}\n{other}\"\n"),
+            format!("'{one}'\n'{other}'"),
+            format!("`{one}\n{other}`"),
+        ] {
+            assert_eq!(text.parse(), Ok(plain.clone()), "{text:?}");
         }
     }
 

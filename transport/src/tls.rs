@@ -102,6 +102,19 @@ pub(crate) fn check_authority(ca: &CertificateDer<'_>, now: UnixTime) -> Result<
     }
 }
 
+/// When a certificate expires, in seconds since 1970; `None` if it cannot be read.
+#[must_use]
+pub fn expiry_of(certificate: &CertificateDer<'_>) -> Option<u64> {
+    // webpki tells the date only in the error for a later time.
+    let end_of_time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 40));
+    let usage = webpki::KeyUsage::client_auth();
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
+    match certificate.verify_for_usage(&[], &[], &[], end_of_time, usage, None, None) {
+        Err(webpki::Error::CertExpired { not_after, .. }) => Some(not_after.as_secs()),
+        _ => None,
+    }
+}
+
 /// Whether peers with the same roots would let this node in at this time, as client and as server.
 pub(crate) fn check_own_chain(trust: &Trust, now: UnixTime) -> Result<(), TrustError> {
     let refused = |why| {

@@ -217,8 +217,7 @@ impl Trust {
     /// # Errors
     /// The certificate is for another key or of another mesh; the former one stays in use.
     pub fn renew(&self, admission: &Admission) -> Result<(), TrustError> {
-        let renewed = Trust::admitted(admission, self.key().clone_key())?;
-        tls::check_own_chain(&renewed, UnixTime::now())?;
+        let renewed = self.renewed(admission)?;
         // Each step of a rotation keeps one CA.
         let old = self.material();
         let new = renewed.material();
@@ -231,6 +230,20 @@ impl Trust {
             return Err(TrustError::NotTrusted("it is of another mesh".to_owned()));
         }
         self.replace(&renewed).map(drop)
+    }
+
+    /// Does what [`Trust::renew`] does, also if no CA stays. That is for the same daemon as before, which may have missed the steps of a rotation.
+    ///
+    /// # Errors
+    /// The admission is not valid, or is for another key.
+    pub fn follow(&self, admission: &Admission) -> Result<(), TrustError> {
+        self.replace(&self.renewed(admission)?).map(drop)
+    }
+
+    fn renewed(&self, admission: &Admission) -> Result<Trust, TrustError> {
+        let renewed = Trust::admitted(admission, self.key().clone_key())?;
+        tls::check_own_chain(&renewed, UnixTime::now())?;
+        Ok(renewed)
     }
 
     /// Uses the certificate and the CAs of `with` in all further handshakes; returns whether they differ.
@@ -402,6 +415,19 @@ impl Trust {
                 .read()
                 .unwrap_or_else(PoisonError::into_inner),
         )
+    }
+
+    /// When this node's certificate files stop working, in seconds since 1970: with the first certificate of its chain, or with the last of its CAs.
+    #[must_use]
+    pub fn expires_unix_s(&self) -> Option<u64> {
+        let material = self.material();
+        let Source::Files(ca_pem) = &material.source else {
+            return None;
+        };
+        let cas = certificates(ca_pem, "the CA file", TrustError::NoCa).ok()?;
+        let last_ca = cas.iter().filter_map(tls::expiry_of).max();
+        let chain = material.presented.cert.iter().filter_map(tls::expiry_of);
+        chain.chain(last_ca).min()
     }
 
     /// Whether every node of the mesh can verify this node's certificate.

@@ -173,6 +173,11 @@ impl Membership {
         self.change_head(now, |head| head.unreachable = unreachable);
     }
 
+    /// Publishes this node's vitals, if they have changed.
+    pub fn set_vitals(&mut self, now: Time, vitals: &crate::Vitals) {
+        self.change_head(now, |head| head.set_vitals(vitals));
+    }
+
     /// Publishes that this attached node has another daemon.
     pub fn set_daemon(&mut self, now: Time, daemon: NodeId) {
         if self.registry.own().attached.is_some() {

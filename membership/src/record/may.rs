@@ -20,7 +20,7 @@ use crate::record::credential::{CredentialInfo, Right};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Option<Vec<String>>", into = "Option<Vec<String>>")]
 pub struct May {
-    /// A guest has an empty list, so that release `49012fe`, which reads only this, allows it nothing.
+    /// A guest has an empty list, so that release 0.1.1, which reads only this, allows it nothing.
     roles: Option<Arc<[RoleName]>>,
     credential: Option<Arc<CredentialInfo>>,
 }
@@ -204,7 +204,7 @@ pub const WORKER_PREFIX: &str = "rolecast:worker:";
 pub const DISPATCHER_PREFIX: &str = "rolecast:dispatcher:";
 /// The prefix of the role that a client holds while no dispatcher knows of its jobs; the name of the queue follows.
 ///
-/// No restriction covers it, because release `49012fe` would refuse the record of a restricted process that held it.
+/// No restriction covers it, because release 0.1.1 would refuse the record of a restricted process that held it.
 pub const BACKLOG_PREFIX: &str = "rolecast:backlog:";
 /// The prefix of the role that a daemon holds for a role whose program it would start; that role follows.
 pub const START_PREFIX: &str = "rolecast:start:";

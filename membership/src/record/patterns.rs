@@ -5,7 +5,7 @@
 //! It must not change while any matching registration remains, or the remaining inboxes would lose the messages in flight.
 //! So a registration that ends passes its number on, in [`Record::inherited`].
 //!
-//! In memory, a pattern is an entry of [`Record::roles`]. Release `49012fe` refuses such a name, so patterns are encoded behind the fields that it knows.
+//! In memory, a pattern is an entry of [`Record::roles`]. Release 0.1.1 refuses such a name, so patterns are encoded behind the fields that it knows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -112,7 +112,7 @@ fn covered_by<'a>(
         })
 }
 
-/// The part of an encoded record that release `49012fe` skips.
+/// The part of an encoded record that release 0.1.1 skips.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Subscriptions {
     /// Each pattern with its registration, and the number of messages that it wants replayed.
@@ -143,7 +143,7 @@ impl Subscriptions {
 
     /// Adds the valid entries to a decoded record.
     ///
-    /// A daemon of release `49012fe` passes patterns on unchecked, so those beyond the record's restriction are ignored here.
+    /// A daemon of release 0.1.1 passes patterns on unchecked, so those beyond the record's restriction are ignored here.
     pub(crate) fn add_to(self, record: &mut Record) {
         for (name, registration, replay) in self.patterns {
             let pattern = RoleName::address(&name).ok();

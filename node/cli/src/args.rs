@@ -23,6 +23,7 @@ use crate::kept::{KeptArgs, ResultArgs};
 use crate::keys::credential::CredentialArgs;
 use crate::keys::operator::OperatorArgs;
 use crate::keys::secret::SecretArgs;
+use crate::mesh::doctor::DoctorArgs;
 use crate::mesh::members::MembersArgs;
 use crate::messaging::listen::ListenArgs;
 use crate::messaging::request::RequestArgs;
@@ -99,12 +100,14 @@ pub(crate) enum Command {
     Deploy(DeployArgs),
     /// Roll a program back to its previous version
     Revert(ProgramArgs),
-    /// Reload the programs from the daemon's configuration file
+    /// Reload the programs, the HTTP tokens and the HTTPS certificate
     Reload(HostOptions),
     /// Run a node of the mesh
     Node(NodeArgs),
     /// List the members of the mesh and their roles
     Members(MembersArgs),
+    /// Find what is wrong in the mesh, and say what to do about it
+    Doctor(DoctorArgs),
     /// Create or rotate the mesh secret
     Secret(SecretArgs),
     /// Create, show and revoke credentials with limited rights

@@ -14,7 +14,7 @@ mod tickets;
 use std::time::Duration;
 
 use clap::{Arg, Args, Subcommand};
-use rolecast::{Filter, Node, RoleName};
+use rolecast::{Filter, KeptError, Node, RoleName};
 use serde_json::json;
 
 use self::backup::BackupArgs;
@@ -156,8 +156,10 @@ async fn purge(
         purge = purge.position(position);
     }
     let purged = purge.older(args.older.unwrap_or_default()).await;
-    let purged = purged.map_err(|error| {
-        Failure::failed(format!("{}; some messages may be purged", failure(error)))
+    let purged = purged.map_err(|error| match error {
+        KeptError::NotSent(_) | KeptError::Invalid { .. } | KeptError::NoKeepers => failure(error),
+        // A purge has several steps, and the earlier ones stay done.
+        _ => Failure::failed(format!("{}; some messages may be purged", failure(error))),
     })?;
     if output.is_json() {
         return output

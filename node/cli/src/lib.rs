@@ -84,6 +84,7 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
         Command::Jobs(args) => list::run(&args, output),
         Command::Kept(args) => kept::run(args, output),
         Command::Result(args) => kept::run_result(&args, output),
+        Command::Doctor(args) => mesh::doctor::run(&args, output),
         Command::Members(args) => members::run(args, output),
         Command::Electors(args) => electors::run(args, output),
         Command::Owners(args) => owners::run(&args, output),

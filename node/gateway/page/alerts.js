@@ -1,6 +1,6 @@
 // The list of what is wrong, at the top of the page.
 
-import { contact, pollSoon } from "./api.js";
+import { contact, load, pollSoon } from "./api.js";
 import { button, byId, element, follow, say } from "./dom.js";
 import { findingsOf, problemCount, summaryOf } from "./findings.js";
 import { count } from "./format.js";
@@ -15,6 +15,10 @@ const GRACE_MS = 5_000;
 const FAILURES_MAX = 20;
 /** In a mesh with shortened lists of roles, the page asks the node about this many roles of a failed member. */
 const LOOKUPS_MAX = 4;
+
+export async function refreshFindings() {
+  mesh.reported = (await load("findings", "v1/findings"))?.findings ?? mesh.reported;
+}
 
 /**
  * Remembers the roles of a member that was declared down.

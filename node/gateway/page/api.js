@@ -13,8 +13,8 @@ export const RETRY_MS = 2_000;
 /** A node that says nothing for so long is taken to be unreachable. */
 const PATIENCE_MS = 8_000;
 
-/** The node's root as the browser sees it. A proxy may serve the page at `/mesh/`, or at `/mesh` without a redirect. */
-const BASE_PATH = location.pathname.replace(/\/?$/, "/");
+/** The node's root as the browser sees it. A proxy may serve the page at `/mesh/`. */
+const BASE_PATH = location.pathname;
 /** Nodes behind one proxy share an origin, and must not get each other's tokens. */
 const TOKEN_KEY = `rolecast-token ${BASE_PATH}`;
 

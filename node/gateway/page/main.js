@@ -1,6 +1,6 @@
 // The live page of a node. It shows what the HTTP API says, and knows nothing else.
 
-import { ALERTS_MS, refreshFailures, showAlerts } from "./alerts.js";
+import { ALERTS_MS, refreshFailures, refreshFindings, showAlerts } from "./alerts.js";
 import { forgetToken, MEMBERS_MS, poll, pollSoon, QUEUES_MS, RETRY_MS } from "./api.js";
 import { refreshClients } from "./clients.js";
 import { byId, fieldById } from "./dom.js";
@@ -72,6 +72,7 @@ membersMet.then(() => {
   poll("electors", refreshElectors, MEMBERS_MS);
   poll("clients", refreshClients, MEMBERS_MS);
   poll("failures", refreshFailures, MEMBERS_MS);
+  poll("findings", refreshFindings, MEMBERS_MS);
   poll("alerts", showAlerts, ALERTS_MS);
   poll("events", followEvents, RETRY_MS);
 });

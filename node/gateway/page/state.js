@@ -18,6 +18,7 @@ export const mesh = {
   keepers: [],
   hadKeepers: false,
   rates: [],
+  reported: [],
   failures: new Map(),
   errors: new Map(),
 };

@@ -115,7 +115,7 @@ interface MemberFailure {
 }
 
 /** A list that the page polls, by the name that users read. */
-type Source = "roles" | "rates" | "queues" | "programs" | "clients" | "electors" | "owners" | "keepers" | "kept messages";
+type Source = "findings" | "roles" | "rates" | "queues" | "programs" | "clients" | "electors" | "owners" | "keepers" | "kept messages";
 
 /** A request that has failed. It has no status if nothing answered. */
 interface RequestError {
@@ -143,6 +143,7 @@ interface MeshState {
   keepers: Seat[];
   hadKeepers: boolean;
   rates: RateSample[];
+  reported: ReportedFinding[];
   failures: Map<string, MemberFailure>;
   /** Why the last request for a source failed, or null if it succeeded. A source that is still loading has no entry. */
   errors: Map<Source, RequestError | null>;
@@ -169,6 +170,17 @@ interface Fact {
   dead?: string;
   only?: string;
   text?: string;
+}
+
+/** What the node finds wrong. */
+interface ReportedFinding {
+  kind: string;
+  severity: "critical" | "warning";
+  problem: string;
+  remedy: string;
+  subject: string;
+  nodes: string[];
+  stands_for: number;
 }
 
 interface Finding {

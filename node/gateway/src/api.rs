@@ -71,7 +71,7 @@ pub(crate) type Answer = Result<Response<Body>, Problem>;
 pub(crate) struct Call<'a> {
     pub(crate) route: &'static Route,
     parts: &'a Parts,
-    client: &'a Client<'a>,
+    client: &'a Client,
     /// The values of the parameters in the path.
     pub(crate) names: Vec<Cow<'a, str>>,
     pub(crate) query: Query,
@@ -84,7 +84,7 @@ impl<'a> Call<'a> {
     pub(crate) fn new(
         Resolved { route, names }: Resolved<'a>,
         parts: &'a Parts,
-        client: &'a Client<'a>,
+        client: &'a Client,
         body: Incoming,
         handoffs: &'a mut Vec<Handoff>,
     ) -> Result<Self, Problem> {

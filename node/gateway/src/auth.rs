@@ -2,4 +2,4 @@
 
 pub(crate) mod guard;
 pub(crate) mod origins;
-pub(crate) mod rights;
+pub(crate) mod tokens;

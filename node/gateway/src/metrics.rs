@@ -1,6 +1,7 @@
 //! The Prometheus endpoint: the node's own metrics, and those of queues, electors, keepers and this gateway.
 
 mod kept;
+mod members;
 pub(crate) mod rates;
 pub(crate) mod recorder;
 
@@ -120,6 +121,7 @@ pub(crate) async fn text(
     };
     add_queues(&mut writer, &queues);
     add_programs(&mut writer, programs);
+    members::add(&mut writer, &node.members().await);
     add_electors(&mut writer, &node.electors().await, counters);
     kept::add(&mut writer, node, counters).await;
     let requests = (1..).zip(&counters.by_class[1..]).map(|(class, count)| {
@@ -319,6 +321,11 @@ fn help(name: &str) -> &'static str {
         "keeper_disk_bytes" => "The size of the keeper's files.",
         "keeper_limit_bytes" => "The keeper's limit for the size of its files.",
         "keeper_room_bytes" => "About how many more bytes of messages the keeper accepts.",
+        "keeper_commit_index" => "How many entries of the log the keeper has applied.",
+        "build_info" => "1, with this node's version as a label.",
+        "members_by_version" => "Members that run this version of Rolecast.",
+        "stuck_holder" => "1 while some member's multicasts wait for a holder that does not read.",
+        "expiry_seconds" => "Time until a member's credential or certificate expires.",
         "keeper_missing" => "Messages of which the keeper has no intact copy yet.",
         "kept_messages" => "Stored messages, with history and dead letters.",
         "kept_waiting" => "Kept messages that some consumer has not finished.",

@@ -1,6 +1,7 @@
 //! The listeners, their connection limits, and draining.
 
 mod connection;
+pub(crate) mod keys;
 #[cfg(target_os = "linux")]
 mod liveness;
 mod socket;
@@ -9,16 +10,13 @@ mod tenants;
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use nix::sys::resource::{Resource, getrlimit};
 use rolecast::Node;
-use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
@@ -27,10 +25,12 @@ use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use self::connection::Connection;
+use self::keys::{Certificate, Keys};
 use self::socket::{ClientSocket, Responding, enable_keepalive};
 use self::tenants::Tenants;
 use crate::api::Api;
 use crate::auth::guard::Guard;
+use crate::auth::tokens::Tokens;
 use crate::daemon::programs::{AskDaemon, LogRefusal, Programs};
 use crate::daemon::tenant::Host;
 use crate::http::problem::Problem;
@@ -119,6 +119,7 @@ pub enum OpenError {
 #[derive(Default)]
 pub struct Gateway {
     public: Option<Listener>,
+    keys: Option<Keys>,
     /// The listener for a daemon's instances, and those instances.
     private: Option<(Listener, Arc<Tenants>)>,
     expects_others: bool,
@@ -150,17 +151,20 @@ impl Gateway {
             allowed_origins,
             expects_others,
         } = settings;
-        let tls = certificate.as_ref().map(|(cert, key)| acceptor(cert, key));
-        let tls = tls.transpose()?;
+        let keys = Keys {
+            tokens: Tokens::default(),
+            certificate: certificate.as_ref().map(Certificate::open).transpose()?,
+        };
+        keys.tokens.replace(token.as_deref(), tokens);
+        let tls = keys.certificate.as_ref().map(Certificate::acceptor);
         let failed = |source| OpenError::Listen {
             address: address.clone(),
             source,
         };
         let socket = TcpListener::bind(address).await.map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
-        let guard = Guard::new(token.as_deref(), public_url.clone())
-            .with_limited(tokens)
-            .with_origins(allowed_origins);
+        let guard =
+            Guard::new(keys.tokens.clone(), public_url.clone()).with_origins(allowed_origins);
         if !guard.needs_token() && !allowed_origins.is_empty() {
             return Err(OpenError::OriginWithoutToken);
         }
@@ -176,6 +180,7 @@ impl Gateway {
         };
         Ok(Gateway {
             public: Some(listener),
+            keys: Some(keys),
             private: None,
             expects_others: *expects_others,
             public_url: public_url.clone(),
@@ -185,6 +190,12 @@ impl Gateway {
                 ..Programs::default()
             },
         })
+    }
+
+    /// The handle for the tokens and the certificate, if the gateway has a public listener.
+    #[must_use]
+    pub fn keys(&self) -> Option<Keys> {
+        self.keys.clone()
     }
 
     /// Shows the programs of this node's daemon.
@@ -214,7 +225,7 @@ impl Gateway {
         let listener = Listener {
             address: listener.local_addr()?,
             socket: TcpListener::from_std(listener)?,
-            guard: Guard::new(None, None),
+            guard: Guard::new(Tokens::default(), None),
             tls: None,
             is_private: true,
         };
@@ -264,12 +275,19 @@ impl Gateway {
                     shared.api.sample_rates();
                 }
             };
+            let renewing = async {
+                match self.keys.and_then(|keys| keys.certificate) {
+                    Some(certificate) => certificate.follow(&node).await,
+                    None => std::future::pending().await,
+                }
+            };
             let accepting = listeners
                 .iter()
                 .map(|listener| listener.accept(&shared, connections));
             tokio::select! {
                 _ = node.closed() => {}
                 () = pruning => {}
+                () = renewing => {}
                 _ = join_all(accepting) => {}
             }
         };
@@ -320,6 +338,7 @@ impl Listener {
             is_private: self.is_private,
             is_beyond_limit,
             owner: OnceCell::new(),
+            grant: Mutex::default(),
             responding: Responding::default(),
         };
         let tls = self.tls.clone();
@@ -451,26 +470,6 @@ async fn respond_busy(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Re
     stream.shutdown().await?;
     // Unread input would reset the connection before the client has read the response.
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
-}
-
-/// Loads a certificate chain and its key.
-fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor, OpenError> {
-    let failed = |path: &Path, problem: String| OpenError::Certificate {
-        path: path.to_owned(),
-        problem,
-    };
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
-    let chain: Vec<_> = chain.map_err(|error| failed(certificate, error.to_string()))?;
-    let private = PrivateKeyDer::from_pem_file(key);
-    let private = private.map_err(|error| failed(key, error.to_string()))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("ring has them")
-        .with_no_client_auth()
-        .with_single_cert(chain, private);
-    let config = config.map_err(|error| failed(certificate, error.to_string()))?;
-    Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 #[cfg(test)]

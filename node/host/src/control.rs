@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -24,6 +25,16 @@ pub enum Request {
     StartAll,
     /// Stops every program, each before those that it starts `after`.
     StopAll,
+}
+
+/// A question to the daemon, which changes nothing. The answer is a list of texts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Question {
+    /// The keys of the configuration that differed at the last reload from those with which the daemon runs.
+    RestartKeys,
+    /// The nodes that have not confirmed the revocation of the credential with this id.
+    Unconfirmed(String),
 }
 
 /// What is done to one program.
@@ -82,6 +93,9 @@ pub struct Status {
     pub processes: Vec<ProcessStatus>,
     /// The file with the output of each instance.
     pub logs: Vec<PathBuf>,
+    /// Why `memory-max` or `cpu-max` does not apply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit_problem: Option<String>,
 }
 
 /// The state of a program or of one of its processes.
@@ -119,6 +133,18 @@ pub struct ProcessStatus {
     pub version: u32,
     /// When it was started, in milliseconds since 1970.
     pub since_ms: u64,
+    /// What it uses with its descendants; only in the answer to [`Request::Programs`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<Usage>,
+}
+
+/// What an instance uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    /// The sum of its processes' resident memory, which counts shared pages repeatedly.
+    pub memory_bytes: u64,
+    /// Its CPU time since it started.
+    pub cpu_ms: u64,
 }
 
 /// How an instance failed.
@@ -153,7 +179,8 @@ impl std::fmt::Display for Request {
 
 impl std::fmt::Display for Exit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.output.lines().last() {
+        // Node.js ends the report of a crash with its version.
+        match (self.output.lines()).rfind(|line| !line.starts_with("Node.js v")) {
             Some(line) => write!(f, "{}; its last line was: {line}", self.reason),
             None => f.write_str(&self.reason),
         }
@@ -180,7 +207,19 @@ pub async fn ask(socket: &Path, request: &Request) -> Response {
     }
 }
 
-async fn exchange(socket: &Path, request: &Request) -> Response {
+/// Asks the daemon at this socket a question.
+///
+/// # Errors
+/// The daemon cannot be reached, or is of a release that does not know the question.
+pub async fn inquire(socket: &Path, question: &Question) -> Result<Vec<String>, String> {
+    let answer = timeout(RESPONSE_TIMEOUT, exchange(socket, question)).await;
+    answer.map_err(|_| "the daemon does not answer".to_owned())?
+}
+
+async fn exchange<T: DeserializeOwned>(
+    socket: &Path,
+    request: &impl Serialize,
+) -> Result<T, String> {
     let stream = UnixStream::connect(socket).await.map_err(|error| {
         let socket = socket.display();
         match error.kind() {

@@ -22,7 +22,7 @@ use tokio::time::sleep;
 
 use crate::admission::{Admissions, Admitted, Identity, Mesh, users_of};
 use crate::checks::Probe;
-use crate::control::{Action, Exit, ProcessStatus, Request, Response, State};
+use crate::control::{Action, Exit, ProcessStatus, Question, Request, Response, State};
 use crate::demand::Demand;
 use crate::guardian::tree::ProcessTable;
 use crate::instance::{AttachedNode, AttachedNodes, Processes};
@@ -116,11 +116,22 @@ pub(crate) enum Input {
     },
 }
 
+/// The configuration, as it is read for a reload.
+pub struct Reloaded {
+    /// What the daemon applies itself.
+    pub settings: Settings,
+    /// Applies what belongs to other parts of the node. It is called only if the reload is not refused.
+    pub apply: Box<dyn FnOnce()>,
+    /// The keys that have changed, and that only a restart applies.
+    pub restart_keys: Vec<String>,
+}
+
 /// The state of a running daemon.
 struct Supervisor<R> {
     node: Node,
     settings: Settings,
     read_settings: R,
+    restart_keys: Vec<String>,
     programs: BTreeMap<String, Supervised>,
     admissions: Admissions,
     /// The generation of the daemon's trust when certificates were last renewed.
@@ -219,14 +230,14 @@ impl Daemon {
         process::ends_container()
     }
 
-    /// Runs the programs until `end` resolves or the node is closed; they go on running after that, unless the settings say otherwise or it [ends a container](Self::ends_container).
+    /// Runs the programs until `end` resolves or the node is closed; they go on running after that, unless the settings say otherwise, the machine shuts down or it [ends a container](Self::ends_container).
     ///
     /// `read_settings` reads the configuration again, and `events` gets what happens.
     pub async fn run(
         mut self,
         node: Node,
         mesh: Mesh,
-        read_settings: impl Fn() -> Result<Settings, String>,
+        read_settings: impl Fn() -> Result<Reloaded, String>,
         events: mpsc::Sender<Event>,
         end: impl Future<Output = ()>,
     ) {
@@ -252,6 +263,7 @@ impl Daemon {
             node,
             settings: self.settings,
             read_settings,
+            restart_keys: Vec::new(),
             programs: self.programs,
             attached: AttachedNodes::new(),
             are_roles_stale: false,
@@ -298,7 +310,7 @@ impl Daemon {
             tokio::select! {
                 biased;
                 () = &mut end, if !is_shutting_down => {
-                    if !stops_programs {
+                    if !stops_programs && !process::is_machine_stopping().await {
                         return;
                     }
                     is_shutting_down = true;
@@ -319,7 +331,7 @@ impl Daemon {
     }
 }
 
-impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
+impl<R: Fn() -> Result<Reloaded, String>> Supervisor<R> {
     /// Reaps the children that have exited, and reconciles every program.
     fn reconcile(&mut self) {
         process::reap_all();
@@ -624,6 +636,9 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
     }
 
     fn on_control_message(&mut self, peer: &Peer, json: &str) {
+        if let Ok(question) = serde_json::from_str(json) {
+            return self.answer(peer, question);
+        }
         let Ok(request) = serde_json::from_str(json) else {
             return self.refuse(
                 peer,
@@ -650,10 +665,27 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         });
     }
 
+    fn answer(&mut self, peer: &Peer, question: Question) {
+        let node = self.node.clone();
+        let restart_keys = self.restart_keys.clone();
+        let to_process = peer.to_process.clone();
+        self.tasks.spawn(async move {
+            let answer = match question {
+                Question::RestartKeys => Ok(restart_keys),
+                Question::Unconfirmed(id) => unconfirmed(&node, &id).await,
+            };
+            let json = serde_json::to_string(&answer).expect("an answer is plain data");
+            // The command may have gone.
+            let _ = to_process.send(ToProcess::Control(json)).await;
+        });
+    }
+
     fn handle_request(&mut self, request: Request, reply: oneshot::Sender<Response>) {
         match request {
             Request::Programs => {
-                drop(reply.send(Ok(self.programs.values().map(Supervised::status).collect())));
+                let processes = Processes::new(ProcessTable::read);
+                let status = |program: &Supervised| program.status_with_usage(&processes);
+                drop(reply.send(Ok(self.programs.values().map(status).collect())));
             }
             Request::Reload => self.reload(reply),
             Request::Change(name, action) => self.change(name, action, reply),
@@ -748,7 +780,11 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
     }
 
     fn begin_reload(&mut self) -> Result<Vec<oneshot::Receiver<Response>>, String> {
-        let settings = (self.read_settings)()?;
+        let Reloaded {
+            settings,
+            apply,
+            restart_keys,
+        } = (self.read_settings)()?;
         if (&settings.socket, &settings.directory)
             != (&self.settings.socket, &self.settings.directory)
         {
@@ -796,6 +832,8 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         self.operators.send_replace(settings.operators.clone());
         self.settings = settings;
         self.admissions.users = users;
+        self.restart_keys = restart_keys;
+        apply();
         Ok(changes)
     }
 }
@@ -830,6 +868,19 @@ fn copy_version(
         file: file.as_deref().map(copy).transpose()?,
         data,
     })
+}
+
+/// Has the other nodes confirm a revocation that this one knows already; returns those that do not.
+async fn unconfirmed(node: &Node, credential: &str) -> Result<Vec<String>, String> {
+    let known = node
+        .revocations()
+        .await
+        .map_err(|error| error.to_string())?;
+    let revocation = (known.into_iter()).find(|known| known.id.to_string() == credential);
+    let revocation = revocation.ok_or("the daemon does not know that revocation")?;
+    let revoked = node.revoke(revocation).await;
+    let nodes = revoked.map_err(|error| error.to_string())?.unconfirmed;
+    Ok(nodes.iter().map(rolecast::NodeId::to_hex).collect())
 }
 
 async fn check(node: Node, probe: Probe, inputs: mpsc::Sender<Input>) {

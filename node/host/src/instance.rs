@@ -14,12 +14,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::Signal;
 use rolecast::{NodeId, RoleName};
-use rolecast_membership::WORKER_PREFIX;
+use rolecast_membership::{May, WORKER_PREFIX};
 use rolecast_transport::attach::ToProcess;
 
 use crate::admission::Identity;
 use crate::checks::{Probe, Target};
-use crate::control::{ProcessStatus, State};
+use crate::control::{ProcessStatus, State, Usage};
+use crate::guardian::cgroup;
 use crate::guardian::service::{GuardianHandle, GuardianStatus, Purpose};
 use crate::guardian::tree::{Process, ProcessTable};
 use crate::settings::{Check, Program, Test, signal_named};
@@ -192,6 +193,15 @@ impl Instance {
         how: String,
         processes: &Processes,
     ) {
+        let how = match self.run.launch.limits.memory_bytes {
+            Some(bytes) if cgroup::ran_out_of_memory(&self.run.mark) => {
+                let limit = format!("`memory-max` is {} MiB", bytes >> 20);
+                format!(
+                    "{how}; the kernel has killed one of its processes for lack of memory ({limit})"
+                )
+            }
+            _ => how,
+        };
         let mut until = match self.phase {
             Phase::Draining { until } | Phase::Terminating { until, .. } => until,
             Phase::Killed => now,
@@ -251,6 +261,18 @@ impl Instance {
             },
             version: self.run.launch.version,
             since_ms: self.run.since_ms,
+            usage: None,
+        }
+    }
+
+    pub(crate) fn usage(&self, processes: &Processes) -> Usage {
+        let members = self.run.members(processes);
+        Usage {
+            memory_bytes: members
+                .iter()
+                .map(|stat| stat.process.resident_bytes())
+                .sum(),
+            cpu_ms: members.iter().map(|stat| stat.cpu_ms).sum(),
         }
     }
 
@@ -518,7 +540,10 @@ impl Instance {
 
     fn has_role(&self, role: &str, attached: &AttachedNodes) -> bool {
         let is_match = |held: &RoleName| {
-            held.as_str() == role || held.as_str().strip_prefix(WORKER_PREFIX) == Some(role)
+            let queue = held.as_str().strip_prefix(WORKER_PREFIX);
+            // A consumer of kept messages works for a queue of its own.
+            let works_for = |queue| queue == role || May::subject_of(held) == role;
+            held.as_str() == role || queue.is_some_and(works_for)
         };
         self.nodes(attached).any(|node| {
             node.roles.iter().any(is_match) || node.claims.iter().any(|claim| claim == role)

@@ -38,7 +38,7 @@ mod tenants;
 mod versions;
 
 pub use admission::Mesh;
-pub use daemon::{Daemon, Event};
+pub use daemon::{Daemon, Event, Reloaded};
 pub use operator::{Operator, OperatorKey};
 pub use process::raise_file_limit;
 pub use refusals::Refusals;
@@ -47,7 +47,7 @@ pub use rolecast_membership::May;
 pub use rolecast_membership::START_PREFIX;
 pub use rolecast_transport::attach::{find_socket, user_state_directory};
 pub use settings::{
-    Check, Program, Replace, Resolved, Settings, Test, check_order, default_directory,
+    Check, Limits, Program, Replace, Resolved, Settings, Test, check_order, default_directory,
     default_socket, development_socket, signal_named,
 };
 pub use store::create_public;

@@ -1,11 +1,12 @@
 //! What an instance runs as, and which processes belong to it.
 //!
 //! Its processes are the descendants of its [guardian](crate::guardian::service).
-//! If that has been killed, or the instance was started by release `49012fe`, they are found by their cgroup, their process group and the mark in their environment.
+//! If that has been killed, or the instance was started by release 0.1.1, they are found by their cgroup, their process group and the mark in their environment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::OnceLock;
+use std::time::Duration;
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::guardian::cgroup;
 use crate::guardian::service::{Purpose, Service};
 use crate::guardian::tree::{Process, ProcessTable, Stat, command_line};
+use crate::settings::Limits;
 use crate::store::Run;
 
 /// The variable with an instance's mark.
@@ -29,6 +31,8 @@ const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "ksh", "mksh", "zsh"];
 const FILES_MAX: u64 = 1 << 20;
 /// Bounds the walk up the process tree.
 const ANCESTORS_MAX: usize = 1_024;
+/// A guess: `systemctl` answers within milliseconds, unless the machine is overloaded.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The limit of open files with which this process was started, if it has raised that.
 static FILES: OnceLock<u64> = OnceLock::new();
@@ -55,6 +59,8 @@ pub(crate) struct Launch {
     /// The roles to which it is restricted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) may: Option<Vec<String>>,
+    #[serde(default, skip_serializing_if = "Limits::is_empty")]
+    pub(crate) limits: Limits,
 }
 
 impl Launch {
@@ -287,6 +293,17 @@ pub(crate) fn boot_id() -> String {
             .to_owned()
     };
     ID.get_or_init(read).clone()
+}
+
+/// Whether systemd runs this process, and is shutting the machine down.
+pub(crate) async fn is_machine_stopping() -> bool {
+    if std::env::var_os("INVOCATION_ID").is_none() {
+        return false;
+    }
+    let mut command = tokio::process::Command::new("systemctl");
+    let asking = command.arg("is-system-running").kill_on_drop(true).output();
+    let answer = tokio::time::timeout(SYSTEMCTL_TIMEOUT, asking).await;
+    matches!(answer, Ok(Ok(answer)) if answer.stdout.trim_ascii() == b"stopping")
 }
 
 /// Whether the programs end with this process, because it is the first process of a container, or the child of the small init there.

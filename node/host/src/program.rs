@@ -58,6 +58,8 @@ pub(crate) struct Supervised {
     saved: Option<SavedState>,
     /// Why the state is not on disk.
     save_error: Option<String>,
+    /// Why the limits of its latest instance do not apply.
+    limit_problem: Option<String>,
 }
 
 /// What should run.
@@ -200,7 +202,16 @@ impl Supervised {
             logs: (1..=program.instances_max())
                 .map(|number| self.store.log_path(number))
                 .collect(),
+            limit_problem: self.limit_problem.clone(),
         }
+    }
+
+    pub(crate) fn status_with_usage(&self, processes: &Processes) -> Status {
+        let mut status = self.status();
+        for (process, instance) in status.processes.iter_mut().zip(&self.instances) {
+            process.usage = Some(instance.usage(processes));
+        }
+        status
     }
 
     /// Reserves the number of a version, and says where its file goes.
@@ -410,7 +421,7 @@ impl Supervised {
         let program = self.name.clone();
         let process = instance.status();
         cx.tenants.remove(&instance.run.mark);
-        instance.run.cgroup.as_deref().map(cgroup::remove);
+        cgroup::remove(&instance.run.mark);
         let Some(reason) = instance.failure else {
             return cx.events.push(Event::Stopped { program, process });
         };
@@ -557,6 +568,7 @@ impl Supervised {
             version: version.number,
             generation: release.generation,
             may: program.may.clone().into(),
+            limits: program.limits,
         };
         if let Some(file) = &version.file {
             launch.command[0] = text(file);
@@ -597,7 +609,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// The last lines of an output that are not empty.
 fn last_lines(output: &str) -> String {
     const LINES: usize = 5;
-    let lines = output.lines().filter(|line| !line.trim().is_empty());
+    // The stack of a crash in Node.js follows its error, and would push that out.
+    let lines = output
+        .lines()
+        .filter(|line| !line.trim().is_empty() && !line.starts_with("    at "));
     let lines: Vec<&str> = lines.collect();
     lines[lines.len().saturating_sub(LINES)..].join("\n")
 }

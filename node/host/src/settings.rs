@@ -73,6 +73,24 @@ pub struct Program {
     pub replace: Option<Replace>,
     /// How many good versions are kept, with the current one.
     pub keep_versions: usize,
+    /// What each instance may use.
+    pub limits: Limits,
+}
+
+/// What all processes of an instance may use together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// `memory-max`.
+    pub memory_bytes: Option<u64>,
+    /// `cpu-max`, where 100 is one core.
+    pub cpu_percent: Option<u32>,
+}
+
+impl Limits {
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde calls it")]
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Limits::default()
+    }
 }
 
 /// Directories with their symlinks resolved.
@@ -207,6 +225,7 @@ impl Default for Program {
             stop_signal: Signal::SIGTERM.to_string(),
             replace: None,
             keep_versions: 3,
+            limits: Limits::default(),
         }
     }
 }

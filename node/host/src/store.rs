@@ -6,7 +6,7 @@
 //! | `versions/` | deployed files and data: see `versions.rs` |
 //! | `N.log`, `N.log.1` | the output of instance N, and the part before it |
 //!
-//! Fields that release `49012fe` did not write have defaults, and that release skips them.
+//! Fields that release 0.1.1 did not write have defaults, and that release skips them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -168,7 +168,7 @@ impl Store {
 
     /// Moves the end of a log that is too long to `N.log.1`, and empties the log.
     ///
-    /// This is for a program that release `49012fe` has started. It keeps the file open, so the file is copied and cut; what is written between the two is lost.
+    /// This is for a program that release 0.1.1 has started. It keeps the file open, so the file is copied and cut; what is written between the two is lost.
     pub(crate) fn rotate_log(&self, instance: u32) -> io::Result<()> {
         let path = self.log_path(instance);
         let length = fs::metadata(&path)?.len();

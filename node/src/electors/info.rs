@@ -1,12 +1,18 @@
 //! Lists the electors and their states.
 
+use std::time::Duration;
+
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_quorum::{Counts, Seats, Status};
+use rolecast_quorum::{Counts, Query, Request, Seats, Status};
 
 use super::elector_role;
 use super::queries::statuses;
 use crate::Node;
 use crate::error::JoinError;
+use crate::runtime::encode;
+
+/// A query for the status with this header gets the elector's wall clock instead, in the same header.
+pub(super) const CLOCK_HEADER: &str = "unix-ms";
 
 /// One elector of the mesh; see [`Node::electors`].
 ///
@@ -59,6 +65,8 @@ pub struct OwnElector {
     /// Its state.
     pub state: ElectorState,
     /// Whether it is safe to restart the next elector: this one votes and has copied what the others keep, or no group counts on it until further seats are taken.
+    ///
+    /// An elector with a state directory that was shut down while its group worked is ready only once it votes.
     pub is_ready: bool,
     /// Why it is not a full member of a working group, and what to do about that.
     pub reason: Option<String>,
@@ -96,6 +104,24 @@ impl Node {
             electors.extend(holder.map(|holder| describe(seat, holder.id, status)));
         }
         electors
+    }
+
+    /// By how many milliseconds the wall clock of an elector is ahead of this node's, as far as the round trip leaves no doubt.
+    ///
+    /// `None` if it does not answer within a second, or is of a release before 0.1.3.
+    ///
+    /// Cancel safe.
+    #[doc(hidden)]
+    pub async fn elector_clock_ahead_ms(&self, seat: u8) -> Option<i64> {
+        let core = self.core();
+        let channel = core.channel(Ok(elector_role(seat)));
+        let request = channel.request(encode(&Request::from(Query::Status)));
+        let asked_ms = core.clock().wall_ms();
+        let request = request.header(CLOCK_HEADER, "");
+        let reply = request.timeout(Duration::from_secs(1)).await.ok()?;
+        let theirs_ms: u64 = reply.header(CLOCK_HEADER)?.parse().ok()?;
+        let nearest_ms = theirs_ms.min(core.clock().wall_ms()).max(asked_ms);
+        i64::try_from(i128::from(theirs_ms) - i128::from(nearest_ms)).ok()
     }
 
     /// The elector on this node; `None` if the node is not an elector.

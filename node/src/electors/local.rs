@@ -98,12 +98,15 @@ pub(super) struct Reporter {
     logged: Option<WaitReason>,
     /// The size of the last group in which the elector voted.
     size: usize,
+    /// Whether the elector was stopped while its group worked, and has not voted since.
+    pub(super) is_expected_back: bool,
 }
 
 impl Reporter {
     pub(super) fn report(&mut self, now: Time, elector: &Elector, local: &LocalElector) {
         let wait_reason = elector.wait_reason();
-        let is_ready = elector.is_ready();
+        self.is_expected_back &= wait_reason.is_some();
+        let is_ready = elector.is_ready() && !self.is_expected_back;
         let current = (wait_reason, is_ready, elector.seat().leader());
         let before = self.published.replace(current);
         if before != Some(current) {

@@ -14,6 +14,8 @@
 //! `proposed` lines of the same form follow for later groups that may exist.
 //!
 //! A single elector also has the file `elector-channels`. It is empty, or has the number of a generation, a line for each channel that this has used, and `end`.
+//!
+//! The file `elector-stopped` is not empty if the elector was stopped while its group worked, and has not voted since.
 
 use std::fmt::Write as _;
 use std::io;
@@ -29,6 +31,7 @@ use crate::node::layer::{StateDir, beside_the_runtime, read};
 
 const FILE: &str = "elector";
 const USED_FILE: &str = "elector-channels";
+const STOPPED_FILE: &str = "elector-stopped";
 const HEADER: &str = "rolecast elector 1";
 
 /// Where an elector stores what it remembers.
@@ -36,6 +39,8 @@ const HEADER: &str = "rolecast elector 1";
 pub(crate) struct Store {
     medium: Medium,
     directory: Directory,
+    /// Whether its group may be working without it.
+    pub(super) was_stopped: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -49,9 +54,14 @@ impl Store {
     /// Reads the file. `random` names a directory that has none yet.
     pub(crate) async fn open(state: StateDir, random: u64) -> Result<Self, StartError> {
         let path = state.file(FILE);
-        let files = [path.clone(), state.file(USED_FILE)];
-        let [text, used] = beside_the_runtime(move || files.map(|file| read(&file))).await;
-        let store = Store::new(Medium::Real(state), path, text?, random)?;
+        let files = [
+            path.clone(),
+            state.file(USED_FILE),
+            state.file(STOPPED_FILE),
+        ];
+        let [text, used, stopped] = beside_the_runtime(move || files.map(|file| read(&file))).await;
+        let mut store = Store::new(Medium::Real(state), path, text?, random)?;
+        store.was_stopped = stopped?.is_some_and(|text| !text.is_empty());
         Ok(store.with_used(used?.as_deref()))
     }
 
@@ -88,7 +98,11 @@ impl Store {
             problem: "is damaged, or was written by a later release: remove it, and this elector joins the others as a new one".to_owned(),
             source: None,
         })?;
-        Ok(Store { medium, directory })
+        Ok(Store {
+            medium,
+            directory,
+            was_stopped: false,
+        })
     }
 
     /// The directory as it was last written.
@@ -111,6 +125,21 @@ impl Store {
             self.write_file(USED_FILE, text).await?;
         }
         Ok(self)
+    }
+
+    /// Records whether the elector is stopped while its group works. That affects only its readiness.
+    pub(super) async fn write_stopped(self, is_stopped: bool) {
+        if !matches!(self.medium, Medium::Real(_)) {
+            return;
+        }
+        let text = if is_stopped {
+            "while its group worked\n"
+        } else {
+            ""
+        };
+        if let Err(error) = self.write_file(STOPPED_FILE, text.to_owned()).await {
+            tracing::warn!(%error, "this elector cannot record whether it was stopped, so its readiness may be wrong after a restart");
+        }
     }
 
     async fn write_file(&self, name: &'static str, text: String) -> io::Result<()> {

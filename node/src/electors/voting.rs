@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::agent::ask;
+use super::info::CLOCK_HEADER;
 use super::local::{CANNOT_WRITE, Deferred, Reporter, report_failed_write, report_rival};
 use super::{Store, elector_role};
 use crate::node::layer::Core;
@@ -109,6 +110,8 @@ impl<'a> ElectorTask<'a> {
         let own = to(config.seat);
         let mut elector = Elector::new(core.clock().now_with_sleep(), config);
         elector.set_taken(core.electors().seats().into_iter().collect());
+        let mut reporter = Reporter::default();
+        reporter.is_expected_back = store.as_ref().is_some_and(|store| store.was_stopped);
         ElectorTask {
             core: core.clone(),
             own,
@@ -125,7 +128,7 @@ impl<'a> ElectorTask<'a> {
             packets_in_flight: [0; SEATS_MAX as usize + 1],
             rivals: Vec::new(),
             leaving: Leaving::No,
-            reporter: Reporter::default(),
+            reporter,
         }
     }
 
@@ -133,6 +136,7 @@ impl<'a> ElectorTask<'a> {
     pub(super) async fn run(mut self, inbox: Inbox) -> End {
         let _shutdown_guard = self.core.delay_shutdown();
         let end = self.vote(inbox).await;
+        let is_working = end == End::Closed && self.elector.status().has_quorum;
         self.responders.clear();
         self.resume_shutdown();
         // The next elector with this directory writes the same draft file.
@@ -140,6 +144,10 @@ impl<'a> ElectorTask<'a> {
             && let Ok(written) = timeout(LEAVES_WITHIN, self.writing.next()).await
         {
             written.into_iter().for_each(|done| self.on_written(done));
+        }
+        if let Some(store) = self.store.as_deref().filter(|_| is_working) {
+            // Without the file, it is ready as after a power cut.
+            let _ = timeout(LEAVES_WITHIN, store.clone().write_stopped(true)).await;
         }
         end
     }
@@ -194,6 +202,18 @@ impl<'a> ElectorTask<'a> {
             self.advance_leaving(now);
             self.reporter
                 .report(now, &self.elector, &self.core.electors().local);
+            self.note_return();
+        }
+    }
+
+    /// Records that an elector that was stopped votes again.
+    fn note_return(&mut self) {
+        if let Some(store) = &mut self.store
+            && store.was_stopped
+            && !self.reporter.is_expected_back
+        {
+            store.was_stopped = false;
+            self.core.spawn(store.clone().write_stopped(false));
         }
     }
 
@@ -344,6 +364,7 @@ impl<'a> ElectorTask<'a> {
         let now = self.core.clock().now_with_sleep();
         let from = message.origin();
         let may = self.core.rights_of(from);
+        let wants_clock = message.header(CLOCK_HEADER).is_some();
         let (payload, responder) = message.into_parts();
         let Some(responder) = responder else {
             let messages: Option<Vec<PeerMessage>> = decode(&payload).filter(|_| may.is_all());
@@ -359,6 +380,11 @@ impl<'a> ElectorTask<'a> {
             missing.is_none() && (may.is_all() || is_its_own(from, &request.query))
         });
         if let Some(request) = request {
+            if matches!(request.query, Query::Status) && wants_clock {
+                let now_ms = self.core.clock().wall_ms().to_string();
+                // The sender may have gone.
+                return drop(responder.reply("").header(CLOCK_HEADER, now_ms).send());
+            }
             self.queries += 1;
             let id = QueryId(self.queries);
             self.responders.insert(id, responder);

@@ -62,7 +62,7 @@ pub(super) enum WorkerRequest {
     List,
 }
 
-/// What the workers of release `59d13e95` do not know about a job.
+/// What the workers of release 0.1.2 do not know about a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marks {
     /// See [`Restriction::is_suspect`](rolecast_queue::Restriction::is_suspect).

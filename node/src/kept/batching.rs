@@ -371,7 +371,7 @@ impl Outgoing {
         }
     }
 
-    /// Whether the keepers of release `59d13e95` would ignore something about it.
+    /// Whether the keepers of release 0.1.2 would ignore something about it.
     fn needs_upgrade(&self) -> bool {
         self.options != StoreOptions::default() || self.message.properties().group().is_some()
     }

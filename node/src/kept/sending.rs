@@ -327,7 +327,13 @@ impl MessageDraft {
             reschedules: self.options.reschedules,
         };
         drop(self);
-        store(core, role, message, options, deadline).await
+        let stored = store(core, role, message, options, deadline).await;
+        stored.inspect_err(|error| {
+            if !matches!(error, KeptError::NotSent(_) | KeptError::Invalid { .. }) {
+                let node = core.id().to_string();
+                metrics::counter!("rolecast_kept_sends_failed_total", "node" => node).increment(1);
+            }
+        })
     }
 
     fn encode(&self, core: &Core, kind: Kind) -> Result<Message, KeptError> {

@@ -138,7 +138,7 @@ impl KeptTicket {
 
     /// Where the job is in its life, and why its last attempt has failed.
     ///
-    /// Keepers of release `59d13e95` say of every job that has not ended that it waits.
+    /// Keepers of release 0.1.2 say of every job that has not ended that it waits.
     /// Cancel safe.
     ///
     /// # Errors

@@ -85,6 +85,8 @@ pub(crate) struct Attachment {
     /// The daemon's address and its seeds, at which the node looks for the mesh while the daemon is away.
     seeds: Vec<String>,
     connection: Connection,
+    /// The daemon that has last admitted this node, if it has said who it is.
+    daemon: Option<NodeId>,
     /// The address of a daemon that has restarted.
     redial_addrs: Vec<SocketAddr>,
     /// How many more times that address is dialled.
@@ -134,6 +136,7 @@ impl Attachment {
             Credentials::Own(trust) => trust,
         };
         let seeds = admission.seeds.clone();
+        let daemon = admission.daemon;
         complete(builder, admission);
         Ok(Attachment {
             socket,
@@ -141,6 +144,7 @@ impl Attachment {
             seeds,
             trust,
             connection,
+            daemon,
             redial_addrs: Vec::new(),
             redials_left: 0,
         })
@@ -262,10 +266,18 @@ impl Attachment {
         }
     }
 
-    fn renew(&self, admission: &Admission, shared: &Shared) {
-        if matches!(self.request, ToDaemon::Attach { .. })
-            && let Err(error) = self.trust.renew(admission)
-        {
+    fn renew(&mut self, admission: &Admission, shared: &Shared) {
+        let renewed = match self.request {
+            ToDaemon::Attach { .. } if self.daemon.is_some() && self.daemon == admission.daemon => {
+                self.trust.follow(admission)
+            }
+            ToDaemon::Attach { .. } => self.trust.renew(admission),
+            _ => Ok(()),
+        };
+        if renewed.is_ok() {
+            self.daemon = admission.daemon;
+        }
+        if let Err(error) = renewed {
             tracing::warn!(%error, "the daemon's certificate cannot be used: restart this program if the mesh secret was replaced without a rotation");
         }
         // A closed node has no links to review.

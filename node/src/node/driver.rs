@@ -19,6 +19,7 @@
 //! | `access.rs` | closing the links of secrets and credentials that have ended |
 //! | `mesh.rs` | membership events |
 //! | `observers.rs` | metrics, and the simulator's witness |
+//! | `vitals.rs` | what this node's record tells operators |
 //! | `work.rs` | how much work the program has, for its daemon |
 //! | `shutdown.rs` | the phases of a shutdown |
 
@@ -33,6 +34,7 @@ mod mesh;
 mod observers;
 mod opening;
 mod shutdown;
+pub(crate) mod vitals;
 pub(crate) mod work;
 
 use std::collections::BTreeMap;
@@ -94,6 +96,8 @@ pub(crate) struct Driver {
     incarnations: IncarnationWatches,
     dials: Dials,
     access: Access,
+    /// While a window is full: when the driver next looks whether it has moved.
+    stuck_review_at: Option<Time>,
     watchers: Vec<Arc<WatchQueue>>,
     counters: Counters,
     work: WorkCount,
@@ -163,6 +167,7 @@ impl Driver {
             incarnations: IncarnationWatches::default(),
             dials: Dials::default(),
             access: Access::default(),
+            stuck_review_at: None,
             watchers: Vec::new(),
             counters,
             work: WorkCount::default(),
@@ -241,6 +246,7 @@ impl Driver {
             .chain(self.incarnations.due())
             .chain(self.access.review_at)
             .chain(self.blocked.review_at)
+            .chain(self.stuck_review_at)
             .chain(self.informed_by)
             .min();
         self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
@@ -312,6 +318,7 @@ impl Driver {
         }
         if ready.due {
             self.engine.handle(self.now, Input::Timeout);
+            self.review_stuck();
         }
         self.check_round_trips();
         if ready.transport_ended {
@@ -341,6 +348,7 @@ impl Driver {
         self.notify_ended_incarnations();
         self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();
+        self.plan_stuck_review();
         self.note_acknowledged();
         self.invite_replies();
         if let Some(transport) = &self.transport {

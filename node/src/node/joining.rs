@@ -1,5 +1,7 @@
 //! Why a node is alone, as far as it knows.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -59,6 +61,10 @@ pub(crate) struct JoinState {
     started: Instant,
     /// The seeds whose names do not resolve.
     unknown_seeds: Mutex<Vec<String>>,
+    /// The addresses of the seeds, if any of them has a name.
+    seed_addrs: Mutex<BTreeSet<SocketAddr>>,
+    /// Whether a member is at one of those addresses.
+    has_seed: watch::Sender<bool>,
     pub(crate) dial_status: watch::Sender<DialStatus>,
 }
 
@@ -71,6 +77,8 @@ impl JoinState {
             informed: watch::Sender::new(is_seedless),
             started: Instant::now(),
             unknown_seeds: Mutex::new(unknown_seeds),
+            seed_addrs: Mutex::default(),
+            has_seed: watch::Sender::new(false),
             dial_status: watch::Sender::default(),
         }
     }
@@ -78,6 +86,28 @@ impl JoinState {
     pub(crate) fn set_has_peers(&self, has_peers: bool) {
         self.has_peers
             .send_if_modified(|before| std::mem::replace(before, has_peers) != has_peers);
+    }
+
+    pub(crate) fn set_seed_addrs(&self, addrs: BTreeSet<SocketAddr>) {
+        *self.lock_seed_addrs() = addrs;
+    }
+
+    /// Takes the addresses of the other members.
+    pub(crate) fn note_members(&self, mut addrs: impl Iterator<Item = SocketAddr>) {
+        let seeds = self.lock_seed_addrs();
+        if !seeds.is_empty() {
+            let has_seed = addrs.any(|addr| seeds.contains(&addr));
+            (self.has_seed).send_if_modified(|was| std::mem::replace(was, has_seed) != has_seed);
+        }
+    }
+
+    pub(crate) fn watch_has_seed(&self) -> watch::Receiver<bool> {
+        self.has_seed.subscribe()
+    }
+
+    fn lock_seed_addrs(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
+        // The set is only ever replaced as a whole.
+        (self.seed_addrs.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn has_peers(&self) -> bool {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_core::Stream;
 use rolecast_membership::{
@@ -68,14 +68,32 @@ pub struct MemberInfo {
     pub takes_service: bool,
     /// The daemon to which it is [attached](Node::attach), if it is.
     pub daemon: Option<NodeId>,
-    /// The mesh secrets that it trusts, the signing one first; empty if it has certificates or is of release `49012fe`.
+    /// The mesh secrets that it trusts, the signing one first; empty if it has certificates or is of release 0.1.1.
     pub secrets: Vec<SecretId>,
     /// Its credential, if it has one instead of the secret.
     pub credential: Option<CredentialInfo>,
+    /// Its version of Rolecast, such as `0.1.3`; earlier releases do not say.
+    pub version: Option<String>,
+    /// When its certificate or its CA expires, if it has certificate files.
+    pub certificate_expires: Option<SystemTime>,
+    /// When the certificate expires with which it serves HTTPS, if it does.
+    pub https_expires: Option<SystemTime>,
+    /// A holder that has read none of this member's multicasts for some seconds, so that it cannot send more.
+    pub waits_for: Option<StuckHolder>,
     /// Whether it answers.
     pub liveness: Liveness,
     /// How this node reaches it.
     pub link: LinkState,
+}
+
+/// A holder that makes a sender wait; see [`MemberInfo::waits_for`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StuckHolder {
+    /// The role whose messages it does not read.
+    pub role: RoleName,
+    /// Its node.
+    pub node: NodeId,
 }
 
 /// How a node reaches a member.
@@ -110,7 +128,15 @@ impl MemberInfo {
     pub(crate) fn from_record(record: Record, link: LinkState) -> Self {
         let everyone = RoleName::everyone();
         let service = RoleName::service();
+        let vitals = record.vitals();
+        let version = vitals.as_ref().map(|vitals| vitals.version);
+        let vitals = vitals.unwrap_or_default();
+        let time = |unix_s| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(unix_s));
         MemberInfo {
+            version: version.map(|[major, minor, patch]| format!("{major}.{minor}.{patch}")),
+            certificate_expires: vitals.certificate_expires_unix_s.and_then(time),
+            https_expires: vitals.https_expires_unix_s.and_then(time),
+            waits_for: vitals.stuck.map(|(role, node)| StuckHolder { role, node }),
             takes_service: record.roles.contains_key(&service),
             daemon: record.daemon(),
             credential: record.may().credential().cloned(),

@@ -1,7 +1,7 @@
 //! Where a node looks for its mesh: the names it was given, and the addresses behind them.
 //!
 //! A name may be unknown when the node starts and known later, and its addresses may change.
-//! So names are looked up again as long as the node runs: soon, while the node is alone or a name was never known, and rarely otherwise.
+//! So names are looked up again as long as the node runs: soon, while none of the seeds is a member or a name was never known, and rarely otherwise.
 //! A name that cannot be looked up keeps the addresses it had.
 
 use std::collections::BTreeSet;
@@ -149,7 +149,7 @@ impl Seeds {
     }
 
     /// Whether a seed is a name, whose addresses may change.
-    fn have_names(&self) -> bool {
+    pub(crate) fn have_names(&self) -> bool {
         self.seeds.iter().any(Seed::is_name)
     }
 
@@ -172,7 +172,7 @@ impl Seeds {
             return;
         }
         let mut closed = shared.watch_closed();
-        let mut has_peers = shared.join_state.watch_has_peers();
+        let mut has_seed = shared.join_state.watch_has_seed();
         let mut reported: BTreeSet<SocketAddr> = self.addrs().into_iter().collect();
         let mut report = |seeds: &Self| {
             shared.join_state.set_unknown_seeds(seeds.unknown());
@@ -180,6 +180,7 @@ impl Seeds {
             let known: BTreeSet<SocketAddr> = addrs.iter().copied().collect();
             if known != reported {
                 tracing::info!(?addrs, "the addresses of the seeds changed");
+                shared.join_state.set_seed_addrs(known.clone());
                 reported = known;
                 // A closed node needs no seeds.
                 let _ = shared.submit(Command::Seeds { addrs });
@@ -188,19 +189,19 @@ impl Seeds {
         let mut jitter = Jitter(seed);
         let mut pause = PAUSE_MIN;
         loop {
-            let urgent = !*has_peers.borrow_and_update() || !self.unknown().is_empty();
+            let urgent = !*has_seed.borrow_and_update() || !self.unknown().is_empty();
             let wait = if self.are_resolving() {
                 // The start did not wait for all answers.
                 Duration::ZERO
             } else if urgent {
                 pause
             } else {
-                PAUSE_WITH_PEERS
+                PAUSE_WITH_SEED
             };
             tokio::select! {
                 biased;
                 _ = closed.wait_for(|closed| *closed) => return,
-                _ = has_peers.changed() => {
+                _ = has_seed.changed() => {
                     pause = PAUSE_MIN;
                     continue;
                 }
@@ -276,12 +277,12 @@ impl Jitter {
     }
 }
 
-/// The first pause of a node that is alone, or has a seed that was never known; it doubles with every further one.
+/// The first pause of a node that has lost all its seeds, or has one that was never known; it doubles with every further one.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest pause of such a node.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The pause of a node that has peers.
-const PAUSE_WITH_PEERS: Duration = Duration::from_secs(300);
+/// The pause of a node that reaches a seed.
+const PAUSE_WITH_SEED: Duration = Duration::from_secs(300);
 /// The timeout of one lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metrics::{describe_gauge, gauge};
-use rolecast_transport::{Credential, MeshSecrets, NodeKey, ParseSecretError, Trust, TrustError};
+use rolecast_transport::{
+    Credential, MeshSecrets, NodeKey, ParseSecretError, Trust, TrustError, expiry_of,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::error::StartError;
@@ -90,6 +92,15 @@ impl Node {
                 why: "this node was not started with `NodeBuilder::secret`".to_owned(),
             })),
         }
+    }
+
+    /// Tells the mesh when the first of these certificates expires, with which this node serves HTTPS. Each is in DER.
+    #[doc(hidden)]
+    pub fn set_https_chain<'a>(&self, chain: impl IntoIterator<Item = &'a [u8]>) {
+        let expiries = chain.into_iter().filter_map(|der| expiry_of(&der.into()));
+        let unix_s = expiries.min();
+        // A closed node tells nothing.
+        let _ = self.shared().submit(Command::HttpsExpires { unix_s });
     }
 
     /// The node's certificate and CAs, with which a daemon admits processes.

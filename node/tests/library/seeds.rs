@@ -126,3 +126,27 @@ async fn a_node_joins_when_its_seed_becomes_known_and_again_when_it_moved() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn nodes_that_still_see_each_other_find_a_seed_that_has_moved() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let first = builder(&secret).start().await.expect("it starts");
+        let addr = Arc::new(Mutex::new(first.addr()));
+        let start = async || {
+            let known = Arc::clone(&addr);
+            let named = builder(&secret).seeds(["mesh.example:7400"]);
+            let named = named.resolver(move |_| Some(*known.lock().unwrap()));
+            named.start().await.expect("it starts")
+        };
+        let one = start().await;
+        let other = start().await;
+        meet(&[&first, &one, &other]).await;
+
+        let second = builder(&secret).start().await.expect("it starts");
+        *addr.lock().unwrap() = second.addr();
+        first.shutdown().await;
+        second.wait_for("*", 3).await.expect("it is not closed");
+    })
+    .await;
+}

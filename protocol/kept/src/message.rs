@@ -15,7 +15,7 @@ use siphasher::sip::SipHasher13;
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 /// The longest id, key or group.
 pub const NAME_BYTES_MAX: usize = 256;
-/// The header that carries a message's group. [`Properties`] cannot grow, since clients of release `59d13e95` read them.
+/// The header that carries a message's group. [`Properties`] cannot grow, since clients of release 0.1.2 read them.
 pub const GROUP_HEADER: &str = "rolecast-group";
 
 /// Everything about a message except its payload.

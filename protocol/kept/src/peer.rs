@@ -14,7 +14,7 @@ use crate::store::{Group, Marks};
 /// A keeper that is silent for this many ticks is unreachable.
 const SILENT_TICKS: u16 = 6;
 
-/// The upper half of the incarnation of a keeper that knows format 2. An envelope has no other place for that, since release `59d13e95` would misread it.
+/// The upper half of the incarnation of a keeper that knows format 2. An envelope has no other place for that, since release 0.1.2 would misread it.
 const KNOWS_FORMAT_2: u64 = 0x524b_7632;
 
 /// A message from one keeper to another. Any may be lost, delayed, repeated or reordered.

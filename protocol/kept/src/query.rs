@@ -119,7 +119,7 @@ pub struct StoreOptions {
 }
 
 impl Query {
-    /// Whether the keepers of release `59d13e95` know it.
+    /// Whether the keepers of release 0.1.2 know it.
     #[must_use]
     pub fn is_in_first_format(&self) -> bool {
         use Query::{Backup, CheckIn, Job, Jobs, Limit, Rewind, StoreWith, SubscribeFrom};

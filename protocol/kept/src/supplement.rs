@@ -1,4 +1,4 @@
-//! How a reply is encoded, so that the clients of release `59d13e95` can read it.
+//! How a reply is encoded, so that the clients of release 0.1.2 can read it.
 //!
 //! They ignore the bytes after a reply. So what they do not know follows there, as a supplement.
 

@@ -1,6 +1,6 @@
 //! The queries that clients and workers send to the dispatcher of a queue, and its replies.
 //!
-//! Release `49012fe` skips what follows the last field that it knows.
+//! Release 0.1.1 skips what follows the last field that it knows.
 //! So a field that was added later ends its message, and is read with [`or_default`].
 
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Messages that travel together, and follow each other in the order of their channel.
 //!
 //! Their encoded headers follow the last message, framed like messages, up to the last one that has any.
-//! Release `49012fe` takes such a batch for malformed, so the headers are split off for it.
+//! Release 0.1.1 takes such a batch for malformed, so the headers are split off for it.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use rolecast_membership::Epoch;

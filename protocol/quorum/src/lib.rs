@@ -7,7 +7,7 @@
 //! - A **seat** is a numbered slot for an elector. A **voter** is one process in a seat; a restart makes another voter.
 //! - A **group** is one configuration of voters, with a log of its own.
 //! - A **generation** is the series of groups that descends from one **bootstrap**. It ends when a majority has lost its memory.
-//! - A **fence** is a fencing token, and a **legacy** elector is one of release `49012fe`.
+//! - A **fence** is a fencing token, and a **legacy** elector is one of release 0.1.1.
 //!
 //! | file | contents |
 //! | --- | --- |

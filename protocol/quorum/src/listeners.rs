@@ -46,7 +46,7 @@ pub struct Listen {
     /// The channels, by their indices, that have to begin this many milliseconds ago, because the program has held their roles since.
     #[serde(deserialize_with = "or_default")]
     pub overdue_ms: BTreeMap<u32, u64>,
-    /// Whether the listener reads batches with headers, as release `49012fe` does not.
+    /// Whether the listener reads batches with headers, as release 0.1.1 does not.
     #[serde(deserialize_with = "or_default")]
     pub reads_headers: bool,
     /// The patterns, each with the batch to resume from.

@@ -1,6 +1,6 @@
 //! The queries of clients, and the replies of electors.
 //!
-//! Release `49012fe` skips what follows the last field that it knows, and refuses a variant that it does not know.
+//! Release 0.1.1 skips what follows the last field that it knows, and refuses a variant that it does not know.
 //! So a field that was added later ends its message, and is read with [`or_default`].
 
 use bytes::Bytes;

@@ -33,7 +33,7 @@ const POSITIONS_PER_NUMBER: u64 = 1 << 11;
 pub struct Client {
     /// Its [`ordinal`](Self::ordinal), with its [`lease`](Self::lease) in the top byte.
     ///
-    /// So the state holds every lease, in a format that release `49012fe` reads too.
+    /// So the state holds every lease, in a format that release 0.1.1 reads too.
     pub number: u64,
     /// Its node.
     pub node: NodeId,

@@ -17,7 +17,7 @@ pub struct Voter {
     /// A random number, so that no two voters have the same name even if a clock was set back.
     ///
     /// Its upper bits tell the voter's release and its state directory.
-    /// The log names the members of a group by `Voter` alone, in a format that release `49012fe` reads too.
+    /// The log names the members of a group by `Voter` alone, in a format that release 0.1.1 reads too.
     pub nonce: u64,
 }
 
@@ -27,7 +27,7 @@ pub struct Voter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirectoryId(u32);
 
-/// The upper 23 bits of `Voter::nonce` in every release after `49012fe`, which draws all bits at random.
+/// The upper 23 bits of `Voter::nonce` in every release after 0.1.1, which draws all bits at random.
 const RELEASE_MARK: u64 = 0x2e_52b8;
 const RELEASE_SHIFT: u32 = 41;
 const HAS_DIRECTORY: u64 = 1 << 40;
@@ -82,7 +82,7 @@ impl Voter {
         self.number == 0
     }
 
-    /// Whether the voter is of release `49012fe`, which must not be sent the messages that were added later.
+    /// Whether the voter is of release 0.1.1, which must not be sent the messages that were added later.
     pub fn is_legacy(self) -> bool {
         self.nonce >> RELEASE_SHIFT != RELEASE_MARK
     }

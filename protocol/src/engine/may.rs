@@ -26,6 +26,11 @@ impl Engine {
         self.change_membership(now, |membership| membership.set_trust(now, secrets, may));
     }
 
+    /// Publishes this node's vitals.
+    pub fn set_vitals(&mut self, now: Time, vitals: &rolecast_membership::Vitals) {
+        self.change_membership(now, |membership| membership.set_vitals(now, vitals));
+    }
+
     /// Adds the revocations that this node has stored.
     pub fn add_revocations(&mut self, now: Time, entries: Vec<Revocation>) {
         self.change_membership(now, |membership| membership.add_revocations(now, entries));

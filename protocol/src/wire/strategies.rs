@@ -300,7 +300,7 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
     ]
 }
 
-/// The control frames that release `59d13e95` knows.
+/// The control frames that release 0.1.2 knows.
 pub(super) fn released_control() -> impl Strategy<Value = Control<'static>> {
     let flow_ack = || {
         (flow(), number(), number(), number()).prop_map(|(flow, registration, upto, waiting)| {

@@ -277,7 +277,7 @@ const NODES: &str = "nodes";
 const CHOOSE: &str = "choose";
 const CHOICES: u32 = 2_000;
 const HEADING: &str = "\
-# Instructions of the engine for a message of 64 bytes that is spread by digest to one holder: at present, and at 49012fe.
+# Instructions of the engine for a message of 64 bytes that is spread by digest to one holder: at present, and at 0.1.1.
 # Then those of two whole nodes together, with their programs, for 64 bytes and 64 requests or jobs in flight.
 # `cargo run --release -p rolecast-instructions -- --update` writes the first column. The second one stays.
 ";

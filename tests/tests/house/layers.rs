@@ -42,7 +42,7 @@ const MEMBERSHIP: Layers = &[
 const GATEWAY: Layers = &[
     &[&["describe"]],
     &[&["http"]],
-    &[&["auth"], &["daemon"], &["metrics"]],
+    &[&["auth"], &["daemon"], &["findings"], &["metrics"]],
     &[&["streams"], &["jobs"]],
     &[&["api"]],
     &[&["server"]],

@@ -7,27 +7,28 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
 use rolecast::Node;
-use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
+use rolecast_gateway::{AskDaemon, Gateway, Host, Keys, LogRefusal, Tenant};
 use rolecast_host::control::{self, Request};
-use rolecast_host::{Daemon, Event, Mesh, Refusals, Tenants};
+use rolecast_host::{Daemon, Event, Mesh, Refusals, Reloaded, Tenants};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::settings::daemon_config::DaemonConfig;
+use crate::settings::http::HttpOptions;
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::Output;
 use crate::terminal::style::{BAD, DIM, GOOD, NAME};
 
-/// Starts the programs, and has the gateway serve them; `from_afar` is `http-control`.
+/// Starts the programs, and has the gateway serve them.
 pub(crate) async fn start(
     config: DaemonConfig,
     node: &Node,
     mesh: Mesh,
     gateway: &mut Gateway,
-    from_afar: bool,
+    http: HttpOptions,
     mut end: Interrupt,
 ) -> Result<Started, Failure> {
     let settings = config.read()?;
@@ -45,9 +46,10 @@ pub(crate) async fn start(
     gateway.show_programs(
         for_gateway(socket.clone()),
         refusal_log(sender.clone()),
-        from_afar,
+        http.control,
     );
-    let read = move || config.read().map_err(|failure| failure.to_string());
+    let keys = gateway.keys();
+    let read = move || read_again(&config, &http, keys.as_ref()).map_err(|why| why.to_string());
     // It ends before the node leaves, which would make every check fail.
     let run = daemon.run(
         node.clone(),
@@ -60,6 +62,25 @@ pub(crate) async fn start(
         socket,
         events,
         task: tokio::spawn(run),
+    })
+}
+
+/// Reads the configuration, and the files of the tokens and the certificate that the node has started with.
+fn read_again(
+    config: &DaemonConfig,
+    http: &HttpOptions,
+    keys: Option<&Keys>,
+) -> Result<Reloaded, Failure> {
+    let settings = config.read()?;
+    let (token, limited) = http.read_tokens()?;
+    let replace = keys.map(|keys| keys.prepare(token.as_deref(), &limited));
+    let replace = replace
+        .transpose()
+        .map_err(|error| Failure::usage(error.to_string()))?;
+    Ok(Reloaded {
+        settings,
+        apply: Box::new(|| replace.into_iter().for_each(|replace| replace())),
+        restart_keys: config.restart_keys(),
     })
 }
 

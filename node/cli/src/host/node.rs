@@ -121,7 +121,7 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         None => None,
     };
     let runs_programs = daemon.is_some();
-    let http_control = settings.http.control;
+    let http_options = settings.http.clone();
     // A full disk under the daemon's log must not end supervision.
     let output = &output.clone().lossy(runs_programs);
     if runs_programs {
@@ -147,7 +147,7 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         let (socket, programs, task) = match daemon {
             Some((config, mesh)) => {
                 let daemon =
-                    daemon::start(config, node, mesh, &mut gateway, http_control, end.clone())
+                    daemon::start(config, node, mesh, &mut gateway, http_options, end.clone())
                         .await?;
                 (Some(daemon.socket), Some(daemon.events), Some(daemon.task))
             }
@@ -406,7 +406,7 @@ Other keys of the node:
 
 Other keys of a program:
   instances, after, ready-within, stop-within, stop-signal, directory, env,
-  user, replace, keep-versions, start, idle-stop, may
+  user, replace, keep-versions, start, idle-stop, may, memory-max, cpu-max
   check: a health check, such as { http = \"URL\" }, or tcp or command
 
 A program in any language reaches the mesh over HTTP, with ROLECAST_URL and ROLECAST_TOKEN.

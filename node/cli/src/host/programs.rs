@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_host::control::{self, Action, Request, State, Status};
+use rolecast_host::control::{self, Action, Question, Request, State, Status};
 use rolecast_host::{default_socket, find_socket};
 use serde_json::Value;
 use tokio::time::sleep;
@@ -99,12 +99,16 @@ impl DaemonOptions {
         self.ask(&Request::Programs).await
     }
 
-    async fn ask(&self, request: &Request) -> Result<Vec<Status>, Failure> {
+    fn socket(&self) -> Result<PathBuf, Failure> {
         let socket = match &self.config {
             Some(path) => ConfigFile::read(path)?.running_socket(),
             None => find_socket(),
         };
-        let answer = control::ask(&socket.unwrap_or_else(default_socket), request).await;
+        Ok(socket.unwrap_or_else(default_socket))
+    }
+
+    async fn ask(&self, request: &Request) -> Result<Vec<Status>, Failure> {
+        let answer = control::ask(&self.socket()?, request).await;
         answer.map_err(|why| Failure::failed(human::text(&why)))
     }
 }
@@ -146,13 +150,19 @@ async fn watch(
     let mut shown = None;
     loop {
         let listed = list().await?;
+        // The usage changes all the time, and is no reason for further lines.
+        let mut states = listed.clone();
+        let programs = states.iter_mut().flat_map(|(_, programs)| programs);
+        programs
+            .flat_map(|program| &mut program.processes)
+            .for_each(|process| process.usage = None);
         if in_place {
             let tables: String = listed.iter().map(render_listed).collect();
             output.text(&format!("{CLEAR}{tables}{DIM}Ctrl-C to exit{DIM:#}\n"))?;
-        } else if shown.as_ref() != Some(&listed) {
+        } else if shown.as_ref() != Some(&states) {
             listed.iter().try_for_each(|listed| show(listed, output))?;
         }
-        shown = Some(listed);
+        shown = Some(states);
         output.check_read()?;
         if !goes_on {
             return Ok(());
@@ -219,6 +229,9 @@ pub(crate) fn reload(daemon: &HostOptions, output: &Output) -> Result<(), Failur
     ask_for_change(daemon, &Request::Reload, output)
 }
 
+const RELOAD_LIMITS: &str =
+    "to apply keys other than programs, `attach-users` and `operators`, restart the daemon";
+
 /// Runs `work`, or ends with `interrupted` at Ctrl-C.
 pub(crate) fn until_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
@@ -239,9 +252,6 @@ fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> R
     let show_change = |listed: &Listed| {
         if listed.1.is_empty() {
             output.note("no program has changed");
-            if *request == Request::Reload {
-                output.note("to apply keys other than programs, `attach-users` and `operators`, restart the daemon");
-            }
             Ok(())
         } else {
             show(listed, output)
@@ -250,7 +260,23 @@ fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> R
     if !others.is_any() {
         let interrupted = "interrupted: the daemon goes on with the change, and `rolecast programs` shows how it ends";
         let changed = until_interrupted(local.ask(request), Err(Failure::failed(interrupted)))?;
-        return show_change(&(None, changed));
+        show_change(&(None, changed))?;
+        if *request == Request::Reload {
+            let asking =
+                async { Ok(control::inquire(&local.socket()?, &Question::RestartKeys).await) };
+            match in_runtime(asking)?.as_deref() {
+                Ok([]) => {}
+                Ok(keys) => output.warn(format_args!(
+                    "these keys have changed, and need a restart of the daemon: {}",
+                    keys.join(", ")
+                )),
+                Err(_) => output.note(RELOAD_LIMITS),
+            }
+        }
+        return Ok(());
+    }
+    if *request == Request::Reload {
+        output.note(RELOAD_LIMITS);
     }
     let key = others.key()?;
     others.visit(
@@ -354,8 +380,13 @@ fn render(programs: &[Status]) -> String {
             Cell::plain(human::text(&program.roles.join(" "))),
         ]);
     }
-    let mut text = table.render();
+    let mut text = table.render() + &render_usage(programs);
     for program in programs {
+        if let Some(problem) = &program.limit_problem {
+            let name = &program.program;
+            let problem = human::text(problem);
+            let _ = writeln!(text, "{WARNING}{name}: {problem}{WARNING:#}");
+        }
         if let Some(exit) = &program.last_exit {
             let style = if program.state == State::Ready {
                 DIM
@@ -369,6 +400,29 @@ fn render(programs: &[Status]) -> String {
         }
     }
     text
+}
+
+/// A table of what each instance uses, if the daemon has said that.
+fn render_usage(programs: &[Status]) -> String {
+    let mut table = Table::with_heads(["instance", "pid", "memory", "cpu time"]);
+    let mut has_rows = false;
+    for program in programs {
+        for process in &program.processes {
+            let Some(usage) = process.usage else { continue };
+            has_rows = true;
+            table.row(vec![
+                Cell::styled(format!("{}/{}", program.program, process.instance), NAME),
+                Cell::plain(process.pid.to_string()),
+                Cell::plain(human::size(usage.memory_bytes)).right(),
+                Cell::plain(human::age(Duration::from_millis(usage.cpu_ms))).right(),
+            ]);
+        }
+    }
+    if has_rows {
+        format!("\n{}", table.render())
+    } else {
+        String::new()
+    }
 }
 
 /// The time since then, in its largest unit.

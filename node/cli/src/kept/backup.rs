@@ -7,9 +7,9 @@ use rolecast::Node;
 use serde_json::json;
 
 use super::joining::failure;
-use super::status::size;
 use super::{messages, show_namesake};
 use crate::terminal::failure::Failure;
+use crate::terminal::human::size;
 use crate::terminal::output::Output;
 use crate::terminal::progress::Progress;
 

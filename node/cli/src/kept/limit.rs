@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::joining::{failure, one_role};
 use super::show_namesake;
-use super::status::size;
 use crate::terminal::failure::Failure;
+use crate::terminal::human::size;
 use crate::terminal::output::Output;
 
 #[derive(Debug, Args)]

@@ -10,7 +10,7 @@ use super::joining::failure;
 use super::messages;
 use crate::terminal::failure::Failure;
 use crate::terminal::headers::conditions;
-use crate::terminal::human;
+use crate::terminal::human::{self, size};
 use crate::terminal::output::Output;
 use crate::terminal::style::{BAD, DIM, GOOD, NAME, WARNING};
 use crate::terminal::table::{Cell, Table};
@@ -172,15 +172,6 @@ fn state_of(keeper: &KeeperInfo) -> Cell {
         ),
         None if keeper.room_bytes == 0 => Cell::styled(format!("{part}, and is full"), BAD),
         None => Cell::styled(part, GOOD),
-    }
-}
-
-/// Bytes in the units of `--store-max`.
-pub(super) fn size(bytes: u64) -> String {
-    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
-        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),
-        None => format!("{bytes} B"),
     }
 }
 

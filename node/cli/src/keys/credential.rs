@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use rolecast::{Credential, CredentialId, Revocation, Right, Rights};
+use rolecast::{Credential, CredentialId, NodeId, Revocation, Right, Rights};
 use rolecast_gateway::describe;
+use rolecast_host::control::{self, Question};
 use serde_json::json;
 
 use crate::keys::secret::write_new;
@@ -14,7 +15,7 @@ use crate::mesh::session::{OnInterrupt, with_node};
 use crate::mesh::view::{View, find_mesh};
 use crate::settings::node_options::{NodeOptions, Part};
 use crate::settings::secret_source::SecretSource;
-use crate::settings::trust::read_credential;
+use crate::settings::trust::{Trust, read_credential};
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
 use crate::terminal::human::number_of;
@@ -215,6 +216,7 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
     };
     let settings = mesh.node.settings(Part::Visitor("credential"), output)?;
     let seeds = settings.seeds.clone();
+    let trust = settings.trust.clone();
     with_node(
         settings,
         OnInterrupt::Incomplete,
@@ -238,22 +240,43 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
                 .iter()
                 .filter(|member| member.daemon.is_none() && !member.secrets.is_empty());
             let revoked = node.revoke(revocation.clone()).await;
-            let unconfirmed = revoked
+            let mut unconfirmed = revoked
                 .map_err(|error| Failure::failed(error.to_string()))?
                 .unconfirmed;
+            if let Trust::Daemon(socket) = &trust {
+                let daemon = node.members().await.first().and_then(|own| own.daemon);
+                let others = full
+                    .clone()
+                    .map(|member| member.id)
+                    .filter(|id| Some(*id) != daemon);
+                unconfirmed.extend(unconfirmed_at_daemon(socket, revocation.id, others).await);
+            }
             let has_confirmed = full
                 .filter(|member| !unconfirmed.contains(&member.id))
                 .count()
                 > 0;
             if !has_confirmed {
                 return Err(Failure::failed(
-                    "no node has confirmed the revocation: try again; nodes with certificates or of release 49012fe know no credentials",
+                    "no node has confirmed the revocation: try again; nodes with certificates or of release 0.1.1 know no credentials",
                 ));
             }
             if !unconfirmed.is_empty() {
                 output.warn(format_args!(
-                    "{} did not confirm the revocation, and will learn of it from the others",
-                    number_of(unconfirmed.len(), "node")
+                    "{} did not confirm the revocation, and may serve the client until it is reachable again: {}",
+                    number_of(unconfirmed.len(), "node"),
+                    Vec::from_iter(unconfirmed.iter().map(ToString::to_string)).join(", ")
+                ));
+            }
+            // Other nodes that were declared failed leave no trace.
+            let electors = node.electors().await;
+            let seats = electors
+                .iter()
+                .map(|elector| elector.seats)
+                .max()
+                .unwrap_or(0);
+            for seat in (1..=seats).filter(|seat| electors.iter().all(|one| one.seat != *seat)) {
+                output.warn(format_args!(
+                    "elector {seat} is missing: if it is only cut off, it serves the client until it is back"
                 ));
             }
             let mut object = describe::revocation(&revocation);
@@ -265,6 +288,18 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
             }
         },
     )
+}
+
+/// An attached command hears only from its daemon, so it asks that about the `others`. If the daemon cannot say, none of them has confirmed.
+async fn unconfirmed_at_daemon(
+    socket: &Path,
+    credential: CredentialId,
+    others: impl Iterator<Item = NodeId>,
+) -> Vec<NodeId> {
+    match control::inquire(socket, &Question::Unconfirmed(credential.to_string())).await {
+        Ok(nodes) => nodes.iter().filter_map(|node| node.parse().ok()).collect(),
+        Err(_) => others.collect(),
+    }
 }
 
 fn list(mesh: &MeshOptions, output: &Output) -> Result<(), Failure> {

@@ -50,23 +50,36 @@ struct FileArgs {
 }
 
 pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
-    let (FileArgs { file }, step): (_, fn(MeshSecrets) -> Step) = match args.command {
+    let (FileArgs { file }, step): (_, Step) = match args.command {
         SecretCommand::New { out } => return generate(out, output),
         SecretCommand::Add(args) => (args, add),
         SecretCommand::Promote(args) => (args, promote),
         SecretCommand::Retire(args) => (args, retire),
-        SecretCommand::Show(args) => (args, |secrets| Ok((secrets, ""))),
+        SecretCommand::Show(args) => (args, show),
     };
     let named = || std::env::var_os(SECRET_FILE_VARIABLE).filter(|path| !path.is_empty());
     let path = file.or_else(|| named().map(PathBuf::from));
     let path = path.ok_or_else(|| Failure::usage("name the secret file with --file"))?;
     let before = SecretSource::File(path.clone()).read()?.secrets;
     let shown = path.display();
-    let (after, next) =
-        step(before.clone()).map_err(|why| Failure::usage(format!("{shown} {why}")))?;
+    let Stepped {
+        after,
+        warning,
+        next,
+    } = step(before.clone(), newer_of(&path, &before))
+        .map_err(|why| Failure::usage(format!("{shown} {why}")))?;
     if after != before {
         replace(&path, &after)
             .map_err(|error| Failure::failed(format!("{shown} cannot be written: {error}")))?;
+    }
+    if let (None, Some(added)) = (&before.other, &after.other) {
+        // Without the note, later steps say that they cannot tell.
+        let _ = std::fs::write(note_of(&path), format!("{}\n", added.id()));
+    } else if after.other.is_none() && before.other.is_some() {
+        let _ = std::fs::remove_file(note_of(&path));
+    }
+    if let Some(warning) = warning {
+        output.warn(warning);
     }
     let ids = Vec::from_iter(after.iter().map(|secret| secret.id().to_string()));
     if output.is_json() {
@@ -86,36 +99,100 @@ pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The secrets after a step and what follows it, or what is wrong with the file.
-type Step = Result<(MeshSecrets, &'static str), &'static str>;
+/// One step of a rotation. It gets the secrets, and whether the signing one is the newer one if that is known.
+type Step = fn(MeshSecrets, Option<bool>) -> Result<Stepped, &'static str>;
 
-fn add(secrets: MeshSecrets) -> Step {
+struct Stepped {
+    after: MeshSecrets,
+    warning: Option<String>,
+    /// What the operator does next.
+    next: &'static str,
+}
+
+/// The file in which `add` notes the id of the new secret. The secret file cannot say that, because earlier releases read it.
+fn note_of(path: &Path) -> PathBuf {
+    let mut note = path.as_os_str().to_owned();
+    note.push(".newer");
+    note.into()
+}
+
+/// Whether the signing secret is the newer one, if the rotation began on this machine.
+fn newer_of(path: &Path, secrets: &MeshSecrets) -> Option<bool> {
+    let noted = std::fs::read_to_string(note_of(path)).ok()?;
+    let index = (secrets.iter()).position(|secret| secret.id().to_string() == noted.trim())?;
+    Some(index == 0)
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "it is a `Step`")]
+fn show(after: MeshSecrets, _: Option<bool>) -> Result<Stepped, &'static str> {
+    Ok(Stepped {
+        after,
+        warning: None,
+        next: "",
+    })
+}
+
+fn add(secrets: MeshSecrets, _: Option<bool>) -> Result<Stepped, &'static str> {
     if secrets.other.is_some() {
         return Err("has two secrets already: go on with `rolecast secret promote` or `retire`");
     }
     let other = Some(MeshSecret::generate());
-    Ok((
-        MeshSecrets { other, ..secrets },
-        "run `rolecast secret promote`",
-    ))
+    Ok(Stepped {
+        after: MeshSecrets { other, ..secrets },
+        warning: None,
+        next: "run `rolecast secret promote`",
+    })
 }
 
-fn promote(secrets: MeshSecrets) -> Step {
+fn promote(secrets: MeshSecrets, signs_with_newer: Option<bool>) -> Result<Stepped, &'static str> {
     let signing = secrets.other.ok_or(ONLY_ONE)?;
+    let id = signing.id();
+    let warning = match signs_with_newer {
+        Some(false) => None,
+        Some(true) => Some(format!(
+            "this SWITCHES BACK to the old secret {id}, because the new one was promoted already. To go on with the rotation, run `rolecast secret promote` once more"
+        )),
+        None => Some(format!(
+            "`rolecast secret add` did not run on this file, so check that {id} is the secret that it added: a second `promote` switches back to the old one"
+        )),
+    };
+    let next = if signs_with_newer == Some(true) {
+        "`rolecast secret retire` cancels the rotation"
+    } else {
+        "give clients new credentials and run `rolecast secret retire`"
+    };
     let other = Some(secrets.signing);
-    Ok((
-        MeshSecrets { signing, other },
-        "give clients new credentials and run `rolecast secret retire`",
-    ))
+    let after = MeshSecrets { signing, other };
+    Ok(Stepped {
+        after,
+        warning,
+        next,
+    })
 }
 
-fn retire(secrets: MeshSecrets) -> Step {
-    secrets.other.ok_or(ONLY_ONE)?;
-    // The file does not record which of its secrets is the newer one.
-    Ok((
-        secrets.signing.into(),
-        "they trust only that secret. If you skipped `rolecast secret promote`, that is still the OLD secret, and the rotation is cancelled",
-    ))
+fn retire(secrets: MeshSecrets, signs_with_newer: Option<bool>) -> Result<Stepped, &'static str> {
+    let removed = secrets.other.ok_or(ONLY_ONE)?.id();
+    let kept = secrets.signing.id();
+    let warning = match signs_with_newer {
+        Some(true) => None,
+        Some(false) => Some(format!(
+            "this keeps the OLD secret {kept}, removes the new one {removed}, and so cancels the rotation"
+        )),
+        None => Some(format!(
+            "this keeps {kept} and removes {removed}. If you skipped `rolecast secret promote`, or ran it twice, it keeps the OLD secret"
+        )),
+    };
+    let next = if signs_with_newer == Some(true) {
+        "they trust only the new secret"
+    } else {
+        "they trust only that secret"
+    };
+    let after = secrets.signing.into();
+    Ok(Stepped {
+        after,
+        warning,
+        next,
+    })
 }
 
 /// Replaces a file's content in one step, and keeps its owner and its permissions.

@@ -127,7 +127,7 @@ fn show(members: &[MemberInfo], node: &Node, output: &Output) -> Result<(), Fail
 
 fn render(members: &[MemberInfo], node: &Node) -> String {
     let heads = [
-        "id", "address", "site", "service", "roles", "state", "link", "rtt", "secrets",
+        "id", "address", "site", "service", "roles", "state", "link", "rtt", "secrets", "version",
     ];
     let mut table = Table::with_heads(heads);
     for member in members {
@@ -170,6 +170,7 @@ fn row(member: &MemberInfo) -> Vec<Cell> {
         link,
         Cell::plain(rtt).right(),
         or_dash(&secrets(member)),
+        Cell::plain(member.version.as_deref().unwrap_or("<0.1.3")),
     ]
 }
 

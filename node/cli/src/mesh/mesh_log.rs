@@ -6,6 +6,7 @@ use anstyle::Style;
 use rolecast::{LinkState, MemberInfo, MeshEvent, NodeId, RoleName};
 use rolecast_gateway::describe::{identity, role_names};
 use serde_json::{Value, json};
+use tracing_subscriber::filter::LevelFilter;
 
 use crate::mesh::obstacles::Obstacles;
 use crate::terminal::failure::Failure;
@@ -21,6 +22,8 @@ pub(crate) struct MeshLog<'a> {
     output: &'a Output,
     known: BTreeMap<NodeId, MemberInfo>,
     obstacles: Obstacles,
+    /// Whether the output is a log file, which leaves out what happens all the time in a healthy mesh.
+    is_terse: bool,
 }
 
 impl<'a> MeshLog<'a> {
@@ -30,6 +33,9 @@ impl<'a> MeshLog<'a> {
             output,
             known: BTreeMap::new(),
             obstacles: Obstacles::default(),
+            is_terse: !output.is_json()
+                && !output.is_terminal()
+                && LevelFilter::current() < LevelFilter::INFO,
         }
     }
 
@@ -90,6 +96,11 @@ impl<'a> MeshLog<'a> {
         }
     }
 
+    /// Whether the coming and going of a member is left out: it is a command, or an attached process.
+    fn is_routine(&self, member: &MemberInfo) -> bool {
+        self.is_terse && (member.daemon.is_some() || member.service.name.starts_with("rolecast-"))
+    }
+
     /// The roles with which this incarnation of a member was last shown, if it was.
     fn shown(&self, member: &MemberInfo) -> Option<&Vec<RoleName>> {
         let known = self.known.get(&member.id)?;
@@ -110,7 +121,11 @@ impl<'a> MeshLog<'a> {
         }
         let details = identity(&member);
         let node = member.id;
+        let is_routine = self.is_routine(&member);
         self.known.insert(node, member);
+        if is_routine {
+            return Ok(());
+        }
         self.show(what, GOOD, node, &parts.join("  "), details)
     }
 
@@ -161,6 +176,9 @@ impl<'a> MeshLog<'a> {
         taken: &[RoleName],
         dropped: &[RoleName],
     ) -> Result<(), Failure> {
+        if self.is_terse {
+            return Ok(());
+        }
         let mut parts = Vec::new();
         if !taken.is_empty() {
             parts.push(registrations(
@@ -206,10 +224,15 @@ impl<'a> MeshLog<'a> {
     }
 
     fn gone(&mut self, what: &'static str, style: Style, node: NodeId) -> Result<(), Failure> {
-        let roles = self
-            .known
-            .remove(&node)
-            .map_or(Vec::new(), |member| member.roles);
+        let member = self.known.remove(&node);
+        if what == "left"
+            && member
+                .as_ref()
+                .is_some_and(|member| self.is_routine(member))
+        {
+            return Ok(());
+        }
+        let roles = member.map_or(Vec::new(), |member| member.roles);
         let held = registrations(&roles, "held", "subscribed to", Style::new());
         self.show(
             what,

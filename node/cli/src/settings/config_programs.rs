@@ -11,6 +11,7 @@ use crate::settings::config_file::{
     KEYS, TEXT, TEXTS, Value, number, texts_by_key, typed, unknown_key,
 };
 use crate::terminal::duration::parse_duration;
+use rolecast_usage::units::parse_bytes;
 
 /// What is wrong, as the end of a sentence, and at which byte of the file.
 pub(crate) type Problem = (usize, String);
@@ -126,6 +127,8 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
             }
             versions => program.keep_versions = versions,
         },
+        "memory-max" => program.limits.memory_bytes = Some(memory(&value)?),
+        "cpu-max" => program.limits.cpu_percent = Some(cpu_percent(&value)?),
         "instances" => (program.instances, program.instances_up_to) = instances(key, value)?,
         "may" => {
             let may = May::parse(typed::<Vec<String>>(key, value, TEXTS)?);
@@ -169,6 +172,36 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
         unknown => return Err(unknown_key(unknown, PROGRAM_KEYS)),
     }
     Ok(())
+}
+
+fn memory(value: &Value<'_>) -> Result<u64, String> {
+    let text = match value.get_ref() {
+        DeValue::Integer(bytes) => bytes.as_str(),
+        other => other.as_str().unwrap_or_default(),
+    };
+    let bytes = parse_bytes(text)
+        .ok()
+        .filter(|bytes| *bytes >= MEMORY_BYTES_MIN);
+    bytes.ok_or_else(|| {
+        "`memory-max` should be a size of at least 4M, such as \"512M\" or \"2G\"".to_owned()
+    })
+}
+
+/// Reads a number of cores, or a percentage of one.
+fn cpu_percent(value: &Value<'_>) -> Result<u32, String> {
+    let text = match value.get_ref() {
+        DeValue::Integer(cores) => cores.as_str(),
+        DeValue::Float(cores) => cores.as_str(),
+        other => other.as_str().unwrap_or_default().trim(),
+    };
+    let (number, factor) = text
+        .strip_suffix('%')
+        .map_or((text, 100.0), |percent| (percent, 1.0));
+    match number.trim().parse::<f64>().map(|number| (number * factor).round()) {
+        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is in range")]
+        Ok(percent @ 1.0..=1e6) => Ok(percent as u32),
+        _ => Err("`cpu-max` should be a number of cores, such as 0.5 or 2, or a share of one core, such as \"50%\"".to_owned()),
+    }
 }
 
 /// One of a few words, however it is spelled.
@@ -305,20 +338,24 @@ const COMMAND: &str = "a list of the file and its arguments, such as [\"/opt/res
 const ADDRESS: &str = "a host and a port, such as \"127.0.0.1:6379\"";
 /// The default of `within` for a check that is no request.
 const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+/// Below this, no process even starts.
+const MEMORY_BYTES_MIN: u64 = 4 << 20;
 const INSTANCES_MAX: u32 = 256;
 const NAME_BYTES_MAX: usize = 63;
 
 /// Every key of a program, for suggestions.
-pub(crate) const PROGRAM_KEYS: [&str; 16] = [
+pub(crate) const PROGRAM_KEYS: [&str; 18] = [
     "after",
     "check",
     "command",
+    "cpu-max",
     "directory",
     "env",
     "idle-stop",
     "instances",
     "keep-versions",
     "may",
+    "memory-max",
     "ready-within",
     "replace",
     "roles",

@@ -1,5 +1,6 @@
 //! A daemon's configuration file, which is read again at each reload.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
@@ -7,6 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use rolecast_host::{Settings, default_directory, default_socket};
 
 use crate::settings::config_file::ConfigFile;
+use crate::settings::config_text::decode;
 use crate::terminal::failure::Failure;
 
 /// Where the configuration is.
@@ -20,7 +22,12 @@ pub(crate) struct DaemonConfig {
     state_dir: Option<PathBuf>,
     /// The socket of `rolecast dev`, which takes nothing but the programs from the file.
     development_socket: Option<PathBuf>,
+    /// The keys with which the daemon has started.
+    first_keys: toml::Table,
 }
+
+/// The keys that a reload applies.
+const RELOADED_KEYS: [&str; 3] = ["program", "attach-users", "operators"];
 
 impl DaemonConfig {
     /// The daemon that a file with `attach` or a program describes.
@@ -33,6 +40,7 @@ impl DaemonConfig {
             )));
         };
         Ok(DaemonConfig {
+            first_keys: keys_of(&first),
             spelled,
             first,
             state_dir: state_dir.map(whole_path).transpose()?,
@@ -85,6 +93,16 @@ impl DaemonConfig {
         })
     }
 
+    /// The keys that have changed since the start, and that a reload does not apply.
+    pub(crate) fn restart_keys(&self) -> Vec<String> {
+        let keys = keys_of(&self.spelled);
+        let names = BTreeSet::from_iter(keys.keys().chain(self.first_keys.keys()));
+        let needs_restart = |name: &&String| {
+            keys.get(*name) != self.first_keys.get(*name) && !RELOADED_KEYS.contains(&name.as_str())
+        };
+        names.into_iter().filter(needs_restart).cloned().collect()
+    }
+
     /// The directory of the programs without `state-dir`: the same however the path is spelled, and after a link in it was switched.
     fn usual_directory(&self) -> PathBuf {
         let real = default_directory(&self.first);
@@ -103,6 +121,12 @@ impl DaemonConfig {
             real
         })
     }
+}
+
+/// The keys of a file. What is wrong with it is reported where it is read as a configuration.
+fn keys_of(file: &Path) -> toml::Table {
+    let text = fs::read(file).ok().and_then(|bytes| decode(bytes).ok());
+    text.and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
 fn parent(file: &Path) -> &Path {

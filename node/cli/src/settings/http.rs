@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use rolecast_gateway::{Gateway, OpenError, Settings, collect_metrics};
+use rolecast_gateway::{Gateway, OpenError, Settings, Token, collect_metrics};
 
+use crate::settings::http_tokens;
 use crate::settings::node_options::check_address;
 use crate::terminal::failure::Failure;
 
@@ -68,9 +69,16 @@ impl HttpOptions {
         }
     }
 
+    /// The operator's token, and those with limited rights.
+    pub(crate) fn read_tokens(&self) -> Result<(Option<String>, Vec<Token>), Failure> {
+        let token = self.token_file.as_deref().map(read_token).transpose()?;
+        let limited = self.tokens.as_deref().map(http_tokens::read).transpose()?;
+        Ok((token, limited.unwrap_or_default()))
+    }
+
     /// Checks everything that can be checked before anything runs, and begins to collect metrics if HTTP is wanted.
     pub(crate) fn settings(self, expects_others: bool) -> Result<Option<Settings>, Failure> {
-        let Some(address) = self.address else {
+        let Some(address) = self.address.clone() else {
             let file = self.token_file.or(self.tokens).or(self.cert).or(self.key);
             let has_url = self.public_url.is_some() || !self.allowed_origins.is_empty();
             return if file.is_some() || has_url {
@@ -81,7 +89,7 @@ impl HttpOptions {
                 Ok(None)
             };
         };
-        let certificate = match (self.cert, self.key) {
+        let certificate = match (self.cert.clone(), self.key.clone()) {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
             _ => {
@@ -92,13 +100,7 @@ impl HttpOptions {
         };
         let address = address_of(&address);
         check_address("--http", &address)?;
-        let token = self.token_file.as_deref().map(read_token).transpose()?;
-        let tokens = self
-            .tokens
-            .as_deref()
-            .map(crate::settings::http_tokens::read)
-            .transpose()?;
-        let tokens = tokens.unwrap_or_default();
+        let (token, tokens) = self.read_tokens()?;
         let public_url = self.public_url.map(|url| url.parse()).transpose();
         let public_url =
             public_url.map_err(|why| Failure::usage(format!("--http-public-url: {why}")))?;

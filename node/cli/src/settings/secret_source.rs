@@ -82,7 +82,7 @@ fn read_file(path: &Path) -> Result<FoundSecret, Failure> {
     let (bytes, mode) = read_bytes(path).map_err(|error| {
         let hint = match error.kind() {
             io::ErrorKind::NotFound => format!("; `rolecast secret new --out {shown}` makes one"),
-            io::ErrorKind::PermissionDenied => "; run as the user that owns it".to_owned(),
+            io::ErrorKind::PermissionDenied => "; run as the user that owns it, or let this user's group read it (`fsGroup` in Kubernetes)".to_owned(),
             _ => String::new(),
         };
         Failure::usage(format!(

@@ -38,6 +38,15 @@ pub(crate) fn shell_word(text: &str) -> String {
     }
 }
 
+/// Bytes in the units of `--store-max`.
+pub(crate) fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
 /// A span of time in its largest sensible unit: `90 s`, `5 min`, `3 d`.
 pub(crate) fn age(age: std::time::Duration) -> String {
     match age.as_secs() {

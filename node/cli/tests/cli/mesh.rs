@@ -467,6 +467,7 @@ fn members_are_listed_without_the_one_who_asks() {
     assert_eq!(other["service"], "db");
     assert_eq!(other["roles"][0], "chat");
     assert_eq!(other["state"], "alive");
+    assert_eq!(other["version"], env!("CARGO_PKG_VERSION"));
     assert_eq!(objects[2]["count"], 2);
 
     let human = place.visit(&seed, &["members"]).stdout;
@@ -474,10 +475,20 @@ fn members_are_listed_without_the_one_who_asks() {
     assert_eq!(
         heads,
         [
-            "id", "address", "site", "service", "roles", "state", "link", "rtt", "secrets"
+            "id", "address", "site", "service", "roles", "state", "link", "rtt", "secrets",
+            "version"
         ]
     );
     assert!(human.contains("2 nodes, as seen by"), "{human}");
+}
+
+#[test]
+fn a_refused_purge_does_not_say_that_it_may_have_purged() {
+    let place = Place::new();
+    let (_node, seed) = place.start_mesh();
+    let refused = place.visit(&seed, &["kept", "purge", "orders", "--wait", "1s"]);
+    refused.assert_error(1, &["no node keeps messages"]);
+    assert!(!refused.stderr.contains("may be purged"), "{refused:?}");
 }
 
 #[test]

@@ -37,6 +37,9 @@ fn a_credential_is_made_used_and_revoked() {
         ok(&place, "credential show c")[0]["hold"],
         json!(["shop:*"])
     );
+    let pem = std::fs::read_to_string(place.path("c")).unwrap();
+    place.write("indented", &format!("  {}", pem.replace('\n', "\n  ")));
+    assert_eq!(ok(&place, "credential show indented")[0]["id"], id);
     let run = |line: &str| {
         place.run(&words(&format!(
             "{line} --credential c --seed {seed} --profile local"
@@ -187,5 +190,40 @@ fn retiring_without_promoting_is_not_reported_as_a_rotation() {
     let [before, _, after] =
         ["show", "add", "retire"].map(|step| place.run(&["secret", step, "--file", "mesh.secret"]));
     assert_eq!(after.stdout, before.stdout);
-    assert!(after.stderr.contains("still the OLD secret"), "{after:?}");
+    assert!(after.stderr.contains("keeps the OLD secret"), "{after:?}");
+}
+
+#[test]
+fn a_second_promote_says_that_it_switches_back() {
+    let place = Place::new();
+    let steps = ["add", "promote", "promote", "promote", "retire"];
+    let said = steps.map(|step| place.run(&["secret", step, "--file", "mesh.secret"]).stderr);
+    let warns = said.each_ref().map(|said| said.contains("warning"));
+    assert_eq!(warns, [false, false, true, false, false], "{said:?}");
+    assert!(said[2].contains("SWITCHES BACK"), "{said:?}");
+    assert!(said[4].contains("only the new secret"), "{said:?}");
+    assert!(!place.path("mesh.secret.newer").exists());
+}
+
+#[test]
+fn an_attached_program_follows_a_daemon_that_has_missed_a_rotation() {
+    let mut machine = Machine::new();
+    machine.start("[program.answer]\ncommand = './one'\nroles = ['answer']");
+    let pids = machine.await_ready("answer");
+    let place = &machine.place;
+    ok(place, "secret new --out next.secret");
+    std::fs::rename(place.path("next.secret"), place.path("mesh.secret")).unwrap();
+    let seed = &machine.addr;
+    eventually("the program answers a holder of the new secret", || {
+        let answer = place.visit(seed, &["request", "answer", "x", "--wait", "2s"]);
+        answer.stdout.trim() == "one"
+    });
+    assert_eq!(machine.pids("answer"), pids);
+}
+
+#[test]
+fn a_visitors_token_needs_no_mesh() {
+    let line = "credential visitor --subscribe user:17:* --secret-file mesh.secret";
+    let issued = ok(&Place::new(), line).remove(0);
+    assert!(issued["token"].is_string(), "{issued}");
 }

@@ -494,10 +494,7 @@ fn a_restart_whose_rollback_fails_says_that_the_program_is_down() {
     machine.start("[program.app]\ncommand = ['sh', '-c', 'test ! -e broken && exec sleep 600']\n");
     machine.await_ready("app");
     let unchanged = machine.run(&["reload"]);
-    assert!(
-        unchanged.stderr.contains("restart the daemon"),
-        "{unchanged:?}"
-    );
+    assert_eq!(unchanged.stderr, "no program has changed\n");
     machine.place.write("broken", "");
     machine
         .run(&["restart", "app"])

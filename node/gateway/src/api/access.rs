@@ -1,24 +1,26 @@
 //! Who a client is, and what a token with limited rights may ask for.
 
+use std::sync::Arc;
+
 use hyper::StatusCode;
 use rolecast::{Right, RoleName, VisitorToken};
 
 use super::Call;
 use super::route::Need;
-use crate::auth::rights::Token;
+use crate::auth::tokens::Token;
 use crate::daemon::tenant::Tenant;
 use crate::http::problem::Problem;
 
 /// Who a request's token says that its client is.
-pub(crate) enum Client<'a> {
+pub(crate) enum Client {
     Instance(Box<Tenant>),
-    Limited(&'a Token),
+    Limited(Arc<Token>),
     Visitor(VisitorToken),
     /// The operator, or anyone where no token is needed.
     Other,
 }
 
-impl Client<'_> {
+impl Client {
     /// Refuses a request that this client may not make. An instance's own node checks its rights.
     pub(crate) fn authorize(&self, call: &Call<'_>) -> Result<(), Problem> {
         match self {

@@ -58,6 +58,16 @@ impl Api {
         Err(KeptError::Unavailable { reason })
     }
 
+    /// As [`Api::reach_keepers`], before a send. The library cannot count one that it never gets.
+    async fn reach_keepers_to_send(&self, kept: &Kept, within: Duration) -> Result<(), KeptError> {
+        self.reach_keepers(kept, within).await.inspect_err(|error| {
+            if !matches!(error, KeptError::NotSent(_) | KeptError::Invalid { .. }) {
+                let node = self.node.id().to_string();
+                metrics::counter!("rolecast_kept_sends_failed_total", "node" => node).increment(1);
+            }
+        })
+    }
+
     /// Checks that the keepers answer. An error says that nothing was changed, which a change that is given up halfway could not.
     async fn reach_keepers(&self, kept: &Kept, within: Duration) -> Result<(), KeptError> {
         // The option is well-formed at every point.

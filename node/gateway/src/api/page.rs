@@ -1,7 +1,11 @@
 //! The live page: the files in `page/`, with a content security policy that allows only its own code.
 
+use std::sync::LazyLock;
+
+use data_encoding::BASE64;
 use hyper::Response;
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
+use ring::digest::{SHA256, digest};
 
 use super::with_type;
 use crate::http::body::Body;
@@ -9,7 +13,17 @@ use crate::http::body::Body;
 /// Lets the browser run the page's own scripts and style, and fetch from this node alone.
 ///
 /// No other response can pass for a script, because each has `nosniff` and another type.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+static POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
+    let (_, rest) = INDEX
+        .split_once("<script>")
+        .expect("it has an inline script");
+    let (inline, _) = rest.split_once("</script>").expect("the script ends");
+    let hash = BASE64.encode(digest(&SHA256, inline.as_bytes()).as_ref());
+    let policy = format!(
+        "default-src 'none'; script-src 'self' 'sha256-{hash}'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    );
+    HeaderValue::try_from(policy).expect("it is ASCII")
+});
 
 const INDEX: &str = include_str!("../../page/index.html");
 
@@ -46,8 +60,7 @@ const FILES: &[(&str, &str)] = files![
 
 pub(crate) fn page() -> Response<Body> {
     let mut response = fresh("text/html; charset=utf-8", INDEX);
-    let policy = HeaderValue::from_static(POLICY);
-    (response.headers_mut()).insert(CONTENT_SECURITY_POLICY, policy);
+    (response.headers_mut()).insert(CONTENT_SECURITY_POLICY, POLICY.clone());
     response
 }
 

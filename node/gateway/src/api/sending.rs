@@ -384,7 +384,7 @@ fn answer_bytes(answer: &rolecast::Answer) -> usize {
 
 /// A timeout of a message in total order is the electors' doing, not a slow holder's.
 fn not_ordered(error: SendError) -> Problem {
-    let detail = "no majority of the electors has answered in time: `rolecast electors` shows them, and `rolecast node --elector 1/1` starts one";
+    let detail = "no majority of the electors has answered in time: `rolecast doctor` says why";
     match error {
         SendError::NotSent(NotSent::TimedOut) => {
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no-quorum", detail)

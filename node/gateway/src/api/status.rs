@@ -15,6 +15,7 @@ use crate::describe::mesh::{
 };
 use crate::describe::unix_ms;
 use crate::describe::values::Hex;
+use crate::findings::{Findings, examine, obstacle_to_restart};
 use crate::http::problem::Problem;
 use crate::metrics::{self, Gauges};
 use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
@@ -39,7 +40,8 @@ impl Api {
         Ok(text("ok\n"))
     }
 
-    pub(super) async fn readiness(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn readiness(&self, call: Call<'_>) -> Answer {
+        let is_strict = call.query.flag("restart")?;
         let not_ready = |detail| Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", detail);
         let members = self.node.members().await;
         if members.is_empty() {
@@ -74,7 +76,17 @@ impl Api {
                 "this node has not found the mesh: {why}"
             )));
         }
+        if is_strict && let Some(obstacle) = Box::pin(obstacle_to_restart(&self.node)).await {
+            return Err(not_ready(format!(
+                "it is not safe to restart a node: {obstacle}"
+            )));
+        }
         Ok(text("ready\n"))
+    }
+
+    pub(super) async fn findings(&self, _: Call<'_>) -> Answer {
+        let findings = examine(&self.node).await;
+        Ok(object(&Findings { findings }))
     }
 
     pub(super) async fn metrics(&self, _: Call<'_>) -> Answer {

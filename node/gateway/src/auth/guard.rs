@@ -1,14 +1,12 @@
 //! Which requests are allowed: those of programs on this machine, those with the token, and those of the gateway's own page.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
-use ring::digest::{SHA256, digest};
 
 use crate::auth::origins::Origin;
-use crate::auth::rights::Token;
+use crate::auth::tokens::{Grant, Tokens};
 use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
 
@@ -18,20 +16,16 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The checks that a request must pass.
 #[derive(Clone, Debug)]
 pub(crate) struct Guard {
-    /// The token's hash, so that the time of a comparison reveals nothing about the token.
-    token: Option<[u8; 32]>,
-    /// The tokens with limited rights, by their hashes.
-    limited: Arc<BTreeMap<[u8; 32], Token>>,
+    pub(crate) tokens: Tokens,
     public_url: Option<PublicUrl>,
     /// The other sites whose pages may use the API.
     origins: Arc<[Origin]>,
 }
 
 impl Guard {
-    pub(crate) fn new(token: Option<&str>, public_url: Option<PublicUrl>) -> Self {
+    pub(crate) fn new(tokens: Tokens, public_url: Option<PublicUrl>) -> Self {
         Guard {
-            token: token.map(|token| hash(token.as_bytes())),
-            limited: Arc::default(),
+            tokens,
             public_url,
             origins: Arc::default(),
         }
@@ -49,25 +43,8 @@ impl Guard {
         (self.origins.iter().any(|origin| origin.is(text))).then_some(given)
     }
 
-    /// Accepts these tokens too, and no request without a token.
-    pub(crate) fn with_limited(self, tokens: &[Token]) -> Self {
-        let by_hash = tokens
-            .iter()
-            .map(|token| (hash(token.token.as_bytes()), token.clone()));
-        Guard {
-            limited: Arc::new(by_hash.collect()),
-            ..self
-        }
-    }
-
-    /// The token with limited rights that a request carries.
-    pub(crate) fn limited(&self, headers: &HeaderMap) -> Option<&Token> {
-        let given = bearer(headers).filter(|_| !self.limited.is_empty())?;
-        self.limited.get(&hash(given))
-    }
-
     pub(crate) fn needs_token(&self) -> bool {
-        self.token.is_some() || !self.limited.is_empty()
+        !self.tokens.is_empty()
     }
 
     /// Refuses cross-origin requests from browsers, unless their origin is allowed.
@@ -109,16 +86,13 @@ impl Guard {
         Ok(host)
     }
 
-    /// Refuses a request without the token, if there is one.
-    pub(crate) fn check_token(&self, headers: &HeaderMap) -> Result<(), Problem> {
+    /// Refuses a request without one of the tokens, if there are any.
+    pub(crate) fn check_token(&self, headers: &HeaderMap) -> Result<Option<Grant>, Problem> {
         if !self.needs_token() {
-            return Ok(());
+            return Ok(None);
         }
-        if bearer(headers).is_some_and(|given| Some(hash(given)) == self.token) {
-            Ok(())
-        } else {
-            Err(Problem::unauthorized())
-        }
+        let grant = bearer(headers).and_then(|given| self.tokens.grant(given));
+        grant.map(Some).ok_or_else(Problem::unauthorized)
     }
 }
 
@@ -143,11 +117,6 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
 
 const BEARER: &[u8] = b"bearer ";
 
-fn hash(bytes: &[u8]) -> [u8; 32] {
-    let hash = digest(&SHA256, bytes);
-    hash.as_ref().try_into().expect("it has 32 bytes")
-}
-
 /// Whether a `Host` names the loopback interface. Other names could lead here through DNS rebinding.
 fn is_loopback(host: &str) -> bool {
     let name = match host.strip_prefix('[') {
@@ -171,7 +140,7 @@ mod tests {
 
     #[test]
     fn programs_and_the_own_page_may_and_other_pages_may_not() {
-        let guard = Guard::new(None, None);
+        let guard = Guard::new(Tokens::default(), None);
         let may = |pairs: &[(&'static str, &str)]| guard.check_origin(&headers(pairs)).is_ok();
         for host in [
             "localhost:7480",
@@ -213,7 +182,8 @@ mod tests {
 
     #[test]
     fn the_token_opens_it_and_nothing_else() {
-        let guard = Guard::new(Some("open sesame"), None);
+        let guard = Guard::new(Tokens::default(), None);
+        guard.tokens.replace(Some("open sesame"), &[]);
         let may = |value: &str| {
             let headers = headers(&[("authorization", value)]);
             guard.check_token(&headers).is_ok()
@@ -230,7 +200,7 @@ mod tests {
         }
         assert!(guard.check_token(&HeaderMap::new()).is_err());
         assert!(
-            Guard::new(None, None)
+            Guard::new(Tokens::default(), None)
                 .check_token(&HeaderMap::new())
                 .is_ok()
         );

@@ -1,7 +1,7 @@
 //! Members, roles, electors, credentials and programs.
 
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use rolecast::{
     CredentialInfo, ElectorInfo, LinkState, MemberInfo, OwnerInfo, Revocation, Right, RoleName,
@@ -57,6 +57,17 @@ pub(crate) struct Member {
     /// Its credential, if it has one: `id`, `name`, `expires_unix_ms`, and the lists `send` and `hold`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) credential: Option<Credential>,
+    /// Its version of Rolecast; null for releases before 0.1.3.
+    pub(crate) version: Option<String>,
+    /// When its certificate or its CA expires, if it has certificate files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) certificate_expires_unix_ms: Option<u64>,
+    /// When the certificate expires with which it serves HTTPS, if it does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) https_expires_unix_ms: Option<u64>,
+    /// The holder for which its multicasts wait, if one has stopped reading.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) waits_for: Option<StuckHolder>,
     /// Whether it answers.
     #[schemars(extend("enum" = ["alive", "suspect"]))]
     pub(crate) state: &'static str,
@@ -71,6 +82,13 @@ pub(crate) struct Member {
     /// The daemon to which it is attached, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) daemon: Option<Hex>,
+}
+
+/// A holder that has stopped reading a role.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct StuckHolder {
+    pub(crate) role: String,
+    pub(crate) node: Hex,
 }
 
 /// All members.
@@ -257,7 +275,7 @@ pub(crate) struct Program {
     /// The last failure: `reason`, `output` and `at_ms`.
     pub(crate) last_exit: Option<BTreeMap<String, Value>>,
     pub(crate) roles: Vec<String>,
-    /// Each with `instance`, `pid`, `state`, `version` and `since_ms`.
+    /// Each with `instance`, `pid`, `state`, `version`, `since_ms` and, in a listing, `usage` with `memory_bytes` and `cpu_ms`.
     pub(crate) processes: Vec<BTreeMap<String, Value>>,
 }
 
@@ -319,6 +337,13 @@ impl From<&MemberInfo> for Member {
             identity: member.into(),
             secrets: member.secrets.iter().map(ToString::to_string).collect(),
             credential: member.credential.as_ref().map(Credential::from),
+            version: member.version.clone(),
+            certificate_expires_unix_ms: member.certificate_expires.map(since_1970_ms),
+            https_expires_unix_ms: member.https_expires.map(since_1970_ms),
+            waits_for: member.waits_for.as_ref().map(|stuck| StuckHolder {
+                role: stuck.role.as_str().to_owned(),
+                node: Hex(stuck.node),
+            }),
             state: liveness(member.liveness),
             link,
             rtt_ms: rtt.map(|rtt| rtt.as_secs_f64() * 1_000.0),
@@ -342,10 +367,9 @@ impl From<&CredentialInfo> for Credential {
 
 impl From<&VisitorToken> for IssuedToken {
     fn from(token: &VisitorToken) -> Self {
-        let since = token.expires().duration_since(UNIX_EPOCH);
         IssuedToken {
             token: token.to_string(),
-            expires_unix_ms: since.map_or(0, ms),
+            expires_unix_ms: since_1970_ms(token.expires()),
             subscribe: names(token.names()),
         }
     }
@@ -398,6 +422,10 @@ impl From<&OwnerInfo> for RoleOwner {
 /// Whether a role is one of the library's own.
 pub(crate) fn is_internal(role: &RoleName) -> bool {
     role.as_str().starts_with("rolecast:")
+}
+
+fn since_1970_ms(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, ms)
 }
 
 fn names<'a>(roles: impl IntoIterator<Item = &'a RoleName>) -> Vec<String> {

@@ -65,6 +65,7 @@ fn add_keepers(
     add("rolecast_keeper_limit_bytes", |keeper| keeper.bytes_max);
     add("rolecast_keeper_room_bytes", |keeper| keeper.room_bytes);
     add("rolecast_keeper_missing", |keeper| keeper.missing);
+    add("rolecast_keeper_commit_index", |keeper| keeper.commit_index);
 }
 
 fn add_roles(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]) {

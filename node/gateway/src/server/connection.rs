@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -23,6 +23,7 @@ use crate::api::routes::resolve;
 use crate::api::{Answer, Api, Call, EVENT_STREAM, no_content};
 use crate::auth::guard::{Guard, bearer};
 use crate::auth::origins;
+use crate::auth::tokens::Grant;
 use crate::daemon::tenant::Tenant;
 use crate::http::body::{self, Body, check_encoding};
 use crate::http::problem::Problem;
@@ -43,6 +44,8 @@ pub(crate) struct Connection {
     pub(crate) api: Arc<Api>,
     pub(crate) tenants: Option<Arc<Tenants>>,
     pub(crate) guard: Guard,
+    /// The token of the last request that had one of the listener's.
+    pub(crate) grant: Mutex<Option<Grant>>,
     pub(crate) responding: Responding,
     /// Whether it was accepted by the listener for instances.
     pub(crate) is_private: bool,
@@ -70,10 +73,14 @@ impl Connection {
             .header_read_timeout(self.header_timeout())
             .keep_alive(!self.is_beyond_limit)
             .max_buf_size(2 * HEAD_BYTES_MAX)
-            .serve_connection(TokioIo::new(stream), service)
-            .await;
-        // A connection error is the client's concern.
-        drop(served);
+            .serve_connection(TokioIo::new(stream), service);
+        tokio::select! {
+            biased;
+            // A connection error is the client's concern.
+            _ = served => {}
+            // A stream must not outlive the token with which it was opened.
+            () = self.guard.tokens.withdrawn(|| self.last_grant().clone()) => {}
+        }
     }
 
     async fn handle(
@@ -144,7 +151,7 @@ impl Connection {
     async fn tenant_api(
         &self,
         tenants: &Arc<Tenants>,
-        client: &Client<'_>,
+        client: &Client,
         scope: Scope,
     ) -> Result<Option<Arc<Api>>, Problem> {
         let tenant = match (scope, client) {
@@ -167,7 +174,7 @@ impl Connection {
     }
 
     /// Checks where a request comes from, and its token. Its path may have no route.
-    fn authenticate(&self, parts: &Parts, route: Option<&Route>) -> Result<Client<'_>, Problem> {
+    fn authenticate(&self, parts: &Parts, route: Option<&Route>) -> Result<Client, Problem> {
         let bytes = parts
             .headers
             .iter()
@@ -182,7 +189,8 @@ impl Connection {
         if !is_page && route.is_some_and(|route| route.need == Need::NoToken) {
             return Ok(Client::Other);
         }
-        if is_page && is_navigation(parts) {
+        // The files of the page are public, and a browser names its origin when it loads a module.
+        if is_page && (is_navigation(parts) || parts.uri.path() != "/") {
             self.guard.check_host(&parts.headers)?;
         } else {
             self.guard.check_origin(&parts.headers)?;
@@ -201,15 +209,19 @@ impl Connection {
         if is_page {
             return Ok(Client::Other);
         }
-        if let Some(token) = self.guard.limited(&parts.headers) {
-            return Ok(Client::Limited(token));
-        }
         let given = bearer(&parts.headers).and_then(|token| str::from_utf8(token).ok());
         if let Some(token) = given.filter(|token| VisitorToken::has_prefix(token)) {
             let trust = self.api.node.trust();
             return Ok(Client::Visitor(trust.check_visitor_token(token)?));
         }
-        (self.guard.check_token(&parts.headers)).map(|()| Client::Other)
+        let grant = self.guard.check_token(&parts.headers)?;
+        self.last_grant().clone_from(&grant);
+        Ok((grant.and_then(|grant| grant.limited)).map_or(Client::Other, Client::Limited))
+    }
+
+    fn last_grant(&self) -> MutexGuard<'_, Option<Grant>> {
+        // The option is well-formed at every point.
+        self.grant.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,7 +9,7 @@ use std::fs;
 use std::io::{self, BufRead as _, BufReader, PipeReader, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -57,7 +57,8 @@ pub(crate) struct Service {
 pub(crate) enum Purpose {
     Program {
         log: PathBuf,
-        cgroup: Option<PathBuf>,
+        mark: String,
+        cgroups: Vec<PathBuf>,
     },
     /// The whole tree is killed when the command ends, or after this time.
     Check { within: Duration },
@@ -203,7 +204,7 @@ pub(super) fn run() -> ExitCode {
     report(&Report::Started(main.as_raw()));
     let (copied, tail) = mpsc::channel();
     match service.purpose {
-        Purpose::Program { log, cgroup } => {
+        Purpose::Program { log, mark, .. } => {
             std::thread::spawn(move || copied.send(copy_with_tail(output, Log::new(log))));
             report(&Report::Ended(wait_for(main)));
             if getppid() == daemon {
@@ -214,7 +215,10 @@ pub(super) fn run() -> ExitCode {
             if let Ok(tail) = tail.recv_timeout(OUTPUT_TIMEOUT) {
                 report(&Report::Output(tail));
             }
-            cgroup.as_deref().map(cgroup::remove);
+            // A daemon that has adopted the instance gets no report, and reads the cause there.
+            if !cgroup::ran_out_of_memory(&mark) {
+                cgroup::remove(&mark);
+            }
         }
         Purpose::Check { within } => {
             std::thread::spawn(move || copied.send(copy_with_tail(output, io::sink())));
@@ -359,15 +363,19 @@ impl Service {
         if let Some((files, (_, hard))) = self.files.zip(getrlimit(Resource::RLIMIT_NOFILE).ok()) {
             let _ = setrlimit(Resource::RLIMIT_NOFILE, files.min(hard), hard);
         }
-        let cgroup = match &self.purpose {
-            Purpose::Program { cgroup, .. } => cgroup.as_deref(),
-            Purpose::Check { .. } => None,
+        let cgroups = match &self.purpose {
+            Purpose::Program { cgroups, .. } => &cgroups[..],
+            Purpose::Check { .. } => &[],
         };
-        cgroup.map(cgroup::enter);
+        for cgroup in cgroups {
+            cgroup::enter(cgroup);
+        }
         let child = as_user(other.as_ref(), || {
             command.spawn().map_err(|error| self.explain(file, &error))
         });
-        cgroup.and_then(Path::parent).map(cgroup::enter);
+        for cgroup in cgroups {
+            cgroup::leave(cgroup);
+        }
         Ok((Pid::from_raw(child?.id().cast_signed()), output))
     }
 

@@ -33,6 +33,16 @@ impl Process {
         }
     }
 
+    /// Its resident memory, or 0 if it is gone.
+    pub(crate) fn resident_bytes(self) -> u64 {
+        let status = fs::read(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let kib = String::from_utf8_lossy(&status).lines().find_map(|line| {
+            let number = line.strip_prefix("VmRSS:")?.split_whitespace().next()?;
+            number.parse::<u64>().ok()
+        });
+        kib.unwrap_or(0) << 10
+    }
+
     /// Signals it, unless it is gone and its id may be another's; returns whether the signal was sent.
     pub(crate) fn signal(self, signal: Signal) -> bool {
         Stat::of(self.pid).is_ok_and(|stat| stat.process == self)
@@ -49,6 +59,8 @@ pub(crate) struct Stat {
     pub(crate) parent: i32,
     pub(crate) group: i32,
     pub(crate) ignores_interrupts: bool,
+    /// Its CPU time, with that of the children that it has reaped.
+    pub(crate) cpu_ms: u64,
 }
 
 impl Stat {
@@ -63,7 +75,13 @@ impl Stat {
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
         let start_time = fields.get(19)?.parse().ok()?;
         let ignored = fields.get(30)?.parse::<u64>().ok()?;
+        let ticks = fields
+            .get(11..15)?
+            .iter()
+            .filter_map(|ticks| ticks.parse::<u64>().ok());
         Some(Stat {
+            // Linux reports 100 ticks a second, whatever its timer.
+            cpu_ms: 10 * ticks.sum::<u64>(),
             process: Process { pid, start_time },
             has_ended: matches!((*fields.first()?, *fields.get(17)?), ("Z" | "X", "0" | "1")),
             parent: fields.get(1)?.parse().ok()?,

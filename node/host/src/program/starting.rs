@@ -53,6 +53,7 @@ impl Supervised {
             state_since_ms: unix_ms(),
             saved: None,
             save_error: None,
+            limit_problem: None,
         }
     }
 
@@ -92,6 +93,10 @@ impl Supervised {
             },
             table,
         );
+        // Under systemd before 254, the unit turns the controllers off when the daemon stops.
+        for run in Vec::from_iter(this.runs().cloned()) {
+            this.limit(&run, events);
+        }
         if rejected.as_ref() == Some(&program) {
             this.rejected = rejected;
             events.push(Event::Warning(format!(
@@ -277,12 +282,14 @@ impl Supervised {
             log_offset: self.store.log_length(number),
             ..Run::default()
         };
+        let mut cgroups = self.limit(&run, cx.events);
+        cgroups.extend(run.cgroup.clone());
         cx.tenants.update(&run);
         let index = self.instances.len();
         self.instances.push(Instance::new(run, false, cx.now));
         // The mark is on disk before the process exists, unless the disk is full.
         self.save(cx);
-        match file.and_then(|file| self.spawn(cx, &self.instances[index].run, file)) {
+        match file.and_then(|file| self.spawn(cx, &self.instances[index].run, file, cgroups)) {
             Ok(started) => {
                 let instance = &mut self.instances[index];
                 instance.on_started(started);
@@ -299,11 +306,22 @@ impl Supervised {
         }
     }
 
+    /// Sets an instance's limits, or says once why that fails; returns the further cgroups that it has to enter.
+    fn limit(&mut self, run: &Run, events: &mut Vec<Event>) -> Vec<PathBuf> {
+        let (cgroups, result) = cgroup::limit(&run.mark, run.launch.limits);
+        if let (None, Err(why)) = (&self.limit_problem, &result) {
+            events.push(Event::Warning(format!("{}: {why}", self.name)));
+        }
+        self.limit_problem = result.err();
+        cgroups
+    }
+
     fn spawn(
         &self,
         cx: &ReconcileContext<'_>,
         run: &Run,
         file: Option<PathBuf>,
+        cgroups: Vec<PathBuf>,
     ) -> Result<GuardianHandle, String> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let mut variables = vec![
@@ -322,7 +340,8 @@ impl Supervised {
         let _ = create_public(&self.store.0);
         let purpose = Purpose::Program {
             log: self.store.log_path(run.instance),
-            cgroup: run.cgroup.clone(),
+            mark: run.mark.clone(),
+            cgroups,
         };
         let mut service = run.launch.service(variables, purpose);
         if let Some(file) = file.or_else(|| self.previously_resolved_file()) {

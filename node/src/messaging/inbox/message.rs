@@ -162,7 +162,7 @@ impl Message {
 
     header_getter!();
 
-    /// All headers. A node of release `49012fe` sends none.
+    /// All headers. A node of release 0.1.1 sends none.
     #[must_use]
     pub fn headers(&self) -> &Headers {
         self.source.headers(self.seq)

@@ -50,7 +50,9 @@ impl Driver {
                 link.close(CLOSE_SEVERED, "this process has another credential");
             }
         }
+        let expires = trust.expires_unix_s();
         self.engine.set_trust(self.now, trust.secrets(), &may);
+        self.change_vitals(|vitals| vitals.certificate_expires_unix_s = expires);
         self.review_all();
     }
 

@@ -112,6 +112,8 @@ pub(crate) enum Command {
     Direct { role: RoleName, is_added: bool },
     /// This node's certificate or its CAs may have been replaced.
     TrustChanged,
+    /// Publish when the certificate for HTTPS expires.
+    HttpsExpires { unix_s: Option<u64> },
     /// Revoke a credential, and report the nodes that have not confirmed that; `None` if there is no room.
     Revoke {
         entry: Revocation,
@@ -228,12 +230,16 @@ impl Driver {
             Command::Seeds { addrs } => {
                 self.forget_dials();
                 self.engine.set_seeds(self.now, addrs);
+                self.note_seeds();
             }
             Command::Daemon { node } => self.engine.set_daemon(self.now, node),
             Command::DaemonEnded => self.engine.on_daemon_ended(self.now),
             Command::ProcessEnded { node } => self.engine.declare_ended(self.now, node),
             Command::Direct { role, is_added } => self.engine.count_direct_channel(role, is_added),
             Command::TrustChanged => self.on_trust_changed(),
+            Command::HttpsExpires { unix_s } => {
+                self.change_vitals(|vitals| vitals.https_expires_unix_s = unix_s);
+            }
             Command::Revoke { entry, done } => {
                 self.revocations();
                 drop(done.send(self.engine.revoke(self.now, &entry)));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use rolecast_membership::NodeId;
+use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Accepted, Batch, Engine, FlowId, MulticastError, Seq};
 
 use super::Driver;
@@ -21,6 +21,8 @@ pub(super) struct Flows {
     flows: BTreeMap<FlowId, Flow>,
     /// Flows for which the engine has no room.
     full: BTreeSet<FlowId>,
+    /// When each of these was first seen full by [`Flows::full_for_longest`].
+    full_since: BTreeMap<FlowId, Time>,
     /// Flows that take batches again.
     writable: BTreeSet<FlowId>,
     /// Sequences for which the program follows each holder's acknowledgements.
@@ -164,9 +166,23 @@ impl Flows {
     fn next_entry(&mut self, id: FlowId) -> Option<OutboxEntry> {
         let flow = self.flows.get_mut(&id)?;
         if self.full.remove(&id) {
+            self.full_since.remove(&id);
             flow.outbox.set_slowest(None);
         }
         flow.entries.pop_front()
+    }
+
+    pub(super) fn has_full(&self) -> bool {
+        !self.full.is_empty()
+    }
+
+    /// The flow whose window has not moved for longest, with its role, and since when this method has seen it full.
+    pub(super) fn full_for_longest(&mut self, now: Time) -> Option<(FlowId, RoleName, Time)> {
+        for id in &self.full {
+            self.full_since.entry(*id).or_insert(now);
+        }
+        let (id, since) = self.full_since.iter().min_by_key(|(_, since)| **since)?;
+        Some((*id, self.flows.get(id)?.outbox.role.name.base(), *since))
     }
 
     /// Requeues an entry for which the engine has no room.

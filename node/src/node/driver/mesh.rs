@@ -57,6 +57,7 @@ impl Driver {
             self.note_restriction(identity.id);
             if !matches!(event, Event::Updated(_)) {
                 self.note_old_members(identity.id);
+                self.note_seeds();
             }
         }
         let event = match event {
@@ -138,6 +139,12 @@ impl Driver {
         } else if has_old_members.load(Ordering::Acquire) {
             has_old_members.store(self.engine.others().any(is_old), Ordering::Release);
         }
+    }
+
+    /// Notes whether any other member is at the address of a seed.
+    pub(super) fn note_seeds(&self) {
+        let members = self.engine.others();
+        (self.shared.join_state).note_members(members.map(|member| member.record.identity.addr));
     }
 
     /// Why a holder was lost: the holder is gone, this node was declared down, or the holder dropped the role.

@@ -33,7 +33,7 @@ pub(super) struct Roster {
     visits: BTreeMap<NodeId, Visit>,
     /// The last filter that was proposed, with the index of its entry.
     proposed: Option<(LogIndex, Conditions)>,
-    /// Whether a client of release `59d13e95` has set the filter. It may be a worker, which cannot wait, so the others take the filter back when it has gone.
+    /// Whether a client of release 0.1.2 has set the filter. It may be a worker, which cannot wait, so the others take the filter back when it has gone.
     is_overridden: bool,
 }
 
@@ -113,7 +113,7 @@ impl Leader<'_> {
         });
     }
 
-    /// Creates a consumer or changes its settings, whatever its workers have asked for. Only clients of release `59d13e95` name no start.
+    /// Creates a consumer or changes its settings, whatever its workers have asked for. Only clients of release 0.1.2 name no start.
     pub(super) fn subscribe(
         &mut self,
         id: QueryId,

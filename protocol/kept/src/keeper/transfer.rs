@@ -24,7 +24,7 @@ use crate::store::{Group, Membership};
 const PART_BYTES: usize = 512 << 10;
 const PIECES_MAX: usize = 12;
 const COPIES_MAX: usize = 8_192;
-/// The most bytes of copies in a reply. Release `59d13e95` asks for 2 MiB and one more message.
+/// The most bytes of copies in a reply. Release 0.1.2 asks for 2 MiB and one more message.
 const COPIES_BYTES_MAX: usize = 4 << 20;
 /// A source is given up when it has sent no report for this many ticks. On a slow link, reports queue behind its replies.
 const UNREACHABLE_TICKS: u16 = 16;

@@ -127,7 +127,7 @@ impl Storing {
             began: Instant::now(),
             limit: query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT),
         };
-        api.reach_keepers(&api.node.kept(role.as_str()), storing.limit)
+        api.reach_keepers_to_send(&api.node.kept(role.as_str()), storing.limit)
             .await?;
         Ok(storing)
     }
@@ -209,7 +209,7 @@ impl Api {
         let began = Instant::now();
         let options = &submission.options;
         let limit = options.timeout.unwrap_or(DEFAULT_TIMEOUT);
-        self.reach_keepers(&self.node.kept(queue.as_str()), limit)
+        self.reach_keepers_to_send(&self.node.kept(queue.as_str()), limit)
             .await?;
         let job = submission.job(&self.node.queue(queue.as_str()), payload);
         let job = job.keep(time_to_live).options(options.keep.clone());

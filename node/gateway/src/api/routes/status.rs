@@ -8,6 +8,7 @@ use crate::describe::mesh::{
     Connections, Electors, IssuedToken, Members, OwnNode, Owners, Program, Programs, Recovered,
     Revocations, Revoked,
 };
+use crate::findings::Findings;
 use crate::metrics::rates::RateHistory;
 
 pub(super) fn node_routes() -> Vec<Route> {
@@ -27,6 +28,7 @@ pub(super) fn node_routes() -> Vec<Route> {
 pub(super) fn mesh_routes() -> Vec<Route> {
     vec![
         members(),
+        findings(),
         mesh_events(),
         electors(),
         recover_electors(),
@@ -78,6 +80,7 @@ fn readyz() -> Route {
         )
         .access(Need::NoToken, Scope::Anyone)
         .for_monitoring()
+        .takes([query("restart", Kind::Flag, "Also whether it is safe to restart a node: every seat votes, and every keeper is up to date")])
         .answers(Success::new(200, "It does"))
 }
 
@@ -137,6 +140,16 @@ fn members() -> Route {
         .access(Need::Nothing, Scope::Anyone)
         .takes([ROLES_MAX])
         .answers(Success::new(200, "All members, this node included").json::<Members>())
+}
+
+fn findings() -> Route {
+    Route::get("/v1/findings", |api, call| Box::pin(api.findings(call)))
+        .named(
+            "findings",
+            "What is wrong in the mesh, as from `rolecast doctor`",
+        )
+        .access(Need::Nothing, Scope::Anyone)
+        .answers(Success::new(200, "The findings; none if the mesh is healthy").json::<Findings>())
 }
 
 fn mesh_events() -> Route {

@@ -1,0 +1,172 @@
+//! The rules for what the members' records say.
+
+use std::collections::BTreeMap;
+
+use rolecast::NodeId;
+
+use super::{Answers, Finding, duration};
+use crate::describe::mesh::{Identity, Member};
+
+const DAY_MS: u64 = 86_400_000;
+/// A node warns of its credential's expiry from the same time on.
+const EXPIRES_SOON_MS: u64 = 7 * DAY_MS;
+/// A sentence names at most this many members.
+const NAMED_MAX: usize = 3;
+
+pub(super) fn silent(answers: &Answers) -> Vec<Finding> {
+    let ids = |is_meant: fn(&Member) -> bool| {
+        Vec::from_iter(
+            answers
+                .members
+                .iter()
+                .filter(|member| is_meant(member))
+                .map(id),
+        )
+    };
+    let unreachable = ids(|member| member.link == "unreachable");
+    let suspect = ids(|member| member.link != "unreachable" && member.state == "suspect");
+    let mut found = Vec::new();
+    if !unreachable.is_empty() {
+        let problem = format!("This node cannot reach {}.", names(answers, &unreachable));
+        let remedy = "Check the machines, and whether UDP passes between them.";
+        found.push(Finding::critical("unreachable", problem, remedy).at(unreachable));
+    }
+    if !suspect.is_empty() {
+        let problem = format!("No answer comes from {}.", names(answers, &suspect));
+        let remedy = "Look for an overloaded or paused machine, before it is declared failed.";
+        found.push(Finding::warning("suspect", problem, remedy).at(suspect));
+    }
+    found
+}
+
+pub(super) fn stuck_holders(answers: &Answers) -> Vec<Finding> {
+    let mut senders = BTreeMap::<_, Vec<_>>::new();
+    for member in &answers.members {
+        if let Some(stuck) = &member.waits_for {
+            (senders.entry((&stuck.role, stuck.node.0)).or_default()).push(id(member));
+        }
+    }
+    let describe = |((role, holder), senders): ((&String, NodeId), Vec<NodeId>)| {
+        let problem = format!(
+            "The holder {} does not read {role}, so the multicasts of {} wait or fail.",
+            names(answers, &[holder]),
+            names(answers, &senders)
+        );
+        let remedy = "Restart that program, or make it read faster.";
+        Finding::critical("stuck-holder", problem, remedy)
+            .about(role)
+            .at([holder])
+    };
+    senders.into_iter().map(describe).collect()
+}
+
+pub(super) fn expiring(answers: &Answers) -> Vec<Finding> {
+    let renew = "Replace its files. The node picks them up without a restart.";
+    // Many members may share one credential.
+    let mut soon = BTreeMap::<_, Vec<_>>::new();
+    for member in &answers.members {
+        let of_node = |expires: Option<u64>, what| {
+            let Identity { node, addr, .. } = &member.identity;
+            Some((expires?, format!("{what} of {} at {addr}", node.0), renew))
+        };
+        let credential = member.credential.as_ref().map(|credential| {
+            let remedy = "Replace its file with one from `rolecast credential new`.";
+            (
+                credential.expires_unix_ms,
+                format!("credential {}", credential.name),
+                remedy,
+            )
+        });
+        let all = [
+            credential,
+            of_node(member.certificate_expires_unix_ms, "certificate or the CA"),
+            of_node(member.https_expires_unix_ms, "HTTPS certificate"),
+        ];
+        for expiry in all.into_iter().flatten() {
+            if expiry.0 < answers.now_ms + EXPIRES_SOON_MS {
+                soon.entry(expiry).or_default().push(id(member));
+            }
+        }
+    }
+    let describe = |((expires_ms, what, remedy), nodes): ((u64, String, _), Vec<_>)| {
+        let left_ms = expires_ms.saturating_sub(answers.now_ms);
+        let problem = match left_ms {
+            0 => format!("The {what} has expired."),
+            _ => format!("The {what} expires in {}.", duration(left_ms)),
+        };
+        let finding = Finding::warning("expiry", problem, remedy).critical_if(left_ms < DAY_MS);
+        finding.about(&what).at(nodes)
+    };
+    soon.into_iter().map(describe).collect()
+}
+
+pub(super) fn rotation(answers: &Answers) -> Vec<Finding> {
+    let full = || {
+        answers
+            .members
+            .iter()
+            .filter(|member| member.daemon.is_none() && !member.secrets.is_empty())
+    };
+    let groups = groups(full(), |member| member.secrets.join(","));
+    if groups.len() <= 1 && full().all(|member| member.secrets.len() == 1) {
+        return Vec::new();
+    }
+    let problem = format!(
+        "A rotation of the secret is unfinished: {}.",
+        list(answers, &groups)
+    );
+    let remedy = "Copy the same secret file to every machine, and go on with `rolecast secret promote` or `retire`.";
+    vec![Finding::warning("rotation", problem, remedy)]
+}
+
+pub(super) fn versions(answers: &Answers) -> Vec<Finding> {
+    // Programs are built and deployed on their own schedule, and the command that asks is one.
+    let is_node = |member: &&Member| {
+        member.daemon.is_none() && !member.identity.service.starts_with("rolecast-")
+    };
+    let version =
+        |member: &Member| (member.version.clone()).unwrap_or_else(|| "0.1.2 or earlier".to_owned());
+    let groups = groups(answers.members.iter().filter(is_node), version);
+    if groups.len() <= 1 {
+        return Vec::new();
+    }
+    let problem = format!(
+        "The nodes run different versions: {}.",
+        list(answers, &groups)
+    );
+    let remedy = "Finish the upgrade one node at a time, or roll it back. Once all keepers have left 0.1.2, there is no way back.";
+    vec![Finding::warning("versions", problem, remedy)]
+}
+
+fn id(member: &Member) -> NodeId {
+    member.identity.node.0
+}
+
+fn groups<'a>(
+    members: impl Iterator<Item = &'a Member>,
+    key: impl Fn(&Member) -> String,
+) -> BTreeMap<String, Vec<NodeId>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for member in members {
+        groups.entry(key(member)).or_default().push(id(member));
+    }
+    groups
+}
+
+fn list(answers: &Answers, groups: &BTreeMap<String, Vec<NodeId>>) -> String {
+    let describe = |(key, nodes): (&String, &Vec<_>)| format!("{key} on {}", names(answers, nodes));
+    Vec::from_iter(groups.iter().map(describe)).join("; ")
+}
+
+/// Names members by their ids and addresses.
+fn names(answers: &Answers, nodes: &[NodeId]) -> String {
+    let name = |node: &NodeId| match answers.members.iter().find(|member| id(member) == *node) {
+        Some(member) => format!("{node} at {}", member.identity.addr),
+        None => node.to_string(),
+    };
+    let named = Vec::from_iter(nodes.iter().take(NAMED_MAX).map(name)).join(", ");
+    match nodes.len().saturating_sub(NAMED_MAX) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}

@@ -1,0 +1,125 @@
+//! The rules for electors and keepers.
+
+use super::{Answers, Finding, duration, number_of};
+use crate::describe::kept::Keeper;
+
+/// A guess: clocks that are synchronised differ by far less.
+const CLOCK_OFFSET_MAX_MS: u64 = 2_000;
+const BRING_BACK: &str =
+    "Bring it back before you restart another one. If its node runs, read its log.";
+const CATCH_UP: &str = "Restart no other keeper until it has caught up. If it does not, check its disk and its network.";
+
+pub(super) fn absent_electors(answers: &Answers) -> Vec<Finding> {
+    let electors = &answers.electors;
+    let named = electors
+        .iter()
+        .map(|elector| elector.seat.max(elector.seats));
+    let seats = named.max().unwrap_or(0);
+    let mut found = Vec::new();
+    if seats > 0 && !electors.iter().any(|elector| elector.state == "leads") {
+        found.push(Finding::critical(
+            "no-elector-leader",
+            "No elector leads, so locks and ordered messages fail.".to_owned(),
+            "Start a majority of the electors. If it is gone for good, run `rolecast electors recover`.",
+        ));
+    }
+    for seat in 1..=seats {
+        let elector = electors.iter().find(|elector| elector.seat == seat);
+        let what = match elector.map(|elector| (elector.state, &elector.reason)) {
+            Some(("leads" | "votes", None)) => continue,
+            None => "is missing".to_owned(),
+            Some(("silent", _)) => "does not answer".to_owned(),
+            Some(("leads" | "votes", Some(reason))) => format!("has a problem: {reason}"),
+            Some((_, Some(reason))) => format!("does not vote: {reason}"),
+            Some((_, None)) => "does not vote".to_owned(),
+        };
+        let problem = format!("Elector {seat} of {seats} {what}.");
+        let finding = Finding::warning("elector-down", problem, BRING_BACK);
+        found.push(
+            finding
+                .about(&seat)
+                .at(elector.map(|elector| elector.node.0)),
+        );
+    }
+    found
+}
+
+pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
+    let keepers = &answers.keepers;
+    let named = keepers.iter().map(|keeper| keeper.seat.max(keeper.seats));
+    let seats = named.max().unwrap_or(0);
+    let mut found = Vec::new();
+    if seats > 0 && !keepers.iter().any(|keeper| keeper.state == "leads") {
+        found.push(Finding::critical(
+            "no-keeper-leader",
+            "No keeper leads, so kept messages are neither stored nor delivered.".to_owned(),
+            "Start a majority of the keepers. `rolecast kept` shows what each one waits for.",
+        ));
+    }
+    for seat in 1..=seats {
+        let keeper = keepers.iter().find(|keeper| keeper.seat == seat);
+        let (kind, what, remedy) = match keeper {
+            None => ("keeper-down", "is missing".to_owned(), BRING_BACK),
+            Some(Keeper {
+                state: "silent", ..
+            }) => ("keeper-down", "does not answer".to_owned(), BRING_BACK),
+            Some(Keeper {
+                reason: Some(reason),
+                ..
+            }) => (
+                "keeper-down",
+                format!("does not work: {reason}"),
+                BRING_BACK,
+            ),
+            Some(Keeper {
+                missing: missing @ 1..,
+                ..
+            }) => {
+                let what = format!("has no intact copy of {}", number_of(*missing, "message"));
+                ("keeper-behind", what, CATCH_UP)
+            }
+            Some(keeper) if keeper.commit_index < answers.earlier_commit_index => {
+                ("keeper-behind", "is behind the leader".to_owned(), CATCH_UP)
+            }
+            Some(_) => continue,
+        };
+        let finding = Finding::warning(kind, format!("Keeper {seat} of {seats} {what}."), remedy);
+        found.push(finding.about(&seat).at(keeper.map(|keeper| keeper.node.0)));
+    }
+    found
+}
+
+pub(super) fn full_disks(answers: &Answers) -> Vec<Finding> {
+    let answering = answers.keepers.iter().filter(|keeper| keeper.seats > 0);
+    let is_short = |keeper: &&Keeper| keeper.room_bytes < keeper.bytes.div_ceil(4);
+    let describe = |keeper: &Keeper| {
+        let is_full = keeper.room_bytes == 0;
+        let how = if is_full {
+            "full"
+        } else {
+            "more than 80 % full"
+        };
+        let problem = format!("The store of keeper {} is {how}.", keeper.seat);
+        let remedy = "Let the consumers catch up, run `rolecast kept purge`, free disk space, or raise `store-max`.";
+        let finding = Finding::warning("store-full", problem, remedy).critical_if(is_full);
+        finding.about(&keeper.seat).at([keeper.node.0])
+    };
+    answering.filter(is_short).map(describe).collect()
+}
+
+pub(super) fn wrong_clocks(answers: &Answers) -> Vec<Finding> {
+    let is_wrong = |(_, ahead_ms): &&(u8, i64)| ahead_ms.unsigned_abs() > CLOCK_OFFSET_MAX_MS;
+    let describe = |(seat, ahead_ms): &(u8, i64)| {
+        let offset = duration(ahead_ms.unsigned_abs());
+        let side = if *ahead_ms > 0 { "ahead of" } else { "behind" };
+        let problem = format!("The clock of elector {seat} is {offset} {side} this machine's.");
+        let remedy = "Synchronise the clocks with NTP. Kept messages, certificates and tokens expire by them.";
+        Finding::warning("clock", problem, remedy).about(seat)
+    };
+    answers
+        .clocks
+        .iter()
+        .filter(is_wrong)
+        .map(describe)
+        .collect()
+}

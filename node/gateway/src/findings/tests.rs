@@ -1,0 +1,271 @@
+//! A healthy mesh, one change at a time, and what is found.
+
+use std::collections::BTreeMap;
+
+use rolecast::QueueInfo;
+
+use super::*;
+use crate::describe::mesh::{Credential, Identity, StuckHolder};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const HOUR_MS: u64 = 3_600_000;
+
+fn node(seat: u8) -> Hex {
+    Hex(format!("{seat:02x}").repeat(32).parse().unwrap())
+}
+
+fn member(seat: u8) -> Member {
+    Member {
+        event: "member",
+        identity: Identity {
+            node: node(seat),
+            addr: format!("10.0.0.{seat}:7400"),
+            epoch: 1,
+            site: String::new(),
+            host: String::new(),
+            service: String::new(),
+            instance: 0,
+            labels: BTreeMap::new(),
+            roles: Vec::new(),
+            role_count: None,
+        },
+        secrets: vec!["aa".to_owned()],
+        credential: None,
+        version: Some("0.1.3".to_owned()),
+        certificate_expires_unix_ms: Some(NOW_MS + 200 * HOUR_MS),
+        https_expires_unix_ms: None,
+        waits_for: None,
+        state: "alive",
+        link: "direct",
+        rtt_ms: None,
+        via: None,
+        daemon: None,
+    }
+}
+
+fn healthy() -> Answers {
+    let elector = |seat| Elector {
+        event: "elector",
+        seat,
+        seats: 3,
+        node: node(seat),
+        addr: String::new(),
+        state: if seat == 1 { "leads" } else { "votes" },
+        decided: 9,
+        clients: 0,
+        claims: 0,
+        channels: 0,
+        reason: None,
+    };
+    let keeper = |seat| Keeper {
+        event: "keeper",
+        seat,
+        seats: 3,
+        node: node(seat),
+        state: if seat == 1 { "leads" } else { "follows" },
+        reason: None,
+        bytes: 80,
+        bytes_max: 100,
+        room_bytes: 20,
+        missing: 0,
+        commit_index: 50,
+    };
+    let kept = KeptRole {
+        event: "kept",
+        role: "orders".to_owned(),
+        messages: 1,
+        waiting: 1,
+        bytes: 80,
+        oldest_ms: None,
+        dead: 0,
+        expired: 0,
+        bytes_max: Some(100),
+        next_position: 2,
+        keys: 0,
+        consumers: Vec::new(),
+    };
+    Answers {
+        now_ms: NOW_MS,
+        members: (1..=3).map(member).collect(),
+        electors: (1..=3).map(elector).collect(),
+        clocks: vec![(1, 0), (2, -2_000)],
+        keepers: (1..=3).map(keeper).collect(),
+        earlier_commit_index: 50,
+        queues: vec![queue("mail", 0)],
+        kept: vec![kept],
+    }
+}
+
+fn queue(name: &str, waiting: u64) -> Queue {
+    let mut queue = QueueInfo::default();
+    queue.name = name.to_owned();
+    queue.waiting = waiting;
+    Queue::from(&queue)
+}
+
+#[track_caller]
+fn check(change: impl FnOnce(&mut Answers), expected: &[&str]) {
+    let mut answers = healthy();
+    change(&mut answers);
+    let describe = |found: Finding| format!("{:?}: {}", found.severity, found.problem);
+    let found = Vec::from_iter(findings_of(&answers).into_iter().map(describe));
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn a_healthy_mesh_has_no_findings() {
+    check(|_| {}, &[]);
+    check(|mesh| *mesh = Answers::default(), &[]);
+}
+
+#[test]
+fn electors_and_keepers() {
+    check(
+        |mesh| mesh.electors.truncate(2),
+        &["Warning: Elector 3 of 3 is missing."],
+    );
+    check(
+        |mesh| mesh.electors[0].state = "silent",
+        &[
+            "Critical: No elector leads, so locks and ordered messages fail.",
+            "Warning: Elector 1 of 3 does not answer.",
+        ],
+    );
+    check(
+        |mesh| mesh.electors[1].reason = Some("its disk is full".to_owned()),
+        &["Warning: Elector 2 of 3 has a problem: its disk is full."],
+    );
+    check(
+        |mesh| drop(mesh.keepers.remove(0)),
+        &[
+            "Critical: No keeper leads, so kept messages are neither stored nor delivered.",
+            "Warning: Keeper 1 of 3 is missing.",
+        ],
+    );
+    check(
+        |mesh| mesh.keepers[1].commit_index = 49,
+        &["Warning: Keeper 2 of 3 is behind the leader."],
+    );
+    check(
+        |mesh| mesh.keepers[1].missing = 1,
+        &["Warning: Keeper 2 of 3 has no intact copy of 1 message."],
+    );
+    check(
+        |mesh| mesh.keepers[1].room_bytes = 19,
+        &["Warning: The store of keeper 2 is more than 80 % full."],
+    );
+    check(
+        |mesh| mesh.keepers[1].room_bytes = 0,
+        &["Critical: The store of keeper 2 is full."],
+    );
+    check(
+        |mesh| mesh.clocks.push((3, -180_000)),
+        &["Warning: The clock of elector 3 is 3 minutes behind this machine's."],
+    );
+}
+
+#[test]
+fn members() {
+    check(
+        |mesh| mesh.members[1].link = "unreachable",
+        &["Critical: This node cannot reach 0202020202 at 10.0.0.2:7400."],
+    );
+    check(
+        |mesh| mesh.members[1].state = "suspect",
+        &["Warning: No answer comes from 0202020202 at 10.0.0.2:7400."],
+    );
+    check(
+        |mesh| {
+            let role = "feed".to_owned();
+            mesh.members[0].waits_for = Some(StuckHolder {
+                role,
+                node: node(9),
+            });
+        },
+        &[
+            "Critical: The holder 0909090909 does not read feed, so the multicasts of 0101010101 at 10.0.0.1:7400 wait or fail.",
+        ],
+    );
+    check(
+        |mesh| mesh.members[1].https_expires_unix_ms = Some(NOW_MS + 72 * HOUR_MS),
+        &["Warning: The HTTPS certificate of 0202020202 at 10.0.0.2:7400 expires in 3 days."],
+    );
+    check(
+        |mesh| {
+            for member in &mut mesh.members {
+                member.credential = Some(Credential {
+                    id: "1".to_owned(),
+                    name: "shop".to_owned(),
+                    expires_unix_ms: NOW_MS + 3 * HOUR_MS,
+                    send: Vec::new(),
+                    hold: Vec::new(),
+                });
+            }
+        },
+        &["Critical: The credential shop expires in 3 hours."],
+    );
+    check(
+        |mesh| {
+            mesh.members.truncate(2);
+            mesh.members[1].secrets.push("bb".to_owned());
+            mesh.members[1].version = None;
+        },
+        &[
+            "Warning: A rotation of the secret is unfinished: aa on 0101010101 at 10.0.0.1:7400; aa,bb on 0202020202 at 10.0.0.2:7400.",
+            "Warning: The nodes run different versions: 0.1.2 or earlier on 0202020202 at 10.0.0.2:7400; 0.1.3 on 0101010101 at 10.0.0.1:7400.",
+        ],
+    );
+}
+
+#[test]
+fn queues_and_kept_messages() {
+    check(
+        |mesh| {
+            mesh.queues
+                .extend((1..=6).map(|n| queue(&format!("rolecast:kept:c{n}:orders"), n)));
+        },
+        &[
+            "Critical: The queue orders as c6 has 6 jobs and no worker.",
+            "Critical: The queue orders as c5 has 5 jobs and no worker.",
+            "Critical: The queue orders as c4 has 4 jobs and no worker.",
+            "Critical: The queue orders as c3 has 3 jobs and no worker. There are 2 more like this.",
+        ],
+    );
+    check(
+        |mesh| {
+            mesh.queues[0] = Queue {
+                partial: true,
+                oldest_ms: 600_000,
+                ..queue("mail", 1)
+            }
+        },
+        &[
+            "Warning: The oldest job in mail has waited for 10 minutes.",
+            "Warning: The dispatcher of mail does not answer, so jobs may not start.",
+        ],
+    );
+    check(
+        |mesh| mesh.kept[0].bytes = 81,
+        &["Warning: The role orders has used more than 80 % of its limit."],
+    );
+    check(
+        |mesh| mesh.kept[0].bytes = 100,
+        &["Critical: The role orders is at its limit, and refuses new kept messages."],
+    );
+    check(
+        |mesh| mesh.kept[0].dead = 2,
+        &["Warning: The role orders has 2 dead letters."],
+    );
+}
+
+#[test]
+fn a_full_keeper_forbids_a_restart_while_the_others_carry_the_store() {
+    let mut answers = healthy();
+    answers.keepers[2].room_bytes = 1;
+    assert_eq!(obstacle_in(&answers), None);
+    answers.keepers[2].room_bytes = 0;
+    let obstacle = obstacle_in(&answers).unwrap();
+    assert_eq!(obstacle, "The store of keeper 3 is full.");
+    answers.keepers[1].room_bytes = 0;
+    assert_eq!(obstacle_in(&answers), None);
+}

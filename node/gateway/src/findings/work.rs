@@ -1,0 +1,125 @@
+//! The rules for queues and kept messages.
+
+use std::cmp::Reverse;
+
+use super::{Answers, Finding, duration, number_of};
+use crate::describe::jobs::Queue;
+use crate::describe::kept::KeptRole;
+
+const BACKLOG_MS: u64 = 300_000;
+const KEPT_BACKLOG_MS: u64 = 3_600_000;
+
+pub(super) fn without_worker(answers: &Answers) -> Vec<Finding> {
+    let mut queues = Vec::from_iter(answers.queues.iter().filter(|queue| lacks_worker(queue)));
+    queues.sort_by_key(|queue| Reverse(due(queue)));
+    let describe = |queue: &Queue| {
+        let jobs = number_of(due(queue), "job");
+        let problem = format!("The queue {} has {jobs} and no worker.", name(queue));
+        let remedy = match queue.kept {
+            Some(_) => "Start a worker before the kept jobs expire.",
+            None => "Start a worker. The jobs are lost if their clients exit.",
+        };
+        Finding::critical("no-worker", problem, remedy).about(&queue.queue)
+    };
+    queues.into_iter().map(describe).collect()
+}
+
+pub(super) fn backlogs(answers: &Answers) -> Vec<Finding> {
+    let served = answers
+        .queues
+        .iter()
+        .filter(|queue| queue.all_waiting > 0 && !lacks_worker(queue));
+    let mut old = Vec::from_iter(served.filter_map(|queue| Some((overdue_ms(queue)?, queue))));
+    old.sort_by_key(|(age_ms, _)| Reverse(*age_ms));
+    let describe = |(age_ms, queue): (u64, &Queue)| {
+        let problem = format!(
+            "The oldest job in {} has waited for {}.",
+            name(queue),
+            duration(age_ms)
+        );
+        let remedy = "Add workers, or look for a job that is stuck with `rolecast jobs`.";
+        Finding::warning("backlog", problem, remedy).about(&queue.queue)
+    };
+    old.into_iter().map(describe).collect()
+}
+
+pub(super) fn silent_dispatchers(answers: &Answers) -> Vec<Finding> {
+    let describe = |queue: &Queue| {
+        let problem = format!(
+            "The dispatcher of {} does not answer, so jobs may not start.",
+            name(queue)
+        );
+        Finding::warning("no-dispatcher", problem, "Check the nodes of its workers.")
+            .about(&queue.queue)
+    };
+    answers
+        .queues
+        .iter()
+        .filter(|queue| queue.partial)
+        .map(describe)
+        .collect()
+}
+
+pub(super) fn full_roles(answers: &Answers) -> Vec<Finding> {
+    let describe = |KeptRole {
+                        role,
+                        bytes,
+                        bytes_max,
+                        ..
+                    }: &KeptRole| {
+        let bytes_max = bytes_max.filter(|max| *bytes > max - max / 5)?;
+        let is_full = *bytes >= bytes_max;
+        let problem = if is_full {
+            format!("The role {role} is at its limit, and refuses new kept messages.")
+        } else {
+            format!("The role {role} has used more than 80 % of its limit.")
+        };
+        let remedy =
+            "Let its consumers catch up, purge it, or raise the limit with `rolecast kept limit`.";
+        Some(
+            Finding::warning("role-full", problem, remedy)
+                .critical_if(is_full)
+                .about(role),
+        )
+    };
+    answers.kept.iter().filter_map(describe).collect()
+}
+
+pub(super) fn dead_letters(answers: &Answers) -> Vec<Finding> {
+    let mut roles = Vec::from_iter(answers.kept.iter().filter(|role| role.dead > 0));
+    roles.sort_by_key(|role| Reverse(role.dead));
+    let describe = |KeptRole { role, dead, .. }: &KeptRole| {
+        let problem = format!("The role {role} has {}.", number_of(*dead, "dead letter"));
+        let remedy = "Read them with `rolecast kept dead`, fix the cause, and send them again or purge them.";
+        Finding::warning("dead-letters", problem, remedy).about(role)
+    };
+    roles.into_iter().map(describe).collect()
+}
+
+fn due(queue: &Queue) -> u64 {
+    queue.all_waiting + queue.all_retrying
+}
+
+fn lacks_worker(queue: &Queue) -> bool {
+    due(queue) > 0 && queue.workers.is_empty() && !queue.partial
+}
+
+/// How long the oldest job has waited, if that is too long.
+fn overdue_ms(queue: &Queue) -> Option<u64> {
+    // The keepers know only the age of the oldest unfinished job, which says nothing if that one may be scheduled or retrying.
+    let kept = queue.kept.as_ref().filter(|kept| kept.waiting > 0);
+    match kept {
+        Some(kept) if kept.scheduled + kept.retrying > 0 => None,
+        Some(kept) => Some(kept.oldest_ms).filter(|ms| *ms > KEPT_BACKLOG_MS),
+        None => Some(queue.oldest_ms).filter(|ms| *ms > BACKLOG_MS),
+    }
+}
+
+/// The queue of a consumer is named after its role and the consumer.
+fn name(queue: &Queue) -> String {
+    let of_consumer = queue.queue.strip_prefix("rolecast:kept:");
+    match of_consumer.and_then(|names| names.split_once(':')) {
+        Some((consumer, role)) => format!("{role} as {consumer}"),
+        None => queue.queue.clone(),
+    }
+}

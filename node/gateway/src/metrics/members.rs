@@ -1,0 +1,81 @@
+//! The metrics of what the members' records say, which also cover programs that nobody scrapes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::time::{Duration, SystemTime};
+
+use rolecast::MemberInfo;
+
+use super::MetricWriter;
+use super::recorder::Kind;
+
+/// Attached processes come and go with ever new ids, so no series names one unless something is wrong with it.
+pub(super) fn add(writer: &mut MetricWriter<'_, impl Display>, members: &[MemberInfo]) {
+    let own = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
+    writer.add("rolecast_build_info", Kind::Gauge, [(own, 1.0)]);
+
+    let mut versions = BTreeMap::<_, f64>::new();
+    for member in members {
+        *versions
+            .entry(member.version.as_deref().unwrap_or("earlier"))
+            .or_default() += 1.0;
+    }
+    let row = |(version, count): (&str, f64)| (vec![("version", version.to_owned())], count);
+    writer.add(
+        "rolecast_members_by_version",
+        Kind::Gauge,
+        versions.into_iter().map(row),
+    );
+
+    let stuck = members
+        .iter()
+        .filter_map(|member| member.waits_for.as_ref());
+    let stuck = BTreeSet::from_iter(stuck.map(|stuck| (stuck.role.as_str(), stuck.node)));
+    let rows = stuck.into_iter().map(|(role, holder)| {
+        (
+            vec![("role", role.to_owned()), ("holder", holder.to_string())],
+            1.0,
+        )
+    });
+    writer.add("rolecast_stuck_holder", Kind::Gauge, rows);
+
+    let now = SystemTime::now();
+    let rows = expiries(members)
+        .into_iter()
+        .map(|((kind, name), expires)| {
+            let left = expires.duration_since(now).unwrap_or_default();
+            (
+                vec![("kind", kind.to_owned()), ("name", name)],
+                left.as_secs() as f64,
+            )
+        });
+    writer.add("rolecast_expiry_seconds", Kind::Gauge, rows);
+}
+
+/// The earliest expiry of each credential by its name, and of each certificate by its node's IP address.
+fn expiries(members: &[MemberInfo]) -> BTreeMap<(&'static str, String), SystemTime> {
+    let mut expiries = BTreeMap::new();
+    for member in members {
+        let credential = member.credential.as_ref().and_then(|credential| {
+            let since = Duration::from_secs(credential.id.expires_unix_s());
+            Some((
+                "credential",
+                credential.name.clone(),
+                SystemTime::UNIX_EPOCH.checked_add(since)?,
+            ))
+        });
+        let of_node = |kind, expires: Option<_>| {
+            expires.map(|expires| (kind, member.addr.ip().to_string(), expires))
+        };
+        let all = [
+            credential,
+            of_node("certificate", member.certificate_expires),
+            of_node("https", member.https_expires),
+        ];
+        for (kind, name, expires) in all.into_iter().flatten() {
+            let earliest = expiries.entry((kind, name)).or_insert(expires);
+            *earliest = expires.min(*earliest);
+        }
+    }
+    expiries
+}
