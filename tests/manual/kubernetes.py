@@ -27,7 +27,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from production import PATIENCE_S, ROOT, eventually, shell
+from machines import PATIENCE_S, ROOT, eventually, shell
 
 PROGRAMS = (
     "etcd",

@@ -13,6 +13,8 @@ sys.dont_write_bytecode = True
 def main():
     os.environ["ROLECAST_BINARY"] = os.path.abspath(sys.argv[1])
     import faults
+    import limits
+    import reloads
     import servers
     import workers
     from machine import Machine
@@ -35,7 +37,7 @@ def main():
 
     tests = [
         test
-        for module in (servers, workers, faults)
+        for module in (servers, workers, faults, limits, reloads)
         for name, test in vars(module).items()
         if name.startswith("test_") and "".join(sys.argv[2:]) in name
     ]
