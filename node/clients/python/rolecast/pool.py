@@ -49,23 +49,30 @@ class Permit:
     wake: Callable[[], object] | None = None
     """What is called when the permit is granted after a wait."""
     is_granted: bool = False
+    arrival: int = 0
+    """Its number among the permits that had to wait."""
 
 
 class Quota:
     """The connections for one kind of call."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, share: int = 0) -> None:
+        # A destination with fewer connections does not leave the last one to a younger call.
+        self._share = share
         self._free = size
         self._used: dict[str, int] = {}
-        # Destinations take turns, and the calls to one destination keep their order.
-        self._waiting: OrderedDict[str, OrderedDict[Permit, None]] = OrderedDict()
+        self._waiting: OrderedDict[Permit, None] = OrderedDict()
+        # Older calls whose destination had no room in their turn, set aside so no search repeats.
+        self._passed_over: dict[str, OrderedDict[Permit, None]] = {}
+        self._arrivals = 0
 
     def request(self, permit: Permit) -> None:
         """Grant a permit, or queue it."""
         if self._has_room(permit.destination):
             self._grant(permit)
         else:
-            self._waiting.setdefault(permit.destination, OrderedDict())[permit] = None
+            self._arrivals = permit.arrival = self._arrivals + 1
+            self._waiting[permit] = None
 
     def release(self, permit: Permit) -> None:
         """Take a permit back, whether or not it was granted."""
@@ -76,7 +83,7 @@ class Quota:
         self._free += 1
         if used := self._used.pop(permit.destination) - 1:
             self._used[permit.destination] = used
-        while self._waiting and (successor := self._next_in_turn()):
+        while (self._waiting or self._passed_over) and (successor := self._next_in_turn()):
             self._dequeue(successor)
             self._grant(successor)
             if successor.wake is not None:
@@ -91,26 +98,52 @@ class Quota:
         permit.is_granted = True
 
     def _next_in_turn(self) -> Permit | None:
-        if self._free > 0:
-            for destination, permits in self._waiting.items():
-                if self._has_room(destination):
-                    self._waiting.move_to_end(destination)
-                    return next(iter(permits))
+        if self._free == 0:
+            return None
+        if with_room := self._oldest_passed_over(self._free):
+            return with_room
+        younger = self._oldest_waiting()
+        if younger is None or self._free > 1:
+            return younger
+        # Calls to many names leave no connection free, and so no room for a busy destination.
+        return self._oldest_passed_over(self._share) or younger
+
+    def _oldest_passed_over(self, used_below: int) -> Permit | None:
+        firsts = (
+            next(iter(permits))
+            for destination, permits in self._passed_over.items()
+            if self._used.get(destination, 0) < used_below
+        )
+        return min(firsts, key=lambda permit: permit.arrival, default=None)
+
+    def _oldest_waiting(self) -> Permit | None:
+        """Give the oldest call with room that was not passed over, and pass over older ones."""
+        while self._waiting:
+            permit = next(iter(self._waiting))
+            if self._has_room(permit.destination):
+                return permit
+            del self._waiting[permit]
+            self._passed_over.setdefault(permit.destination, OrderedDict())[permit] = None
         return None
 
     def _dequeue(self, permit: Permit) -> None:
-        if (permits := self._waiting.get(permit.destination)) is not None:
+        self._waiting.pop(permit, None)
+        if (permits := self._passed_over.get(permit.destination)) is not None:
             permits.pop(permit, None)
             if not permits:
-                del self._waiting[permit.destination]
+                del self._passed_over[permit.destination]
 
 
 def quotas() -> dict[CallKind, Quota]:
     """Divide a part of the descriptors that this process may open among the kinds of calls."""
     descriptors = _descriptors_max()
+    sizes = {
+        kind: max(2, min(descriptors // divisor, most)) for kind, (divisor, most) in _LIMITS.items()
+    }
+    # No short call waits for another one, so an older one can take the last connection.
     return {
-        kind: Quota(max(2, min(descriptors // divisor, most)))
-        for kind, (divisor, most) in _LIMITS.items()
+        kind: Quota(size, size // 4 if kind is CallKind.SHORT else 0)
+        for kind, size in sizes.items()
     }
 
 

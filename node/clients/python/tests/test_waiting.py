@@ -110,3 +110,22 @@ class Quotas(unittest.TestCase):
                 permits.remove(held[0])
                 quota.release(held[0])
             self.assertEqual((permits, quota._used, quota._waiting), ([], {}, {}))
+            self.assertEqual(quota._passed_over, {})
+
+    def test_the_oldest_call_with_room_is_next(self):
+        quota, woken = Quota(1), []
+        permits = [Permit(name, lambda name=name: woken.append(name)) for name in "xaaabc"]
+        for permit in permits:
+            quota.request(permit)
+        while held := [permit for permit in permits if permit.is_granted]:
+            quota.release(held[0])
+        self.assertEqual("".join(woken), "aaabc")
+
+    def test_calls_to_many_names_leave_a_busy_name_its_share(self):
+        quota = Quota(4, share=3)
+        permits = [Permit(name) for name in "wxyzaaaabc"]
+        for permit in permits:
+            quota.request(permit)
+        for permit in permits[:4]:
+            quota.release(permit)
+        self.assertEqual([p.destination for p in permits if p.is_granted], list("aaab"))
