@@ -240,6 +240,11 @@ class Cursor:
             self._confirmed_at = time.monotonic()
         self._confirmed_id = handled_id
 
+    @property
+    def has_unhandled(self) -> bool:
+        """Whether `hand_back` would confirm a multicast that the program may still be handling."""
+        return self._is_taken_repeatable and self._taken_id not in ("", self._handled_id)
+
     def note_interrupted(self) -> None:
         """Record that the program may not have finished its last event, so a multicast comes again."""
         if self._is_taken_repeatable and self._handled_id:

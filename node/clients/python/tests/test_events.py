@@ -1,5 +1,7 @@
 """Listening: the format of event streams, what comes of them, and what breaks."""
 
+import asyncio
+import contextlib
 import itertools
 import signal
 import threading
@@ -13,6 +15,7 @@ from rolecast import (
     Message,
     Skipped,
     Unread,
+    aio,
 )
 from rolecast.event_source import EventParser
 
@@ -152,3 +155,40 @@ class Listening(NodeCase):
                 threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGINT)).start()
                 next(messages)
             self.assertLess(time.monotonic() - began, 2)
+
+
+class ListeningWithAsyncio(NodeCase):
+    def serve(self, count):
+        messages = [event("message", n + 2, kind="multicast", payload="x") for n in range(count)]
+        self.node.on(READ, Stream([b"".join([event("holding", 1), *messages])]))
+        self.node.on("POST /v1/roles/chat/ack", Respond(204))
+
+    def test_a_close_during_the_body_confirms_only_if_the_body_finishes(self):
+        async def main(fails):
+            async with aio.Mesh(self.node.url) as mesh, mesh.listen("chat", slow="wait") as stream:
+                async for _ in stream:
+                    await stream.close()
+                    if fails:
+                        raise KeyError
+
+        self.serve(2)
+        for fails in (True, False):
+            with contextlib.suppress(KeyError):
+                asyncio.run(main(fails))
+        handed_back = self.node.of("DELETE /v1/roles/chat/messages")
+        self.assertEqual([request.query["after"] for request in handed_back], ["1", "2"])
+
+    def test_a_backlog_leaves_turns_to_the_event_loop(self):
+        async def main(method):
+            turns, seen = [], []
+            async with aio.Mesh(self.node.url) as mesh, getattr(mesh, method)("chat") as stream:
+                for _ in range(5):
+                    await anext(stream)
+                    seen.append(len(turns))
+                    asyncio.get_running_loop().call_soon(turns.append, None)
+                    time.sleep(0.01)
+            return seen
+
+        self.serve(5)
+        for method in ("listen", "events"):
+            self.assertEqual(asyncio.run(main(method)), [0, 1, 2, 3, 4])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
@@ -23,6 +24,10 @@ from .threads import Background, Finished, call_soon
 
 T = TypeVar("T")
 S = TypeVar("S", bound="_Stream")
+
+# For how long a backlog may keep the event loop from its other work, such as writing the replies.
+# Those of one turn share a call. This is a guess.
+_TURN_EVERY_S = 0.005
 
 
 class Message(events.Message):
@@ -59,6 +64,10 @@ class EventSource:
         self._connection: Connection | None = None
         # A connect or a fetch goes on when its reader is cancelled, so that nothing is lost.
         self._task: asyncio.Future[None] | None = None
+        self._turn_due_at = 0.0
+        self._is_hand_back_due = False
+        # Whether `async for` reads it, and so will show whether its body has finished.
+        self.has_loop = False
 
     async def open(self) -> None:
         """Open a connection unless there is one, however long it takes."""
@@ -74,6 +83,9 @@ class EventSource:
                 if self._connection is not None and self._task is None:
                     self._connection.close()
                     self._reconnect(error)
+        if self._ready and time.monotonic() >= self._turn_due_at:
+            await asyncio.sleep(0)
+            self._turn_due_at = time.monotonic() + _TURN_EVERY_S
         while not self._is_closed:
             if self._task is not None or (self._ready and "payload_at" in self._ready[0][1]):
                 await self._finish(self._fetch)
@@ -89,12 +101,17 @@ class EventSource:
                     self._reconnect(stream_broke(error))
                 except RolecastError as error:
                     self._reconnect(error)
+        if self._is_hand_back_due:
+            self._is_hand_back_due = False
+            await Background(self._cursor.hand_back)
         return None
 
     def poll(self) -> Arrival | None:
         """Give the next event if that needs no waiting, which saves the cost of a coroutine."""
         ready, cursor = self._ready, self._cursor
         if not ready or self._task or cursor.confirms or "payload_at" in ready[0][1]:
+            return None
+        if time.monotonic() >= self._turn_due_at:
             return None
         cursor.note_taken(ready[0])
         return ready.popleft()
@@ -106,6 +123,9 @@ class EventSource:
     def close(self) -> Awaitable[None]:
         """End it; a task that waits for the next event goes on at once."""
         self._disconnect()
+        self._is_hand_back_due = self.has_loop and self._cursor.has_unhandled
+        if self._is_hand_back_due:
+            return Finished()
         return Background(self._cursor.hand_back)
 
     def _disconnect(self) -> None:
@@ -224,6 +244,8 @@ class _Stream:
         return self.__aenter__().__await__()
 
     def __aiter__(self: S) -> S:
+        if isinstance(self._source, EventSource):
+            self._source.has_loop = True
         return self
 
     async def __aenter__(self: S) -> S:
@@ -235,15 +257,21 @@ class _Stream:
         return self
 
     async def __aexit__(self, error: object = None, *_: object) -> None:
-        if error is not None and isinstance(self._source, EventSource):
-            self._source.note_interrupted()
+        if isinstance(self._source, EventSource):
+            self._source.has_loop = False
+            if error is not None:
+                self._source.note_interrupted()
         try:
             await self._caller.flush()
         finally:
             await self.close()
 
     def close(self) -> Awaitable[None]:
-        """Read no more. Await the result to know that the role is free for its next reader."""
+        """Read no more. Await the result to know that the role is free for its next reader.
+
+        With `slow="wait"`, a message that the body of `async for` still has is not acknowledged.
+        The stream then ends when the loop asks for the next one, or with its `async with` block.
+        """
         return self._source.close()
 
 
