@@ -17,18 +17,37 @@ export type CallKind = "short" | "answer" | "request" | "result";
 
 /** Divides connections among the kinds of calls. The shares are guesses. */
 export function quotasOf(connections: number): Record<CallKind, Quota> {
-  const share = (divisor: number) => new Quota(Math.max(1, Math.floor(connections / divisor)));
-  return { short: share(6), answer: share(6), request: share(3), result: share(3) };
+  const part = (divisor: number) => Math.max(1, Math.floor(connections / divisor));
+  return {
+    // No short call waits for another one, so an older one can take the last connection.
+    short: new Quota(part(6), part(24)),
+    answer: new Quota(part(6)),
+    request: new Quota(part(3)),
+    result: new Quota(part(3)),
+  };
+}
+
+/** A call that waits for a connection. */
+interface Waiter {
+  destination: string;
+  arrival: number;
+  grant(): void;
 }
 
 /** The connections for one kind of call. */
 export class Quota {
   #free: number;
+  readonly #share: number;
   readonly #used = new Map<string, number>();
-  /** Destinations take turns, and the calls to one destination keep their order. */
-  readonly #waiting = new Map<string, Set<() => void>>();
+  /** The calls that wait, the oldest first. */
+  readonly #waiting = new Set<Waiter>();
+  /** Older calls whose destination had no room in their turn, set aside so that no search repeats. */
+  readonly #passedOver = new Map<string, Set<Waiter>>();
+  #arrivals = 0;
 
-  constructor(size: number) {
+  /** A destination with fewer than `share` connections does not leave the last to a younger call. */
+  constructor(size: number, share = 0) {
+    this.#share = share;
     this.#free = size;
   }
 
@@ -41,12 +60,12 @@ export class Quota {
     let cancel = () => {};
     let unsubscribe = () => {};
     const isGranted = await new Promise<boolean>((resolve) => {
-      const grant = () => resolve(true);
+      const waiter = { destination, arrival: this.#arrivals++, grant: () => resolve(true) };
       const giveUp = () => {
-        this.#dequeue(destination, grant);
+        this.#dequeue(waiter);
         resolve(false);
       };
-      this.#waiting.set(destination, (this.#waiting.get(destination) ?? new Set()).add(grant));
+      this.#waiting.add(waiter);
       cancel = after(withinMs, giveUp);
       unsubscribe = onAbort(signal, giveUp);
     });
@@ -55,20 +74,49 @@ export class Quota {
     return isGranted;
   }
 
-  /** Takes a connection back, and passes it on. */
+  /** Takes a connection back, and passes it on to the oldest call whose destination has room. */
   release(destination: string): void {
     this.#count(destination, -1);
-    for (const [next, grants] of this.#waiting) {
-      if (this.#free === 0) return;
-      const [grant] = grants;
-      if (grant === undefined || !this.#hasRoom(next)) continue;
-      grants.delete(grant);
-      // This moves the destination to the end, where the loop visits it again.
-      this.#waiting.delete(next);
-      if (grants.size > 0) this.#waiting.set(next, grants);
-      this.#count(next, 1);
-      grant();
+    while (this.#free > 0) {
+      const waiter = this.#nextInTurn();
+      if (waiter === undefined) return;
+      this.#dequeue(waiter);
+      this.#count(waiter.destination, 1);
+      waiter.grant();
     }
+  }
+
+  #nextInTurn(): Waiter | undefined {
+    const withRoom = this.#oldestPassedOver((destination) => this.#hasRoom(destination));
+    if (withRoom) return withRoom;
+    const younger = this.#oldestWaiting();
+    if (younger === undefined || this.#free > 1) return younger;
+    // Calls to many names leave no connection free, and so no room for a busy destination.
+    const isBelowShare = (destination: string) => (this.#used.get(destination) ?? 0) < this.#share;
+    return this.#oldestPassedOver(isBelowShare) ?? younger;
+  }
+
+  #oldestPassedOver(isEligible: (destination: string) => boolean): Waiter | undefined {
+    let oldest: Waiter | undefined;
+    for (const [destination, [first]] of this.#passedOver) {
+      const isOlder = first !== undefined && first.arrival < (oldest?.arrival ?? Infinity);
+      if (isOlder && isEligible(destination)) oldest = first;
+    }
+    return oldest;
+  }
+
+  /** Returns the oldest call with room that has not been passed over, and passes over older ones. */
+  #oldestWaiting(): Waiter | undefined {
+    for (const waiter of this.#waiting) {
+      const { destination } = waiter;
+      if (this.#hasRoom(destination)) return waiter;
+      this.#waiting.delete(waiter);
+      this.#passedOver.set(
+        destination,
+        (this.#passedOver.get(destination) ?? new Set()).add(waiter),
+      );
+    }
+    return undefined;
   }
 
   #hasRoom(destination: string): boolean {
@@ -82,9 +130,10 @@ export class Quota {
     else this.#used.set(destination, used);
   }
 
-  #dequeue(destination: string, grant: () => void): void {
-    const grants = this.#waiting.get(destination);
-    grants?.delete(grant);
-    if (grants?.size === 0) this.#waiting.delete(destination);
+  #dequeue(waiter: Waiter): void {
+    if (this.#waiting.delete(waiter)) return;
+    const waiters = this.#passedOver.get(waiter.destination);
+    waiters?.delete(waiter);
+    if (waiters?.size === 0) this.#passedOver.delete(waiter.destination);
   }
 }
