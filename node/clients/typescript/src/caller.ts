@@ -13,7 +13,7 @@ import { type Body, textOf } from "./payload.js";
 import { type CallKind, type Quota, quotasOf } from "./pool.js";
 import { Retry } from "./retry.js";
 import { pollSockets, process } from "./runtime.js";
-import { type Duration, now, sleep, toMs, toSeconds } from "./time.js";
+import { CLOSE_WITHIN_MS, type Duration, now, sleep, toMs, toSeconds } from "./time.js";
 import { type Token, TokenCache } from "./token.js";
 
 /** The settings of a client. */
@@ -89,6 +89,7 @@ export class Caller {
   readonly #tokens: TokenCache;
   readonly #quotas: Record<CallKind, Quota>;
   readonly #answers = new Set<Promise<unknown>>();
+  readonly #sends = new Set<Promise<unknown>>();
 
   constructor(options: MeshOptions) {
     const ownUrl = baseOf(process?.env.ROLECAST_URL || "http://127.0.0.1:7480");
@@ -109,17 +110,12 @@ export class Caller {
 
   /** Makes a call, and retries it for as long as that is safe and the client has patience. */
   async call(call: Call): Promise<Answer> {
-    const began = now();
-    const retry = new Retry(Math.min(call.patienceMs ?? Infinity, this.patienceMs));
-    for (;;) {
-      try {
-        return await this.#attempt(call, began);
-      } catch (error) {
-        call.signal?.throwIfAborted();
-        const isNotSent = error instanceof RolecastError && !error.mayHaveArrived;
-        if (!(isNotSent || call.isRepeatable) || !canResend(call)) throw error;
-        await sleep(retry.pauseAfter(error), call.signal);
-      }
+    const calling = this.#callWithRetries(call);
+    if (isSend(call)) this.#sends.add(calling);
+    try {
+      return await calling;
+    } finally {
+      this.#sends.delete(calling);
     }
   }
 
@@ -149,9 +145,11 @@ export class Caller {
     }
   }
 
-  /** Waits for the replies that are in flight. */
+  /** Waits for the replies that are in flight, and for a limited time for the sends. */
   async flush(): Promise<void> {
-    await Promise.allSettled(this.#answers);
+    const sent = new AbortController();
+    void Promise.allSettled(this.#sends).then(() => sent.abort());
+    await Promise.allSettled([...this.#answers, sleep(CLOSE_WITHIN_MS, sent.signal)]);
   }
 
   /** Sends a call once, and returns its successful response with the body unread. */
@@ -165,10 +163,30 @@ export class Caller {
       signal?.throwIfAborted();
       const exchange = await Exchange.open({ method, url, headers, body, silenceMs, signal });
       const { status } = exchange;
-      if (status >= 200 && status < 300) return exchange;
+      if (status >= 200 && status < 300) {
+        this.#tokens.noteAccepted();
+        return exchange;
+      }
       if (status === 401) this.#tokens.discard(issued);
       const error = errorOfResponse(status, textOf(await exchange.readAll()));
-      if (!(status === 401 && isFirst && this.#tokens.isRenewable && canResend(call))) throw error;
+      if (status !== 401) throw error;
+      if (!(isFirst && this.#tokens.isRenewable && canResend(call)))
+        throw this.#tokens.errorOf(error);
+    }
+  }
+
+  async #callWithRetries(call: Call): Promise<Answer> {
+    const began = now();
+    const retry = new Retry(Math.min(call.patienceMs ?? Infinity, this.patienceMs));
+    for (;;) {
+      try {
+        return await this.#attempt(call, began);
+      } catch (error) {
+        call.signal?.throwIfAborted();
+        const isNotSent = error instanceof RolecastError && !error.mayHaveArrived;
+        if (!(isNotSent || call.isRepeatable) || !canResend(call)) throw error;
+        await sleep(retry.pauseAfter(error), call.signal);
+      }
     }
   }
 
@@ -235,6 +253,11 @@ function baseOf(address: string | URL): string {
     throw new TypeError("the URL of a node has the form http://HOST:PORT, with an optional path");
   }
   return `${url.origin}${url.pathname.replace(/\/+$/, "")}`;
+}
+
+/** Says whether a call delivers something, and does not wait for a worker or a job. */
+function isSend({ method, kind = "short" }: Call): boolean {
+  return method !== "GET" && (kind === "short" || kind === "request");
 }
 
 function canResend(call: Call): boolean {

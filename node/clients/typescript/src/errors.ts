@@ -67,6 +67,15 @@ export class Unreachable extends NotSent {
   override name = "Unreachable";
 }
 
+/** `Mesh.close` was called, so the client opens no stream and takes no unique role. */
+export class Closed extends NotSent {
+  override name = "Closed";
+
+  constructor() {
+    super("the client is closed", { type: "client-closed" });
+  }
+}
+
 /** A program may have received the message, so a retry may do something twice. */
 export class MayHaveArrived extends RolecastError {
   override name = "MayHaveArrived";

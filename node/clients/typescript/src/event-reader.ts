@@ -5,6 +5,7 @@ import { describe, foreign, MayHaveArrived, parseObject } from "./errors.js";
 import { EventParser } from "./event-parser.js";
 import type { Exchange } from "./exchange.js";
 import { Retry } from "./retry.js";
+import { watchPage } from "./runtime.js";
 import { Condition, sleep } from "./time.js";
 
 /** An event with its parsed data. */
@@ -18,6 +19,8 @@ export interface Arrival {
 
 /** Where a stream gets its events. */
 export interface Source {
+  /** Whether `close` would confirm the last event, or release the role under which it came. */
+  readonly isHeldForEvent: boolean;
   /** Waits until the node has opened the stream. */
   open(signal?: AbortSignal): Promise<void>;
   /** Returns the next event, or undefined after `close`. An aborted read loses nothing. */
@@ -33,12 +36,15 @@ const PAYLOAD_SILENCE_MS_MAX = 35_000;
 
 /** The events of one resource. It reads from the node only while the program waits for an event. */
 export class EventReader implements Source {
+  readonly isHeldForEvent = false;
   readonly #caller: Caller;
   readonly #call: Call;
   readonly #retry: Retry;
   readonly #closing = new AbortController();
   readonly #changed = new Condition();
   #connection: { exchange: Exchange; parser: EventParser } | undefined;
+  /** Aborts the connection when the reader is closed, or while the visitor is on another page. */
+  #wanted = new AbortController();
   #isConnecting = false;
   #lastId = "";
   /** The events that the program has not taken, the next one last. */
@@ -49,9 +55,15 @@ export class EventReader implements Source {
 
   constructor(caller: Caller, path: string, query: Query, patienceMs: number) {
     this.#caller = caller;
-    this.#call = { method: "GET", path, query, signal: this.#closing.signal };
+    this.#call = { method: "GET", path, query };
     this.#retry = new Retry(patienceMs, (error) =>
       caller.warn(`the stream of ${path} waits for its node: ${error.message}`),
+    );
+    // A page in the back/forward cache would keep one of the browser's six connections.
+    watchPage(
+      () => this.#suspend(),
+      () => this.#resume(),
+      this.closed,
     );
   }
 
@@ -90,12 +102,23 @@ export class EventReader implements Source {
   /** Ends the stream, and any read that is waiting. */
   disconnect(): void {
     this.#closing.abort();
+    this.#wanted.abort();
     this.#ready = [];
     this.#changed.notify();
   }
 
   async close(): Promise<void> {
     this.disconnect();
+  }
+
+  #suspend(): void {
+    this.#wanted.abort();
+    this.#connection = undefined;
+  }
+
+  #resume(): void {
+    if (this.#wanted.signal.aborted) this.#wanted = new AbortController();
+    this.#changed.notify();
   }
 
   /** Says whether a read can return without waiting. */
@@ -125,13 +148,18 @@ export class EventReader implements Source {
   }
 
   async #read(): Promise<void> {
+    const { signal } = this.#wanted;
+    if (signal.aborted) {
+      return this.#changed.until(() => !this.#wanted.signal.aborted || this.closed.aborted);
+    }
     try {
-      this.#connection ??= await this.#connect();
-      const piece = await this.#connection.exchange.read();
+      this.#connection ??= await this.#connect(signal);
+      const { exchange, parser } = this.#connection;
+      const piece = await exchange.read();
       if (piece === undefined) {
         throw new MayHaveArrived("the node ended the stream", { type: "cut-off" });
       }
-      const events = this.#connection.parser.feed(piece);
+      const events = parser.feed(piece);
       this.#lastId = events.at(-1)?.id ?? this.#lastId;
       this.#ready = events
         .map(({ name, data, id }) => ({ name, id, data: parseObject(data) ?? { data } }))
@@ -139,16 +167,16 @@ export class EventReader implements Source {
     } catch (error) {
       this.#connection?.exchange.close();
       this.#connection = undefined;
-      if (!this.closed.aborted) await sleep(this.#retry.pauseForNode(error), this.closed);
+      if (!signal.aborted) await sleep(this.#retry.pauseForNode(error), signal);
     }
   }
 
-  async #connect(): Promise<{ exchange: Exchange; parser: EventParser }> {
+  async #connect(signal: AbortSignal): Promise<{ exchange: Exchange; parser: EventParser }> {
     const headers: Record<string, string> = { accept: "text/event-stream" };
     if (this.#lastId) headers["last-event-id"] = this.#lastId;
     this.#isConnecting = true;
     try {
-      const exchange = await this.#caller.open({ ...this.#call, headers }, SILENCE_MS_MAX);
+      const exchange = await this.#caller.open({ ...this.#call, headers, signal }, SILENCE_MS_MAX);
       if (!exchange.headers.get("content-type")?.startsWith("text/event-stream")) {
         exchange.close();
         throw foreign("it sends no events");

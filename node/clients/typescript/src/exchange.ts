@@ -18,6 +18,9 @@ export interface HttpRequest {
 
 /** `fetch` does not report how far an upload is, so it gets the time that 100 kB/s would take. */
 const UPLOAD_BYTES_PER_MS = 100;
+const BROWSER_HINT =
+  "does the node run with --http-allow-origin for this page? Over HTTP/1.1, a browser opens " +
+  "only six connections to a host for all its tabs, and each stream takes one";
 
 /** A request with its response. It holds a connection until its body has ended or `close`. */
 export class Exchange {
@@ -150,7 +153,7 @@ export class Exchange {
     const isBrowserLookup = process === undefined && method === "GET" && this.status === 0;
     if (isConnectFailure(cause) || isBrowserLookup) {
       const hint = isBrowserLookup
-        ? "does the node run with --http-allow-origin for this page?"
+        ? BROWSER_HINT
         : "is a node running there? `rolecast dev` starts one";
       const message = `cannot connect to ${origin} (${why}); ${hint}`;
       return new Unreachable(message, { type: "unreachable", cause: error });

@@ -3,7 +3,14 @@
 /** The client of a Rolecast node, for Node.js and browsers. Begin with {@link Mesh}. */
 
 export type { MeshOptions } from "./caller.js";
-export { JobFailed, MayHaveArrived, NotSent, RolecastError, Unreachable } from "./errors.js";
+export {
+  Closed,
+  JobFailed,
+  MayHaveArrived,
+  NotSent,
+  RolecastError,
+  Unreachable,
+} from "./errors.js";
 export type { Loss, MeshEvent, Message, OwnerEvent, RoleEvent } from "./events.js";
 export type { MessageHeaders } from "./headers.js";
 export type { Job, Part } from "./job.js";

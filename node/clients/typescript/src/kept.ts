@@ -5,6 +5,7 @@ import { hasType } from "./errors.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
 import { contentOf, Received, type WirePayload } from "./payload.js";
 import { type Abortable, type Duration, toSeconds, toSince } from "./time.js";
+import { duePause, noteBusy } from "./turns.js";
 
 /** An object of the HTTP API, with the keys that `/v1/openapi.json` describes. */
 export type ApiObject = Record<string, unknown>;
@@ -161,7 +162,11 @@ export class Kept {
       const page: Page = await this.#caller.lookUp(`${this.#path}/${list}`, options.signal, {
         from,
       });
-      yield* page[list];
+      for (const item of page[list]) {
+        noteBusy();
+        yield item;
+        await duePause();
+      }
       from = page.next;
     }
   }

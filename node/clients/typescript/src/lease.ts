@@ -81,6 +81,11 @@ export class Lease {
     this.#abort();
   }
 
+  /** Aborts the signal, so that the program stops, although the lease is still valid. */
+  interrupt(reason: unknown): void {
+    if (!this.signal.aborted) this.#controller?.abort(reason);
+  }
+
   /** Stops the clock of a right that was used up in time, and so is never lost. */
   settle(): void {
     this.#validMs = Infinity;

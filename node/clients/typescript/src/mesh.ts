@@ -1,12 +1,12 @@
 /** The client's entry point. Each method names an operation that another module implements. */
 
 import { type Call, Caller, type MeshOptions, segment } from "./caller.js";
-import type { RolecastError } from "./errors.js";
+import { Closed, type RolecastError } from "./errors.js";
 import { type Arrival, EventReader } from "./event-reader.js";
 import { type MeshEvent, type Message, messageOf, type RoleEvent, roleEventOf } from "./events.js";
 import type { Job } from "./job.js";
 import { type ApiObject, Kept } from "./kept.js";
-import { acquire, type Ownership, type OwnOptions } from "./ownership.js";
+import { Owners, type Ownership, type OwnOptions } from "./ownership.js";
 import { documentOf, type Payload } from "./payload.js";
 import { type ListenOptions, RoleReader } from "./role-reader.js";
 import {
@@ -58,7 +58,8 @@ const STORE_RECOVERED_WITHIN_MS = 120_000;
 export class Mesh implements AsyncDisposable {
   readonly #caller: Caller;
   readonly #streams = new Set<Closable>();
-  readonly #ownerships = new Set<Closable>();
+  readonly #closing = new AbortController();
+  readonly #owners: Owners;
   readonly #workers = new Map<Worker, Promise<void>>();
   #isDrained = false;
 
@@ -66,6 +67,7 @@ export class Mesh implements AsyncDisposable {
   constructor(options: MeshOptions | string | URL = {}) {
     const isUrl = typeof options === "string" || options instanceof URL;
     this.#caller = new Caller(isUrl ? { url: options } : options);
+    this.#owners = new Owners(this.#caller, this.#closing.signal);
   }
 
   /** Sends a message to every holder of a role or pattern, or `to` one. It needs a receiver. */
@@ -126,7 +128,8 @@ export class Mesh implements AsyncDisposable {
   }
 
   /** Yields an event when a node joins, leaves or fails. */
-  watch({ signal }: Abortable = {}): Promise<Stream<MeshEvent>> {
+  async watch({ signal }: Abortable = {}): Promise<Stream<MeshEvent>> {
+    this.#closing.signal.throwIfAborted();
     const reader = new EventReader(this.#caller, "/v1/events", {}, this.#caller.streamPatienceMs);
     const convert = ({ name, data }: Arrival) => ({ ...data, event: name });
     return Stream.open(reader, convert, this.#streams, signal);
@@ -136,6 +139,7 @@ export class Mesh implements AsyncDisposable {
    * Waits until this program is the only owner of a role, runs a function, and releases the role.
    *
    * It returns what the function returns. The function has to stop when its `signal` aborts.
+   * After `close`, and if that ends the wait, it rejects with `Closed`.
    */
   own<T>(role: string, lead: (owner: Ownership) => T, options?: OwnOptions): Promise<Awaited<T>>;
   /** Waits until this program is the only owner of a role. `close` or `await using` releases it. */
@@ -145,13 +149,8 @@ export class Mesh implements AsyncDisposable {
     lead: ((owner: Ownership) => unknown) | OwnOptions = {},
     options: OwnOptions = {},
   ): Promise<unknown> {
-    if (typeof lead !== "function") return acquire(this.#caller, role, lead, this.#ownerships);
-    const owner = await acquire(this.#caller, role, options, this.#ownerships);
-    try {
-      return await lead(owner);
-    } finally {
-      await owner.close();
-    }
+    if (typeof lead === "function") return this.#owners.own(role, options, lead);
+    return this.#owners.own(role, lead);
   }
 
   /** Submits a job, and returns a ticket with which its result can be fetched later. */
@@ -209,16 +208,21 @@ export class Mesh implements AsyncDisposable {
   }
 
   /**
-   * Closes the streams, waits for the workers to drain, and releases the unique roles.
+   * Closes the streams, drains the workers, and releases the unique roles.
    *
-   * Calls that are in flight continue. A handler must not await this, because it waits for them.
+   * It aborts the signals of the functions given to `own`, and waits for those and for the running
+   * jobs, so neither may await it. It waits up to 5 s for the loops that are handling a message,
+   * and then up to 5 s for the sends in flight.
+   *
+   * From here on, `own`, `listen`, `events` and `watch` reject with `Closed`. Other calls still work.
    */
   async close(): Promise<void> {
     this.drain();
+    this.#closing.abort(new Closed());
     const closing = [...this.#streams].map((stream) => stream.close());
-    await Promise.allSettled([...closing, ...this.#workers.values()]);
+    await Promise.allSettled([...closing, ...this.#workers.values(), this.#owners.settle()]);
     await this.#caller.flush();
-    await Promise.all([...this.#ownerships].map((ownership) => ownership.close()));
+    await this.#owners.release();
   }
 
   /** Closes the client, as `close` does. */
@@ -281,6 +285,11 @@ export class Mesh implements AsyncDisposable {
     return this.#list("electors", options);
   }
 
+  /** Lists what is wrong in the mesh, as `rolecast doctor` does. */
+  findings(options?: Abortable): Promise<ApiObject[]> {
+    return this.#list("findings", options);
+  }
+
   /** Lists the unique roles that have an owner. */
   owners(options?: Abortable): Promise<ApiObject[]> {
     return this.#list("owners", options);
@@ -337,6 +346,7 @@ export class Mesh implements AsyncDisposable {
     convert: (arrival: Arrival) => T | undefined,
   ): Promise<Stream<T>> {
     options.signal?.throwIfAborted();
+    this.#closing.signal.throwIfAborted();
     if (options.lease !== undefined && !options.unique) throw new TypeError("lease needs unique");
     const source = options.unique
       ? new UniqueReader(this.#caller, role, options)

@@ -6,13 +6,23 @@ import { NotSent } from "./errors.js";
 import { type Message, messageOf } from "./events.js";
 import type { Closable } from "./stream.js";
 import { type Abortable, type Duration, now, onAbort, sleep, toMs } from "./time.js";
+import { duePause, noteBusy } from "./turns.js";
 
-/** The options of `own`. Their signal ends the wait, or releases the role later. */
+/** The options of `own`. Their signal ends the wait, and later the ownership. */
 export interface OwnOptions extends Abortable {
   /** The length of the lease; 2 s by default. Choose more than the event loop is ever blocked. */
   lease?: Duration | undefined;
   /** Rejects with `NotSent` if the role is not free within this time. 0 tries once. */
   timeout?: Duration | undefined;
+}
+
+/** What a program does while it owns a role. */
+type Lead = (owner: Ownership) => unknown;
+
+/** A claim that has won. */
+interface Won {
+  claim: Claim;
+  grant: Grant;
 }
 
 /** Even `timeout: 0` waits this long for the electors to say whether the role is free. */
@@ -42,10 +52,11 @@ export class Ownership implements AsyncDisposable {
   /**
    * Whether the program has to stop acting as the owner, by the clock at this moment.
    *
-   * It is true before another program can own the role, and then stays true.
+   * It is true before another program can own the role, and then stays true. `Mesh.close` also
+   * makes it true.
    */
   get lost(): boolean {
-    return this.#claim.checkOver();
+    return this.signal.aborted;
   }
 
   /** Sleeps until the role is lost, or for this long, and returns `lost`. */
@@ -73,6 +84,12 @@ export class Ownership implements AsyncDisposable {
   async *#messages(): AsyncGenerator<Message, void> {
     const claim = this.#claim;
     while (!this.lost) {
+      const pause = duePause();
+      if (pause) {
+        await pause;
+        continue;
+      }
+      noteBusy();
       const arrival = claim.take();
       const message = arrival && messageOf(this.#caller, this.role, arrival);
       if (message) yield message;
@@ -81,47 +98,102 @@ export class Ownership implements AsyncDisposable {
   }
 }
 
-/** Waits for a role. The wait and then the ownership are in `registry` until they are closed. */
-export async function acquire(
+/** The unique roles of one client, and its waits for them. */
+export class Owners {
+  readonly #caller: Caller;
+  readonly #closed: AbortSignal;
+  /** The waits, and the functions that run as owners. Both end soon after `closed` aborts. */
+  readonly #calls = new Set<Promise<unknown>>();
+  /** The ownerships that have no function, and that the program has not closed. */
+  readonly #held = new Set<Closable>();
+
+  constructor(caller: Caller, closed: AbortSignal) {
+    this.#caller = caller;
+    this.#closed = closed;
+  }
+
+  /** Waits for a role. With a function, it returns that function's result instead of the owner. */
+  async own(role: string, options: OwnOptions, lead?: Lead): Promise<unknown> {
+    const stopping = new AbortController();
+    const cleanups = [options.signal, this.#closed].map((signal) =>
+      onAbort(signal, () => stopping.abort(signal?.reason)),
+    );
+    const call = acquire(this.#caller, role, options, stopping.signal).then((won) =>
+      lead ? this.#lead(won, lead, stopping.signal) : this.#hold(won, options.signal),
+    );
+    this.#calls.add(call);
+    try {
+      return await call;
+    } finally {
+      this.#calls.delete(call);
+      for (const cleanup of cleanups) cleanup();
+    }
+  }
+
+  /** Waits until the waits have ended, and the functions have returned and released their roles. */
+  async settle(): Promise<void> {
+    await Promise.allSettled(this.#calls);
+  }
+
+  /** Releases the roles that have no function. */
+  async release(): Promise<void> {
+    await Promise.all([...this.#held].map((entry) => entry.close()));
+  }
+
+  /** A function may ignore its signal, so the claim is renewed until the function has ended. */
+  async #lead({ claim, grant }: Won, lead: Lead, stopping: AbortSignal): Promise<unknown> {
+    onAbort(stopping, () => {
+      grant.lease.interrupt(stopping.reason);
+      claim.changed.notify();
+    });
+    try {
+      stopping.throwIfAborted();
+      const entry = { close: () => claim.release() };
+      return await lead(new Ownership(this.#caller, claim, grant, entry));
+    } finally {
+      await claim.release();
+    }
+  }
+
+  #hold({ claim, grant }: Won, signal: AbortSignal | undefined): Ownership {
+    let unsubscribe = () => {};
+    const entry = {
+      close: async () => {
+        unsubscribe();
+        await claim.release();
+        this.#held.delete(entry);
+      },
+    };
+    this.#held.add(entry);
+    unsubscribe = onAbort(signal, () => void entry.close());
+    return new Ownership(this.#caller, claim, grant, entry);
+  }
+}
+
+/** Claims a role until a claim wins. It releases the claim if it fails or the signal aborts. */
+async function acquire(
   caller: Caller,
   role: string,
   options: OwnOptions,
-  registry: Set<Closable>,
-): Promise<Ownership> {
-  const { signal, lease } = options;
+  signal: AbortSignal,
+): Promise<Won> {
   const timeoutMs = toMs(options.timeout) ?? Infinity;
   const began = now();
-  signal?.throwIfAborted();
-  let claim = new Claim(caller, role, { lease }, Infinity);
-  let unsubscribe = () => {};
-  const closing = new AbortController();
-  const entry = {
-    async close() {
-      closing.abort(signal?.reason);
-      unsubscribe();
-      await claim.release();
-      registry.delete(entry);
-    },
-  };
-  registry.add(entry);
-  unsubscribe = onAbort(signal, () => void entry.close());
-  try {
-    for (;;) {
-      await awaitVerdict(claim, began, timeoutMs, closing.signal);
+  for (;;) {
+    signal.throwIfAborted();
+    const claim = new Claim(caller, role, { lease: options.lease }, Infinity);
+    try {
+      await awaitVerdict(claim, began, timeoutMs, signal);
       if (claim.failure) throw claim.failure.error;
-      if (claim.grant && !claim.checkOver()) {
-        return new Ownership(caller, claim, claim.grant, entry);
-      }
+      if (claim.grant && !claim.checkOver()) return { claim, grant: claim.grant };
       const isLate = now() - began >= Math.max(timeoutMs, VERDICT_WITHIN_MS);
       if (isLate || !claim.checkOver()) throw tooLate(claim, timeoutMs);
+    } catch (error) {
       await claim.release();
-      await sleep(CLAIM_AGAIN_AFTER_MS, closing.signal);
-      closing.signal.throwIfAborted();
-      claim = new Claim(caller, role, { lease }, Infinity);
+      throw error;
     }
-  } catch (error) {
-    await entry.close();
-    throw error;
+    await claim.release();
+    await sleep(CLAIM_AGAIN_AFTER_MS, signal);
   }
 }
 
@@ -139,7 +211,7 @@ async function awaitVerdict(
 }
 
 function tooLate(claim: Claim, timeoutMs: number): NotSent {
-  let why = "no majority of the electors responds; `rolecast node --elector 1/1` starts one";
+  let why = "no majority of the electors responds; `rolecast doctor` says why";
   if (claim.verdict === "taken") why = "another program owns it";
   else if (claim.number === undefined) why = "no node with electors responds";
   const message = `this program did not get the role ${claim.role} within ${timeoutMs} ms: ${why}`;

@@ -58,6 +58,10 @@ export class RoleReader implements Source {
     this.#handsBack = this.#confirms || !release;
   }
 
+  get isHeldForEvent(): boolean {
+    return this.#confirms && this.#taken?.data.kind === "multicast";
+  }
+
   async open(signal?: AbortSignal): Promise<void> {
     const first = await this.#reader.peek(signal);
     // A program that closes without reading hands back everything after the greeting.
@@ -76,7 +80,7 @@ export class RoleReader implements Source {
 
   async close(isHandled: boolean): Promise<void> {
     this.#reader.disconnect();
-    const comesAgain = !isHandled && this.#confirms && this.#taken?.data.kind === "multicast";
+    const comesAgain = !isHandled && this.isHeldForEvent;
     const after = comesAgain ? this.#handledId : this.#taken?.id;
     if (!after || !this.#handsBack) return;
     const call: Call = {

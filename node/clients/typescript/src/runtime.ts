@@ -40,10 +40,33 @@ const withoutTimeouts: Dispatcher = {
   },
 };
 
-/** The options of `fetch` that this runtime needs. */
-export const fetchOptions: object = process?.versions?.undici
-  ? { dispatcher: withoutTimeouts }
-  : { cache: "no-store" };
+/** The options of `fetch`. Browsers have a cache, and frameworks such as Next.js add one. */
+export const fetchOptions: object = {
+  cache: "no-store",
+  ...(process?.versions?.undici && { dispatcher: withoutTimeouts }),
+};
+
+/** Calls a function in a later task. It uses no timer, which a background tab would delay. */
+export function nextTurn(callback: () => void): void {
+  if (globals.setImmediate) {
+    globals.setImmediate(callback);
+  } else if (typeof MessageChannel === "undefined") {
+    setTimeout(callback);
+  } else {
+    const { port1, port2 } = new MessageChannel();
+    port1.onmessage = () => {
+      port1.close();
+      callback();
+    };
+    port2.postMessage(undefined);
+  }
+}
+
+/** Reports when the visitor leaves the page and returns to it, until the signal aborts. */
+export function watchPage(onHide: () => void, onShow: () => void, signal: AbortSignal): void {
+  globalThis.addEventListener?.("pagehide", onHide, { signal });
+  globalThis.addEventListener?.("pageshow", onShow, { signal });
+}
 
 /**
  * Lets the event loop poll its sockets once, so that `fetch` drops those that the node has closed.

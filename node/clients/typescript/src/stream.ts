@@ -1,12 +1,19 @@
 /** The async iterator through which a program reads messages or events. */
 
 import type { Arrival, Source } from "./event-reader.js";
-import { type Abortable, onAbort } from "./time.js";
+import { type Abortable, CLOSE_WITHIN_MS, Condition, onAbort } from "./time.js";
+import { duePause, noteBusy } from "./turns.js";
 
 /** Something that `Mesh.close` has to close. */
 export interface Closable {
   close(): Promise<void>;
 }
+
+/**
+ * `handling`: the body of a loop has an item.
+ * `pausing`: the program has asked for the next item, and the source does not know that yet.
+ */
+type State = "idle" | "handling" | "pausing";
 
 /**
  * Messages or events as they arrive, for `for await`. It reconnects and resumes by itself.
@@ -18,7 +25,12 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
   readonly #convert: (arrival: Arrival) => T | undefined;
   readonly #registry: Set<Closable>;
   readonly #signal: AbortSignal | undefined;
+  readonly #entry: Closable = { close: () => this.#drain() };
+  readonly #changed = new Condition();
   #unsubscribe = () => {};
+  #hasLoop = false;
+  #state: State = "idle";
+  #endsAfterItem = false;
   #closing: Promise<void> | undefined;
 
   private constructor(
@@ -41,7 +53,7 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
     signal: AbortSignal | undefined,
   ): Promise<Stream<T>> {
     const stream = new Stream(source, convert, registry, signal);
-    registry.add(stream);
+    registry.add(stream.#entry);
     try {
       await source.open(signal);
     } catch (error) {
@@ -56,6 +68,10 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
 
   /** Waits for the next item. Aborting this one read loses nothing, and leaves the stream open. */
   async next(options: Abortable = {}): Promise<IteratorResult<T, undefined>> {
+    if (this.#endsAfterItem) void this.#end(true);
+    this.#enter("pausing");
+    for (let pause = duePause(); pause; pause = duePause()) await pause;
+    this.#enter("idle");
     for (;;) {
       const arrival = await this.#read(options.signal);
       if (arrival === undefined) {
@@ -65,17 +81,24 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
         return { done: true, value: undefined };
       }
       const value = this.#convert(arrival);
-      if (value !== undefined) return { done: false, value };
+      if (value === undefined) continue;
+      if (this.#hasLoop) this.#enter("handling");
+      noteBusy();
+      return { done: false, value };
     }
   }
 
   /**
    * Ends the stream, and leaves its unread messages to the role's next listener.
    *
-   * With `slow: "wait"`, it acknowledges the last message that the program has taken.
+   * With `slow: "wait"`, it acknowledges the last message that the program has taken. If the body
+   * of a `for await` still has that message, this resolves at once, and the stream ends when the
+   * body does. A unique role is also kept until then.
    */
   close(): Promise<void> {
-    return this.#end(true);
+    if (!this.#isHeldForBody()) return this.#end(true);
+    this.#endsAfterItem = true;
+    return this.#closing ?? Promise.resolve();
   }
 
   /**
@@ -83,12 +106,15 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
    * last multicast is not acknowledged, and goes to the next listener.
    */
   async return(): Promise<IteratorResult<T, undefined>> {
-    await this.#end(false);
+    const closing = this.#end(false);
+    this.#enter("idle");
+    await closing;
     return { done: true, value: undefined };
   }
 
   /** Returns the stream itself, which can be read only once. */
   [Symbol.asyncIterator](): this {
+    this.#hasLoop = true;
     return this;
   }
 
@@ -107,9 +133,28 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
     }
   }
 
+  /** Closes the stream for `Mesh.close`, which confirms only what the program has finished. */
+  async #drain(): Promise<void> {
+    this.#endsAfterItem = true;
+    if (!this.#isHeldForBody()) void this.#end(false);
+    await this.#changed.until(() => this.#state !== "handling", undefined, CLOSE_WITHIN_MS);
+    await this.#end(false);
+  }
+
+  #isHeldForBody(): boolean {
+    return this.#state === "handling" && this.#source.isHeldForEvent;
+  }
+
+  #enter(state: State): void {
+    this.#state = state;
+    this.#changed.notify();
+  }
+
   #end(isHandled: boolean): Promise<void> {
     this.#unsubscribe();
-    this.#closing ??= this.#source.close(isHandled).finally(() => this.#registry.delete(this));
+    this.#closing ??= this.#source
+      .close(isHandled || this.#state === "pausing")
+      .finally(() => this.#registry.delete(this.#entry));
     return this.#closing;
   }
 }

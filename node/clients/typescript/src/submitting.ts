@@ -45,6 +45,33 @@ const ATTEMPTS = 3;
 /** A node reads a longer part only as fast as the worker does. */
 const BUFFERED_PART_BYTES_MAX = 1 << 20;
 
+/** The type makes the compiler check that this lists every option. */
+const OPTIONS: Record<keyof SubmitOptions, true> = {
+  wait: true,
+  headers: true,
+  priority: true,
+  attempts: true,
+  backOff: true,
+  deadline: true,
+  timeout: true,
+  key: true,
+  parts: true,
+  part: true,
+  keep: true,
+  delay: true,
+  id: true,
+  reschedule: true,
+  messageKey: true,
+  replace: true,
+  group: true,
+  signal: true,
+};
+/** What to write instead of the options of BullMQ. */
+const INSTEAD = new Map([
+  ["jobId", "use id, with keep"],
+  ["backoff", 'use backOff: [first, longest], such as ["1s", "10m"]'],
+]);
+
 /** Submits a job. */
 export async function submit(
   caller: Caller,
@@ -52,6 +79,7 @@ export async function submit(
   payload: Payload,
   options: SubmitOptions,
 ): Promise<Result | Ticket> {
+  checkOptions(options);
   const body = bodyOf(payload, options);
   const waits = options.wait ?? true;
   if (waits && options.keep === undefined) {
@@ -68,6 +96,15 @@ export async function submit(
     return result;
   } catch (error) {
     throw error instanceof RolecastError ? ofStoredJob(error, ticket) : error;
+  }
+}
+
+/** Refuses unknown options, because a job that silently lacks its id or its limit does harm. */
+function checkOptions(options: SubmitOptions): void {
+  for (const [name, value] of Object.entries(options)) {
+    if (value === undefined || Object.hasOwn(OPTIONS, name)) continue;
+    const hint = INSTEAD.get(name) ?? `it takes ${Object.keys(OPTIONS).join(", ")}`;
+    throw new TypeError(`submit has no option "${name}": ${hint}`);
   }
 }
 

@@ -9,6 +9,9 @@ export interface Abortable {
   signal?: AbortSignal | undefined;
 }
 
+/** How long `Mesh.close` waits for a message's handler, and then for the sends. This is a guess. */
+export const CLOSE_WITHIN_MS = 5000;
+
 const UNIT_MS: Record<string, number> = { ms: 1, s: 1e3, m: 6e4, h: 3.6e6, d: 8.64e7 };
 /** `setTimeout` fires at once for a longer delay. */
 const TIMER_MS_MAX = 2 ** 31 - 1;

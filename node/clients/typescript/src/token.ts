@@ -20,6 +20,7 @@ export class TokenCache {
   readonly #source: Token | undefined;
   #pending: Issue | undefined;
   #current: { token: string } | undefined;
+  #wasAccepted = false;
 
   constructor(source: Token | undefined) {
     this.#source = source;
@@ -38,7 +39,7 @@ export class TokenCache {
     }
     if (this.#current) return this.#current;
     if (!this.#pending || now() - this.#pending.askedAt >= RETURNS_WITHIN_MS) {
-      this.#pending = { token: ask(source), askedAt: now() };
+      this.#pending = { token: this.#ask(source), askedAt: now() };
       this.#adopt(this.#pending);
     }
     const token = await within(this.#pending.token, Math.min(withinMs, RETURNS_WITHIN_MS), signal);
@@ -48,6 +49,30 @@ export class TokenCache {
   /** Forgets a token that the node has refused, unless it has been replaced already. */
   discard(refused: { token: string } | undefined): void {
     if (this.#current === refused) this.#current = undefined;
+  }
+
+  /** Records that the node has accepted a token. */
+  noteAccepted(): void {
+    this.#wasAccepted = true;
+  }
+
+  /**
+   * Returns what to throw for an invalid or refused token. A function that has worked before may
+   * have passed on the error page of a web server that is restarting, so its failure is temporary.
+   */
+  errorOf(cause: unknown): unknown {
+    if (!this.#wasAccepted || !this.isRenewable) return cause;
+    const message = `not sent: the token function has returned no valid token: ${describe(cause)}`;
+    return new NotSent(message, { type: "no-token", cause });
+  }
+
+  async #ask(source: () => string | Promise<string>): Promise<string> {
+    const token = await ask(source);
+    try {
+      return checked(token);
+    } catch (error) {
+      throw this.errorOf(error);
+    }
   }
 
   /** Keeps the function's result, even if no call waits for it any more. */
@@ -64,15 +89,13 @@ export class TokenCache {
   }
 }
 
-async function ask(source: () => string | Promise<string>): Promise<string> {
-  let token: unknown;
+async function ask(source: () => string | Promise<string>): Promise<unknown> {
   try {
-    token = await source();
+    return await source();
   } catch (cause) {
     const message = `not sent: the token function has failed: ${describe(cause)}`;
     throw new NotSent(message, { type: "no-token", cause });
   }
-  return checked(token);
 }
 
 async function within(token: Promise<string>, ms: number, signal?: AbortSignal): Promise<string> {

@@ -32,6 +32,10 @@ export class UniqueReader implements Source {
     this.#claim = new Claim(caller, role, options, caller.streamPatienceMs);
   }
 
+  get isHeldForEvent(): boolean {
+    return this.#announced === "owner";
+  }
+
   async open(signal?: AbortSignal): Promise<void> {
     const claim = this.#claim;
     await claim.changed.until(() => claim.number !== undefined || claim.checkOver(), signal);

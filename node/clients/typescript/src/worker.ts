@@ -20,6 +20,7 @@ import {
   toSeconds,
   toSince,
 } from "./time.js";
+import { duePause, noteBusy } from "./turns.js";
 
 /** Does a job. What it returns is the result, and what it throws fails the attempt. */
 export type Handler = (job: Job) => unknown;
@@ -179,6 +180,8 @@ export class Worker implements Drainable {
   async #occupySlot(attempt: Attempt, handler: Handler): Promise<void> {
     this.#attempts.add(attempt);
     try {
+      for (let pause = duePause(); pause; pause = duePause()) await pause;
+      noteBusy();
       if (this.#state.draining.aborted || attempt.job.lost) await attempt.giveBack();
       else await this.#attempt(attempt, handler);
     } catch (error) {

@@ -1,9 +1,12 @@
 import assert from "node:assert/strict";
-import { getEventListeners } from "node:events";
+import { getEventListeners, once } from "node:events";
 import { createReadStream } from "node:fs";
+import { createRequire } from "node:module";
 import { test } from "node:test";
+import { setImmediate, setTimeout } from "node:timers/promises";
 import { Mesh } from "../dist/index.js";
-import { mockNode, sendJson, simpleNode } from "./mock-node.js";
+import { Quota } from "../dist/pool.js";
+import { mockNode, sendEvent, sendJson, simpleNode } from "./mock-node.js";
 
 test("calls share one listener on a long-lived signal, and leave none", async (t) => {
   const mesh = new Mesh({ url: await mockNode(t, simpleNode()), connections: 12 });
@@ -22,7 +25,9 @@ test("calls share one listener on a long-lived signal, and leave none", async (t
 });
 
 test("a call outlasts the timeout of Node's fetch", async (t) => {
-  const url = await mockNode(t, (_, response) => setTimeout(() => sendJson(response, 17), 2000));
+  const url = await mockNode(t, (_, response) =>
+    setTimeout(2000).then(() => sendJson(response, 17)),
+  );
   // The first use of `Headers` loads the dispatcher, whose 300 s this test shortens.
   new Headers();
   const key = Symbol.for("undici.globalDispatcher.1");
@@ -72,4 +77,83 @@ test("a loop over jobs fails the job that it does not end", async (t) => {
   const ends = calls.filter((call) => /\/(done|failed|back)$/.test(call));
   const expected = ["1/done", "2/failed", "3/failed"].map((end) => `POST /v1/jobs/${end}`);
   assert.deepEqual(ends, expected);
+});
+
+test("a call bypasses the cache that a framework adds to fetch", async (t) => {
+  const calls = [];
+  const url = await mockNode(t, (request, response) => {
+    calls.push(request.url);
+    sendJson(response, { findings: [{ kind: "no-worker" }] });
+  });
+  const { mock } = t.mock.method(globalThis, "fetch");
+  assert.deepEqual(await new Mesh(url).findings(), [{ kind: "no-worker" }]);
+  assert.deepEqual(calls, ["/v1/findings"]);
+  assert.equal(mock.calls[0].arguments[1].cache, "no-store");
+});
+
+test("submit refuses an unknown option, and names the right one", async (t) => {
+  const mesh = new Mesh(await mockNode(t, simpleNode()));
+  const hints = { jobId: /use id/, backoff: /use backOff/, lifo: /"lifo": it takes .*priority/ };
+  for (const [name, message] of Object.entries(hints)) {
+    await assert.rejects(mesh.submit("mail", "x", { [name]: 1 }), { name: "TypeError", message });
+  }
+});
+
+test("a free connection goes to the oldest call that has room", async () => {
+  const quota = new Quota(1);
+  const order = [];
+  const call = async (name) => {
+    await quota.acquire(name, Infinity);
+    order.push(name);
+    quota.release(name);
+  };
+  await Promise.all([..."xaaabc"].map(call));
+  assert.equal(order.join(""), "xaaabc");
+});
+
+test("a flood of calls to one name keeps its order, and leaves room for others", async () => {
+  const quota = new Quota(4);
+  const granted = [];
+  for (const name of ["a1", "a2", "a3", "b1", "a4", "a5", "c1"]) {
+    void quota.acquire(name[0], Infinity).then(() => granted.push(name));
+  }
+  for (const name of "bcaaa") quota.release(name);
+  await setImmediate();
+  assert.deepEqual(granted, ["a1", "a2", "a3", "b1", "c1", "a4", "a5"]);
+});
+
+test("calls to many names leave a busy name its share", async () => {
+  const quota = new Quota(4, 3);
+  const granted = [];
+  for (const name of "wxyzaaaabc")
+    void quota.acquire(name, Infinity).then(() => granted.push(name));
+  for (const name of "wxyz") quota.release(name);
+  await setImmediate();
+  assert.equal(granted.join(""), "wxyzaaab");
+});
+
+test("a stream disconnects while its page is hidden, and then resumes", async (t) => {
+  const page = new EventTarget();
+  globalThis.addEventListener = page.addEventListener.bind(page);
+  t.after(() => delete globalThis.addEventListener);
+  const connections = [];
+  const url = await mockNode(t, ({ headers }, response) => {
+    connections.push(response);
+    sendEvent(response, connections.length, "message", { payload: headers["last-event-id"] ?? "" });
+  });
+  const stream = await new Mesh(url).listen("chat", { release: true });
+  t.after(() => stream.close());
+  await stream.next();
+  const reading = stream.next();
+  page.dispatchEvent(new Event("pagehide"));
+  await once(connections[0], "close", { signal: AbortSignal.timeout(5000) });
+  await setTimeout(200);
+  assert.equal(connections.length, 1);
+  page.dispatchEvent(new Event("pageshow"));
+  assert.equal((await reading).value.text(), "1");
+});
+
+test("tools that ignore exports find the module and its types", () => {
+  const { main, types, exports } = createRequire(import.meta.url)("../package.json");
+  assert.deepEqual({ types, default: main }, exports["."]);
 });

@@ -26,19 +26,33 @@ export function sendEvent(response, id, name, data = {}) {
   response.write(`id: ${id}\nevent: ${name}\ndata: ${JSON.stringify(data)}\n\n`);
 }
 
-/** Serves one role with one message, one lock, and a queue with `jobs` jobs. It records the calls. */
-export function simpleNode({ leaseMs = 60_000, jobs = 1, calls = [] } = {}) {
+function sendMessages(response, count) {
+  for (let id = 2; id < 2 + count; id++) {
+    sendEvent(response, id, "message", { kind: "multicast", payload: "hello" });
+  }
+}
+
+/** Serves one role with `messages` messages, one lock, and a queue with `jobs` jobs. It records the calls. */
+export function simpleNode({ leaseMs = 60_000, messages = 1, jobs = 1, calls = [] } = {}) {
   let taken = 0;
   return (request, response) => {
     const { method, url } = request;
     calls.push(`${method} ${url}`);
     if (url.includes("unique=true")) {
       sendEvent(response, 1, "holding", { claim: 17, lease_ms: leaseMs });
+      if (messages > 1) sendMessages(response, messages);
     } else if (method === "GET") {
       sendEvent(response, 1, "holding");
-      sendEvent(response, 2, "message", { kind: "multicast", payload: "hello" });
+      sendMessages(response, messages);
     } else if (url.endsWith("/renew")) {
       sendJson(response, { fence: 5, valid_ms: leaseMs });
+    } else if (url.includes("/take/batch") && taken < jobs) {
+      const batch = Array.from({ length: jobs }, () => ({
+        job: ++taken,
+        attempt: 1,
+        payload: "x",
+      }));
+      sendJson(response, { jobs: batch });
     } else if (url.includes("/take") && taken < jobs) {
       sendJson(response, { job: ++taken, attempt: 1, payload: "x" });
     } else if (url.includes("/take")) {

@@ -57,3 +57,18 @@ test("a function that hangs does not hold a call beyond its timeout", {
   const call = mesh.publish("chat", "x", { timeout: 10 });
   await assert.rejects(call, { name: "NotSent", type: "no-token" });
 });
+
+test("a stream that has worked outlasts bad results of the function", async (t) => {
+  let streams = 0;
+  const url = await mockNode(t, ({ headers: { authorization } }, response) => {
+    if (authorization !== (streams === 0 ? "Bearer old" : "Bearer new")) return refuse(response);
+    sendEvent(response, ++streams, "message", { payload: authorization });
+    response.end();
+  });
+  const tokens = ["old", "Service Unavailable", "<html>\r\n</html>", "new"];
+  const mesh = new Mesh({ url, token: () => tokens.shift(), onWarning() {} });
+  const stream = await mesh.listen("user:17", { release: true });
+  await stream.next();
+  assert.equal((await stream.next()).value.text(), "Bearer new");
+  await stream.close();
+});
