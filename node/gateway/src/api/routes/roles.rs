@@ -46,7 +46,7 @@ fn roles() -> Route {
             ),
             query(
                 "limit",
-                Kind::NUMBER,
+                Kind::Integer(0, u64::MAX),
                 "Only the first ones in alphabetical order; `total` then says how many there are",
             ),
         ])

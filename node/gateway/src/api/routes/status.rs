@@ -112,7 +112,7 @@ fn rates() -> Route {
         .access(Need::Nothing, Scope::Anyone)
         .takes([query(
             "since",
-            Kind::NUMBER,
+            Kind::Integer(0, u64::MAX),
             "Only the samples after this time, in milliseconds since 1970",
         )])
         .answers(Success::new(200, "A sample for every 5 s").json::<RateHistory>())
@@ -130,7 +130,7 @@ fn issue_token() -> Route {
 
 const ROLES_MAX: Parameter = query(
     "roles_max",
-    Kind::NUMBER,
+    Kind::Integer(0, u64::MAX),
     "List at most this many of a member's roles, and as many of the library's own; `role_count` then says how many it holds",
 );
 
