@@ -20,7 +20,7 @@ from .pool import CallKind
 # A longer result is cheaper as the body of a call of its own than in JSON.
 _SHORT_BYTES_MAX = 4 * 1024
 NO_BATCHES = {403, 404}
-"""How a node of release `59d13e95` refuses a batch, without a token and with a limited one."""
+"""How a node of release 0.1.2 refuses a batch, without a token and with a limited one."""
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _HINTS = {
     "not-found": "the node is of a release without batches: upgrade it",

@@ -177,7 +177,7 @@ class Claimant:
 
     def too_late(self, timeout: float | None) -> RolecastError:
         """Make the error for a program that did not become the owner in time."""
-        why = "no majority of the electors answers; `rolecast node --elector 1/1` starts one"
+        why = "no majority of the electors answers; `rolecast doctor` says why"
         if self._verdict == "taken":
             why = "another program owns it"
         elif self._claim is None and not self._source.is_connected:

@@ -338,7 +338,7 @@ class BaseWorker:
         return [] if (job := self.job) is None else [job]
 
     def _poll_call(self) -> Call:
-        """Describe the call that waits for a job. A node of release `59d13e95` hands out no parts."""
+        """Describe the call that waits for a job. A node of release 0.1.2 hands out no parts."""
         if not self._is_node_legacy:
             return self._take
         return replace(self._take, query={**self._take.query, "parts": None})

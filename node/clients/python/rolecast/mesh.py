@@ -423,6 +423,10 @@ class Mesh(BaseMesh):
         """List who decides about unique roles, each as from `rolecast electors --json`."""
         return self._list("electors")
 
+    def findings(self) -> list[dict[str, Any]]:
+        """List what is wrong in the mesh, each as from `rolecast doctor --json`."""
+        return self._list("findings")
+
     def owners(self) -> list[dict[str, Any]]:
         """List the unique roles that have an owner, each as from `rolecast owners --json`."""
         return self._list("owners")

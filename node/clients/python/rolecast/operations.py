@@ -38,7 +38,7 @@ _PAYLOAD_SILENT_S = 35.0
 _GONE = {404, 409}
 # Errors of a lookup that say nothing about the job.
 _NO_OUTCOME = frozenset({"foreign", "busy", "closed", "no-keepers", "no-quorum"})
-# The ends of a job, for which a node of release `59d13e95` names no phase.
+# The ends of a job, for which a node of release 0.1.2 names no phase.
 _OUTCOMES = frozenset({"failed", "expired", "result-dropped", "send-again", "gone"})
 # A wait for a result that gets no connection for so long asks without waiting. This is a guess.
 _LOOK_EVERY_S = 5.0

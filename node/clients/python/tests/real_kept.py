@@ -18,6 +18,10 @@ class KeptMessages(RealCase):
         eventually(lambda: any(keeper["state"] == "leads" for keeper in mesh.keepers()))
         mesh.close()
 
+    def test_findings_report_a_queue_without_a_worker(self):
+        self.mesh.submit(self.name, b"x", keep="1m", wait=False)
+        eventually(lambda: "no-worker" in [finding["kind"] for finding in self.mesh.findings()])
+
     def jobs(self, **options):
         jobs = self.mesh.work(self.name, **options)
         self.addCleanup(jobs.aclose if self.is_aio else jobs.close)

@@ -7,7 +7,7 @@ from rolecast import NotSent
 from .clients import ClientCase
 from .mock_node import MockNode, Respond
 
-# As release 49012fe words it.
+# As release 0.1.1 words it.
 REFUSAL = {
     "type": "urn:rolecast:malformed",
     "detail": 'this resource has no parameter "where": it takes unique',

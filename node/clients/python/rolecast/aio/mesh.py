@@ -338,6 +338,10 @@ class Mesh(BaseMesh):
         """List who decides about unique roles."""
         return await self._list("electors")
 
+    async def findings(self) -> list[dict[str, Any]]:
+        """List what is wrong in the mesh."""
+        return await self._list("findings")
+
     async def owners(self) -> list[dict[str, Any]]:
         """List the unique roles that have an owner."""
         return await self._list("owners")
