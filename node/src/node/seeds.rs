@@ -387,6 +387,8 @@ mod tests {
         seeds.look_up(deadline, LOOKUP_TIMEOUT, |_| ()).await;
         assert_eq!(seeds.addrs(), [addr(2)]);
         shared.join_state.set_has_peers(true);
+        shared.join_state.set_seed_addrs([addr(2)].into());
+        shared.join_state.note_members([addr(2)].into_iter());
         let following = tokio::spawn(seeds.follow(Arc::clone(&shared), 7));
 
         sleep(Duration::from_secs(120)).await;
@@ -397,7 +399,7 @@ mod tests {
         names.set("a.example:3", addr(3));
         assert_eq!(reported(&shared).await, [addr(2), addr(3)]);
 
-        // It is known, and the node is not alone.
+        // It is known, and a seed is a member.
         names.asked.lock().expect("no panic").clear();
         names.set("a.example:3", addr(4));
         assert_eq!(reported(&shared).await, [addr(2), addr(4)]);
@@ -408,10 +410,10 @@ mod tests {
             "{pauses:?}"
         );
 
-        // Alone, it looks at once; a name that is gone keeps its address.
+        // With only other members, it looks at once; a name that is gone keeps its address.
         names.known.lock().expect("no panic").clear();
         names.asked.lock().expect("no panic").clear();
-        shared.join_state.set_has_peers(false);
+        shared.join_state.note_members([addr(9)].into_iter());
         sleep(Duration::from_secs(10)).await;
         assert!(names.pauses_s().len() >= 2, "{:?}", names.pauses_s());
         let mut work = Work::default();
