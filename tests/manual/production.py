@@ -51,7 +51,8 @@ def check_the_rules(_: list[Machine]) -> None:
 
 def run_the_checks(machines: list[Machine]) -> None:
     printed = machines[1].run(blocks("Check that it works")[0])
-    assert {"ready", "nothing is wrong", "locked"} <= set(printed.splitlines()), printed
+    assert {"ready", "locked"} <= set(printed.splitlines()), printed
+    assert "nothing is wrong among the 3 nodes, 3 electors and 3 keepers" in printed
     for machine in machines:
         assert f"10.0.0.{machine.seat}:7400" in printed, printed
 
