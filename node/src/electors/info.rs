@@ -66,7 +66,7 @@ pub struct OwnElector {
     pub state: ElectorState,
     /// Whether it is safe to restart the next elector: this one votes and has copied what the others keep, or no group counts on it until further seats are taken.
     ///
-    /// An elector with a state directory that was shut down while its group worked is ready only once it votes.
+    /// An elector with a state directory is ready only once it votes if it was shut down while its group worked, or was killed and its machine has not rebooted since.
     pub is_ready: bool,
     /// Why it is not a full member of a working group, and what to do about that.
     pub reason: Option<String>,

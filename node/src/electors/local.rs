@@ -98,7 +98,7 @@ pub(super) struct Reporter {
     logged: Option<WaitReason>,
     /// The size of the last group in which the elector voted.
     size: usize,
-    /// Whether the elector was stopped while its group worked, and has not voted since.
+    /// Whether the elector was killed, or stopped while its group worked, and has not voted since.
     pub(super) is_expected_back: bool,
 }
 

@@ -16,6 +16,9 @@
 //! A single elector also has the file `elector-channels`. It is empty, or has the number of a generation, a line for each channel that this has used, and `end`.
 //!
 //! The file `elector-stopped` is not empty if the elector was stopped while its group worked, and has not voted since.
+//!
+//! The file `elector-boot` has the kernel's boot id from the elector's first vote until it is stopped.
+//! An elector that finds the current id there was killed while its machine kept running; after a power cut, the id differs.
 
 use std::fmt::Write as _;
 use std::io;
@@ -32,6 +35,8 @@ use crate::node::layer::{StateDir, beside_the_runtime, read};
 const FILE: &str = "elector";
 const USED_FILE: &str = "elector-channels";
 const STOPPED_FILE: &str = "elector-stopped";
+const BOOT_FILE: &str = "elector-boot";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 const HEADER: &str = "rolecast elector 1";
 
 /// Where an elector stores what it remembers.
@@ -39,8 +44,10 @@ const HEADER: &str = "rolecast elector 1";
 pub(crate) struct Store {
     medium: Medium,
     directory: Directory,
-    /// Whether its group may be working without it.
+    /// Whether it was stopped or killed, so that its group may be working without it.
     pub(super) was_stopped: bool,
+    /// The kernel's boot id; empty where there is none.
+    boot_id: String,
 }
 
 #[derive(Clone, Debug)]
@@ -58,10 +65,16 @@ impl Store {
             path.clone(),
             state.file(USED_FILE),
             state.file(STOPPED_FILE),
+            state.file(BOOT_FILE),
+            PathBuf::from(BOOT_ID_PATH),
         ];
-        let [text, used, stopped] = beside_the_runtime(move || files.map(|file| read(&file))).await;
+        let [text, used, stopped, voted_in, boot_id] =
+            beside_the_runtime(move || files.map(|file| read(&file))).await;
         let mut store = Store::new(Medium::Real(state), path, text?, random)?;
-        store.was_stopped = stopped?.is_some_and(|text| !text.is_empty());
+        // Without a boot id, a kill counts as a power cut.
+        store.boot_id = boot_id.ok().flatten().unwrap_or_default();
+        let was_killed = voted_in?.is_some_and(|id| !id.is_empty() && id == store.boot_id);
+        store.was_stopped = was_killed || stopped?.is_some_and(|text| !text.is_empty());
         Ok(store.with_used(used?.as_deref()))
     }
 
@@ -102,6 +115,7 @@ impl Store {
             medium,
             directory,
             was_stopped: false,
+            boot_id: String::new(),
         })
     }
 
@@ -127,17 +141,28 @@ impl Store {
         Ok(self)
     }
 
-    /// Records whether the elector is stopped while its group works. That affects only its readiness.
-    pub(super) async fn write_stopped(self, is_stopped: bool) {
-        if !matches!(self.medium, Medium::Real(_)) {
-            return;
+    /// Records that the elector votes.
+    pub(super) async fn write_voting(self) {
+        self.write_readiness(BOOT_FILE, &self.boot_id).await;
+        if self.was_stopped {
+            self.write_readiness(STOPPED_FILE, "").await;
         }
-        let text = if is_stopped {
-            "while its group worked\n"
-        } else {
-            ""
-        };
-        if let Err(error) = self.write_file(STOPPED_FILE, text.to_owned()).await {
+    }
+
+    /// Records that the elector is stopped, and whether its group works.
+    pub(super) async fn write_stopped(self, is_working: bool) {
+        if is_working {
+            let text = "while its group worked\n";
+            self.write_readiness(STOPPED_FILE, text).await;
+        }
+        self.write_readiness(BOOT_FILE, "").await;
+    }
+
+    /// Writes a file that affects only the elector's readiness after a restart.
+    async fn write_readiness(&self, name: &'static str, text: &str) {
+        if matches!(self.medium, Medium::Real(_))
+            && let Err(error) = self.write_file(name, text.to_owned()).await
+        {
             tracing::warn!(%error, "this elector cannot record whether it was stopped, so its readiness may be wrong after a restart");
         }
     }

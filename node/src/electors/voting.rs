@@ -102,6 +102,8 @@ pub(super) struct ElectorTask<'a> {
     rivals: Vec<NodeId>,
     leaving: Leaving,
     reporter: Reporter,
+    /// Whether the state directory says that this elector has voted.
+    has_voted: bool,
 }
 
 impl<'a> ElectorTask<'a> {
@@ -129,6 +131,7 @@ impl<'a> ElectorTask<'a> {
             rivals: Vec::new(),
             leaving: Leaving::No,
             reporter,
+            has_voted: false,
         }
     }
 
@@ -145,9 +148,13 @@ impl<'a> ElectorTask<'a> {
         {
             written.into_iter().for_each(|done| self.on_written(done));
         }
-        if let Some(store) = self.store.as_deref().filter(|_| is_working) {
-            // Without the file, it is ready as after a power cut.
-            let _ = timeout(LEAVES_WITHIN, store.clone().write_stopped(true)).await;
+        if let Some(store) = self
+            .store
+            .as_deref()
+            .filter(|_| is_working || self.has_voted)
+        {
+            // Without the write, its next start is like one after a kill.
+            let _ = timeout(LEAVES_WITHIN, store.clone().write_stopped(is_working)).await;
         }
         end
     }
@@ -202,18 +209,19 @@ impl<'a> ElectorTask<'a> {
             self.advance_leaving(now);
             self.reporter
                 .report(now, &self.elector, &self.core.electors().local);
-            self.note_return();
+            self.note_first_vote();
         }
     }
 
-    /// Records that an elector that was stopped votes again.
-    fn note_return(&mut self) {
+    /// Records that the elector votes, so that its next start can tell a kill from a power cut.
+    fn note_first_vote(&mut self) {
         if let Some(store) = &mut self.store
-            && store.was_stopped
-            && !self.reporter.is_expected_back
+            && !self.has_voted
+            && self.elector.wait_reason().is_none()
         {
+            self.has_voted = true;
+            self.core.spawn(store.clone().write_voting());
             store.was_stopped = false;
-            self.core.spawn(store.clone().write_stopped(false));
         }
     }
 
