@@ -50,6 +50,8 @@ pub(crate) struct OwnTrust {
     key: Option<NodeKey>,
     /// Held from the reading of the files until the trust is replaced.
     reloading: Mutex<()>,
+    /// Why the files were not used when they last changed.
+    refusal: Mutex<Option<String>>,
 }
 
 // Its locks ignore poisoning, and a replacement is one assignment.
@@ -92,6 +94,14 @@ impl Node {
                 why: "this node was not started with `NodeBuilder::secret`".to_owned(),
             })),
         }
+    }
+
+    /// Why the node does not use what its secret, certificate or credential files hold, if it does not. It would not start with them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trust_refusal(&self) -> Option<String> {
+        let refusal = self.shared().trust.refusal.lock();
+        refusal.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Tells the mesh when the first of these certificates expires, with which this node serves HTTPS. Each is in DER.
@@ -156,6 +166,7 @@ impl OwnTrust {
             source,
             key: None,
             reloading,
+            refusal: Mutex::default(),
         }
     }
 
@@ -240,10 +251,13 @@ fn poll(shared: &Shared, before: Seen) -> Seen {
     }
     let applied = (found.clone())
         .and_then(|texts| apply(shared, source, &texts).map_err(|error| error.to_string()));
-    if let Err(error) = applied {
-        let files = source.files();
+    let files = source.files();
+    if let Err(error) = &applied {
         tracing::warn!(?files, %error, "the changed file is not used, and the node goes on with what it had");
     }
+    let names = Vec::from_iter(files.iter().map(|file| file.to_string_lossy())).join(", ");
+    let refusal = applied.err().map(|error| format!("{names}: {error}"));
+    *(shared.trust.refusal.lock()).unwrap_or_else(PoisonError::into_inner) = refusal;
     Some(found)
 }
 
