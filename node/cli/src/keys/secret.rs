@@ -62,19 +62,24 @@ pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
     let path = path.ok_or_else(|| Failure::usage("name the secret file with --file"))?;
     let before = SecretSource::File(path.clone()).read()?.secrets;
     let shown = path.display();
+    let newer = newer_of(&path, &before);
     let Stepped {
         after,
         warning,
         next,
-    } = step(before.clone(), newer_of(&path, &before))
-        .map_err(|why| Failure::usage(format!("{shown} {why}")))?;
+    } = step(before.clone(), &newer).map_err(|why| Failure::usage(format!("{shown} {why}")))?;
     if after != before {
         replace(&path, &after)
             .map_err(|error| Failure::failed(format!("{shown} cannot be written: {error}")))?;
     }
     if let (None, Some(added)) = (&before.other, &after.other) {
-        // Without the note, later steps say that they cannot tell.
-        let _ = std::fs::write(note_of(&path), format!("{}\n", added.id()));
+        let note = note_of(&path);
+        if let Err(error) = std::fs::write(&note, format!("{}\n", added.id())) {
+            output.warn(format_args!(
+                "{} cannot be written, so the next steps cannot tell which secret is the new one: {error}",
+                note.display()
+            ));
+        }
     } else if after.other.is_none() && before.other.is_some() {
         let _ = std::fs::remove_file(note_of(&path));
     }
@@ -99,8 +104,17 @@ pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// One step of a rotation. It gets the secrets, and whether the signing one is the newer one if that is known.
-type Step = fn(MeshSecrets, Option<bool>) -> Result<Stepped, &'static str>;
+/// One step of a rotation.
+type Step = fn(MeshSecrets, &Newer) -> Result<Stepped, &'static str>;
+
+/// Which of a file's two secrets was added last.
+#[derive(PartialEq, Eq)]
+enum Newer {
+    Signing,
+    Other,
+    /// The text says why it is not known.
+    Unknown(String),
+}
 
 struct Stepped {
     after: MeshSecrets,
@@ -116,15 +130,26 @@ fn note_of(path: &Path) -> PathBuf {
     note.into()
 }
 
-/// Whether the signing secret is the newer one, if the rotation began on this machine.
-fn newer_of(path: &Path, secrets: &MeshSecrets) -> Option<bool> {
-    let noted = std::fs::read_to_string(note_of(path)).ok()?;
-    let index = (secrets.iter()).position(|secret| secret.id().to_string() == noted.trim())?;
-    Some(index == 0)
+/// Reads the note, which exists only on the machine where the rotation began.
+fn newer_of(path: &Path, secrets: &MeshSecrets) -> Newer {
+    let note = note_of(path);
+    let shown = note.display();
+    let noted = match std::fs::read_to_string(&note) {
+        Ok(noted) => noted,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Newer::Unknown("`rolecast secret add` did not run on this file".to_owned());
+        }
+        Err(error) => return Newer::Unknown(format!("{shown} cannot be read ({error})")),
+    };
+    match (secrets.iter()).position(|secret| secret.id().to_string() == noted.trim()) {
+        Some(0) => Newer::Signing,
+        Some(_) => Newer::Other,
+        None => Newer::Unknown(format!("{shown} names neither of the two secrets")),
+    }
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "it is a `Step`")]
-fn show(after: MeshSecrets, _: Option<bool>) -> Result<Stepped, &'static str> {
+fn show(after: MeshSecrets, _: &Newer) -> Result<Stepped, &'static str> {
     Ok(Stepped {
         after,
         warning: None,
@@ -132,7 +157,7 @@ fn show(after: MeshSecrets, _: Option<bool>) -> Result<Stepped, &'static str> {
     })
 }
 
-fn add(secrets: MeshSecrets, _: Option<bool>) -> Result<Stepped, &'static str> {
+fn add(secrets: MeshSecrets, _: &Newer) -> Result<Stepped, &'static str> {
     if secrets.other.is_some() {
         return Err("has two secrets already: go on with `rolecast secret promote` or `retire`");
     }
@@ -144,19 +169,19 @@ fn add(secrets: MeshSecrets, _: Option<bool>) -> Result<Stepped, &'static str> {
     })
 }
 
-fn promote(secrets: MeshSecrets, signs_with_newer: Option<bool>) -> Result<Stepped, &'static str> {
+fn promote(secrets: MeshSecrets, newer: &Newer) -> Result<Stepped, &'static str> {
     let signing = secrets.other.ok_or(ONLY_ONE)?;
     let id = signing.id();
-    let warning = match signs_with_newer {
-        Some(false) => None,
-        Some(true) => Some(format!(
+    let warning = match newer {
+        Newer::Other => None,
+        Newer::Signing => Some(format!(
             "this SWITCHES BACK to the old secret {id}, because the new one was promoted already. To go on with the rotation, run `rolecast secret promote` once more"
         )),
-        None => Some(format!(
-            "`rolecast secret add` did not run on this file, so check that {id} is the secret that it added: a second `promote` switches back to the old one"
+        Newer::Unknown(why) => Some(format!(
+            "{why}, so check that {id} is the secret that it added: a second `promote` switches back to the old one"
         )),
     };
-    let next = if signs_with_newer == Some(true) {
+    let next = if *newer == Newer::Signing {
         "`rolecast secret retire` cancels the rotation"
     } else {
         "give clients new credentials and run `rolecast secret retire`"
@@ -170,19 +195,19 @@ fn promote(secrets: MeshSecrets, signs_with_newer: Option<bool>) -> Result<Stepp
     })
 }
 
-fn retire(secrets: MeshSecrets, signs_with_newer: Option<bool>) -> Result<Stepped, &'static str> {
+fn retire(secrets: MeshSecrets, newer: &Newer) -> Result<Stepped, &'static str> {
     let removed = secrets.other.ok_or(ONLY_ONE)?.id();
     let kept = secrets.signing.id();
-    let warning = match signs_with_newer {
-        Some(true) => None,
-        Some(false) => Some(format!(
+    let warning = match newer {
+        Newer::Signing => None,
+        Newer::Other => Some(format!(
             "this keeps the OLD secret {kept}, removes the new one {removed}, and so cancels the rotation"
         )),
-        None => Some(format!(
-            "this keeps {kept} and removes {removed}. If you skipped `rolecast secret promote`, or ran it twice, it keeps the OLD secret"
+        Newer::Unknown(why) => Some(format!(
+            "{why}; this keeps {kept} and removes {removed}. If you skipped `rolecast secret promote`, or ran it twice, it keeps the OLD secret"
         )),
     };
-    let next = if signs_with_newer == Some(true) {
+    let next = if *newer == Newer::Signing {
         "they trust only the new secret"
     } else {
         "they trust only that secret"

@@ -206,6 +206,16 @@ fn a_second_promote_says_that_it_switches_back() {
 }
 
 #[test]
+fn a_note_that_cannot_be_used_is_named() {
+    let place = Place::new();
+    std::fs::create_dir(place.path("mesh.secret.newer")).unwrap();
+    for step in ["add", "promote", "retire"] {
+        let said = place.run(&["secret", step, "--file", "mesh.secret"]).stderr;
+        assert!(said.contains("mesh.secret.newer cannot be"), "{said}");
+    }
+}
+
+#[test]
 fn an_attached_program_follows_a_daemon_that_has_missed_a_rotation() {
     let mut machine = Machine::new();
     machine.start("[program.answer]\ncommand = './one'\nroles = ['answer']");
