@@ -7,7 +7,7 @@ use rolecast::OwnerInfo;
 use rolecast_gateway::describe;
 
 use crate::electors::find;
-use crate::mesh::session::{OnInterrupt, with_node};
+use crate::mesh::session::visit;
 use crate::settings::node_options::{NodeOptions, Part};
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
@@ -30,22 +30,16 @@ pub(crate) struct OwnersArgs {
 /// Shows the owners.
 pub(crate) fn run(args: &OwnersArgs, output: &Output) -> Result<(), Failure> {
     let settings = args.node.settings(Part::Visitor("owners"), output)?;
-    let seeds = settings.seeds.clone();
-    with_node(
-        settings,
-        OnInterrupt::Incomplete,
-        output,
-        async |node, _| {
-            find(node, &seeds, args.wait).await?;
-            let owners = node.owners().await;
-            let owners = owners.map_err(|error| Failure::failed(error.to_string()))?;
-            if output.is_json() {
-                let mut events = owners.iter().map(describe::owner);
-                return events.try_for_each(|event| output.object(&event));
-            }
-            output.text(&render(&owners))
-        },
-    )
+    visit(settings, output, async |node, seeds| {
+        find(node, seeds, args.wait).await?;
+        let owners = node.owners().await;
+        let owners = owners.map_err(|error| Failure::failed(error.to_string()))?;
+        if output.is_json() {
+            let mut events = owners.iter().map(describe::owner);
+            return events.try_for_each(|event| output.object(&event));
+        }
+        output.text(&render(&owners))
+    })
 }
 
 fn render(owners: &[OwnerInfo]) -> String {

@@ -7,7 +7,7 @@ use rolecast::JobInfo;
 use rolecast_gateway::describe;
 
 use crate::mesh::obstacles::refusal;
-use crate::mesh::session::{OnInterrupt, with_node};
+use crate::mesh::session::visit;
 use crate::mesh::view::{View, find_mesh};
 use crate::settings::node_options::{NodeOptions, Part};
 use crate::terminal::duration::{parse_duration, show_duration};
@@ -36,33 +36,26 @@ pub(crate) struct JobsArgs {
 /// Lists the jobs.
 pub(crate) fn run(args: &JobsArgs, output: &Output) -> Result<(), Failure> {
     let settings = args.node.settings(Part::Visitor("jobs"), output)?;
-    let seeds = settings.seeds.clone();
-    with_node(
-        settings,
-        OnInterrupt::Incomplete,
-        output,
-        async |node, _| {
-            let mut view = View::of(node);
-            tokio::select! {
-                biased;
-                found = find_mesh(&mut view, &seeds, args.wait) => found.map(drop)?,
-                refusal = refusal(node, seeds.len()) => return Err(refusal),
-            }
-            let jobs = node.queue(&args.queue).jobs().await;
-            let jobs = jobs.map_err(|error| Failure::failed(error.to_string()))?;
-            let kept = jobs.iter().filter(|job| job.ticket.is_some());
-            if kept.count() >= LISTED_MAX {
-                output.note(
-                    "the list may have left out further jobs: `rolecast queues` counts them all",
-                );
-            }
-            if !output.is_json() {
-                return output.text(&render(&args.queue, &jobs));
-            }
-            jobs.iter()
-                .try_for_each(|job| output.object(&describe::job(&args.queue, job)))
-        },
-    )
+    visit(settings, output, async |node, seeds| {
+        let mut view = View::of(node);
+        tokio::select! {
+            biased;
+            found = find_mesh(&mut view, seeds, args.wait) => found.map(drop)?,
+            refusal = refusal(node, seeds.len()) => return Err(refusal),
+        }
+        let jobs = node.queue(&args.queue).jobs().await;
+        let jobs = jobs.map_err(|error| Failure::failed(error.to_string()))?;
+        let kept = jobs.iter().filter(|job| job.ticket.is_some());
+        if kept.count() >= LISTED_MAX {
+            output
+                .note("the list may have left out further jobs: `rolecast queues` counts them all");
+        }
+        if !output.is_json() {
+            return output.text(&render(&args.queue, &jobs));
+        }
+        jobs.iter()
+            .try_for_each(|job| output.object(&describe::job(&args.queue, job)))
+    })
 }
 
 fn render(queue: &str, jobs: &[JobInfo]) -> String {

@@ -6,7 +6,7 @@ use rolecast::{KeptError, MemberInfo, Node, RoleName};
 use tokio::time::Instant;
 
 use crate::mesh::obstacles::refusal;
-use crate::mesh::session::{OnInterrupt, with_node};
+use crate::mesh::session;
 use crate::mesh::view::View;
 use crate::settings::node_options::{NodeOptions, Part};
 use crate::terminal::failure::Failure;
@@ -30,16 +30,10 @@ pub(super) fn visit(
     work: impl AsyncFnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let settings = options.settings(Part::Visitor(command), output)?;
-    let seeds = settings.seeds.clone();
-    with_node(
-        settings,
-        OnInterrupt::Incomplete,
-        output,
-        async |node, _| {
-            find_keepers(node, &seeds, wait).await?;
-            work(node).await
-        },
-    )
+    session::visit(settings, output, async |node, seeds| {
+        find_keepers(node, seeds, wait).await?;
+        work(node).await
+    })
 }
 
 /// Waits for some keeper in the mesh; the failure says whether the mesh or only a keeper is missing.

@@ -103,6 +103,21 @@ pub(crate) fn with_node(
     })
 }
 
+/// Runs a command that only asks or tells the mesh something, and has failed if it is interrupted. `work` gets the seeds too.
+pub(crate) fn visit(
+    settings: Settings,
+    output: &Output,
+    work: impl AsyncFnOnce(&Node, &[String]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let seeds = settings.seeds.clone();
+    with_node(
+        settings,
+        OnInterrupt::Incomplete,
+        output,
+        async |node, _| work(node, &seeds).await,
+    )
+}
+
 /// What an interrupted command ends with.
 pub(crate) fn interrupted() -> Failure {
     Failure::failed("interrupted before it was done")
