@@ -12,25 +12,14 @@ NOW_MS = 1_800_000_000_000
 MINUTE_MS = 60_000
 
 
-def queue(name: str = "mail", **fields: Any) -> Json:
-    counts = ("all_waiting", "all_retrying", "oldest_ms", "done", "failed")
-    idle: Json = {
-        **dict.fromkeys(counts, 0),
-        "workers": [{}],
-        "partial": False,
-        "kept": None,
-    }
-    return {"queue": name, **idle, **fields}
-
-
 def reported(severity: str, problem: str) -> Json:
     finding = {"kind": "backlog", "subject": "mail", "nodes": [], "stands_for": 1}
     return {"reported": [{**finding, "severity": severity, "problem": problem}]}
 
 
-def attempts(ago_ms: int, done: int, failed: int) -> Json:
-    sample = {"at": NOW_MS - ago_ms, "done": done, "failed": failed}
-    return {"queues": [queue(done=500, failed=500)], "samples": {"mail": [sample]}}
+def failures(count: int) -> Json:
+    lost = {"unix_ms": NOW_MS, "roles": ["db"], "unheld": ["db"], "unlisted": 0}
+    return {f"n{n}": {"name": f"n{n}", **lost} for n in range(count)}
 
 
 def skipped(ago_ms: int) -> Json:
@@ -41,31 +30,19 @@ def skipped(ago_ms: int) -> Json:
 # Each state is followed by the beginning of each finding. A state without one is healthy.
 CASES: list[tuple[Json, *tuple[str, ...]]] = [
     (
-        {**reported("warning", "It waits."), "hadKeepers": True},
-        "critical: All keepers are gone",
+        {**reported("warning", "It waits."), "failures": failures(1)},
+        "critical: Since n0 failed",
         "warning: It waits.",
     ),
-    ({"hadKeepers": True, "keepers": [{}]},),
     (
-        {"programs": [{"program": f"p{n}", "state": "failing"} for n in range(9)]},
-        "critical: The program p0 keeps failing",
-        "critical: The program p1",
-        "critical: The program p2",
-        "critical: There are 6 more programs that keep failing",
-    ),
-    (attempts(1_000, done=100, failed=9),),
-    (attempts(2 * MINUTE_MS, done=0, failed=9),),
-    (attempts(1_000, done=2, failed=9), "warning: The jobs of mail keep failing"),
-    (
-        {"queues": [queue(all_retrying=1, failed=5, last_failure="451")]},
-        "warning: The jobs of mail keep failing. The last error is “451”",
+        {"failures": failures(9)},
+        "critical: Since n0 failed",
+        "critical: Since n1",
+        "critical: Since n2",
+        "critical: There are 6 more failed members",
     ),
     (skipped(6 * MINUTE_MS),),
-    (
-        {**skipped(MINUTE_MS), "programs": [{"program": "api", "state": "failing"}]},
-        "critical: The program api keeps failing",
-        "warning: HTTP readers of this node have missed events",
-    ),
+    (skipped(MINUTE_MS), "warning: HTTP readers of this node have missed events"),
     ({"errors": {"queues": {"status": 403}}},),
     ({"errors": {"queues": {}}}, "warning: The page cannot check the queues"),
 ]
@@ -74,14 +51,14 @@ CASES: list[tuple[Json, *tuple[str, ...]]] = [
 def check_findings(browser: Browser) -> None:
     """Needs an open page, from which it imports the module."""
     script = """
-        const [states, now_ms] = arguments;
+        const [states] = arguments;
         return import("./v1/page/findings.js").then(({ findingsOf }) => states.map((state) => {
-          const mesh = { queues: [], electors: [], keepers: [], reported: [], programs: [], rates: [], ...state };
-          for (const name of ["members", "samples", "failures", "errors"]) mesh[name] = new Map(Object.entries(state[name] ?? {}));
-          return findingsOf(mesh, now_ms).map(({ severity, text }) => `${severity}: ${text}`);
+          const mesh = { reported: [], rates: [], ...state };
+          for (const name of ["failures", "errors"]) mesh[name] = new Map(Object.entries(state[name] ?? {}));
+          return findingsOf(mesh).map(({ severity, text }) => `${severity}: ${text}`);
         }));
     """
-    results = browser.run(script, [case[0] for case in CASES], NOW_MS)
+    results = browser.run(script, [case[0] for case in CASES])
     for (state, *starts), found in zip(CASES, results, strict=True):
         begun = [text[: len(start)] for text, start in zip(found, starts)]
         expect(f"the findings of {state}", begun + found[len(starts) :], starts)

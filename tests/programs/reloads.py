@@ -1,9 +1,13 @@
 """What a reload changes besides programs, and the readiness of a durable consumer."""
 
 import http.client
+import json
+import os
+import signal
 import ssl
 import subprocess
 import sys
+from functools import partial
 
 from machine import eventually, free_port
 
@@ -37,11 +41,13 @@ roles = ["orders"]
     eventually(lambda: billed.exists() and billed.read_text() == "17 shoes")
 
 
-def write_certificate(machine):
+def write_certificate(machine, before=()):
     """Writes a certificate and its key, and returns the certificate."""
     command = """openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes
         -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -keyout key.pem -out cert.pem"""
-    subprocess.run(command.split(), cwd=machine.path, capture_output=True, check=True)
+    subprocess.run(
+        [*before, *command.split()], cwd=machine.path, capture_output=True, check=True
+    )
     return (machine.path / "cert.pem").read_text()
 
 
@@ -54,23 +60,26 @@ def write_tokens(machine, generation):
     return [admin, shop]
 
 
-def test_a_reload_applies_tokens_and_certificates_and_names_other_keys(machine):
-    port = free_port()
-
-    def status(certificate, token):
+def statuses_at(port, certificate, tokens, path="/v1/node"):
+    def status(token):
         context = ssl.create_default_context(cadata=certificate)
         link = http.client.HTTPSConnection("127.0.0.1", port, context=context)
         try:
-            link.request("GET", "/v1/node", None, {"Authorization": f"Bearer {token}"})
+            link.request("GET", path, None, {"Authorization": f"Bearer {token}"})
             return link.getresponse().status
         except ssl.SSLCertVerificationError:
             return "another certificate"
+        except ConnectionRefusedError:
+            return "no node"
         finally:
             link.close()
 
-    def statuses(certificate, tokens):
-        return {status(certificate, token) for token in tokens}
+    return set(map(status, tokens))
 
+
+def test_a_reload_applies_tokens_and_certificates_and_names_other_keys(machine):
+    port = free_port()
+    statuses = partial(statuses_at, port)
     first = write_certificate(machine)
     old = write_tokens(machine, "old")
     machine.configure(HTTPS.format(port=port))
@@ -83,21 +92,104 @@ def test_a_reload_applies_tokens_and_certificates_and_names_other_keys(machine):
     assert ended.returncode == 0, ended
     assert statuses(second, new) == {200} and statuses(second, old) == {401}
     assert "restart" not in ended.stderr, ended
+    assert "has applied the tokens and the certificate" in ended.stdout, ended
+    log = machine.path / "daemon.log"
+    eventually(lambda: "has applied the tokens and the certificate" in log.read_text())
+    applied = {"event": "reloaded", "applied": ["tokens", "certificate"]}
+    assert json.loads(machine.ok("reload", "--json")) == applied
 
-    for name in ("admin.token", "tokens.toml", "cert.pem", "key.pem"):
-        good = (machine.path / name).read_text()
+    for name in ("admin.token", "tokens.toml"):
         refused = write_tokens(machine, "refused")
         machine.write(name, "broken", "600")
         machine.fails(name, "reload")
         assert statuses(second, new) == {200} and statuses(second, refused) == {401}
+
+    # No other broken file keeps a token in use.
+    for name in ("cert.pem", "key.pem", "node.toml"):
+        good = (machine.path / name).read_text()
+        old, new = new, write_tokens(machine, name)
+        machine.write(name, "broken", "600")
+        machine.fails("applied all the same: the tokens", "reload")
+        assert statuses(second, new) == {200} and statuses(second, old) == {401}
         machine.write(name, good, "600")
 
-    write_tokens(machine, "new")
+    machine.write("tokens.toml", f'[shop]\ntoken = "{new[0]}"\n', "600")
+    machine.fails("shop has the token of `http-token-file`", "reload")
+    assert statuses(second, new[:1], "/v1/clients") == {200}
+    machine.restart_daemon()
+    assert statuses(second, new[:1], "/v1/clients") == {200}
+    new = write_tokens(machine, "new")
+
+    for when, problem in [("+10 days", "not valid yet"), ("-99 days", "has expired")]:
+        write_certificate(machine, before=["faketime", when])
+        machine.fails(problem, "reload")
+        assert statuses(second, new) == {200}
+    eventually(lambda: "has expired" in machine.run("doctor").stdout)
+    assert statuses(second, new, "/readyz?restart=true") == {503}
+
     third = write_certificate(machine)
     eventually(lambda: statuses(third, new) == {200})
+    machine.ok("doctor")
 
     machine.configure(HTTPS.format(port=free_port()) + "http-control = true\n")
     ended = machine.run("reload")
     assert ended.returncode == 0, ended
     assert "need a restart of the daemon: http, http-control\n" in ended.stderr, ended
     assert statuses(third, new) == {200}
+
+
+def test_sighup_reloads_a_node_without_a_terminal(machine):
+    port = free_port()
+    certificate = write_certificate(machine)
+    machine.configure(HTTPS.format(port=port))
+    # Without `attach`, a node is no daemon.
+    plain = (machine.path / "node.toml").read_text().replace("attach =", "# attach =")
+    machine.write("plain.toml", plain, "600")
+
+    def accepts(generation):
+        tokens = write_tokens(machine, generation)
+        return lambda: statuses_at(port, certificate, tokens) == {200}
+
+    for config in ("node.toml", "plain.toml"):
+        has_started = accepts("first")
+        command = [
+            "env",
+            "--default-signal=HUP",
+            "rolecast",
+            "node",
+            "--config",
+            config,
+        ]
+        with subprocess.Popen(
+            command,
+            cwd=machine.path,
+            env=machine.env,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        ) as node:
+            try:
+                eventually(has_started)
+                has_reloaded = accepts("second")
+                node.send_signal(signal.SIGHUP)
+                eventually(has_reloaded)
+                assert node.poll() is None
+            finally:
+                node.terminate()
+
+
+def test_a_node_ends_with_its_terminal(machine):
+    machine.configure("")
+    window, terminal = os.openpty()
+    command = "env --default-signal=HUP setsid --ctty rolecast node --config node.toml"
+    streams = dict.fromkeys(["stdin", "stdout", "stderr"], terminal)
+    with subprocess.Popen(
+        command.split(), cwd=machine.path, env=machine.env, **streams
+    ) as node:
+        try:
+            os.close(terminal)
+            eventually(lambda: machine.run("programs").returncode == 0)
+            os.close(window)
+            node.wait(60)
+        finally:
+            node.terminate()

@@ -11,7 +11,7 @@ import { isInternal, isShortened, memberOf, mesh, nameOf, unlistedRoles } from "
 export const ALERTS_MS = 1_000;
 /** What fixes itself within this time, such as a restart, is not shown. */
 const GRACE_MS = 5_000;
-/** The page remembers this many failed members. The node knows nothing of members that are gone. */
+/** The page remembers this many failed members. The node does not remember their roles. */
 const FAILURES_MAX = 20;
 /** In a mesh with shortened lists of roles, the page asks the node about this many roles of a failed member. */
 const LOOKUPS_MAX = 4;
@@ -28,7 +28,7 @@ export async function refreshFindings() {
 export function noteFailure(node, unix_ms) {
   const member = memberOf(node);
   if (!member) return;
-  const roles = member.roles.filter((role) => !isInternal(role) || /^rolecast:(worker|elector):/.test(role));
+  const roles = member.roles.filter((role) => !isInternal(role) || role.startsWith("rolecast:worker:"));
   mesh.failures.set(node, { name: nameOf(node), unix_ms, roles, unheld: [], unlisted: unlistedRoles(member) });
   for (const oldest of [...mesh.failures.keys()].slice(0, -FAILURES_MAX)) mesh.failures.delete(oldest);
   pollSoon("failures");
@@ -89,7 +89,7 @@ let firstSeen = new Map();
 
 export async function showAlerts() {
   const now = performance.now();
-  const found = findingsOf(mesh, Date.now());
+  const found = findingsOf(mesh);
   // What is wrong when the page opens has most likely been so for a while.
   const since = now < GRACE_MS ? -GRACE_MS : now;
   firstSeen = new Map(found.map(({ key }) => [key, firstSeen.get(key) ?? since]));

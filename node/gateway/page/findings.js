@@ -1,29 +1,22 @@
 // What is wrong in a mesh, in words and with what to do about it.
 // The node reports what `rolecast doctor` would. The rules here add what only a page that stays open can know.
 
-import { count, numberOf, shortened, sum, timeOfDay } from "./format.js";
+import { count, numberOf, sum, timeOfDay } from "./format.js";
 import { isInternal, isPattern, queueName, suffixes } from "./state.js";
 
 /** More findings of one kind become one line with their count. */
 const PER_RULE_MAX = 3;
-/** A guess: so many failed attempts in a minute are no accident, if fewer jobs succeed. */
-const FAILURES_MIN = 5;
-const FAILURES_MS = 60_000;
 const SKIPPED_MS = 300_000;
 
 /**
  * All that is wrong, the critical first.
  * @param {MeshState} mesh
- * @param {number} now_ms
  * @returns {Finding[]}
  */
-export function findingsOf(mesh, now_ms) {
+export function findingsOf(mesh) {
   const found = [
     ...mesh.reported.map(withLinks),
-    ...lostKeepers(mesh),
     ...limited("failed members whose roles have no holder", lostRoles(mesh)),
-    ...limited("programs that keep failing", failingPrograms(mesh.programs)),
-    ...limited("queues whose jobs keep failing", failingQueues(mesh, now_ms)),
     ...skippedEvents(mesh.rates),
     ...failedSources(mesh.errors),
   ];
@@ -81,7 +74,6 @@ function limited(kind, findings) {
   ];
 }
 
-const mostFirst = (items, measure) => [...items].sort((a, b) => measure(b) - measure(a));
 const jobsLink = (queue) => [{ queue, text: "Show the queue" }];
 
 /**
@@ -93,26 +85,18 @@ function withLinks({ kind, severity, problem, remedy, subject, nodes, stands_for
   const links = nodes.slice(0, PER_RULE_MAX).map((node) => ({ node }));
   if (nodes.length > PER_RULE_MAX && ["unreachable", "suspect"].includes(kind))
     links.push({ only: kind, text: "Show all" });
-  if (["no-worker", "backlog", "no-dispatcher"].includes(kind)) links.push(...jobsLink(subject));
+  if (["no-worker", "backlog", "jobs-failing", "no-dispatcher"].includes(kind)) links.push(...jobsLink(subject));
   if (kind === "dead-letters") links.push({ dead: subject, text: "Show the dead letters" });
   const key = [kind, subject, subject && nodes[0]].join(" ");
   return { key, severity, text: problem, advice: remedy, links, standsFor: stands_for };
 }
 
-/** A mesh whose keepers have all gone looks like one that never had any. */
-function lostKeepers({ keepers, hadKeepers }) {
-  const text = "All keepers are gone, so kept messages are neither stored nor delivered.";
-  return hadKeepers && keepers.length === 0 ? [critical("keepers", text, "Start a majority of them.")] : [];
-}
-
-function lostRoles({ failures, electors }) {
+function lostRoles({ failures }) {
   return [...failures].flatMap(([node, { name, unix_ms, roles, unheld, unlisted }]) => {
     const missed = Object.entries({
       holds: unheld.filter((role) => !isInternal(role) && !isPattern(role)),
       "subscribes to": unheld.filter(isPattern),
       "works on": suffixes(unheld, "rolecast:worker:").map(queueName),
-      // The other electors, if there are any, say themselves who is missing.
-      "is elector": electors.length ? [] : suffixes(unheld, "rolecast:elector:"),
     }).filter(([, names]) => names.length);
     if (missed.length === 0) return [];
     const more = (names) => (names.length > PER_RULE_MAX ? ` and ${count(names.length - PER_RULE_MAX)} more` : "");
@@ -123,38 +107,6 @@ function lostRoles({ failures, electors }) {
     const rest = unchecked ? ` The page has not checked ${count(unchecked)} more of its roles.` : "";
     const text = `Since ${name} failed at ${timeOfDay(unix_ms)}, ${clauses.join(", and ")}.${rest}`;
     return [{ ...critical(`failure ${node}`, text, "Start it again, or start a replacement."), failure: node }];
-  });
-}
-
-function failingPrograms(programs) {
-  return programs
-    .filter(({ state }) => state === "failing")
-    .map(({ program, last_exit }) => {
-      const text = `The program ${program} keeps failing${last_exit ? `: ${last_exit.reason}` : ""}.`;
-      return critical(`program ${program}`, text, "Read its output below, and revert it if its version is new.");
-    });
-}
-
-/** The counts of the workers cover their whole lives, so only what the page has seen lately tells of the present. */
-function failingQueues({ queues, samples }, now_ms) {
-  return mostFirst(
-    queues.filter(({ failed }) => failed > 0),
-    ({ failed }) => failed,
-  ).flatMap(({ queue, done, failed, all_retrying, last_failure }) => {
-    const recent = (samples.get(queue) ?? []).filter(({ at }) => at > now_ms - FAILURES_MS);
-    const failedLately = sum(recent.map((sample) => sample.failed));
-    const failsNow = failedLately >= FAILURES_MIN && failedLately > sum(recent.map((sample) => sample.done));
-    const neverWorked = all_retrying > 0 && done === 0 && failed >= FAILURES_MIN;
-    if (!failsNow && !neverWorked) return [];
-    const error = last_failure ? ` The last error is “${shortened(last_failure.trim(), 160)}”.` : "";
-    return [
-      warning(
-        `failing ${queue}`,
-        `The jobs of ${queueName(queue)} keep failing.${error}`,
-        "Fix the cause before they run out of attempts.",
-        jobsLink(queue),
-      ),
-    ];
   });
 }
 

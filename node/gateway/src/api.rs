@@ -39,6 +39,7 @@ use self::routes::Resolved;
 use crate::daemon::programs::Programs;
 use crate::daemon::tenant::Tenant;
 use crate::describe;
+use crate::findings::Examiner;
 use crate::http::body::{Body, full, pieces};
 use crate::http::budget::MemoryBudget;
 use crate::http::headers;
@@ -153,6 +154,7 @@ pub(crate) struct Api {
     pub(crate) clients: Clients,
     pub(crate) programs: Programs,
     pub(crate) counters: Counters,
+    examiner: Examiner,
 }
 
 impl Api {
@@ -161,12 +163,14 @@ impl Api {
         expects_others: bool,
         public_url: Option<PublicUrl>,
         programs: Programs,
+        examiner: Examiner,
         callers: usize,
     ) -> Self {
         let callers = Arc::new(Semaphore::new(callers));
         Api {
             expects_others,
             programs,
+            examiner,
             ..Api::with_limits(
                 node,
                 MemoryBudget::new(),
@@ -223,6 +227,7 @@ impl Api {
             tickets: Arc::default(),
             ticket_node: node.clone(),
             issuer: node.clone(),
+            examiner: Examiner::visiting(&node),
             rates: Rates::default(),
             new_work_budget: budget.for_new_work(),
             arrivals,

@@ -1,24 +1,32 @@
 //! What is wrong in a mesh, in words and with a remedy: for `rolecast doctor`, the live page and the strict readiness check.
 //!
-//! [`examine`] asks the mesh, and the rules are pure functions of the answers.
+//! An [`Examiner`] asks the mesh, and the rules are pure functions of the answers.
 //! Their thresholds are those of the alert rules in `contrib`, where those have one.
 
+mod machine;
 mod members;
 mod seats;
 mod work;
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use rolecast::{KeeperInfo, Node, NodeId};
 use schemars::JsonSchema;
 use serde::Serialize;
+use serde_json::Value;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use self::machine::Machine;
+use crate::daemon::programs::Programs;
 use crate::describe::jobs::Queue;
 use crate::describe::kept::{Keeper, KeptRole};
 use crate::describe::mesh::{Elector, Member};
 use crate::describe::values::Hex;
+use crate::history::{Attempts, History, Seats};
 
 /// More findings of one kind become one, with their count.
 const PER_KIND_MAX: usize = 4;
@@ -26,6 +34,8 @@ const PER_KIND_MAX: usize = 4;
 const CATCHES_UP_WITHIN: Duration = Duration::from_millis(500);
 /// How long the leading keeper may take to list its roles.
 const ROLES_WITHIN: Duration = Duration::from_secs(3);
+/// A guess: a node has its direct links this long after its start.
+const DIALS_WITHIN: Duration = Duration::from_secs(10);
 
 /// One thing that is wrong.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -62,6 +72,15 @@ pub(crate) struct Findings {
     pub(crate) findings: Vec<Finding>,
 }
 
+/// What is wrong, and how much of the mesh was seen.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    pub(crate) findings: Vec<Finding>,
+    nodes: usize,
+    electors: usize,
+    keepers: usize,
+}
+
 /// What the mesh has answered.
 #[derive(Debug, Default)]
 struct Answers {
@@ -74,39 +93,194 @@ struct Answers {
     /// What the leading keeper had committed a moment before.
     earlier_commit_index: u64,
     queues: Vec<Queue>,
+    /// The counts of the queues up to a minute ago, if somebody has looked then.
+    earlier_attempts: BTreeMap<String, Attempts>,
     kept: Vec<KeptRole>,
+    lost_seats: Seats,
+    /// The names of credentials that expired while clients used them.
+    expired_credentials: Vec<String>,
+    machine: Machine,
 }
 
-/// Asks the mesh what is wrong. It takes a few seconds if nodes do not answer.
-pub async fn examine(node: &Node) -> Vec<Finding> {
-    let (mut answers, queues, members) =
-        tokio::join!(ask_seats(node), node.queues(), node.members());
-    let seats = answers.electors.iter().map(|elector| elector.seat);
-    let clock = async |seat| Some((seat, node.elector_clock_ahead_ms(seat).await?));
-    let clocks = join_all(seats.map(clock)).await;
-    answers.clocks = clocks.into_iter().flatten().collect();
-    if answers.keepers.iter().any(|keeper| keeper.state == "leads")
-        && let Ok(Ok(roles)) = timeout(ROLES_WITHIN, node.kept_roles()).await
-    {
-        answers.kept = roles.iter().map(KeptRole::from).collect();
+/// Finds what is wrong, from one node's point of view.
+#[derive(Clone, Debug)]
+pub struct Examiner {
+    node: Node,
+    pub(crate) history: History,
+    /// Whether the node has seeds other than itself.
+    expects_others: bool,
+    /// Whether the advertised address was the machine's own at the start. Behind NAT it never is.
+    had_address: bool,
+    /// When the node began to serve, unless it is a command's.
+    started: Option<Instant>,
+    /// Why the files of the HTTPS certificate are not used.
+    https_refusal: Option<watch::Receiver<Option<String>>>,
+    programs: Programs,
+}
+
+impl Examiner {
+    /// For a node that has just joined, and so knows only what the mesh says at present.
+    #[must_use]
+    pub fn visiting(node: &Node) -> Self {
+        Examiner {
+            node: node.clone(),
+            history: History::default(),
+            expects_others: false,
+            had_address: false,
+            started: None,
+            https_refusal: None,
+            programs: Programs::default(),
+        }
     }
-    answers.queues = queues.iter().map(Queue::from).collect();
-    let without_roles = |mut member: rolecast::MemberInfo| {
-        member.roles.clear();
-        Member::from(&member)
-    };
-    answers.members = members.into_iter().map(without_roles).collect();
-    answers.now_ms = crate::describe::unix_ms();
-    findings_of(&answers)
-}
 
-/// Why it is not safe to restart an elector or a keeper now, if it is not.
-pub(crate) async fn obstacle_to_restart(node: &Node) -> Option<String> {
-    obstacle_in(&ask_seats(node).await)
+    /// For the node of a gateway.
+    pub(crate) fn resident(
+        node: &Node,
+        history: History,
+        expects_others: bool,
+        https_refusal: Option<watch::Receiver<Option<String>>>,
+        programs: Programs,
+    ) -> Self {
+        Examiner {
+            node: node.clone(),
+            history,
+            expects_others,
+            had_address: !machine::is_foreign(node.addr().ip()),
+            started: Some(Instant::now()),
+            https_refusal,
+            programs,
+        }
+    }
+
+    /// The same, for a client that may not see the programs.
+    pub(crate) fn without_programs(&self) -> Self {
+        Examiner {
+            programs: Programs::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Asks the mesh what is wrong. It takes a few seconds if nodes do not answer.
+    ///
+    /// `elsewhere` gives the programs of other machines, each with its `host`.
+    pub async fn examine(&self, elsewhere: impl Future<Output = Vec<Value>>) -> Report {
+        let node = &self.node;
+        let (mut answers, queues, programs, elsewhere) = tokio::join!(
+            self.ask_seats(),
+            node.queues(),
+            self.programs.all(),
+            elsewhere
+        );
+        let seats = answers.electors.iter().map(|elector| elector.seat);
+        let clock = async |seat| Some((seat, node.elector_clock_ahead_ms(seat).await?));
+        let (clocks, kept) =
+            tokio::join!(join_all(seats.map(clock)), self.ask_kept(&answers.keepers));
+        answers.clocks = clocks.into_iter().flatten().collect();
+        answers.kept = kept;
+        self.history.sample(&queues);
+        answers.earlier_attempts = self.history.earlier_attempts();
+        answers.queues = queues.iter().map(Queue::from).collect();
+        answers.machine.programs = programs.unwrap_or_default();
+        answers.machine.programs.extend(elsewhere);
+        let expired = self.history.expired_credentials(node).await;
+        answers.expired_credentials = expired
+            .into_iter()
+            .map(|credential| credential.name)
+            .collect();
+        answers.now_ms = crate::describe::unix_ms();
+        let is_counted = |member: &&Member| {
+            member.daemon.is_none() && (self.started.is_some() || member.link != "self")
+        };
+        Report {
+            findings: findings_of(&answers),
+            nodes: answers.members.iter().filter(is_counted).count(),
+            electors: answers.electors.len(),
+            keepers: answers.keepers.len(),
+        }
+    }
+
+    /// The nodes that admit clients with credentials, were declared failed within the last day, and are not back.
+    #[must_use]
+    pub fn failed_nodes(&self) -> Vec<(NodeId, SocketAddr)> {
+        self.history.failed_nodes()
+    }
+
+    /// Why it is not safe to restart an elector or a keeper now, if it is not.
+    pub(crate) async fn obstacle_to_restart(&self) -> Option<String> {
+        obstacle_in(&self.ask_seats().await)
+    }
+
+    /// Asks the electors and keepers, and adds what the node knows without asking.
+    async fn ask_seats(&self) -> Answers {
+        let node = &self.node;
+        let (electors, mut keepers) = tokio::join!(node.electors(), node.keepers());
+        let indexes = |keepers: &[KeeperInfo]| {
+            let working = keepers.iter().filter(|keeper| keeper.trouble.is_none());
+            Vec::from_iter(working.map(|keeper| keeper.commit_index))
+        };
+        let earlier = indexes(&keepers);
+        let earlier_commit_index = earlier.iter().copied().max().unwrap_or(0);
+        // The keepers answer at slightly different times, so a busy follower always seems a little behind.
+        if earlier.iter().any(|index| *index < earlier_commit_index) {
+            sleep(CATCHES_UP_WITHIN).await;
+            keepers = node.keepers().await;
+        }
+        let without_roles = |mut member: rolecast::MemberInfo| {
+            member.roles.clear();
+            Member::from(&member)
+        };
+        let members = Vec::from_iter(node.members().await.into_iter().map(without_roles));
+        Answers {
+            electors: (electors.iter().map(|elector| Elector::new(elector, ""))).collect(),
+            keepers: keepers.iter().map(Keeper::from).collect(),
+            earlier_commit_index,
+            lost_seats: self.history.lost_seats(),
+            machine: self.inspect_machine(&members),
+            members,
+            ..Answers::default()
+        }
+    }
+
+    async fn ask_kept(&self, keepers: &[Keeper]) -> Vec<KeptRole> {
+        if keepers.iter().any(|keeper| keeper.state == "leads")
+            && let Ok(Ok(roles)) = timeout(ROLES_WITHIN, self.node.kept_roles()).await
+        {
+            return roles.iter().map(KeptRole::from).collect();
+        }
+        Vec::new()
+    }
+
+    fn inspect_machine(&self, members: &[Member]) -> Machine {
+        let is_other_node = |member: &Member| member.link != "self" && members::is_node(member);
+        let ip = self.node.addr().ip();
+        let certificate = self
+            .https_refusal
+            .as_ref()
+            .and_then(|why| why.borrow().clone());
+        Machine {
+            is_alone: self.expects_others && !members.iter().any(is_other_node),
+            lost_address: (self.had_address && machine::is_foreign(ip)).then_some(ip),
+            refusals: self
+                .node
+                .trust_refusal()
+                .into_iter()
+                .chain(certificate)
+                .collect(),
+            programs: Vec::new(),
+            has_dialled: self.started.is_some_and(|at| at.elapsed() > DIALS_WITHIN),
+        }
+    }
 }
 
 fn obstacle_in(answers: &Answers) -> Option<String> {
-    let mut found = seats::absent_electors(answers);
+    // The check needs no token, so it names no file.
+    if !answers.machine.refusals.is_empty() {
+        return Some(
+            "This node has refused a changed file, which `rolecast doctor` names.".to_owned(),
+        );
+    }
+    let mut found = machine::alone(answers);
+    found.extend(seats::absent_electors(answers));
     found.extend(seats::absent_keepers(answers));
     let mut full = seats::full_disks(answers);
     full.retain(|finding| finding.severity == Severity::Critical);
@@ -117,29 +291,13 @@ fn obstacle_in(answers: &Answers) -> Option<String> {
     found.into_iter().next().map(|finding| finding.problem)
 }
 
-async fn ask_seats(node: &Node) -> Answers {
-    let (electors, mut keepers) = tokio::join!(node.electors(), node.keepers());
-    let indexes = |keepers: &[KeeperInfo]| {
-        let working = keepers.iter().filter(|keeper| keeper.trouble.is_none());
-        Vec::from_iter(working.map(|keeper| keeper.commit_index))
-    };
-    let earlier = indexes(&keepers);
-    let earlier_commit_index = earlier.iter().copied().max().unwrap_or(0);
-    // The keepers answer at slightly different times, so a busy follower always seems a little behind.
-    if earlier.iter().any(|index| *index < earlier_commit_index) {
-        sleep(CATCHES_UP_WITHIN).await;
-        keepers = node.keepers().await;
-    }
-    Answers {
-        electors: (electors.iter().map(|elector| Elector::new(elector, ""))).collect(),
-        keepers: keepers.iter().map(Keeper::from).collect(),
-        earlier_commit_index,
-        ..Answers::default()
-    }
-}
-
 fn findings_of(answers: &Answers) -> Vec<Finding> {
     let rules = [
+        machine::lost_address,
+        machine::alone,
+        machine::refused_files,
+        machine::cut_links,
+        machine::failing_programs,
         seats::absent_electors,
         seats::absent_keepers,
         seats::full_disks,
@@ -147,9 +305,11 @@ fn findings_of(answers: &Answers) -> Vec<Finding> {
         members::silent,
         members::stuck_holders,
         members::expiring,
+        members::expired,
         members::rotation,
         members::versions,
         work::without_worker,
+        work::failing_jobs,
         work::backlogs,
         work::silent_dispatchers,
         work::full_roles,

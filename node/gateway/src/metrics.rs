@@ -15,6 +15,7 @@ use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo, RoleNa
 use serde_json::Value;
 
 use self::recorder::{Family, Kind, Registry};
+use crate::history::History;
 
 /// How many vanished queues keep their counters.
 const QUEUES_MAX: usize = 10_000;
@@ -109,21 +110,26 @@ pub(crate) struct Gauges<'a> {
 pub(crate) async fn text(
     node: &Node,
     counters: &Counters,
+    history: &History,
     gauges: Gauges<'_>,
     programs: &[Value],
 ) -> String {
     let mut text = render(&recorder::GLOBAL);
     let me = node.id();
-    let queues = counters.merge_with_previous(node.queues().await);
+    let queues = node.queues().await;
+    history.sample(&queues);
+    let queues = counters.merge_with_previous(queues);
     let mut writer = MetricWriter {
         text: &mut text,
         node: me,
     };
     add_queues(&mut writer, &queues);
     add_programs(&mut writer, programs);
-    members::add(&mut writer, &node.members().await);
-    add_electors(&mut writer, &node.electors().await, counters);
-    kept::add(&mut writer, node, counters).await;
+    let expired = history.expired_credentials(node).await;
+    members::add(&mut writer, &node.members().await, &expired);
+    let lost = history.lost_seats();
+    add_electors(&mut writer, &node.electors().await, counters, lost.elector);
+    kept::add(&mut writer, node, counters, lost.keeper).await;
     let requests = (1..).zip(&counters.by_class[1..]).map(|(class, count)| {
         let status = format!("{class}xx");
         (
@@ -160,6 +166,7 @@ fn add_electors(
     writer: &mut MetricWriter<'_, impl Display>,
     electors: &[ElectorInfo],
     counters: &Counters,
+    has_lost_one: bool,
 ) {
     let leads = electors
         .iter()
@@ -183,7 +190,7 @@ fn add_electors(
         (vec![("seat", seat.to_string())], f64::from(u8::from(votes)))
     });
     writer.add("rolecast_elector_state", Kind::Gauge, states);
-    let leader = (seats > 0).then(|| (vec![], f64::from(u8::from(leads))));
+    let leader = (seats > 0 || has_lost_one).then(|| (vec![], f64::from(u8::from(leads))));
     writer.add("rolecast_electors_leader", Kind::Gauge, leader);
 }
 

@@ -33,6 +33,8 @@ use crate::auth::guard::Guard;
 use crate::auth::tokens::Tokens;
 use crate::daemon::programs::{AskDaemon, LogRefusal, Programs};
 use crate::daemon::tenant::Host;
+use crate::findings::Examiner;
+use crate::history::History;
 use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
 use crate::streams::readers::ROLES_MAX;
@@ -125,6 +127,9 @@ pub struct Gateway {
     expects_others: bool,
     public_url: Option<PublicUrl>,
     programs: Programs,
+    history: History,
+    /// Whether the node has seeds that are not its own address.
+    has_other_seeds: bool,
 }
 
 /// One listening socket, with its TLS and authorization settings.
@@ -189,6 +194,7 @@ impl Gateway {
                 is_allowed: address.ip().is_loopback(),
                 ..Programs::default()
             },
+            ..Gateway::default()
         })
     }
 
@@ -196,6 +202,23 @@ impl Gateway {
     #[must_use]
     pub fn keys(&self) -> Option<Keys> {
         self.keys.clone()
+    }
+
+    /// Makes it a finding that the node sees no other one.
+    pub fn report_being_alone(&mut self) {
+        self.has_other_seeds = true;
+    }
+
+    /// What finds the faults that this gateway reports. It remembers what happens while the gateway [serves](Self::serve).
+    #[must_use]
+    pub fn examiner(&self, node: &Node) -> Examiner {
+        Examiner::resident(
+            node,
+            self.history.clone(),
+            self.has_other_seeds,
+            self.keys.as_ref().and_then(Keys::watch_refusal),
+            self.programs.clone(),
+        )
     }
 
     /// Shows the programs of this node's daemon.
@@ -247,6 +270,7 @@ impl Gateway {
 
     /// Returns a future that serves a node until it closes, and a handle to drain it first.
     pub fn serve(self, node: Node) -> (impl Future<Output = ()>, Drain) {
+        let examiner = self.examiner(&node);
         let (private, tenants) = self.private.unzip();
         let listeners: Vec<Listener> = self.public.into_iter().chain(private).collect();
         let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
@@ -259,6 +283,7 @@ impl Gateway {
             self.expects_others,
             self.public_url,
             self.programs,
+            examiner,
             callers,
         );
         let shared = Drain {
@@ -288,6 +313,7 @@ impl Gateway {
                 _ = node.closed() => {}
                 () = pruning => {}
                 () = renewing => {}
+                () = self.history.follow(&node) => {}
                 _ = join_all(accepting) => {}
             }
         };

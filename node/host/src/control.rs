@@ -33,8 +33,14 @@ pub enum Request {
 pub enum Question {
     /// The keys of the configuration that differed at the last reload from those with which the daemon runs.
     RestartKeys,
+    /// What the last reload has applied besides the configuration: `tokens`, `certificate`.
+    Applied,
     /// The nodes that have not confirmed the revocation of the credential with this id.
     Unconfirmed(String),
+    /// The nodes that were declared failed and are not back, each as `ID@ADDRESS`.
+    FailedNodes,
+    /// What is wrong in the mesh and on this machine, as one JSON object.
+    Findings,
 }
 
 /// What is done to one program.

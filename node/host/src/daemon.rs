@@ -7,9 +7,11 @@ use std::fs::File;
 use std::net::TcpListener;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::geteuid;
 use rolecast::{MeshEvent, Node, RoleName};
@@ -80,6 +82,8 @@ pub enum Event {
     Ordered(String),
     /// A change from another machine was refused; the text says who, what and why.
     Refused(String),
+    /// A reload has applied these: `tokens`, `certificate`.
+    Applied(Vec<String>),
     /// A warning for the operator.
     Warning(String),
 }
@@ -120,18 +124,45 @@ pub(crate) enum Input {
 pub struct Reloaded {
     /// What the daemon applies itself.
     pub settings: Settings,
-    /// Applies what belongs to other parts of the node. It is called only if the reload is not refused.
-    pub apply: Box<dyn FnOnce()>,
     /// The keys that have changed, and that only a restart applies.
     pub restart_keys: Vec<String>,
 }
 
+/// What a reload has done outside the daemon.
+#[derive(Debug, Default)]
+pub struct ReloadedKeys {
+    /// What was applied: `tokens`, `certificate`.
+    pub applied: Vec<String>,
+    /// Why the rest was not.
+    pub failures: Vec<String>,
+}
+
+/// What a daemon needs from the other parts of its node.
+pub trait Hooks: Send + Sync {
+    /// Reads the configuration again.
+    ///
+    /// # Errors
+    /// The file cannot be used.
+    fn read_settings(&self) -> Result<Reloaded, String>;
+
+    /// Reads the HTTP tokens and the HTTPS certificate again, and applies each that can be used.
+    fn reload_keys(&self) -> ReloadedKeys;
+
+    /// The answer to [`Question::Findings`].
+    fn findings(&self) -> BoxFuture<'_, String>;
+
+    /// The answer to [`Question::FailedNodes`].
+    fn failed_nodes(&self) -> Vec<String>;
+}
+
 /// The state of a running daemon.
-struct Supervisor<R> {
+struct Supervisor {
     node: Node,
     settings: Settings,
-    read_settings: R,
+    hooks: Arc<dyn Hooks>,
     restart_keys: Vec<String>,
+    /// What the last reload has applied outside the daemon.
+    applied: Vec<String>,
     programs: BTreeMap<String, Supervised>,
     admissions: Admissions,
     /// The generation of the daemon's trust when certificates were last renewed.
@@ -232,12 +263,12 @@ impl Daemon {
 
     /// Runs the programs until `end` resolves or the node is closed; they go on running after that, unless the settings say otherwise, the machine shuts down or it [ends a container](Self::ends_container).
     ///
-    /// `read_settings` reads the configuration again, and `events` gets what happens.
+    /// `events` gets what happens.
     pub async fn run(
         mut self,
         node: Node,
         mesh: Mesh,
-        read_settings: impl Fn() -> Result<Reloaded, String>,
+        hooks: Arc<dyn Hooks>,
         events: mpsc::Sender<Event>,
         end: impl Future<Output = ()>,
     ) {
@@ -262,7 +293,8 @@ impl Daemon {
             backlogs: BTreeSet::new(),
             node,
             settings: self.settings,
-            read_settings,
+            hooks,
+            applied: Vec::new(),
             restart_keys: Vec::new(),
             programs: self.programs,
             attached: AttachedNodes::new(),
@@ -331,7 +363,7 @@ impl Daemon {
     }
 }
 
-impl<R: Fn() -> Result<Reloaded, String>> Supervisor<R> {
+impl Supervisor {
     /// Reaps the children that have exited, and reconciles every program.
     fn reconcile(&mut self) {
         process::reap_all();
@@ -667,12 +699,17 @@ impl<R: Fn() -> Result<Reloaded, String>> Supervisor<R> {
 
     fn answer(&mut self, peer: &Peer, question: Question) {
         let node = self.node.clone();
+        let hooks = Arc::clone(&self.hooks);
         let restart_keys = self.restart_keys.clone();
+        let applied = self.applied.clone();
         let to_process = peer.to_process.clone();
         self.tasks.spawn(async move {
             let answer = match question {
                 Question::RestartKeys => Ok(restart_keys),
+                Question::Applied => Ok(applied),
                 Question::Unconfirmed(id) => unconfirmed(&node, &id).await,
+                Question::FailedNodes => Ok(hooks.failed_nodes()),
+                Question::Findings => Ok(vec![hooks.findings().await]),
             };
             let json = serde_json::to_string(&answer).expect("an answer is plain data");
             // The command may have gone.
@@ -736,13 +773,31 @@ impl<R: Fn() -> Result<Reloaded, String>> Supervisor<R> {
     }
 
     /// Reads the configuration again, and answers when every program that differs has been changed.
+    ///
+    /// The tokens, the certificate and the configuration are independent, so that no broken file keeps a leaked token in use.
     fn reload(&mut self, reply: oneshot::Sender<Response>) {
-        let changes = match self.begin_reload() {
-            Ok(changes) => changes,
-            Err(why) => return drop(reply.send(Err(format!("nothing was changed: {why}")))),
-        };
-        self.evict_unauthorized();
-        self.reply_after(changes, reply);
+        let ReloadedKeys {
+            applied,
+            mut failures,
+        } = self.hooks.reload_keys();
+        let changes = self.begin_reload().unwrap_or_else(|why| {
+            failures.push(if applied.is_empty() {
+                format!("nothing was changed: {why}")
+            } else {
+                format!("the configuration was not applied: {why}")
+            });
+            Vec::new()
+        });
+        let mut note = String::new();
+        if !applied.is_empty() {
+            note = format!("; applied all the same: the {}", applied.join(" and the "));
+            self.events.push(Event::Applied(applied.clone()));
+        }
+        self.applied = applied;
+        self.tasks.spawn(async move {
+            let outcome = outcome_of(changes, failures).await;
+            drop(reply.send(outcome.map_err(|why| why + &note)));
+        });
     }
 
     fn change_all(&mut self, action: &Action, reply: oneshot::Sender<Response>) {
@@ -753,38 +808,16 @@ impl<R: Fn() -> Result<Reloaded, String>> Supervisor<R> {
             response
         });
         let changes = changes.collect();
-        self.reply_after(changes, reply);
-    }
-
-    /// Answers when all these changes have ended.
-    fn reply_after(
-        &mut self,
-        changes: Vec<oneshot::Receiver<Response>>,
-        reply: oneshot::Sender<Response>,
-    ) {
         self.tasks.spawn(async move {
-            let mut changed = Vec::new();
-            let mut failures = Vec::new();
-            for change in changes {
-                match change.await.unwrap_or(Ok(Vec::new())) {
-                    Ok(status) => changed.extend(status),
-                    Err(failure) => failures.push(failure),
-                }
-            }
-            drop(reply.send(if failures.is_empty() {
-                Ok(changed)
-            } else {
-                Err(failures.join("; "))
-            }));
+            drop(reply.send(outcome_of(changes, Vec::new()).await));
         });
     }
 
     fn begin_reload(&mut self) -> Result<Vec<oneshot::Receiver<Response>>, String> {
         let Reloaded {
             settings,
-            apply,
             restart_keys,
-        } = (self.read_settings)()?;
+        } = self.hooks.read_settings()?;
         if (&settings.socket, &settings.directory)
             != (&self.settings.socket, &self.settings.directory)
         {
@@ -832,9 +865,28 @@ impl<R: Fn() -> Result<Reloaded, String>> Supervisor<R> {
         self.operators.send_replace(settings.operators.clone());
         self.settings = settings;
         self.admissions.users = users;
+        self.evict_unauthorized();
         self.restart_keys = restart_keys;
-        apply();
         Ok(changes)
+    }
+}
+
+/// Waits until all these changes have ended. It fails if one of them does, or if there are `failures` already.
+async fn outcome_of(
+    changes: Vec<oneshot::Receiver<Response>>,
+    mut failures: Vec<String>,
+) -> Response {
+    let mut changed = Vec::new();
+    for change in changes {
+        match change.await.unwrap_or(Ok(Vec::new())) {
+            Ok(status) => changed.extend(status),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    if failures.is_empty() {
+        Ok(changed)
+    } else {
+        Err(failures.join("; "))
     }
 }
 

@@ -38,7 +38,7 @@ mod tenants;
 mod versions;
 
 pub use admission::Mesh;
-pub use daemon::{Daemon, Event, Reloaded};
+pub use daemon::{Daemon, Event, Hooks, Reloaded, ReloadedKeys};
 pub use operator::{Operator, OperatorKey};
 pub use process::raise_file_limit;
 pub use refusals::Refusals;

@@ -41,9 +41,9 @@ const MEMBERSHIP: Layers = &[
 /// The same for `node/gateway/src`.
 const GATEWAY: Layers = &[
     &[&["describe"]],
-    &[&["http"]],
-    &[&["auth"], &["daemon"], &["findings"], &["metrics"]],
-    &[&["streams"], &["jobs"]],
+    &[&["http"], &["history"]],
+    &[&["auth"], &["daemon"], &["metrics"]],
+    &[&["streams"], &["jobs"], &["findings"]],
     &[&["api"]],
     &[&["server"]],
 ];

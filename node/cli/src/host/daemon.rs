@@ -7,15 +7,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
 use rolecast::Node;
-use rolecast_gateway::{AskDaemon, Gateway, Host, Keys, LogRefusal, Tenant};
+use rolecast_gateway::findings::Examiner;
+use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
 use rolecast_host::control::{self, Request};
-use rolecast_host::{Daemon, Event, Mesh, Refusals, Reloaded, Tenants};
+use rolecast_host::{Daemon, Event, Hooks, Mesh, Refusals, Reloaded, ReloadedKeys, Tenants};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::host::reload::{KeyFiles, show_applied};
+use crate::mesh::doctor::report_of;
 use crate::settings::daemon_config::DaemonConfig;
-use crate::settings::http::HttpOptions;
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::interrupt::Interrupt;
@@ -28,7 +30,7 @@ pub(crate) async fn start(
     node: &Node,
     mesh: Mesh,
     gateway: &mut Gateway,
-    http: HttpOptions,
+    key_files: KeyFiles,
     mut end: Interrupt,
 ) -> Result<Started, Failure> {
     let settings = config.read()?;
@@ -46,18 +48,18 @@ pub(crate) async fn start(
     gateway.show_programs(
         for_gateway(socket.clone()),
         refusal_log(sender.clone()),
-        http.control,
+        key_files.http.control,
     );
-    let keys = gateway.keys();
-    let read = move || read_again(&config, &http, keys.as_ref()).map_err(|why| why.to_string());
+    let hooks = Arc::new(NodeParts {
+        config,
+        key_files,
+        examiner: gateway.examiner(node),
+        node: node.clone(),
+    });
     // It ends before the node leaves, which would make every check fail.
-    let run = daemon.run(
-        node.clone(),
-        mesh,
-        read,
-        sender,
-        async move { end.wait().await },
-    );
+    let run = daemon.run(node.clone(), mesh, hooks, sender, async move {
+        end.wait().await
+    });
     Ok(Started {
         socket,
         events,
@@ -65,23 +67,34 @@ pub(crate) async fn start(
     })
 }
 
-/// Reads the configuration, and the files of the tokens and the certificate that the node has started with.
-fn read_again(
-    config: &DaemonConfig,
-    http: &HttpOptions,
-    keys: Option<&Keys>,
-) -> Result<Reloaded, Failure> {
-    let settings = config.read()?;
-    let (token, limited) = http.read_tokens()?;
-    let replace = keys.map(|keys| keys.prepare(token.as_deref(), &limited));
-    let replace = replace
-        .transpose()
-        .map_err(|error| Failure::usage(error.to_string()))?;
-    Ok(Reloaded {
-        settings,
-        apply: Box::new(|| replace.into_iter().for_each(|replace| replace())),
-        restart_keys: config.restart_keys(),
-    })
+/// The parts of the node that its daemon needs.
+struct NodeParts {
+    config: DaemonConfig,
+    key_files: KeyFiles,
+    examiner: Examiner,
+    node: Node,
+}
+
+impl Hooks for NodeParts {
+    fn read_settings(&self) -> Result<Reloaded, String> {
+        Ok(Reloaded {
+            settings: self.config.read().map_err(|why| why.to_string())?,
+            restart_keys: self.config.restart_keys(),
+        })
+    }
+
+    fn reload_keys(&self) -> ReloadedKeys {
+        self.key_files.reload()
+    }
+
+    fn findings(&self) -> BoxFuture<'_, String> {
+        Box::pin(async { report_of(&self.examiner, &self.node).await.to_string() })
+    }
+
+    fn failed_nodes(&self) -> Vec<String> {
+        let failed = self.examiner.failed_nodes().into_iter();
+        Vec::from_iter(failed.map(|(node, addr)| format!("{}@{addr}", node.to_hex())))
+    }
 }
 
 /// Shows one thing that has happened to a program.
@@ -103,6 +116,7 @@ pub(crate) fn show(event: &Event, output: &Output) -> Result<(), Failure> {
             };
             return output.object(&json!({ "event": what, "detail": sentence }));
         }
+        Event::Applied(applied) => return show_applied(applied, output),
         Event::Ordered(sentence) => return output.line(human::text(sentence)),
         Event::Refused(sentence) | Event::Warning(sentence) => {
             output.warn(human::text(sentence));

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use crate::children::orphans;
 use crate::host::daemon;
 use crate::host::dev;
+use crate::host::reload::{KeyFiles, spawn_on_hangup};
 use crate::mesh::mesh_log::{MeshLog, registrations};
 use crate::mesh::session::{OnInterrupt, with_node};
 use crate::messaging::listen::take_up;
@@ -28,13 +29,13 @@ use crate::receiving::arrivals::{Arrivals, batches};
 use crate::receiving::subscriptions::{narrowest_first, parse_roles, warn_of_foreign_wildcards};
 use crate::settings::daemon_config::DaemonConfig;
 use crate::settings::elector_number::{ElectorNumber, watch_seat};
-use crate::settings::http::{HttpOptions, open};
+use crate::settings::http::{HttpOptions, open, repeated_admin_token};
 use crate::settings::node_options::{NodeOptions, Part, Settings};
 use crate::settings::store_options::StoreOptions;
 use crate::settings::trust::Trust;
 use crate::terminal::failure::Failure;
 use crate::terminal::human::{number_of, shell_word};
-use crate::terminal::interrupt::{Interrupt, Postponement};
+use crate::terminal::interrupt::{Interrupt, Postponement, claim_hangup};
 use crate::terminal::output::Output;
 use crate::terminal::style::{DIM, NAME};
 
@@ -102,6 +103,12 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
     let is_own = |seed: &String| settings.listen.as_ref() == Some(seed);
     let expects_others = !settings.seeds.iter().all(is_own);
     let http = settings.http.clone().settings(expects_others)?;
+    if let Some(http) = &http
+        && let Some(problem) = repeated_admin_token(http.token.as_deref(), &http.tokens)
+    {
+        output.warn(problem);
+    }
+    let reloads_on_hangup = plan.development_dir.is_none() && claim_hangup();
     let banner = Banner {
         seeds: settings.seeds.clone(),
         trust: settings.trust.clone(),
@@ -135,6 +142,13 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
             Some(settings) => open(settings).await?,
             None => Gateway::default(),
         };
+        if !banner.other_seeds(node).is_empty() {
+            gateway.report_being_alone();
+        }
+        let key_files = KeyFiles {
+            http: http_options,
+            keys: gateway.keys(),
+        };
         let events = node.watch();
         let mut log = MeshLog::new(output);
         let all = Filter::new();
@@ -146,13 +160,22 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         }
         let (socket, programs, task) = match daemon {
             Some((config, mesh)) => {
-                let daemon =
-                    daemon::start(config, node, mesh, &mut gateway, http_options, end.clone())
-                        .await?;
+                let daemon = daemon::start(
+                    config,
+                    node,
+                    mesh,
+                    &mut gateway,
+                    key_files.clone(),
+                    end.clone(),
+                )
+                .await?;
                 (Some(daemon.socket), Some(daemon.events), Some(daemon.task))
             }
             None => (None, None, None),
         };
+        if reloads_on_hangup {
+            spawn_on_hangup(socket.clone(), key_files, output.clone())?;
+        }
         let page = gateway.url();
         if page.is_some() || runs_programs {
             let unfinished = end.postpone();
@@ -308,10 +331,7 @@ impl Banner {
                 socket.display()
             ))?;
         }
-        let own = addr.to_string();
-        let is_own = |seed: &str| seed == own || self.listen.as_deref() == Some(seed);
-        let others = self.seeds.iter().map(String::as_str);
-        let others: Vec<&str> = others.filter(|seed| !is_own(seed)).collect();
+        let others = self.other_seeds(node);
         if !others.is_empty() {
             return output.line(format_args!(
                 "looking for the mesh at {}",
@@ -336,6 +356,14 @@ impl Banner {
             ))?;
         }
         Ok(())
+    }
+
+    /// The seeds without the node's own address.
+    fn other_seeds(&self, node: &Node) -> Vec<&str> {
+        let own = node.addr().to_string();
+        let is_own = |seed: &str| seed == own || self.listen.as_deref() == Some(seed);
+        let seeds = self.seeds.iter().map(String::as_str);
+        seeds.filter(|seed| !is_own(seed)).collect()
     }
 
     fn listens_everywhere(&self) -> bool {
@@ -380,6 +408,7 @@ const EXAMPLES: &str = "Examples:
   rolecast node --config node.toml
 
 The node prints the messages sent to its roles, and refuses requests.
+SIGHUP stops it if it runs in a terminal, and otherwise acts like `rolecast reload`.
 For local development, `rolecast dev` starts a node that needs no setup.
 
 A configuration file, whose paths are relative to its directory:

@@ -11,6 +11,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::host::other_hosts::{Host, OtherHosts};
+use crate::host::reload::{RELOAD_LIMITS, show_applied, warn_of_restart_keys};
 use crate::mesh::session::{OnInterrupt, in_runtime};
 use crate::settings::config_file::ConfigFile;
 use crate::settings::daemon_config::whole_path;
@@ -229,9 +230,6 @@ pub(crate) fn reload(daemon: &HostOptions, output: &Output) -> Result<(), Failur
     ask_for_change(daemon, &Request::Reload, output)
 }
 
-const RELOAD_LIMITS: &str =
-    "to apply keys other than programs, `attach-users` and `operators`, restart the daemon";
-
 /// Runs `work`, or ends with `interrupted` at Ctrl-C.
 pub(crate) fn until_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
@@ -262,16 +260,13 @@ fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> R
         let changed = until_interrupted(local.ask(request), Err(Failure::failed(interrupted)))?;
         show_change(&(None, changed))?;
         if *request == Request::Reload {
-            let asking =
-                async { Ok(control::inquire(&local.socket()?, &Question::RestartKeys).await) };
-            match in_runtime(asking)?.as_deref() {
-                Ok([]) => {}
-                Ok(keys) => output.warn(format_args!(
-                    "these keys have changed, and need a restart of the daemon: {}",
-                    keys.join(", ")
-                )),
-                Err(_) => output.note(RELOAD_LIMITS),
-            }
+            let socket = local.socket()?;
+            in_runtime(async {
+                warn_of_restart_keys(&socket, output).await;
+                // A daemon of an earlier release applies nothing else.
+                let applied = control::inquire(&socket, &Question::Applied).await;
+                show_applied(&applied.unwrap_or_default(), output)
+            })?;
         }
         return Ok(());
     }

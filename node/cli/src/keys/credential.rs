@@ -11,7 +11,7 @@ use rolecast_host::control::{self, Question};
 use serde_json::json;
 
 use crate::keys::secret::write_new;
-use crate::mesh::session::{OnInterrupt, with_node};
+use crate::mesh::session::visit;
 use crate::mesh::view::{View, find_mesh};
 use crate::settings::node_options::{NodeOptions, Part};
 use crate::settings::secret_source::SecretSource;
@@ -153,21 +153,16 @@ fn issue(args: NewArgs, output: &Output) -> Result<(), Failure> {
 
 fn issue_for_visitor(args: &VisitorArgs, output: &Output) -> Result<(), Failure> {
     let settings = args.node.settings(Part::Companion("credential"), output)?;
-    with_node(
-        settings,
-        OnInterrupt::Incomplete,
-        output,
-        async |node, _| {
-            let token = node.visitor_token(&args.subscribe, args.valid_for);
-            let token = token.map_err(|error| Failure::usage(error.to_string()))?;
-            if !output.is_json() {
-                return output.line(&token);
-            }
-            let mut object = describe::visitor_token(&token);
-            object["event"] = json!("visitor-token");
-            output.object(&object)
-        },
-    )
+    visit(settings, output, async |node, _| {
+        let token = node.visitor_token(&args.subscribe, args.valid_for);
+        let token = token.map_err(|error| Failure::usage(error.to_string()))?;
+        if !output.is_json() {
+            return output.line(&token);
+        }
+        let mut object = describe::visitor_token(&token);
+        object["event"] = json!("visitor-token");
+        output.object(&object)
+    })
 }
 
 /// Shows a credential, with one more field in JSON.
@@ -215,79 +210,82 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
         }
     };
     let settings = mesh.node.settings(Part::Visitor("credential"), output)?;
-    let seeds = settings.seeds.clone();
     let trust = settings.trust.clone();
-    with_node(
-        settings,
-        OnInterrupt::Incomplete,
-        output,
-        async |node, _| {
-            let members = find_mesh(&mut View::of(node), &seeds, mesh.wait).await?;
-            if let Some(secret) =
-                secret.filter(|id| !members.iter().any(|member| member.secrets.contains(id)))
-            {
-                return Err(Failure::failed(format!(
-                    "no node here says that it trusts the credential's secret {secret}: it is of another mesh or of a retired secret, and nothing was revoked"
-                )));
+    visit(settings, output, async |node, seeds| {
+        let members = find_mesh(&mut View::of(node), seeds, mesh.wait).await?;
+        if let Some(secret) =
+            secret.filter(|id| !members.iter().any(|member| member.secrets.contains(id)))
+        {
+            return Err(Failure::failed(format!(
+                "no node here says that it trusts the credential's secret {secret}: it is of another mesh or of a retired secret, and nothing was revoked"
+            )));
+        }
+        let mut in_use = members
+            .iter()
+            .filter_map(|member| member.credential.as_ref());
+        if secret.is_none() && !in_use.any(|credential| credential.id == revocation.id) {
+            output.warn("no process uses a credential with this id at the moment: check the id for typing errors");
+        }
+        let full = members
+            .iter()
+            .filter(|member| member.daemon.is_none() && !member.secrets.is_empty());
+        let revoked = node.revoke(revocation.clone()).await;
+        let mut unconfirmed = revoked
+            .map_err(|error| Failure::failed(error.to_string()))?
+            .unconfirmed;
+        if let Trust::Daemon(socket) = &trust {
+            let daemon = node.members().await.first().and_then(|own| own.daemon);
+            let others = full
+                .clone()
+                .map(|member| member.id)
+                .filter(|id| Some(*id) != daemon);
+            unconfirmed.extend(unconfirmed_at_daemon(socket, revocation.id, others).await);
+        }
+        let has_confirmed = full
+            .filter(|member| !unconfirmed.contains(&member.id))
+            .count()
+            > 0;
+        if !has_confirmed {
+            return Err(Failure::failed(
+                "no node has confirmed the revocation: try again; nodes with certificates or of release 0.1.1 know no credentials",
+            ));
+        }
+        let mut names = Vec::from_iter(unconfirmed.iter().map(ToString::to_string));
+        if let Trust::Daemon(socket) = &trust {
+            for (node, addr) in failed_nodes(socket).await {
+                if !unconfirmed.contains(&node) {
+                    unconfirmed.push(node);
+                    names.push(format!("{node} at {addr} (declared failed)"));
+                }
             }
-            let mut in_use = members
-                .iter()
-                .filter_map(|member| member.credential.as_ref());
-            if secret.is_none() && !in_use.any(|credential| credential.id == revocation.id) {
-                output.warn("no process uses a credential with this id at the moment: check the id for typing errors");
-            }
-            let full = members
-                .iter()
-                .filter(|member| member.daemon.is_none() && !member.secrets.is_empty());
-            let revoked = node.revoke(revocation.clone()).await;
-            let mut unconfirmed = revoked
-                .map_err(|error| Failure::failed(error.to_string()))?
-                .unconfirmed;
-            if let Trust::Daemon(socket) = &trust {
-                let daemon = node.members().await.first().and_then(|own| own.daemon);
-                let others = full
-                    .clone()
-                    .map(|member| member.id)
-                    .filter(|id| Some(*id) != daemon);
-                unconfirmed.extend(unconfirmed_at_daemon(socket, revocation.id, others).await);
-            }
-            let has_confirmed = full
-                .filter(|member| !unconfirmed.contains(&member.id))
-                .count()
-                > 0;
-            if !has_confirmed {
-                return Err(Failure::failed(
-                    "no node has confirmed the revocation: try again; nodes with certificates or of release 0.1.1 know no credentials",
-                ));
-            }
-            if !unconfirmed.is_empty() {
-                output.warn(format_args!(
-                    "{} did not confirm the revocation, and may serve the client until it is reachable again: {}",
-                    number_of(unconfirmed.len(), "node"),
-                    Vec::from_iter(unconfirmed.iter().map(ToString::to_string)).join(", ")
-                ));
-            }
-            // Other nodes that were declared failed leave no trace.
-            let electors = node.electors().await;
-            let seats = electors
-                .iter()
-                .map(|elector| elector.seats)
-                .max()
-                .unwrap_or(0);
-            for seat in (1..=seats).filter(|seat| electors.iter().all(|one| one.seat != *seat)) {
-                output.warn(format_args!(
+        }
+        if !names.is_empty() {
+            output.warn(format_args!(
+                "{} did not confirm the revocation, and may serve the client until it is reachable again: {}",
+                number_of(names.len(), "node"),
+                names.join(", ")
+            ));
+        }
+        // A seat is missed even where no daemon remembers its node.
+        let electors = node.electors().await;
+        let seats = electors
+            .iter()
+            .map(|elector| elector.seats)
+            .max()
+            .unwrap_or(0);
+        for seat in (1..=seats).filter(|seat| electors.iter().all(|one| one.seat != *seat)) {
+            output.warn(format_args!(
                     "elector {seat} is missing: if it is only cut off, it serves the client until it is back"
                 ));
-            }
-            let mut object = describe::revocation(&revocation);
-            object["unconfirmed"] = unconfirmed.iter().map(|node| node.to_hex()).collect();
-            if output.is_json() {
-                output.object(&object)
-            } else {
-                output.line(format_args!("the credential {} is revoked", revocation.id))
-            }
-        },
-    )
+        }
+        let mut object = describe::revocation(&revocation);
+        object["unconfirmed"] = unconfirmed.iter().map(|node| node.to_hex()).collect();
+        if output.is_json() {
+            output.object(&object)
+        } else {
+            output.line(format_args!("the credential {} is revoked", revocation.id))
+        }
+    })
 }
 
 /// An attached command hears only from its daemon, so it asks that about the `others`. If the daemon cannot say, none of them has confirmed.
@@ -302,32 +300,40 @@ async fn unconfirmed_at_daemon(
     }
 }
 
+/// The nodes that the daemon has seen fail, with their addresses. That of an earlier release remembers none.
+async fn failed_nodes(socket: &Path) -> Vec<(NodeId, String)> {
+    let parse = |entry: &String| {
+        let (node, addr) = entry.split_once('@')?;
+        Some((node.parse().ok()?, addr.to_owned()))
+    };
+    let entries = control::inquire(socket, &Question::FailedNodes).await;
+    entries
+        .unwrap_or_default()
+        .iter()
+        .filter_map(parse)
+        .collect()
+}
+
 fn list(mesh: &MeshOptions, output: &Output) -> Result<(), Failure> {
     let settings = mesh.node.settings(Part::Visitor("credential"), output)?;
-    let seeds = settings.seeds.clone();
-    with_node(
-        settings,
-        OnInterrupt::Incomplete,
-        output,
-        async |node, _| {
-            find_mesh(&mut View::of(node), &seeds, mesh.wait).await?;
-            let revoked = node.revocations().await;
-            let revoked = revoked.map_err(|error| Failure::failed(error.to_string()))?;
-            if output.is_json() {
-                return revoked
-                    .iter()
-                    .try_for_each(|revocation| output.object(&describe::revocation(revocation)));
-            }
-            if revoked.is_empty() {
-                return output.line("no credential is revoked");
-            }
-            let mut table = Table::with_heads(["id", "name", "expires"]);
-            for Revocation { id, name, .. } in revoked {
-                table.row([id.to_string(), name, expiry(id)].map(Cell::plain).into());
-            }
-            output.text(&table.render())
-        },
-    )
+    visit(settings, output, async |node, seeds| {
+        find_mesh(&mut View::of(node), seeds, mesh.wait).await?;
+        let revoked = node.revocations().await;
+        let revoked = revoked.map_err(|error| Failure::failed(error.to_string()))?;
+        if output.is_json() {
+            return revoked
+                .iter()
+                .try_for_each(|revocation| output.object(&describe::revocation(revocation)));
+        }
+        if revoked.is_empty() {
+            return output.line("no credential is revoked");
+        }
+        let mut table = Table::with_heads(["id", "name", "expires"]);
+        for Revocation { id, name, .. } in revoked {
+            table.row([id.to_string(), name, expiry(id)].map(Cell::plain).into());
+        }
+        output.text(&table.render())
+    })
 }
 
 fn expiry(id: CredentialId) -> String {

@@ -1,16 +1,22 @@
 //! `rolecast doctor`: what is wrong in the mesh, and what to do about it.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use rolecast::{LinkState, MemberInfo};
-use rolecast_gateway::findings::{Finding, Severity, examine};
-use serde_json::json;
-use tokio::time::{Instant, sleep};
+use futures_util::future::join_all;
+use rolecast::{LinkState, MemberInfo, Node};
+use rolecast_gateway::findings::Examiner;
+use rolecast_host::control::{self, Question, Request};
+use rolecast_host::{HOST_ROLE, Remote};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::mesh::session::{OnInterrupt, with_node};
+use crate::mesh::session::{in_runtime, visit};
 use crate::mesh::view::{View, find_mesh};
 use crate::settings::node_options::{NodeOptions, Part};
+use crate::settings::trust::Trust;
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
@@ -27,6 +33,7 @@ const SILENCES: [&str; 5] = [
     "keeper-down",
     "no-dispatcher",
 ];
+const PROGRAMS_WITHIN: Duration = Duration::from_secs(2);
 const LOOKS_MAX: usize = 3;
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -41,76 +48,134 @@ pub(crate) struct DoctorArgs {
     node: NodeOptions,
 }
 
+/// What was found. It is read from JSON, because a daemon of a later release may know more than this command.
+#[derive(Deserialize)]
+struct Report {
+    findings: Vec<Finding>,
+    nodes: usize,
+    electors: usize,
+    keepers: usize,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Finding {
+    kind: String,
+    severity: String,
+    problem: String,
+    remedy: String,
+    stands_for: usize,
+    #[serde(flatten)]
+    rest: Map<String, Value>,
+}
+
 /// Shows the findings, and fails if there is any.
 pub(crate) fn run(args: &DoctorArgs, output: &Output) -> Result<(), Failure> {
     let settings = args.node.settings(Part::Visitor("doctor"), output)?;
-    let seeds = settings.seeds.clone();
-    with_node(
-        settings,
-        OnInterrupt::Incomplete,
-        output,
-        async |node, _| {
-            let mut view = View::of(node);
-            find_mesh(&mut view, &seeds, args.wait).await?;
-            let is_linked = |member: &MemberInfo| member.link != LinkState::Down;
-            let deadline = Instant::now() + LINK_PATIENCE;
-            (view.settle(deadline, |members| members.iter().all(is_linked))).await;
-            let mut findings = examine(node).await;
-            for _ in 1..LOOKS_MAX {
-                if findings
-                    .iter()
-                    .any(|finding| SILENCES.contains(&finding.kind))
-                {
-                    sleep(LOOK_INTERVAL).await;
-                    findings = examine(node).await;
-                }
-            }
-            for finding in &findings {
-                show(finding, output)?;
-            }
-            match findings.iter().map(|finding| finding.stands_for).sum() {
-                0 if output.is_json() => Ok(()),
-                0 => {
-                    // Nobody remembers nodes that are gone, so the reader has to check these numbers.
-                    let is_node =
-                        |member: &&MemberInfo| member.daemon.is_none() && member.id != node.id();
-                    let nodes = node.members().await.iter().filter(is_node).count();
-                    output.line(format_args!(
-                        "nothing is wrong among the {}, {} and {} that can be seen from here",
-                        human::number_of(nodes, "node"),
-                        human::number_of(node.electors().await.len(), "elector"),
-                        human::number_of(node.keepers().await.len(), "keeper")
-                    ))
-                }
-                count => Err(Failure::failed(format!(
-                    "found {}",
-                    human::number_of(count, "problem")
-                ))),
-            }
-        },
-    )
+    if let Trust::Daemon(socket) = &settings.trust
+        && let Some(report) = in_runtime(async { Ok(ask_daemon(socket).await) })?
+    {
+        return show(&report, output);
+    }
+    visit(settings, output, async |node, seeds| {
+        let mut view = View::of(node);
+        find_mesh(&mut view, seeds, args.wait).await?;
+        let is_linked = |member: &MemberInfo| member.link != LinkState::Down;
+        let deadline = Instant::now() + LINK_PATIENCE;
+        (view.settle(deadline, |members| members.iter().all(is_linked))).await;
+        show(&examine(node).await, output)
+    })
 }
 
-fn show(finding: &Finding, output: &Output) -> Result<(), Failure> {
+/// The daemon has its routes already, remembers who is gone, and knows its machine. That of an earlier release does not answer.
+async fn ask_daemon(socket: &Path) -> Option<Report> {
+    let answer = control::inquire(socket, &Question::Findings).await.ok()?;
+    serde_json::from_str(answer.first()?).ok()
+}
+
+/// Examines the mesh, with the programs of all its daemons.
+pub(crate) async fn report_of(examiner: &Examiner, node: &Node) -> Value {
+    json!(examiner.examine(programs_elsewhere(node)).await)
+}
+
+/// The programs of the other daemons that answer. A silent one is a finding of its own.
+async fn programs_elsewhere(node: &Node) -> Vec<Value> {
+    let ask = async |daemon: MemberInfo| {
+        let remote = Remote::new(node, daemon.id);
+        let answer = timeout(PROGRAMS_WITHIN, remote.ask(&Request::Programs, None)).await;
+        let Ok(Ok(programs)) = answer else {
+            return Vec::new();
+        };
+        let with_host = |status| {
+            let mut program = json!(status);
+            program["host"] = json!(daemon.addr.ip());
+            program
+        };
+        programs.into_iter().map(with_host).collect()
+    };
+    let members = node.members().await.into_iter();
+    let daemons = members.filter(|member| member.holds(HOST_ROLE) && member.id != node.id());
+    join_all(daemons.map(ask)).await.concat()
+}
+
+/// Examines the mesh from this command's own node.
+async fn examine(node: &Node) -> Report {
+    let examiner = Examiner::visiting(node);
+    let mut looks = 1;
+    loop {
+        let report = serde_json::from_value(report_of(&examiner, node).await);
+        let report: Report = report.expect("the report has these fields");
+        let is_silence = |finding: &Finding| SILENCES.contains(&finding.kind.as_str());
+        if looks == LOOKS_MAX || !report.findings.iter().any(is_silence) {
+            return report;
+        }
+        looks += 1;
+        sleep(LOOK_INTERVAL).await;
+    }
+}
+
+fn show(report: &Report, output: &Output) -> Result<(), Failure> {
+    for finding in &report.findings {
+        show_finding(finding, output)?;
+    }
+    match report
+        .findings
+        .iter()
+        .map(|finding| finding.stands_for)
+        .sum()
+    {
+        0 if output.is_json() => Ok(()),
+        // A node that is gone may be missed by nobody, so the reader has to check these numbers.
+        0 => output.line(format_args!(
+            "nothing is wrong among the {}, {} and {} that can be seen from here",
+            human::number_of(report.nodes, "node"),
+            human::number_of(report.electors, "elector"),
+            human::number_of(report.keepers, "keeper")
+        )),
+        count => Err(Failure::failed(format!(
+            "found {}",
+            human::number_of(count, "problem")
+        ))),
+    }
+}
+
+fn show_finding(finding: &Finding, output: &Output) -> Result<(), Failure> {
     if output.is_json() {
         let mut object = json!(finding);
         object["event"] = json!("finding");
         return output.object(&object);
     }
-    let (style, severity) = match finding.severity {
-        Severity::Critical => (BAD, "critical"),
-        Severity::Warning => (WARNING, "warning"),
-    };
+    let severity = &finding.severity;
+    let style = if severity == "critical" { BAD } else { WARNING };
     output.line(format_args!(
         "{style}{severity:<8}{style:#}  {}\n          {DIM}{}{DIM:#}",
         human::text(&finding.problem),
-        human::text(finding.remedy)
+        human::text(&finding.remedy)
     ))
 }
 
 const EXAMPLES: &str = "Examples:
   # Check the electors, keepers, disks, clocks, versions, secrets, certificates,
-  # members, queues and holders
+  # members, queues, holders and programs
   rolecast doctor
   # Print only what is critical
   rolecast doctor --json | jq -r 'select(.severity == \"critical\") | .problem'

@@ -121,6 +121,15 @@ impl HttpOptions {
     }
 }
 
+/// What is wrong if one of the limited tokens is the admin token.
+pub(crate) fn repeated_admin_token(admin: Option<&str>, limited: &[Token]) -> Option<String> {
+    let repeated = limited.iter().find(|other| Some(&*other.token) == admin)?;
+    Some(format!(
+        "in the tokens file, {} has the token of `http-token-file`, which allows everything: give it one of its own",
+        repeated.name
+    ))
+}
+
 /// Begins to listen.
 pub(crate) async fn open(settings: &Settings) -> Result<Gateway, Failure> {
     let opened = Gateway::open(settings).await;

@@ -115,6 +115,19 @@ impl Interrupt {
     }
 }
 
+/// Whether SIGHUP means something else to the command than the end.
+static IS_HANGUP_CLAIMED: AtomicBool = AtomicBool::new(false);
+
+/// Keeps SIGHUP from ending the process, so that the command can handle it; returns whether it may.
+///
+/// It may not if the process has a terminal, whose end the signal announces, or if the signal is ignored, as under nohup.
+pub(crate) fn claim_hangup() -> bool {
+    let has_terminal = std::fs::File::open("/dev/tty").is_ok();
+    let is_free = !has_terminal && is_ignored(SignalKind::hangup()) == Some(false);
+    IS_HANGUP_CLAIMED.store(is_free, Ordering::Relaxed);
+    is_free
+}
+
 /// How long a command that was asked to end waits for messages in flight.
 pub(crate) const GRACE: Duration = Duration::from_millis(500);
 
@@ -178,8 +191,10 @@ async fn obey(
             () = received(&mut interrupt) => SignalKind::interrupt().as_raw_value(),
             _ = terminate.recv() => SignalKind::terminate().as_raw_value(),
             () = received(&mut hangup) => {
-                // A shell and the kernel each say so, which is no second wish.
-                ask.send_replace(Some(SignalKind::hangup().as_raw_value()));
+                if !IS_HANGUP_CLAIMED.load(Ordering::Relaxed) {
+                    // A shell and the kernel each say so, which is no second wish.
+                    ask.send_replace(Some(SignalKind::hangup().as_raw_value()));
+                }
                 continue;
             }
             () = &mut stuck, if !is_patient.load(Ordering::Relaxed) => end_unread(),

@@ -6,6 +6,7 @@ use hyper::StatusCode;
 use rolecast::{CredentialId, ElectorState, LinkState, Node, Revocation, RoleName};
 use tokio::time::Instant;
 
+use super::access::Client;
 use super::roles::Registrations;
 use super::{Answer, Api, Call, events, object, openapi, page, text, with_type};
 use crate::describe::events::{MeshEvent, MeshEventKind};
@@ -15,7 +16,7 @@ use crate::describe::mesh::{
 };
 use crate::describe::unix_ms;
 use crate::describe::values::Hex;
-use crate::findings::{Findings, examine, obstacle_to_restart};
+use crate::findings::Findings;
 use crate::http::problem::Problem;
 use crate::metrics::{self, Gauges};
 use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
@@ -76,7 +77,7 @@ impl Api {
                 "this node has not found the mesh: {why}"
             )));
         }
-        if is_strict && let Some(obstacle) = Box::pin(obstacle_to_restart(&self.node)).await {
+        if is_strict && let Some(obstacle) = Box::pin(self.examiner.obstacle_to_restart()).await {
             return Err(not_ready(format!(
                 "it is not safe to restart a node: {obstacle}"
             )));
@@ -84,8 +85,14 @@ impl Api {
         Ok(text("ready\n"))
     }
 
-    pub(super) async fn findings(&self, _: Call<'_>) -> Answer {
-        let findings = examine(&self.node).await;
+    pub(super) async fn findings(&self, call: Call<'_>) -> Answer {
+        let examiner = match call.client {
+            Client::Limited(_) => self.examiner.without_programs(),
+            _ => self.examiner.clone(),
+        };
+        // Open pages ask every few seconds, which is too often to ask every daemon for its programs.
+        let elsewhere = async { Vec::new() };
+        let findings = Box::pin(examiner.examine(elsewhere)).await.findings;
         Ok(object(&Findings { findings }))
     }
 
@@ -101,7 +108,14 @@ impl Api {
         };
         let programs = self.programs.all().await.unwrap_or_default();
         Ok(text(
-            metrics::text(&self.node, &self.counters, gauges, &programs).await,
+            metrics::text(
+                &self.node,
+                &self.counters,
+                &self.examiner.history,
+                gauges,
+                &programs,
+            )
+            .await,
         ))
     }
 
@@ -205,7 +219,12 @@ impl Api {
         let id = call.names[0].parse::<CredentialId>();
         let id = id.map_err(|error| Problem::malformed(error.to_string()))?;
         let revocation = Revocation::new(id, "");
-        let unconfirmed = self.node.revoke(revocation.clone()).await?.unconfirmed;
+        let mut unconfirmed = self.node.revoke(revocation.clone()).await?.unconfirmed;
+        for (node, _) in self.examiner.failed_nodes() {
+            if !unconfirmed.contains(&node) {
+                unconfirmed.push(node);
+            }
+        }
         Ok(object(&Revoked {
             unconfirmed: Some(Hex::all(&unconfirmed)),
             ..Revoked::from(&revocation)

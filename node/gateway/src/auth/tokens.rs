@@ -36,7 +36,8 @@ impl Tokens {
     pub(crate) fn replace(&self, operator: Option<&str>, limited: &[Token]) {
         let operator = operator.map(|token| (hash(token.as_bytes()), None));
         let entry = |token: &Token| (hash(token.token.as_bytes()), Some(Arc::new(token.clone())));
-        let all = operator.into_iter().chain(limited.iter().map(entry));
+        // The last entry wins, so the operator's token keeps its rights if it is listed twice.
+        let all = limited.iter().map(entry).chain(operator);
         self.0.send_replace(all.collect());
     }
 

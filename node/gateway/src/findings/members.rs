@@ -100,6 +100,25 @@ pub(super) fn expiring(answers: &Answers) -> Vec<Finding> {
     soon.into_iter().map(describe).collect()
 }
 
+pub(super) fn expired(answers: &Answers) -> Vec<Finding> {
+    let describe = |name: &String| {
+        let problem = format!("The credential {name} has expired, and its client is shut out.");
+        let remedy = "Replace its file with one from `rolecast credential new`. If the client is not needed, revoke the old one.";
+        Finding::critical("expiry", problem, remedy).about(&format!("credential {name}"))
+    };
+    // A client stays a member until it is declared failed.
+    let in_use = answers
+        .members
+        .iter()
+        .filter_map(|member| member.credential.as_ref());
+    let in_use = Vec::from_iter(in_use.map(|credential| &credential.name));
+    let gone = answers
+        .expired_credentials
+        .iter()
+        .filter(|name| !in_use.contains(name));
+    gone.map(describe).collect()
+}
+
 pub(super) fn rotation(answers: &Answers) -> Vec<Finding> {
     let full = || {
         answers
@@ -120,13 +139,13 @@ pub(super) fn rotation(answers: &Answers) -> Vec<Finding> {
 }
 
 pub(super) fn versions(answers: &Answers) -> Vec<Finding> {
-    // Programs are built and deployed on their own schedule, and the command that asks is one.
-    let is_node = |member: &&Member| {
-        member.daemon.is_none() && !member.identity.service.starts_with("rolecast-")
-    };
+    // Programs are built and deployed on their own schedule.
     let version =
         |member: &Member| (member.version.clone()).unwrap_or_else(|| "0.1.2 or earlier".to_owned());
-    let groups = groups(answers.members.iter().filter(is_node), version);
+    let groups = groups(
+        answers.members.iter().filter(|member| is_node(member)),
+        version,
+    );
     if groups.len() <= 1 {
         return Vec::new();
     }
@@ -138,7 +157,12 @@ pub(super) fn versions(answers: &Answers) -> Vec<Finding> {
     vec![Finding::warning("versions", problem, remedy)]
 }
 
-fn id(member: &Member) -> NodeId {
+/// Whether it is neither an attached process nor a command.
+pub(super) fn is_node(member: &Member) -> bool {
+    member.daemon.is_none() && !member.identity.service.starts_with("rolecast-")
+}
+
+pub(super) fn id(member: &Member) -> NodeId {
     member.identity.node.0
 }
 
@@ -159,7 +183,7 @@ fn list(answers: &Answers, groups: &BTreeMap<String, Vec<NodeId>>) -> String {
 }
 
 /// Names members by their ids and addresses.
-fn names(answers: &Answers, nodes: &[NodeId]) -> String {
+pub(super) fn names(answers: &Answers, nodes: &[NodeId]) -> String {
     let name = |node: &NodeId| match answers.members.iter().find(|member| id(member) == *node) {
         Some(member) => format!("{node} at {}", member.identity.addr),
         None => node.to_string(),

@@ -5,8 +5,9 @@ use crate::describe::kept::Keeper;
 
 /// A guess: clocks that are synchronised differ by far less.
 const CLOCK_OFFSET_MAX_MS: u64 = 2_000;
-const BRING_BACK: &str =
-    "Bring it back before you restart another one. If its node runs, read its log.";
+const MISSING: &str = "Start its node. If that runs, check whether UDP passes to it. Restart no other one until then.";
+const SILENT: &str = "Look for an overloaded or paused machine, or one that UDP does not reach. Restart no other one until it answers.";
+const RUNS: &str = "Its node runs, so remove the cause that it names, or read its log. Restart no other one until then.";
 const CATCH_UP: &str = "Restart no other keeper until it has caught up. If it does not, check its disk and its network.";
 
 pub(super) fn absent_electors(answers: &Answers) -> Vec<Finding> {
@@ -16,6 +17,13 @@ pub(super) fn absent_electors(answers: &Answers) -> Vec<Finding> {
         .map(|elector| elector.seat.max(elector.seats));
     let seats = named.max().unwrap_or(0);
     let mut found = Vec::new();
+    if seats == 0 && answers.lost_seats.elector {
+        found.push(Finding::critical(
+            "no-elector-leader",
+            "All electors are gone, so locks and ordered messages fail.".to_owned(),
+            "Start a majority of them. If they run, check whether UDP passes to them.",
+        ));
+    }
     if seats > 0 && !electors.iter().any(|elector| elector.state == "leads") {
         found.push(Finding::critical(
             "no-elector-leader",
@@ -25,16 +33,16 @@ pub(super) fn absent_electors(answers: &Answers) -> Vec<Finding> {
     }
     for seat in 1..=seats {
         let elector = electors.iter().find(|elector| elector.seat == seat);
-        let what = match elector.map(|elector| (elector.state, &elector.reason)) {
+        let (what, remedy) = match elector.map(|elector| (elector.state, &elector.reason)) {
             Some(("leads" | "votes", None)) => continue,
-            None => "is missing".to_owned(),
-            Some(("silent", _)) => "does not answer".to_owned(),
-            Some(("leads" | "votes", Some(reason))) => format!("has a problem: {reason}"),
-            Some((_, Some(reason))) => format!("does not vote: {reason}"),
-            Some((_, None)) => "does not vote".to_owned(),
+            None => ("is missing".to_owned(), MISSING),
+            Some(("silent", _)) => ("does not answer".to_owned(), SILENT),
+            Some(("leads" | "votes", Some(reason))) => (format!("has a problem: {reason}"), RUNS),
+            Some((_, Some(reason))) => (format!("does not vote: {reason}"), RUNS),
+            Some((_, None)) => ("does not vote".to_owned(), RUNS),
         };
         let problem = format!("Elector {seat} of {seats} {what}.");
-        let finding = Finding::warning("elector-down", problem, BRING_BACK);
+        let finding = Finding::warning("elector-down", problem, remedy);
         found.push(
             finding
                 .about(&seat)
@@ -49,6 +57,13 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
     let named = keepers.iter().map(|keeper| keeper.seat.max(keeper.seats));
     let seats = named.max().unwrap_or(0);
     let mut found = Vec::new();
+    if seats == 0 && answers.lost_seats.keeper {
+        found.push(Finding::critical(
+            "no-keeper-leader",
+            "All keepers are gone, so kept messages are neither stored nor delivered.".to_owned(),
+            "Start a majority of them. If they run, check whether UDP passes to them.",
+        ));
+    }
     if seats > 0 && !keepers.iter().any(|keeper| keeper.state == "leads") {
         found.push(Finding::critical(
             "no-keeper-leader",
@@ -59,18 +74,14 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
     for seat in 1..=seats {
         let keeper = keepers.iter().find(|keeper| keeper.seat == seat);
         let (kind, what, remedy) = match keeper {
-            None => ("keeper-down", "is missing".to_owned(), BRING_BACK),
+            None => ("keeper-down", "is missing".to_owned(), MISSING),
             Some(Keeper {
                 state: "silent", ..
-            }) => ("keeper-down", "does not answer".to_owned(), BRING_BACK),
+            }) => ("keeper-down", "does not answer".to_owned(), SILENT),
             Some(Keeper {
                 reason: Some(reason),
                 ..
-            }) => (
-                "keeper-down",
-                format!("does not work: {reason}"),
-                BRING_BACK,
-            ),
+            }) => ("keeper-down", format!("does not work: {reason}"), RUNS),
             Some(Keeper {
                 missing: missing @ 1..,
                 ..

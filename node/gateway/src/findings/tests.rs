@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use rolecast::QueueInfo;
+use serde_json::json;
 
 use super::*;
+use crate::describe::jobs::QueueWorker;
 use crate::describe::mesh::{Credential, Identity, StuckHolder};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -93,6 +95,7 @@ fn healthy() -> Answers {
         earlier_commit_index: 50,
         queues: vec![queue("mail", 0)],
         kept: vec![kept],
+        ..Answers::default()
     }
 }
 
@@ -268,4 +271,108 @@ fn a_full_keeper_forbids_a_restart_while_the_others_carry_the_store() {
     assert_eq!(obstacle, "The store of keeper 3 is full.");
     answers.keepers[1].room_bytes = 0;
     assert_eq!(obstacle_in(&answers), None);
+}
+
+#[test]
+fn seats_that_are_all_gone_are_missed() {
+    let lost_seats = Seats {
+        elector: true,
+        keeper: true,
+    };
+    check(|mesh| mesh.lost_seats = lost_seats, &[]);
+    let gone = || Answers {
+        lost_seats,
+        ..Answers::default()
+    };
+    check(
+        |mesh| *mesh = gone(),
+        &[
+            "Critical: All electors are gone, so locks and ordered messages fail.",
+            "Critical: All keepers are gone, so kept messages are neither stored nor delivered.",
+        ],
+    );
+    assert!(obstacle_in(&gone()).is_some());
+}
+
+#[test]
+fn only_a_missing_seat_is_to_be_started() {
+    let mut answers = healthy();
+    answers.electors.truncate(2);
+    answers.electors[1].state = "waits";
+    answers.keepers[1].reason = Some("its disk is full".to_owned());
+    let starts = findings_of(&answers)
+        .into_iter()
+        .map(|found| &found.remedy[..13]);
+    assert_eq!(
+        Vec::from_iter(starts),
+        ["Its node runs", "Start its nod", "Its node runs"]
+    );
+}
+
+#[test]
+fn the_nodes_own_machine() {
+    check(
+        |mesh| mesh.machine.is_alone = true,
+        &["Critical: This node reaches no other node."],
+    );
+    check(
+        |mesh| mesh.machine.lost_address = Some([10, 0, 0, 1].into()),
+        &["Critical: This node advertises the address 10.0.0.1, which its machine has lost."],
+    );
+    check(
+        |mesh| mesh.machine.refusals.push("a: it is short".to_owned()),
+        &[
+            "Warning: This node has refused a changed file (a: it is short), and goes on with what it had.",
+        ],
+    );
+    check(|mesh| mesh.members[1].link = "via", &[]);
+    check(
+        |mesh| {
+            mesh.members[1].link = "via";
+            mesh.machine.has_dialled = true;
+        },
+        &["Warning: This node reaches 0202020202 at 10.0.0.2:7400 only through other nodes."],
+    );
+    let program = |name, state| json!({ "program": name, "state": state, "last_exit": { "reason": "code 1" } });
+    check(
+        |mesh| mesh.machine.programs = vec![program("web", "ready"), program("api", "failing")],
+        &["Critical: The program api keeps failing: code 1."],
+    );
+    check(
+        |mesh| mesh.expired_credentials.push("shop".to_owned()),
+        &["Critical: The credential shop has expired, and its client is shut out."],
+    );
+}
+
+#[test]
+fn jobs_fail_if_few_of_them_succeed() {
+    let failing = ["Warning: The jobs of mail keep failing. The last error is “451”."];
+    let counts = |done, failed| Attempts { done, failed };
+    for (earlier, present, retrying, expected) in [
+        (None, counts(0, 5), 1, &failing[..]),
+        (None, counts(0, 4), 1, &[]),
+        (None, counts(0, 500), 0, &[]),
+        (None, counts(500, 9), 1, &[]),
+        (Some(counts(498, 0)), counts(500, 9), 0, &failing),
+        (Some(counts(400, 0)), counts(500, 9), 0, &[]),
+        (Some(counts(0, 500)), counts(0, 500), 0, &[]),
+    ] {
+        let change = |mesh: &mut Answers| {
+            let queue = &mut mesh.queues[0];
+            queue.done = present.done;
+            queue.failed = present.failed;
+            queue.all_retrying = retrying;
+            queue.last_failure = Some("451\n".to_owned());
+            queue.workers.push(QueueWorker {
+                node: node(1),
+                running: 0,
+                done: 0,
+                failed: 0,
+                last_failure: None,
+            });
+            mesh.earlier_attempts
+                .extend(earlier.map(|counts| ("mail".to_owned(), counts)));
+        };
+        check(change, expected);
+    }
 }

@@ -8,6 +8,10 @@ use crate::describe::kept::KeptRole;
 
 const BACKLOG_MS: u64 = 300_000;
 const KEPT_BACKLOG_MS: u64 = 3_600_000;
+/// A guess: so many failed attempts are no accident, if fewer jobs succeed.
+const FAILURES_MIN: u64 = 5;
+/// How much of a job's error a finding quotes.
+const ERROR_CHARS_MAX: usize = 160;
 
 pub(super) fn without_worker(answers: &Answers) -> Vec<Finding> {
     let mut queues = Vec::from_iter(answers.queues.iter().filter(|queue| lacks_worker(queue)));
@@ -20,6 +24,30 @@ pub(super) fn without_worker(answers: &Answers) -> Vec<Finding> {
             None => "Start a worker. The jobs are lost if their clients exit.",
         };
         Finding::critical("no-worker", problem, remedy).about(&queue.queue)
+    };
+    queues.into_iter().map(describe).collect()
+}
+
+pub(super) fn failing_jobs(answers: &Answers) -> Vec<Finding> {
+    let mostly_fail = |failed: u64, done: u64| failed >= FAILURES_MIN && failed > done;
+    // The counts cover the workers' whole lives, so they tell of the present only while jobs retry, or beside earlier counts.
+    let is_failing = |queue: &&Queue| {
+        let earlier = answers.earlier_attempts.get(&queue.queue);
+        let fails_lately = earlier.is_some_and(|earlier| {
+            let failed = queue.failed.saturating_sub(earlier.failed);
+            mostly_fail(failed, queue.done.saturating_sub(earlier.done))
+        });
+        fails_lately || (queue.all_retrying > 0 && mostly_fail(queue.failed, queue.done))
+    };
+    let mut queues = Vec::from_iter(answers.queues.iter().filter(is_failing));
+    queues.sort_by_key(|queue| Reverse(queue.failed));
+    let describe = |queue: &Queue| {
+        let quote =
+            |error: &str| format!(" The last error is “{:.ERROR_CHARS_MAX$}”.", error.trim());
+        let error = queue.last_failure.as_deref().map(quote).unwrap_or_default();
+        let problem = format!("The jobs of {} keep failing.{error}", name(queue));
+        let remedy = "Fix the cause before they run out of attempts.";
+        Finding::warning("jobs-failing", problem, remedy).about(&queue.queue)
     };
     queues.into_iter().map(describe).collect()
 }

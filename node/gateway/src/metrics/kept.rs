@@ -18,9 +18,10 @@ pub(super) async fn add(
     writer: &mut MetricWriter<'_, impl Display>,
     node: &Node,
     counters: &Counters,
+    has_lost_one: bool,
 ) {
     let keepers = node.keepers().await;
-    add_keepers(writer, &keepers, counters);
+    add_keepers(writer, &keepers, counters, has_lost_one);
     if keepers.iter().any(|keeper| keeper.is_leader)
         && let Ok(Ok(roles)) = timeout(ROLES_WITHIN, node.kept_roles()).await
     {
@@ -34,6 +35,7 @@ fn add_keepers(
     writer: &mut MetricWriter<'_, impl Display>,
     keepers: &[KeeperInfo],
     counters: &Counters,
+    has_lost_one: bool,
 ) {
     let leads = keepers.iter().any(|keeper| keeper.is_leader);
     let before = if leads {
@@ -49,7 +51,7 @@ fn add_keepers(
         (vec![("seat", seat.to_string())], f64::from(u8::from(works)))
     });
     writer.add("rolecast_keeper_state", Kind::Gauge, states);
-    let leader = (seats > 0).then(|| (vec![], f64::from(u8::from(leads))));
+    let leader = (seats > 0 || has_lost_one).then(|| (vec![], f64::from(u8::from(leads))));
     writer.add("rolecast_keepers_leader", Kind::Gauge, leader);
     let mut add = |name, value: fn(&KeeperInfo) -> u64| {
         let row = |keeper: &KeeperInfo| {

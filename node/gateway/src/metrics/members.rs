@@ -4,13 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};
 
-use rolecast::MemberInfo;
+use rolecast::{CredentialInfo, MemberInfo};
 
 use super::MetricWriter;
 use super::recorder::Kind;
 
 /// Attached processes come and go with ever new ids, so no series names one unless something is wrong with it.
-pub(super) fn add(writer: &mut MetricWriter<'_, impl Display>, members: &[MemberInfo]) {
+pub(super) fn add(
+    writer: &mut MetricWriter<'_, impl Display>,
+    members: &[MemberInfo],
+    expired: &[CredentialInfo],
+) {
     let own = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
     writer.add("rolecast_build_info", Kind::Gauge, [(own, 1.0)]);
 
@@ -40,15 +44,20 @@ pub(super) fn add(writer: &mut MetricWriter<'_, impl Display>, members: &[Member
     writer.add("rolecast_stuck_holder", Kind::Gauge, rows);
 
     let now = SystemTime::now();
-    let rows = expiries(members)
-        .into_iter()
-        .map(|((kind, name), expires)| {
-            let left = expires.duration_since(now).unwrap_or_default();
-            (
-                vec![("kind", kind.to_owned()), ("name", name)],
-                left.as_secs() as f64,
-            )
-        });
+    let mut expiries = expiries(members);
+    // The alert must not end when the client is shut out.
+    for credential in expired {
+        expiries
+            .entry(("credential", credential.name.clone()))
+            .or_insert(now);
+    }
+    let rows = expiries.into_iter().map(|((kind, name), expires)| {
+        let left = expires.duration_since(now).unwrap_or_default();
+        (
+            vec![("kind", kind.to_owned()), ("name", name)],
+            left.as_secs() as f64,
+        )
+    });
     writer.add("rolecast_expiry_seconds", Kind::Gauge, rows);
 }
 

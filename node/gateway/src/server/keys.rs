@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast::Node;
-use rustls::ServerConfig;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -29,28 +30,28 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Reads the certificate again, and returns what applies it together with these tokens.
-    ///
-    /// Applying closes the connections that use a token that is removed, or loses a right.
+    /// Replaces the tokens, and closes the connections that use one that is removed, or loses a right.
+    pub fn replace_tokens(&self, operator: Option<&str>, limited: &[Token]) {
+        self.tokens.replace(operator, limited);
+    }
+
+    /// Reads the certificate again; returns whether there is one to read.
     ///
     /// # Errors
-    /// The certificate cannot be used.
-    pub fn prepare(
-        &self,
-        operator: Option<&str>,
-        limited: &[Token],
-    ) -> Result<impl FnOnce() + use<>, OpenError> {
-        let read = self.certificate.as_ref().map(|own| load(&own.files));
-        let read = read.transpose()?;
-        let keys = self.clone();
-        let operator = operator.map(str::to_owned);
-        let limited = limited.to_vec();
-        Ok(move || {
-            keys.tokens.replace(operator.as_deref(), &limited);
-            if let Some((certificate, read)) = keys.certificate.zip(read) {
-                certificate.replace(read);
-            }
-        })
+    /// The files cannot be used, or the certificate is not valid at this time. The previous one stays.
+    pub fn reload_certificate(&self) -> Result<bool, OpenError> {
+        let Some(certificate) = self.certificate.as_ref().filter(|own| own.has_files) else {
+            return Ok(false);
+        };
+        let read = load(&certificate.files)?;
+        certificate.check_validity(&read)?;
+        certificate.replace(read);
+        Ok(true)
+    }
+
+    /// Why the certificate in the files is not the one that is served, if it is not.
+    pub(super) fn watch_refusal(&self) -> Option<watch::Receiver<Option<String>>> {
+        Some(self.certificate.as_ref()?.refusal.subscribe())
     }
 }
 
@@ -59,15 +60,26 @@ impl Keys {
 pub(super) struct Certificate {
     /// The files of its chain and its key.
     files: (PathBuf, PathBuf),
+    /// Whether both are regular files. A pipe can be read only once.
+    has_files: bool,
     current: watch::Sender<Arc<CertifiedKey>>,
+    /// Why the files are not used.
+    refusal: watch::Sender<Option<String>>,
 }
 
 impl Certificate {
     pub(super) fn open(files: &(PathBuf, PathBuf)) -> Result<Arc<Self>, OpenError> {
-        Ok(Arc::new(Certificate {
+        let certificate = Certificate {
             current: watch::Sender::new(Arc::new(load(files)?)),
             files: files.clone(),
-        }))
+            has_files: files.0.is_file() && files.1.is_file(),
+            refusal: watch::Sender::default(),
+        };
+        // A node that does not start would also take its elector and its keeper away.
+        if let Err(error) = certificate.check_validity(&certificate.current.borrow()) {
+            tracing::warn!(%error, "the node has no other certificate, so it serves one that clients refuse");
+        }
+        Ok(Arc::new(certificate))
     }
 
     pub(super) fn acceptor(self: &Arc<Self>) -> TlsAcceptor {
@@ -83,8 +95,7 @@ impl Certificate {
     /// Picks up changed files, and tells the mesh when the certificate expires. It never ends.
     pub(super) async fn follow(&self, node: &Node) {
         let mut current = self.current.subscribe();
-        // A pipe can be read only once.
-        let has_files = self.files.0.is_file() && self.files.1.is_file();
+        let has_files = self.has_files;
         let mut failures = 0_u32;
         loop {
             let chain = Arc::clone(&current.borrow_and_update());
@@ -92,16 +103,17 @@ impl Certificate {
             while timeout(POLL_INTERVAL, current.changed()).await.is_err() {
                 let files = self.files.clone();
                 let reading = spawn_blocking(move || has_files.then(|| load(&files)));
-                match reading.await.unwrap_or(None) {
-                    Some(Ok(read)) => {
-                        failures = 0;
-                        self.replace(read);
-                    }
+                let read = reading.await.unwrap_or(None);
+                match read.map(|read| self.pick_up(read?)) {
+                    Some(Ok(())) => failures = 0,
                     Some(Err(error)) => {
                         failures = failures.saturating_add(1);
                         // At the first failure, only one of the two files may have been replaced yet.
                         if failures == 2 {
                             tracing::warn!(%error, "the changed file is not used, and the node goes on with what it had");
+                        }
+                        if failures >= 2 {
+                            self.refusal.send_replace(Some(error.to_string()));
                         }
                     }
                     None => {}
@@ -110,7 +122,42 @@ impl Certificate {
         }
     }
 
+    /// Serves what the files hold, unless it has changed to something that is not valid.
+    fn pick_up(&self, read: CertifiedKey) -> Result<(), OpenError> {
+        if self.current.borrow().cert != read.cert {
+            self.check_validity(&read)?;
+        }
+        self.replace(read);
+        Ok(())
+    }
+
+    /// Checks the dates of the first certificate. Clients may get around an expired one later in the chain.
+    fn check_validity(&self, read: &CertifiedKey) -> Result<(), OpenError> {
+        let Ok(own) = read.end_entity_cert().and_then(ParsedCertificate::try_from) else {
+            return Ok(());
+        };
+        // The dates are checked before the issuer, which is never found.
+        let roots = RootCertStore::empty();
+        let checked =
+            verify_server_cert_signed_by_trust_anchor(&own, &roots, &[], UnixTime::now(), &[]);
+        let Err(rustls::Error::InvalidCertificate(why)) = checked else {
+            return Ok(());
+        };
+        let problem = match why {
+            CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired",
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+                "is not valid yet"
+            }
+            _ => return Ok(()),
+        };
+        Err(OpenError::Certificate {
+            path: self.files.0.clone(),
+            problem: format!("by this machine's clock, the certificate {problem}"),
+        })
+    }
+
     fn replace(&self, read: CertifiedKey) {
+        self.refusal.send_replace(None);
         if self.current.borrow().cert != read.cert {
             tracing::info!("the certificate for HTTPS has changed");
             self.current.send_replace(Arc::new(read));

@@ -1,0 +1,119 @@
+//! What a reload does besides changing programs, and reloading on SIGHUP.
+
+use std::path::{Path, PathBuf};
+
+use rolecast_gateway::Keys;
+use rolecast_host::ReloadedKeys;
+use rolecast_host::control::{self, Question, Request};
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::settings::http::{HttpOptions, repeated_admin_token};
+use crate::terminal::failure::Failure;
+use crate::terminal::human;
+use crate::terminal::output::Output;
+
+/// What to say if the daemon cannot be asked which keys have changed.
+pub(crate) const RELOAD_LIMITS: &str =
+    "to apply keys other than programs, `attach-users` and `operators`, restart the daemon";
+
+/// The files of the tokens and the certificate with which a node has started, and the gateway that uses them.
+#[derive(Clone)]
+pub(crate) struct KeyFiles {
+    pub(crate) http: HttpOptions,
+    pub(crate) keys: Option<Keys>,
+}
+
+impl KeyFiles {
+    /// Applies the tokens and the certificate, each if it can be used.
+    pub(crate) fn reload(&self) -> ReloadedKeys {
+        let mut reloaded = ReloadedKeys::default();
+        let Some(keys) = &self.keys else {
+            return reloaded;
+        };
+        let certificate = keys.reload_certificate().map_err(|why| why.to_string());
+        for (what, outcome) in [
+            ("tokens", self.reload_tokens(keys)),
+            ("certificate", certificate),
+        ] {
+            match outcome {
+                Ok(true) => reloaded.applied.push(what.to_owned()),
+                Ok(false) => {}
+                Err(why) => {
+                    (reloaded.failures).push(format!("the node keeps its previous {what}: {why}"))
+                }
+            }
+        }
+        reloaded
+    }
+
+    /// Returns whether there are any.
+    fn reload_tokens(&self, keys: &Keys) -> Result<bool, String> {
+        let (admin, limited) = self.http.read_tokens().map_err(|why| why.to_string())?;
+        if let Some(problem) = repeated_admin_token(admin.as_deref(), &limited) {
+            return Err(problem);
+        }
+        keys.replace_tokens(admin.as_deref(), &limited);
+        Ok(admin.is_some() || !limited.is_empty())
+    }
+}
+
+/// Reloads at each SIGHUP: through the daemon at this socket, or else only the tokens and the certificate.
+pub(crate) fn spawn_on_hangup(
+    daemon: Option<PathBuf>,
+    files: KeyFiles,
+    output: Output,
+) -> Result<(), Failure> {
+    let mut hangups = signal(SignalKind::hangup())
+        .map_err(|error| Failure::failed(format!("SIGHUP cannot be handled: {error}")))?;
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            let failures = if let Some(socket) = &daemon {
+                let outcome = control::ask(socket, &Request::Reload).await;
+                warn_of_restart_keys(socket, &output).await;
+                Vec::from_iter(outcome.err())
+            } else {
+                let ReloadedKeys { applied, failures } = files.reload();
+                // The node notices a closed output itself.
+                let _ = show_applied(&applied, &output);
+                failures
+            };
+            for why in failures {
+                output.warn(format_args!(
+                    "the reload after SIGHUP has failed: {}",
+                    human::text(&why)
+                ));
+            }
+        }
+    });
+    Ok(())
+}
+
+/// Names the changed keys that the last reload of the daemon at this socket could not apply.
+pub(crate) async fn warn_of_restart_keys(socket: &Path, output: &Output) {
+    match control::inquire(socket, &Question::RestartKeys)
+        .await
+        .as_deref()
+    {
+        Ok([]) => {}
+        Ok(keys) => output.warn(format_args!(
+            "these keys have changed, and need a restart of the daemon: {}",
+            keys.join(", ")
+        )),
+        Err(_) => output.note(RELOAD_LIMITS),
+    }
+}
+
+/// Says which of the tokens and the certificate a reload has applied, if any.
+pub(crate) fn show_applied(applied: &[String], output: &Output) -> Result<(), Failure> {
+    if applied.is_empty() {
+        Ok(())
+    } else if output.is_json() {
+        output.object(&json!({ "event": "reloaded", "applied": applied }))
+    } else {
+        output.line(format_args!(
+            "the reload has applied the {}",
+            applied.join(" and the ")
+        ))
+    }
+}

@@ -1,0 +1,92 @@
+//! The rules for what only a node itself knows: its address, its files, its links and its programs.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
+
+use serde_json::Value;
+
+use super::members::{id, is_node, names};
+use super::{Answers, Finding};
+
+/// What a node knows of itself. A command that has just joined knows none of it.
+#[derive(Debug, Default)]
+pub(super) struct Machine {
+    /// Whether it has seeds, and sees no other node.
+    pub(super) is_alone: bool,
+    /// The address that it advertises, if the machine had that one and has lost it.
+    pub(super) lost_address: Option<IpAddr>,
+    /// Why it does not use what its files hold.
+    pub(super) refusals: Vec<String>,
+    /// As `rolecast programs --json` shows them. Those of other machines have a `host`.
+    pub(super) programs: Vec<Value>,
+    /// Whether it has run long enough to have dialled every node.
+    pub(super) has_dialled: bool,
+}
+
+pub(super) fn alone(answers: &Answers) -> Vec<Finding> {
+    let problem = "This node reaches no other node.";
+    let remedy = "Check whether its seeds run, and whether UDP passes between the machines.";
+    let finding = || Finding::critical("alone", problem.to_owned(), remedy);
+    Vec::from_iter(answers.machine.is_alone.then(finding))
+}
+
+pub(super) fn lost_address(answers: &Answers) -> Vec<Finding> {
+    let describe = |ip| {
+        let problem = format!("This node advertises the address {ip}, which its machine has lost.");
+        let remedy = "Give the machine that address again, or restart the node and update the others' `seeds`.";
+        Finding::critical("address", problem, remedy)
+    };
+    Vec::from_iter(answers.machine.lost_address.map(describe))
+}
+
+pub(super) fn refused_files(answers: &Answers) -> Vec<Finding> {
+    let describe = |why| {
+        let problem =
+            format!("This node has refused a changed file ({why}), and goes on with what it had.");
+        let remedy = "Repair the file. Until then, do not restart the node.";
+        Finding::warning("refused-file", problem, remedy)
+    };
+    answers.machine.refusals.iter().map(describe).collect()
+}
+
+pub(super) fn cut_links(answers: &Answers) -> Vec<Finding> {
+    let nodes = answers.members.iter().filter(|member| is_node(member));
+    let relayed = nodes.filter(|member| member.link == "via" && member.state == "alive");
+    let relayed = Vec::from_iter(relayed.map(id));
+    if relayed.is_empty() || !answers.machine.has_dialled {
+        return Vec::new();
+    }
+    let problem = format!(
+        "This node reaches {} only through other nodes.",
+        names(answers, &relayed)
+    );
+    let remedy = "Check whether UDP passes between the two machines, in both directions.";
+    vec![Finding::warning("cut-link", problem, remedy).at(relayed)]
+}
+
+pub(super) fn failing_programs(answers: &Answers) -> Vec<Finding> {
+    let describe = |program: &Value| {
+        let name = program["program"].as_str().unwrap_or_default();
+        let host = program["host"].as_str().map(|host| format!(" on {host}"));
+        let reason = program["last_exit"]["reason"]
+            .as_str()
+            .map(|reason| format!(": {reason}"));
+        let problem = format!(
+            "The program {name}{} keeps failing{}.",
+            host.unwrap_or_default(),
+            reason.unwrap_or_default()
+        );
+        let remedy = "Read its output with `rolecast logs`, and revert it if its version is new.";
+        Finding::critical("program-failing", problem, remedy).about(name)
+    };
+    let programs = answers.machine.programs.iter();
+    programs
+        .filter(|program| program["state"] == "failing")
+        .map(describe)
+        .collect()
+}
+
+/// Whether no interface of this machine has the address. Any other error, such as a lack of descriptors, says nothing about that.
+pub(super) fn is_foreign(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
