@@ -47,10 +47,12 @@ groups:
         annotations:
           summary: Keeper {{ $labels.seat }} does not work.
 
+      # A keeper that does not work has an alert of its own.
       - alert: RolecastKeeperBehind
         expr: |
           max by (job, seat) (rolecast_keeper_commit_index)
             < on (job) group_left max by (job) (rolecast_keeper_commit_index offset 15s)
+            and max by (job, seat) (rolecast_keeper_state) == 1
         for: 1m
         labels:
           severity: warning
