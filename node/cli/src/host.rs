@@ -6,4 +6,4 @@ pub(crate) mod node;
 pub(crate) mod other_hosts;
 pub(crate) mod program_logs;
 pub(crate) mod programs;
-mod reload;
+pub(crate) mod reload;

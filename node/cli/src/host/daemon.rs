@@ -58,7 +58,7 @@ pub(crate) async fn start(
     });
     // It ends before the node leaves, which would make every check fail.
     let run = daemon.run(node.clone(), mesh, hooks, sender, async move {
-        end.wait().await
+        end.wait().await;
     });
     Ok(Started {
         socket,

@@ -40,7 +40,8 @@ impl KeyFiles {
                 Ok(true) => reloaded.applied.push(what.to_owned()),
                 Ok(false) => {}
                 Err(why) => {
-                    (reloaded.failures).push(format!("the node keeps its previous {what}: {why}"))
+                    let failure = format!("the node keeps its previous {what}: {why}");
+                    reloaded.failures.push(failure);
                 }
             }
         }
