@@ -1,33 +1,37 @@
 //! The one task that owns the programs and the attached nodes.
 //!
 //! It sleeps until a child exits, a message arrives on the socket, the mesh changes or a tick is due, and then reconciles every program.
+//! `attached` handles the attached processes, `requests` the commands, and `reload` a changed configuration.
+
+mod attached;
+mod reload;
+mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::TcpListener;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use nix::fcntl::{Flock, FlockArg};
-use nix::unistd::geteuid;
-use rolecast::{MeshEvent, Node, RoleName};
-use rolecast_transport::attach::{ToDaemon, ToProcess};
+use rolecast::{Node, RoleName};
+use rolecast_transport::attach::ToDaemon;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::admission::{Admissions, Admitted, Identity, Mesh, users_of};
+pub use self::reload::{Reloaded, ReloadedKeys};
+use crate::admission::{Admissions, Identity, Mesh, users_of};
 use crate::checks::Probe;
-use crate::control::{Action, Exit, ProcessStatus, Question, Request, Response, State};
+use crate::control::{Action, Exit, ProcessStatus, Request, Response, State};
 use crate::demand::Demand;
 use crate::guardian::tree::ProcessTable;
-use crate::instance::{AttachedNode, AttachedNodes, Processes};
+use crate::instance::{AttachedNodes, Processes};
 use crate::operator::Operator;
 use crate::process;
 use crate::program::{ReconcileContext, Supervised};
@@ -120,23 +124,6 @@ pub(crate) enum Input {
     },
 }
 
-/// The configuration, as it is read for a reload.
-pub struct Reloaded {
-    /// What the daemon applies itself.
-    pub settings: Settings,
-    /// The keys that have changed, and that only a restart applies.
-    pub restart_keys: Vec<String>,
-}
-
-/// What a reload has done outside the daemon.
-#[derive(Debug, Default)]
-pub struct ReloadedKeys {
-    /// What was applied: `tokens`, `certificate`.
-    pub applied: Vec<String>,
-    /// Why the rest was not.
-    pub failures: Vec<String>,
-}
-
 /// What a daemon needs from the other parts of its node.
 pub trait Hooks: Send + Sync {
     /// Reads the configuration again.
@@ -148,10 +135,10 @@ pub trait Hooks: Send + Sync {
     /// Reads the HTTP tokens and the HTTPS certificate again, and applies each that can be used.
     fn reload_keys(&self) -> ReloadedKeys;
 
-    /// The answer to [`Question::Findings`].
+    /// The answer to [`Question::Findings`](crate::control::Question::Findings).
     fn findings(&self) -> BoxFuture<'_, String>;
 
-    /// The answer to [`Question::FailedNodes`].
+    /// The answer to [`Question::FailedNodes`](crate::control::Question::FailedNodes).
     fn failed_nodes(&self) -> Vec<String>;
 }
 
@@ -462,39 +449,6 @@ impl Supervisor {
         }
     }
 
-    fn on_mesh_event(&mut self, event: &MeshEvent) {
-        let node = match event {
-            MeshEvent::Joined(member) | MeshEvent::Restarted(member) => Some(member.id),
-            MeshEvent::RoleTakenUp { node, .. }
-            | MeshEvent::RoleDropped { node, .. }
-            | MeshEvent::Left(node)
-            | MeshEvent::Down(node) => Some(*node),
-            MeshEvent::Lagged(_) | MeshEvent::Renewed(_) => None,
-            _ => return,
-        };
-        if self
-            .attached
-            .values()
-            .any(|attached| node.is_none_or(|node| node == attached.node))
-        {
-            self.are_roles_stale = true;
-        }
-    }
-
-    async fn refresh_roles(&mut self) {
-        let members = self.node.members().await.into_iter();
-        let roles: BTreeMap<_, _> = members.map(|member| (member.id, member.roles)).collect();
-        for attached in self.attached.values_mut() {
-            attached.roles = roles.get(&attached.node).cloned().unwrap_or_default();
-            // A client that announces its jobs serves nothing.
-            attached.roles.retain(|role| {
-                !role
-                    .as_str()
-                    .starts_with(rolecast_membership::BACKLOG_PREFIX)
-            });
-        }
-    }
-
     fn on_input(&mut self, input: Input) {
         match input {
             Input::Connected(peer) | Input::Message(peer, _)
@@ -557,382 +511,6 @@ impl Supervisor {
             }
         }
     }
-
-    /// A node closes its connection only when it ends, so the mesh need not wait for probes to fail.
-    fn on_disconnected(&mut self, connection: u64, by_peer: bool) {
-        let Some(AttachedNode { node, .. }) = self.attached.remove(&connection) else {
-            return;
-        };
-        // Any connection may name any node.
-        if by_peer && self.attached.values().all(|other| other.node != node) {
-            self.node.declare_ended(node);
-        }
-    }
-
-    /// Admits a process, and notes which instance it belongs to.
-    fn admit(&mut self, peer: &Peer, identity: Identity) {
-        let Admitted {
-            node,
-            admission,
-            mark,
-        } = match self.admissions.admit(peer, identity, &self.programs) {
-            Ok(admitted) => admitted,
-            Err(why) => return self.refuse(peer, why),
-        };
-        // A process that reads nothing is disconnected.
-        let _ = peer
-            .to_process
-            .try_send(ToProcess::Admitted(Box::new(admission)));
-        let attached = AttachedNode {
-            node,
-            mark,
-            roles: Vec::new(),
-            claims: Vec::new(),
-            delivered: 0,
-            open: 0,
-            peer: peer.clone(),
-            identity,
-            admitted_at: SystemTime::now(),
-        };
-        self.attached
-            .entry(peer.connection)
-            .or_insert(attached)
-            .admitted_at = SystemTime::now();
-        // After a restart of the daemon, a node may be a member before it attaches again.
-        self.are_roles_stale = true;
-    }
-
-    /// Sends a new certificate to the nodes that have not asked for one in time: their timers stall while the machine is suspended.
-    ///
-    /// All nodes get one when the daemon's secrets have changed.
-    fn renew_certificates(&mut self) {
-        let generation = self.admissions.generation();
-        let has_changed = std::mem::replace(&mut self.trust_generation, generation) != generation;
-        for attached in self.attached.values_mut() {
-            let age = attached
-                .admitted_at
-                .elapsed()
-                .unwrap_or_else(|set_back| set_back.duration());
-            if (has_changed || age > CERTIFICATE_AGE_MAX)
-                && let Ok(Admitted { admission, .. }) =
-                    self.admissions
-                        .admit(&attached.peer, attached.identity, &self.programs)
-                && attached
-                    .peer
-                    .to_process
-                    .try_send(ToProcess::Admitted(Box::new(admission)))
-                    .is_ok()
-            {
-                attached.admitted_at = SystemTime::now();
-            }
-        }
-    }
-
-    /// Tells the nodes of users that are not allowed to attach to leave the mesh.
-    fn evict_unauthorized(&mut self) {
-        let peers = self.attached.values().map(|attached| attached.peer.clone());
-        let peers: Vec<Peer> = peers
-            .filter(|peer| !self.admissions.admits(peer.uid, &self.programs))
-            .collect();
-        for peer in peers {
-            // A process that reads nothing is disconnected.
-            let _ = peer.to_process.try_send(ToProcess::Leave(EVICTION_TIMEOUT));
-            self.refuse(
-                &peer,
-                format!(
-                    "the user {} is no longer among the `attach-users`",
-                    peer.uid
-                ),
-            );
-        }
-    }
-
-    fn on_work_report(&mut self, peer: &Peer, delivered: u64, open: usize) {
-        let Some(attached) = self.attached.get_mut(&peer.connection) else {
-            return;
-        };
-        let deliveries = delivered.saturating_sub(attached.delivered);
-        let mut programs = self.programs.values_mut();
-        let instance = programs.find_map(|program| program.instance_mut(attached.mark.as_ref()?));
-        let has_check =
-            instance.is_some_and(|instance| instance.on_delivered(Instant::now(), deliveries));
-        attached.delivered = delivered;
-        attached.open = open.saturating_sub(has_check.into());
-    }
-
-    fn refuse(&mut self, peer: &Peer, why: String) {
-        let message = format!("the process {} was refused: {why}", peer.pid);
-        self.events
-            .extend(self.local_refusals.note(message).map(Event::Warning));
-        let _ = peer.to_process.try_send(ToProcess::Refused(why));
-    }
-
-    fn on_control_message(&mut self, peer: &Peer, json: &str) {
-        if let Ok(question) = serde_json::from_str(json) {
-            return self.answer(peer, question);
-        }
-        let Ok(request) = serde_json::from_str(json) else {
-            return self.refuse(
-                peer,
-                "the daemon is of another version than this command".to_owned(),
-            );
-        };
-        if request != Request::Programs && peer.uid != 0 && peer.uid != geteuid().as_raw() {
-            let why = format!(
-                "only root and the daemon's user may change programs, and the user {} asked for {json}",
-                peer.uid
-            );
-            return self.refuse(peer, why);
-        }
-        let (reply, response) = oneshot::channel();
-        self.handle_request(request, reply);
-        let to_process = peer.to_process.clone();
-        self.tasks.spawn(async move {
-            let response = response
-                .await
-                .unwrap_or_else(|_| Err("the program has been removed".to_owned()));
-            let json = serde_json::to_string(&response).expect("an answer is plain data");
-            // A change goes on if its command is interrupted.
-            let _ = to_process.send(ToProcess::Control(json)).await;
-        });
-    }
-
-    fn answer(&mut self, peer: &Peer, question: Question) {
-        let node = self.node.clone();
-        let hooks = Arc::clone(&self.hooks);
-        let restart_keys = self.restart_keys.clone();
-        let applied = self.applied.clone();
-        let to_process = peer.to_process.clone();
-        self.tasks.spawn(async move {
-            let answer = match question {
-                Question::RestartKeys => Ok(restart_keys),
-                Question::Applied => Ok(applied),
-                Question::Unconfirmed(id) => unconfirmed(&node, &id).await,
-                Question::FailedNodes => Ok(hooks.failed_nodes()),
-                Question::Findings => Ok(vec![hooks.findings().await]),
-            };
-            let json = serde_json::to_string(&answer).expect("an answer is plain data");
-            // The command may have gone.
-            let _ = to_process.send(ToProcess::Control(json)).await;
-        });
-    }
-
-    fn handle_request(&mut self, request: Request, reply: oneshot::Sender<Response>) {
-        match request {
-            Request::Programs => {
-                let processes = Processes::new(ProcessTable::read);
-                let status = |program: &Supervised| program.status_with_usage(&processes);
-                drop(reply.send(Ok(self.programs.values().map(status).collect())));
-            }
-            Request::Reload => self.reload(reply),
-            Request::Change(name, action) => self.change(name, action, reply),
-            Request::StartAll => self.change_all(&Action::Start, reply),
-            Request::StopAll => self.change_all(&Action::Stop, reply),
-        }
-    }
-
-    fn change(&mut self, name: String, action: Action, reply: oneshot::Sender<Response>) {
-        let configured = self.settings.programs.contains_key(&name);
-        let Some(program) = self.programs.get_mut(&name).filter(|_| configured) else {
-            let names: Vec<&str> = self.settings.programs.keys().map(String::as_str).collect();
-            let names = if names.is_empty() {
-                "none".to_owned()
-            } else {
-                names.join(", ")
-            };
-            return drop(reply.send(Err(format!(
-                "there is no program {name}; this machine has {names}"
-            ))));
-        };
-        let is_deploy = matches!(action, Action::Deploy { .. } | Action::DeployCopy { .. });
-        if !is_deploy || program.refusal(&action).is_some() {
-            return program.begin_change(action, 0, reply);
-        }
-        let (version, store) = program.reserve_version();
-        let user = program.program().user.clone();
-        let copy = move || copy_version(&store, version, action, user.as_deref());
-        let inputs = self.inputs.clone();
-        self.tasks.spawn(async move {
-            match spawn_blocking(copy)
-                .await
-                .unwrap_or_else(|error| Err(error.to_string()))
-            {
-                Ok(action) => drop(
-                    inputs
-                        .send(Input::VersionCopied {
-                            name,
-                            action,
-                            version,
-                            reply,
-                        })
-                        .await,
-                ),
-                Err(why) => drop(reply.send(Err(why))),
-            }
-        });
-    }
-
-    /// Reads the configuration again, and answers when every program that differs has been changed.
-    ///
-    /// The tokens, the certificate and the configuration are independent, so that no broken file keeps a leaked token in use.
-    fn reload(&mut self, reply: oneshot::Sender<Response>) {
-        let ReloadedKeys {
-            applied,
-            mut failures,
-        } = self.hooks.reload_keys();
-        let changes = self.begin_reload().unwrap_or_else(|why| {
-            failures.push(if applied.is_empty() {
-                format!("nothing was changed: {why}")
-            } else {
-                format!("the configuration was not applied: {why}")
-            });
-            Vec::new()
-        });
-        let mut note = String::new();
-        if !applied.is_empty() {
-            note = format!("; applied all the same: the {}", applied.join(" and the "));
-            self.events.push(Event::Applied(applied.clone()));
-        }
-        self.applied = applied;
-        self.tasks.spawn(async move {
-            let outcome = outcome_of(changes, failures).await;
-            drop(reply.send(outcome.map_err(|why| why + &note)));
-        });
-    }
-
-    fn change_all(&mut self, action: &Action, reply: oneshot::Sender<Response>) {
-        let names: Vec<String> = self.settings.programs.keys().cloned().collect();
-        let changes = names.into_iter().map(|name| {
-            let (reply, response) = oneshot::channel();
-            self.change(name, action.clone(), reply);
-            response
-        });
-        let changes = changes.collect();
-        self.tasks.spawn(async move {
-            drop(reply.send(outcome_of(changes, Vec::new()).await));
-        });
-    }
-
-    fn begin_reload(&mut self) -> Result<Vec<oneshot::Receiver<Response>>, String> {
-        let Reloaded {
-            settings,
-            restart_keys,
-        } = self.hooks.read_settings()?;
-        if (&settings.socket, &settings.directory)
-            != (&self.settings.socket, &self.settings.directory)
-        {
-            return Err(
-                "`attach` and `state-dir` change only with a restart of the daemon".to_owned(),
-            );
-        }
-        let users = users_of(&settings)?;
-        if let Some(refusal) = self
-            .programs
-            .values()
-            .find_map(|program| program.refusal(&Action::Start))
-        {
-            return Err(refusal);
-        }
-
-        let mut added = Vec::new();
-        for (name, program) in settings
-            .programs
-            .iter()
-            .filter(|(name, _)| !self.programs.contains_key(*name))
-        {
-            added.push((
-                name.clone(),
-                Supervised::open(
-                    name,
-                    program.without_instances(),
-                    &settings.directory,
-                    &ProcessTable::read(),
-                    &mut Vec::new(),
-                )?,
-            ));
-        }
-        self.programs.extend(added);
-        let mut changes = Vec::new();
-        for (name, supervised) in &mut self.programs {
-            let program = settings.programs.get(name).cloned();
-            let program = program.unwrap_or_else(|| supervised.program().without_instances());
-            if program != *supervised.program() {
-                let (reply, response) = oneshot::channel();
-                supervised.reconfigure(program, Some(reply));
-                changes.push(response);
-            }
-        }
-        self.operators.send_replace(settings.operators.clone());
-        self.settings = settings;
-        self.admissions.users = users;
-        self.evict_unauthorized();
-        self.restart_keys = restart_keys;
-        Ok(changes)
-    }
-}
-
-/// Waits until all these changes have ended. It fails if one of them does, or if there are `failures` already.
-async fn outcome_of(
-    changes: Vec<oneshot::Receiver<Response>>,
-    mut failures: Vec<String>,
-) -> Response {
-    let mut changed = Vec::new();
-    for change in changes {
-        match change.await.unwrap_or(Ok(Vec::new())) {
-            Ok(status) => changed.extend(status),
-            Err(failure) => failures.push(failure),
-        }
-    }
-    if failures.is_empty() {
-        Ok(changed)
-    } else {
-        Err(failures.join("; "))
-    }
-}
-
-/// Copies a deploy's file and data into the store, and returns an action that names the copies.
-fn copy_version(
-    store: &Store,
-    version: u32,
-    action: Action,
-    user: Option<&str>,
-) -> Result<Action, String> {
-    let failed = |path: &Path, error| format!("{} cannot be deployed: {error}", path.display());
-    let (file, data) = match action {
-        Action::Deploy {
-            data: Some(data), ..
-        } if !data.is_dir() => return Err(format!("{} is not a directory", data.display())),
-        Action::Deploy { file, data } => (file, data),
-        Action::DeployCopy { file, data } => {
-            let copy = store
-                .add_data(version, &data, user)
-                .map_err(|error| failed(&data, error));
-            (file, Some(copy?))
-        }
-        other => return Ok(other),
-    };
-    let copy = |file: &Path| {
-        store
-            .add_version(version, file, user)
-            .map_err(|error| failed(file, error))
-    };
-    Ok(Action::Deploy {
-        file: file.as_deref().map(copy).transpose()?,
-        data,
-    })
-}
-
-/// Has the other nodes confirm a revocation that this one knows already; returns those that do not.
-async fn unconfirmed(node: &Node, credential: &str) -> Result<Vec<String>, String> {
-    let known = node
-        .revocations()
-        .await
-        .map_err(|error| error.to_string())?;
-    let revocation = (known.into_iter()).find(|known| known.id.to_string() == credential);
-    let revocation = revocation.ok_or("the daemon does not know that revocation")?;
-    let revoked = node.revoke(revocation).await;
-    let nodes = revoked.map_err(|error| error.to_string())?.unconfirmed;
-    Ok(nodes.iter().map(rolecast::NodeId::to_hex).collect())
 }
 
 async fn check(node: Node, probe: Probe, inputs: mpsc::Sender<Input>) {
@@ -948,6 +526,3 @@ const TICK_STEADY: Duration = Duration::from_millis(250);
 /// The tick while there is no program to watch, and no certificate to renew.
 const TICK_EMPTY: Duration = Duration::from_secs(60);
 const INPUTS_MAX: usize = 64;
-/// A node asks for a certificate every hour.
-const CERTIFICATE_AGE_MAX: Duration = Duration::from_secs(2 * 3_600);
-const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,0 +1,202 @@
+//! The requests and questions of commands, and the changes of programs that they begin.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::unistd::geteuid;
+use rolecast::Node;
+use rolecast_transport::attach::ToProcess;
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+
+use super::{Input, Supervisor};
+use crate::control::{Action, Question, Request, Response};
+use crate::guardian::tree::ProcessTable;
+use crate::instance::Processes;
+use crate::program::Supervised;
+use crate::socket::Peer;
+use crate::store::Store;
+
+impl Supervisor {
+    pub(super) fn on_control_message(&mut self, peer: &Peer, json: &str) {
+        if let Ok(question) = serde_json::from_str(json) {
+            return self.answer(peer, question);
+        }
+        let Ok(request) = serde_json::from_str(json) else {
+            return self.refuse(
+                peer,
+                "the daemon is of another version than this command".to_owned(),
+            );
+        };
+        if request != Request::Programs && peer.uid != 0 && peer.uid != geteuid().as_raw() {
+            let why = format!(
+                "only root and the daemon's user may change programs, and the user {} asked for {json}",
+                peer.uid
+            );
+            return self.refuse(peer, why);
+        }
+        let (reply, response) = oneshot::channel();
+        self.handle_request(request, reply);
+        let to_process = peer.to_process.clone();
+        self.tasks.spawn(async move {
+            let response = response
+                .await
+                .unwrap_or_else(|_| Err("the program has been removed".to_owned()));
+            let json = serde_json::to_string(&response).expect("an answer is plain data");
+            // A change goes on if its command is interrupted.
+            let _ = to_process.send(ToProcess::Control(json)).await;
+        });
+    }
+
+    fn answer(&mut self, peer: &Peer, question: Question) {
+        let node = self.node.clone();
+        let hooks = Arc::clone(&self.hooks);
+        let restart_keys = self.restart_keys.clone();
+        let applied = self.applied.clone();
+        let to_process = peer.to_process.clone();
+        self.tasks.spawn(async move {
+            let answer = match question {
+                Question::RestartKeys => Ok(restart_keys),
+                Question::Applied => Ok(applied),
+                Question::Unconfirmed(id) => unconfirmed(&node, &id).await,
+                Question::FailedNodes => Ok(hooks.failed_nodes()),
+                Question::Findings => Ok(vec![hooks.findings().await]),
+            };
+            let json = serde_json::to_string(&answer).expect("an answer is plain data");
+            // The command may have gone.
+            let _ = to_process.send(ToProcess::Control(json)).await;
+        });
+    }
+
+    pub(super) fn handle_request(&mut self, request: Request, reply: oneshot::Sender<Response>) {
+        match request {
+            Request::Programs => {
+                let processes = Processes::new(ProcessTable::read);
+                let status = |program: &Supervised| program.status_with_usage(&processes);
+                drop(reply.send(Ok(self.programs.values().map(status).collect())));
+            }
+            Request::Reload => self.reload(reply),
+            Request::Change(name, action) => self.change(name, action, reply),
+            Request::StartAll => self.change_all(&Action::Start, reply),
+            Request::StopAll => self.change_all(&Action::Stop, reply),
+        }
+    }
+
+    fn change(&mut self, name: String, action: Action, reply: oneshot::Sender<Response>) {
+        let configured = self.settings.programs.contains_key(&name);
+        let Some(program) = self.programs.get_mut(&name).filter(|_| configured) else {
+            let names: Vec<&str> = self.settings.programs.keys().map(String::as_str).collect();
+            let names = if names.is_empty() {
+                "none".to_owned()
+            } else {
+                names.join(", ")
+            };
+            return drop(reply.send(Err(format!(
+                "there is no program {name}; this machine has {names}"
+            ))));
+        };
+        let is_deploy = matches!(action, Action::Deploy { .. } | Action::DeployCopy { .. });
+        if !is_deploy || program.refusal(&action).is_some() {
+            return program.begin_change(action, 0, reply);
+        }
+        let (version, store) = program.reserve_version();
+        let user = program.program().user.clone();
+        let copy = move || copy_version(&store, version, action, user.as_deref());
+        let inputs = self.inputs.clone();
+        self.tasks.spawn(async move {
+            match spawn_blocking(copy)
+                .await
+                .unwrap_or_else(|error| Err(error.to_string()))
+            {
+                Ok(action) => drop(
+                    inputs
+                        .send(Input::VersionCopied {
+                            name,
+                            action,
+                            version,
+                            reply,
+                        })
+                        .await,
+                ),
+                Err(why) => drop(reply.send(Err(why))),
+            }
+        });
+    }
+
+    fn change_all(&mut self, action: &Action, reply: oneshot::Sender<Response>) {
+        let names: Vec<String> = self.settings.programs.keys().cloned().collect();
+        let changes = names.into_iter().map(|name| {
+            let (reply, response) = oneshot::channel();
+            self.change(name, action.clone(), reply);
+            response
+        });
+        let changes = changes.collect();
+        self.tasks.spawn(async move {
+            drop(reply.send(outcome_of(changes, Vec::new()).await));
+        });
+    }
+}
+
+/// Waits until all these changes have ended. It fails if one of them does, or if there are `failures` already.
+pub(super) async fn outcome_of(
+    changes: Vec<oneshot::Receiver<Response>>,
+    mut failures: Vec<String>,
+) -> Response {
+    let mut changed = Vec::new();
+    for change in changes {
+        match change.await.unwrap_or(Ok(Vec::new())) {
+            Ok(status) => changed.extend(status),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    if failures.is_empty() {
+        Ok(changed)
+    } else {
+        Err(failures.join("; "))
+    }
+}
+
+/// Copies a deploy's file and data into the store, and returns an action that names the copies.
+fn copy_version(
+    store: &Store,
+    version: u32,
+    action: Action,
+    user: Option<&str>,
+) -> Result<Action, String> {
+    let failed = |path: &Path, error| format!("{} cannot be deployed: {error}", path.display());
+    let (file, data) = match action {
+        Action::Deploy {
+            data: Some(data), ..
+        } if !data.is_dir() => return Err(format!("{} is not a directory", data.display())),
+        Action::Deploy { file, data } => (file, data),
+        Action::DeployCopy { file, data } => {
+            let copy = store
+                .add_data(version, &data, user)
+                .map_err(|error| failed(&data, error));
+            (file, Some(copy?))
+        }
+        other => return Ok(other),
+    };
+    let copy = |file: &Path| {
+        store
+            .add_version(version, file, user)
+            .map_err(|error| failed(file, error))
+    };
+    Ok(Action::Deploy {
+        file: file.as_deref().map(copy).transpose()?,
+        data,
+    })
+}
+
+/// Has the other nodes confirm a revocation that this one knows already; returns those that do not.
+async fn unconfirmed(node: &Node, credential: &str) -> Result<Vec<String>, String> {
+    let known = node
+        .revocations()
+        .await
+        .map_err(|error| error.to_string())?;
+    let revocation = (known.into_iter()).find(|known| known.id.to_string() == credential);
+    let revocation = revocation.ok_or("the daemon does not know that revocation")?;
+    let revoked = node.revoke(revocation).await;
+    let nodes = revoked.map_err(|error| error.to_string())?.unconfirmed;
+    Ok(nodes.iter().map(rolecast::NodeId::to_hex).collect())
+}
