@@ -32,3 +32,5 @@ jobs:
       - run: cargo build --release --locked -p rolecast-cli
       - run: sudo env "PATH=$PATH" NO_SKIPS=1 .ci/kubernetes target/release/rolecast
       - run: sudo env NO_SKIPS=1 tests/systemd/run target/release/rolecast
+      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends faketime nftables prometheus
+      - run: sudo env ROLECAST_THOROUGH=1 python3 tests/manual/incidents.py target/release/rolecast age queue

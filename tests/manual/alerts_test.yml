@@ -1,7 +1,7 @@
 # Run with: promtool test rules tests/manual/alerts_test.yml
 #
 # incidents.py tests the rules with the metrics of real incidents.
-# These series are for the faults that it cannot cause in seconds.
+# These series are for what must stay quiet over an hour, and for a violation, which no released node commits.
 # Each test lists all alerts that fire, so it also shows that the others stay quiet.
 rule_files:
   - ../../contrib/alerts.yml
@@ -23,20 +23,12 @@ tests:
         eval_time: 1h
         exp_samples: []
 
-  - name: lasting damage, old backlogs, a gap and a violation raise their alerts
+  - name: a violation raises its alert
     interval: 1m
     input_series:
-      - { series: 'rolecast_keeper_missing{job="rolecast", instance="a", seat="1"}', values: 2x40 }
-      - { series: 'rolecast_kept_oldest_seconds{job="rolecast", instance="a", role="orders"}', values: 3000+60x40 }
-      - { series: 'rolecast_queue_oldest_seconds{job="rolecast", instance="a", queue="resize"}', values: 0+60x40 }
-      - { series: 'rolecast_gaps_total{job="rolecast", instance="a"}', values: 0x30 1x10 }
       - { series: 'rolecast_violations_total{job="rolecast", instance="a"}', values: 0x30 1x10 }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 35m
         exp_samples:
-          - { labels: '{alertname="RolecastKeeperMissesMessages"}', value: 1 }
-          - { labels: '{alertname="RolecastKeptBacklog"}', value: 1 }
-          - { labels: '{alertname="RolecastQueueBacklog"}', value: 1 }
-          - { labels: '{alertname="RolecastMessagesLost"}', value: 1 }
           - { labels: '{alertname="RolecastProtocolViolation"}', value: 1 }

@@ -3,10 +3,12 @@
 Each incident names all alerts that fire within two minutes, and all findings of `rolecast doctor`.
 promtool evaluates contrib/alerts.yml over real scrapes of the three nodes.
 A scrape is repeated to stretch time, so the series contain only values that a node has served.
-Each incident ends with its remedy, after which the mesh must be healthy again.
+An incident ends with its remedy, after which the mesh must be healthy again, unless it is the last on its network.
+ROLECAST_THOROUGH adds the incidents of the alerts that take longer to fire, and five minutes.
 """
 
 import json
+import os
 import re
 import sys
 import tempfile
@@ -34,7 +36,6 @@ SCRAPE_TIMEOUT_S = 10
 TWO_MINUTES = 120 // SCRAPE_INTERVAL_S
 # After a power cut, an elector that reaches no other one becomes ready in about 20 s.
 STAYS_UNREADY_S = 25
-REVOCATION_ATTEMPTS = 5
 STRICT = "readyz?restart=true"
 
 # The value of each series, from one scrape of every node.
@@ -94,7 +95,7 @@ def check_alerts(timeline: list[Scrape], expected: list[str]) -> None:
         shell(f"promtool test rules {Path(file.name).name}")
 
 
-def check_findings(machine: Machine, expected: list[str]) -> None:
+def check_findings(machine: Machine, expected: list[str]) -> bool:
     """Checks the command and the API. A finding is written as its kind and its subject."""
     *lines, code = machine.run("set +e; rolecast doctor --json; echo $?").splitlines()
     printed = [event for event in map(json.loads, lines) if event["event"] == "finding"]
@@ -106,6 +107,7 @@ def check_findings(machine: Machine, expected: list[str]) -> None:
             f"expected {expected}, found {found} in {findings}"
         )
     assert int(code) == (1 if expected else 0), f"the doctor's exit code is {code}"
+    return True
 
 
 def scrape_healthy(machines: list[Machine]) -> Scrape:
@@ -128,13 +130,16 @@ class Incident:
         self.machines = machines
         self.before = scrape_healthy(machines)
 
-    def expect(self, alerts: list[str], findings: list[str]) -> Scrape:
-        """Waits until exactly these are reported, two minutes after the last healthy scrape."""
+    def expect(
+        self, alerts: list[str], findings: list[str], minutes: int = 2
+    ) -> Scrape:
+        """Waits until exactly these are reported, so many minutes after the last healthy scrape."""
+        scrapes = minutes * 60 // SCRAPE_INTERVAL_S
 
         def attempt() -> Scrape:
             check_findings(self.machines[0], findings)
             during = scrape(self.machines)
-            check_alerts([self.before] * 2 + [during] * TWO_MINUTES, alerts)
+            check_alerts([self.before] * 2 + [during] * scrapes, alerts)
             return during
 
         return eventually(attempt)
@@ -164,6 +169,16 @@ def cut_off(machine: Machine) -> Iterator[None]:
     machine.run("nft delete table ip cut")
 
 
+@contextmanager
+def dropping(machine: Machine, match: str) -> Iterator[None]:
+    """Drops some of the UDP packets that arrive."""
+    machine.run(f"""nft -f - <<<'table ip lossy {{
+        chain in {{ type filter hook input priority 0; iifname eth0 udp dport > 0 {match} drop; }}
+    }}'""")
+    yield
+    machine.run("nft delete table ip lossy")
+
+
 def issue_certificate(machine: Machine, days: int) -> None:
     shell(f"""
         cd {machine.path.name}/etc/rolecast
@@ -174,10 +189,10 @@ def issue_certificate(machine: Machine, days: int) -> None:
     """)
 
 
-def issue_credential(machine: Machine, name: str, days: int) -> None:
+def issue_credential(machine: Machine, name: str, valid_for: str) -> None:
     secret = "--secret-file /etc/rolecast/mesh.secret"
     machine.run(
-        f"rolecast credential new --name {name} --hold prices --for {days}d --out {name}.credential {secret}"
+        f"rolecast credential new --name {name} --hold prices --for {valid_for} --out {name}.credential {secret}"
     )
 
 
@@ -218,13 +233,19 @@ def locks_are_not_logged(machines: list[Machine]) -> None:
 def traffic_raises_no_alert(machines: list[Machine]) -> None:
     """Repeats no scrape, so the keepers' commit indexes differ as they do in a busy store."""
 
+    def indexes(scraped: Scrape) -> list[int]:
+        return [int(scraped[name]) for name in scraped if "keeper_commit_index" in name]
+
     def progress(scraped: Scrape) -> int:
-        indexes = (
-            value
-            for series, value in scraped.items()
-            if "keeper_commit_index" in series
-        )
-        return max(map(int, indexes), default=0)
+        return max(indexes(scraped), default=0)
+
+    def behind(scraped: Scrape) -> int:
+        return sum(index < progress(scraped) for index in indexes(scraped))
+
+    def scrape_with_a_lag() -> Scrape:
+        scraped = scrape(machines[:1])
+        assert behind(scraped), "no keeper lags"
+        return scraped
 
     def later_scrape() -> Scrape:
         scraped = scrape(machines)
@@ -238,7 +259,10 @@ def traffic_raises_no_alert(machines: list[Machine]) -> None:
     ):
         for _ in range(TWO_MINUTES):
             timeline.append(eventually(later_scrape))
+        lagging = eventually(scrape_with_a_lag)
     check_alerts(timeline, [])
+    # The same lag raises an alert if it lasts.
+    check_alerts([lagging] * (1 + TWO_MINUTES), ["KeeperBehind"] * behind(lagging))
 
 
 def holder_reads_nothing(machines: list[Machine]) -> None:
@@ -255,7 +279,7 @@ def holder_reads_nothing(machines: list[Machine]) -> None:
 def credential_and_certificate_expire(machines: list[Machine]) -> None:
     incident = Incident(machines)
     certificate = f"HTTPS certificate of {node_id(machines[2])[:10]} at 10.0.0.3:7400"
-    issue_credential(machines[1], "shop", days=3)
+    issue_credential(machines[1], "shop", "3d")
     issue_certificate(machines[2], days=3)
     with machines[1].running(
         "rolecast listen prices --credential shop.credential --seed 10.0.0.1:7400"
@@ -304,15 +328,17 @@ def message_expires_unread(machines: list[Machine]) -> None:
 
 
 def program_keeps_failing(machines: list[Machine]) -> None:
-    machine = machines[1]
+    machine = machines[0]
     script = "until [ -e /run/broken ]; do sleep 0.1; done; false"
     program = f'[program.web]\ncommand = ["sh", "-c", "{script}"]\n'
     machine.config.write_text(machine.config.read_text() + program)
     machine.run("systemctl reload rolecast")
     incident = Incident(machines)
     machine.run("touch /run/broken")
-    # The doctor does not examine programs.
-    incident.expect(alerts=["ProgramFailing"], findings=[])
+    incident.expect(alerts=["ProgramFailing"], findings=["program-failing web"])
+    eventually(lambda: "web on 10.0.0.1" in machines[1].run("! rolecast doctor"))
+    limited = machine.curl("v1/findings", machine.prometheus_token())
+    assert json.loads(machine.run(limited)) == {"findings": []}
     machine.run("rolecast stop web")
 
 
@@ -337,7 +363,7 @@ def one_disk_is_full(machines: list[Machine]) -> None:
         "for _ in {1..6}; do rolecast send scans --file payload --keep 1h; done"
     )
     incident.expect(
-        alerts=["StoreAlmostFull", "KeeperDown", "KeeperBehind"],
+        alerts=["StoreAlmostFull", "KeeperDown"],
         findings=["store-full 3", "keeper-down 3"],
     )
     assert machines[0].status(STRICT) == 503
@@ -355,10 +381,18 @@ def store_is_full(machines: list[Machine]) -> None:
     machines[1].run("rolecast kept purge scans")
 
 
-def restarted_node_reaches_nobody(machines: list[Machine]) -> None:
+def stopped_node_reaches_nobody(machines: list[Machine]) -> None:
+    restart_behind_a_firewall(machines, "systemctl stop rolecast")
+
+
+def killed_node_reaches_nobody(machines: list[Machine]) -> None:
+    restart_behind_a_firewall(machines, "systemctl kill -s KILL rolecast")
+
+
+def restart_behind_a_firewall(machines: list[Machine], stop: str) -> None:
     *others, victim = machines
     incident = Incident(machines)
-    victim.run("systemctl stop rolecast")
+    victim.run(stop)
     with cut_off(victim):
         victim.start()
         eventually(partial(victim.get, "healthz"))
@@ -368,7 +402,7 @@ def restarted_node_reaches_nobody(machines: list[Machine]) -> None:
         )
         # The victim reports that there is no leader, which must not raise the critical alerts.
         incident.expect(
-            alerts=["ElectorDown", "KeeperDown", "KeeperBehind"],
+            alerts=["ElectorDown", "KeeperDown"],
             findings=["elector-down 3", "keeper-down 3"],
         )
         while True:
@@ -381,8 +415,150 @@ def restarted_node_reaches_nobody(machines: list[Machine]) -> None:
                 break
             time.sleep(1)
         assert [other.status("readyz") for other in others] == [200, 200]
+        assert "reaches no other node" in victim.run("! rolecast doctor")
     for machine in machines:
         eventually(partial(machine.get, STRICT))
+
+
+def power_is_cut(machines: list[Machine]) -> None:
+    """The first machine that comes back is ready, so that the others can be started."""
+    for machine in machines:
+        machine.run("systemctl kill -s KILL rolecast")
+    machines[0].run("""
+        cat /proc/sys/kernel/random/uuid >/run/boot_id
+        mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
+    """)
+    machines[0].start()
+    eventually(partial(machines[0].get, "readyz"))
+
+
+def link_is_cut(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    with dropping(machines[0], "ip saddr 10.0.0.2"):
+        incident.expect(alerts=[], findings=["cut-link"])
+
+
+def address_changes(machines: list[Machine]) -> None:
+    machine = machines[0]
+    machine.run("ip address flush eth0; ip address add 10.0.0.23/24 dev eth0")
+    eventually(lambda: "address 10.0.0.1, which" in machine.run("! rolecast doctor"))
+
+
+def secret_file_is_damaged(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    file = machines[0].config.with_name("mesh.secret")
+    secret = file.read_text()
+    file.write_text(secret[:20])
+    incident.expect(alerts=[], findings=["refused-file"])
+    assert machines[0].status(STRICT) == 503
+    file.write_text(secret)
+
+
+def credential_expires_in_use(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    issue_credential(machines[1], "till", "5s")
+    with machines[1].running(
+        "rolecast listen prices --credential till.credential --seed 10.0.0.1:7400"
+    ):
+        eventually(lambda: "is shut out" in machines[0].get("v1/findings"))
+        incident.expect(alerts=["ExpiresSoon"], findings=["expiry credential till"])
+    machines[1].run("rolecast credential revoke till.credential")
+
+
+def jobs_keep_failing(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    with machines[1].running("rolecast work mail --with false"):
+        submit = "rolecast submit mail --text x --keep 1h --attempts 50 --no-wait"
+        machines[1].run(f"for _ in {{1..5}}; do {submit}; done")
+        incident.expect(alerts=[], findings=["jobs-failing mail"])
+        machines[1].run("rolecast kept purge mail")
+
+
+def all_seats_are_gone(machines: list[Machine]) -> None:
+    """Leaves a node that has no seat, and that was never scraped."""
+    survivor, *others = machines
+    survivor.run("""
+        systemctl stop rolecast
+        sed -i -E '/^(elector|store)/d' /etc/rolecast/node.toml
+    """)
+    survivor.start()
+    eventually(lambda: survivor.get("v1/electors").count('"seat"') == 2)
+    eventually(lambda: survivor.get("v1/members").count("rolecast:keeper:") == 2)
+    for machine in others:
+        machine.run("systemctl stop rolecast")
+    findings = ["alone", "no-elector-leader", "no-keeper-leader"]
+    eventually(partial(check_findings, survivor, findings))
+    alerts = ["NoElectorLeader", "NoKeeperLeader"]
+    check_alerts([scrape([survivor])] * (1 + TWO_MINUTES), alerts)
+
+
+def all_copies_are_damaged(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    marker = b"an intact contract"
+    machines[0].run(f"rolecast send contracts '{marker.decode()}' --keep 1h")
+
+    def damage(machine: Machine) -> bool:
+        for path in (machine.path / "lib/rolecast/store").rglob("*"):
+            if path.is_file() and (at := path.read_bytes().find(marker)) >= 0:
+                with path.open("r+b") as file:
+                    file.seek(at)
+                    file.write(b"?")
+                return True
+        return False
+
+    for machine in machines:
+        eventually(partial(damage, machine))
+    with machines[0].running("rolecast kept read contracts"):
+        incident.expect(
+            alerts=["KeeperMissesMessages"] * 3,
+            findings=[f"keeper-behind {seat}" for seat in (1, 2, 3)],
+            minutes=32,
+        )
+
+
+def kept_message_grows_old(machines: list[Machine]) -> None:
+    """Starts the nodes again with clocks that are two hours ahead."""
+    incident = Incident(machines)
+    machines[0].run("rolecast send letters unread --keep 7d")
+    for machine in machines:
+        machine.run("systemctl stop rolecast")
+    for machine in machines:
+        machine.run("""
+            sed -i '2s/exec/LD_PRELOAD=$(faketime now printenv LD_PRELOAD) FAKETIME=+2h DONT_FAKE_MONOTONIC=1 exec/' /usr/local/bin/rolecast
+        """)
+    start(machines)
+    incident.expect(alerts=["KeptBacklog"], findings=[], minutes=7)
+    machines[0].run("rolecast kept purge letters")
+
+
+def receiver_misses_messages(machines: list[Machine]) -> None:
+    sender, other, victim = machines
+    victim_id = node_id(victim)
+    send = f"{sender.curl('v1/roles/news/messages')} --fail -d x"
+    listen = "v1/roles/news/messages"
+    with victim.running(victim.curl(listen)), other.running(other.curl(listen)):
+        eventually(lambda: len(json.loads(sender.get("v1/roles/news"))["holders"]) == 2)
+        sender.run(send)
+        incident = Incident(machines)
+        with cut_off(victim):
+            eventually(lambda: victim_id not in sender.get("v1/members"))
+            sender.run(send)
+        eventually(lambda: victim_id in sender.get("v1/roles/news"))
+        sender.run(send)
+        incident.expect(alerts=["MessagesLost"], findings=[])
+
+
+def job_grows_old(machines: list[Machine]) -> None:
+    """Takes five minutes. The only worker is busy with the first job."""
+    machine = machines[0]
+    incident = Incident(machines)
+    machine.run("""
+        exec &>/dev/null
+        rolecast work slow --with 'sleep 1000' &
+        for _ in 1 2; do rolecast submit slow --text x & done
+    """)
+    time.sleep(300)
+    incident.expect(alerts=["QueueBacklog"], findings=["backlog slow"], minutes=7)
 
 
 def revocation_misses_a_node(machines: list[Machine]) -> None:
@@ -393,18 +569,15 @@ def revocation_misses_a_node(machines: list[Machine]) -> None:
         (revoked,) = operator.events(f"credential revoke {name}.credential", "revoked")
         return list(revoked["unconfirmed"])
 
-    issue_credential(operator, "known", days=30)
+    issue_credential(operator, "known", "30d")
     assert revoke("known") == []
-    # The command omits a node that is declared failed, which can happen first on an overloaded machine.
-    for attempt in range(REVOCATION_ATTEMPTS):
-        issue_credential(operator, f"missed{attempt}", days=30)
-        await_healthy(machines)
-        with cut_off(victim):
-            unconfirmed = revoke(f"missed{attempt}")
-            is_member = victim_id in operator.get("v1/members")
-        if unconfirmed or is_member:
-            break
-    assert unconfirmed == [victim_id], unconfirmed
+    issue_credential(operator, "missed", "30d")
+    with cut_off(victim):
+        assert revoke("missed") == [victim_id]
+        eventually(lambda: victim_id not in operator.get("v1/members"))
+        assert revoke("missed") == [victim_id]
+    await_healthy(machines)
+    eventually(lambda: revoke("missed") == [])
 
 
 def nodes_crash(machines: list[Machine]) -> None:
@@ -415,7 +588,7 @@ def nodes_crash(machines: list[Machine]) -> None:
         alerts=["NodeDown", "ElectorDown", "KeeperDown"],
         findings=["elector-down 3", "keeper-down 3"],
     )
-    issue_credential(machines[0], "late", days=30)
+    issue_credential(machines[0], "late", "30d")
     revoke = "rolecast credential revoke late.credential 2>&1"
     eventually(lambda: "elector 3 is missing" in machines[0].run(revoke))
 
@@ -431,7 +604,7 @@ def nodes_crash(machines: list[Machine]) -> None:
             *["NodeDown"] * 2,
             *["ElectorDown", "KeeperDown"] * 3,
         ],
-        findings=["no-elector-leader", "no-keeper-leader", *seats],
+        findings=["alone", "no-elector-leader", "no-keeper-leader", *seats],
     )
 
     start(machines[1:])
@@ -468,9 +641,23 @@ NETWORKS: dict[str, list[Step]] = {
         store_is_full,
         all_is_well_again,
     ],
-    "firewall": [start, restarted_node_reaches_nobody],
+    "firewall": [start, stopped_node_reaches_nobody, receiver_misses_messages],
+    "kills": [start, killed_node_reaches_nobody, power_is_cut],
+    "machine": [
+        start,
+        link_is_cut,
+        secret_file_is_damaged,
+        credential_expires_in_use,
+        jobs_keep_failing,
+        all_is_well_again,
+        all_seats_are_gone,
+        address_changes,
+    ],
     "crashes": [start, traffic_raises_no_alert, revocation_misses_a_node, nodes_crash],
 }
+if "ROLECAST_THOROUGH" in os.environ:
+    NETWORKS["age"] = [start, kept_message_grows_old, all_copies_are_damaged]
+    NETWORKS["queue"] = [start, job_grows_old]
 
 if __name__ == "__main__":
     sys.exit(main(NETWORKS))

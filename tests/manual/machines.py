@@ -276,4 +276,6 @@ def main(networks: dict[str, list[Step]]) -> int:
     with tempfile.TemporaryDirectory(prefix="rolecast-") as directory:
         # The caller's ROLECAST_* and proxy variables must not reach the machines.
         env = {"PATH": path, "HOME": directory, "TMPDIR": directory}
+        if "ROLECAST_THOROUGH" in os.environ:
+            env["ROLECAST_THOROUGH"] = "1"
         return subprocess.run(command, env=env, check=False).returncode
