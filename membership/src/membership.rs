@@ -11,6 +11,7 @@ mod probing;
 mod records;
 mod restrictions;
 pub(crate) mod revocations;
+mod roll_call;
 mod settle;
 mod suspects;
 mod tombs;
@@ -32,6 +33,7 @@ use self::incarnations::KnownIncarnations;
 use self::orphans::Handshakes;
 use self::probing::Probes;
 use self::revocations::Revocations;
+use self::roll_call::RollCall;
 use self::tombs::Tombs;
 use self::watching::Heartbeats;
 use crate::dissemination::gossip::Gossip;
@@ -44,9 +46,9 @@ use crate::links::seeds::Seeds;
 use crate::random::{fork, jitter, sample};
 use crate::swim::tempo::Tempo;
 use crate::swim::{LEFT, Swim};
-use crate::wire::codec::{packet, shorten};
+use crate::wire::codec::{is_refusal, packet, shorten};
 use crate::wire::frame::Frame;
-use crate::wire::packet::PacketBuilder;
+use crate::wire::packet::{News, PacketBuilder};
 use crate::{Config, Epoch, Event, Input, May, Member, NodeId, Output, Record, Time};
 
 /// The membership of one node.
@@ -70,6 +72,7 @@ pub struct Membership {
     pub(crate) phase: Phase,
     pub(crate) swim: Swim,
     pub(crate) probes: Probes,
+    pub(crate) roll_call: Option<RollCall>,
     pub(crate) heartbeats: Heartbeats,
     /// Whether this node is a process that gets its daemon's heartbeats.
     pub(crate) is_watched: bool,
@@ -147,6 +150,7 @@ impl Membership {
             phase: Phase::Active,
             swim: Swim::new(record.identity, tempo, fork(seed, 2)),
             probes: Probes::default(),
+            roll_call: None,
             heartbeats: Heartbeats::new(now, tempo.probe_period),
             is_watched: record.may().is_guest(),
             guest: record.may().is_guest().then(|| Guest::new(now)),
@@ -216,6 +220,7 @@ impl Membership {
                 self.run_guest();
                 self.run_heartbeats();
                 self.run_probes();
+                self.run_roll_call();
                 self.swim.on_timeout(self.now, self.is_watched);
             }
         }
@@ -225,6 +230,10 @@ impl Membership {
     fn on_heard(&mut self, from: NodeId) {
         self.swim.on_heard(self.now);
         self.heartbeats.on_heard(from);
+        self.peers.on_heard(from);
+        if let Some(call) = &mut self.roll_call {
+            call.on_heard(from);
+        }
         self.heard = Some(from);
         self.on_heard_as_guest(from);
     }
@@ -277,6 +286,7 @@ impl Membership {
         Time::first_of([
             self.swim.deadline(),
             self.probes.deadline(),
+            self.roll_call.as_ref().map(|call| call.next),
             self.heartbeats.deadline(),
             self.guest.as_ref().map(|guest| guest.moves_at),
         ])
@@ -361,6 +371,7 @@ impl Membership {
         if let Some(late) = late.filter(|late| *late > self.tempo.probe_rtt) {
             self.swim.put_off(late);
             self.probes.put_off(late);
+            self.roll_call = None;
             self.heartbeats.put_off(late);
             self.guest.iter_mut().for_each(|guest| guest.put_off(late));
         }
@@ -438,8 +449,19 @@ impl Membership {
         if !self.affords(to.id()) {
             return;
         }
-        let bytes = PacketBuilder::new(self.registry.side(), &shorten(swim)).finish();
+        let bytes = self.begin_packet(swim).finish();
         self.outputs.push_back(Output::Datagram { to: to.0, bytes });
+    }
+
+    /// Begins a datagram with one of SWIM's packets.
+    pub(crate) fn begin_packet(&self, swim: &[u8]) -> PacketBuilder {
+        let mut packet = PacketBuilder::new(self.registry.side(), &shorten(swim));
+        if is_refusal(swim)
+            && let Some(weight) = self.registry.weight()
+        {
+            packet.add(&News::Weight(weight).encode());
+        }
+        packet
     }
 }
 

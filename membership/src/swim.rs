@@ -513,6 +513,11 @@ impl Swim {
         suspects.into_values().cloned().collect()
     }
 
+    /// Lets no suspicion end sooner than a fully confirmed one that begins at this time.
+    pub(crate) fn extend_suspicions(&mut self, from: Time) {
+        self.suspicions.wait_until(from + self.patience().least);
+    }
+
     /// Leaves it to other nodes to declare this node's suspects down.
     pub(crate) fn drop_suspicions(&mut self) {
         self.suspicions.clear_own();

@@ -10,7 +10,7 @@ use crate::dissemination::stored::Stored;
 use crate::random::sample;
 use crate::record::difference::{Changed, ChangedRoles};
 use crate::wire::entry::{Digest, Entry, Stamp};
-use crate::wire::packet::Side;
+use crate::wire::packet::{Side, Weight};
 use crate::{Liveness, Member, NodeId, Record, Update};
 
 /// With fewer members than this, a draw scans all of them.
@@ -225,6 +225,24 @@ impl Registry {
             .first_key_value()
             .map_or(own, |(id, _)| own.min(*id));
         Side::new(self.members.len() + 1, lowest)
+    }
+
+    /// The weight of this node's part of the mesh; `None` if an old node is in it.
+    pub(crate) fn weight(&self) -> Option<Weight> {
+        let mut machines = BTreeSet::new();
+        let mut nodes = 0;
+        let records = self.members().map(|member| &member.record);
+        for record in records.chain([self.own()]) {
+            if record.is_old() {
+                return None;
+            }
+            if record.attached.is_none() {
+                machines.insert(record.identity.addr.ip());
+                nodes += 1;
+            }
+        }
+        let machines = u32::try_from(machines.len()).unwrap_or(u32::MAX);
+        Some(Weight { machines, nodes })
     }
 
     /// The stored record of a node, which may be this node's own, for encoding it.

@@ -45,6 +45,8 @@ pub(crate) struct Peers {
     peers: BTreeMap<NodeId, LinkStatus>,
     /// The linked peers other than `processes`, in no order, so that one can be drawn in constant time.
     linked: Vec<NodeId>,
+    /// The linked peers that missed a roll call, and have not been heard since.
+    absent: BTreeSet<NodeId>,
     /// The members that are attached to this node.
     processes: BTreeSet<NodeId>,
     /// This node's daemon, if it is attached.
@@ -91,6 +93,7 @@ impl Peers {
 
     /// Replaces the state of a link; returns the epoch of the peer, if it was linked.
     fn put(&mut self, id: NodeId, status: Option<LinkStatus>) -> Option<Epoch> {
+        self.absent.remove(&id);
         let before = match status {
             Some(status) => self.peers.insert(id, status),
             None => self.peers.remove(&id),
@@ -157,9 +160,23 @@ impl Peers {
         self.processes.iter().copied()
     }
 
-    /// The linked peers other than this node's processes.
+    /// The linked peers other than this node's processes and the absent ones.
     pub(crate) fn others(&self) -> impl Iterator<Item = NodeId> {
-        self.linked.iter().copied()
+        let linked = self.linked.iter().copied();
+        linked.filter(|id| !self.is_absent(*id))
+    }
+
+    /// Records which peers have missed a roll call.
+    pub(crate) fn set_absent(&mut self, absent: BTreeSet<NodeId>) {
+        self.absent = absent;
+    }
+
+    pub(crate) fn is_absent(&self, id: NodeId) -> bool {
+        self.absent.contains(&id)
+    }
+
+    pub(crate) fn on_heard(&mut self, from: NodeId) {
+        self.absent.remove(&from);
     }
 
     /// The members that are attached to this node and linked.
@@ -200,9 +217,9 @@ impl Peers {
         self.epoch(id).is_some()
     }
 
-    /// Whether this peer has a link, open or idle-closed, or is reached over daemons.
+    /// Whether this peer has a link, open or idle-closed, or is reached over daemons, and is not absent.
     pub(crate) fn may_answer(&self, id: NodeId) -> bool {
-        let status = self.peers.get(&id);
+        let status = self.peers.get(&id).filter(|_| !self.is_absent(id));
         matches!(
             status,
             Some(LinkStatus::Linked(_) | LinkStatus::IdleClosed | LinkStatus::Indirect { .. })

@@ -75,7 +75,7 @@ impl Membership {
                 News::Record(encoded) => is_own(encoded),
                 News::Hint(entry) => entry.id == guest,
                 News::Digest(_) => true,
-                News::Doubt(_) | News::Asked(_) | News::Heartbeat => false,
+                News::Doubt(_) | News::Asked(_) | News::Heartbeat | News::Weight(_) => false,
             };
             if is_kept {
                 confined.add(&news.encode());

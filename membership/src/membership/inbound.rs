@@ -14,7 +14,7 @@ use crate::swim::LEFT;
 use crate::wire::codec::{Parsed, parse, restore};
 use crate::wire::entry::{Entry, Stamp};
 use crate::wire::frame::{Frame, PULL_MAX};
-use crate::wire::packet::{News, Packet, PacketBuilder, Side};
+use crate::wire::packet::{News, Packet, PacketBuilder};
 use crate::{Identity, NodeId, Output};
 
 /// Between two exchanges, at most this many peers are sent a digest when they connect.
@@ -96,7 +96,7 @@ impl Membership {
             return;
         };
         if !packet.swim.is_empty() {
-            self.on_swim(from, packet.side, packet.swim);
+            self.on_swim(from, &packet);
             self.settle();
         }
         let mut digest = None;
@@ -119,6 +119,7 @@ impl Membership {
                 }
                 News::Asked(number) => self.probes.on_asked(number),
                 News::Heartbeat => self.on_heartbeat(from),
+                News::Weight(_) => {}
                 News::Digest(known) => digest = Some(known),
             }
         }
@@ -183,8 +184,8 @@ impl Membership {
     }
 
     /// Inspects the SWIM part of a packet, and hands it to `foca`.
-    fn on_swim(&mut self, from: NodeId, side: Side, bytes: &[u8]) {
-        let Some(packet) = restore(from, self.swim.identity(), bytes) else {
+    fn on_swim(&mut self, from: NodeId, datagram: &Packet<'_>) {
+        let Some(packet) = restore(from, self.swim.identity(), datagram.swim) else {
             return;
         };
         let Some(mut parsed) = parse(&packet) else {
@@ -202,7 +203,7 @@ impl Membership {
         let refused = parsed.header.message == Message::TurnUndead
             && parsed.header.dst == self.swim.identity()
             && self.tombs.epoch(from) == Some(src.epoch());
-        if refused && !self.yields_to(src, side) {
+        if refused && !self.yields_to(src, datagram.side, datagram.weight()) {
             return;
         }
         self.answer_suspicions(src, &parsed);
@@ -291,6 +292,7 @@ mod tests {
     use crate::wire::codec::{packet, shorten};
     use crate::wire::entry::Digest;
     use crate::wire::frame::{ANSWER_BYTES_MAX, Gone};
+    use crate::wire::packet::Side;
     use crate::{Config, Epoch, Event, Input, Profile, Record, Time};
 
     fn identity(number: u32) -> Identity {

@@ -3,8 +3,9 @@
 //! `foca` answers probes and helps with them, but its own probing is switched off, because it can neither skip a member nor have several probes in progress.
 //! A round leaves out the processes that [their daemons watch](crate::membership::watching).
 //! A node that has lost the links to a third of the members probes all of them at once, where a round would take a period for each.
+//! A link counts as lost when QUIC gives it up, or when its peer misses a [roll call](crate::membership::roll_call).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use foca::{Incarnation, Member as SwimMember, Message, ProbeNumber};
@@ -166,15 +167,17 @@ impl Membership {
     }
 
     /// Probes the members without a link if they are so many that the round would take long.
-    fn probe_unlinked(&mut self) {
+    pub(crate) fn probe_unlinked(&mut self) {
         let is_lost =
             |id: &NodeId| !self.peers.may_answer(*id) && !self.peers.is_new(*id, self.now);
         let lost = self.registry.ids().filter(is_lost);
         let mut lost: Vec<NodeId> = lost.filter(|id| self.is_target(*id)).collect();
         // A node without any link is more likely to be at fault itself.
-        let linked = self.peers.ids().count();
+        let linked = self.peers.ids().filter(|id| !self.peers.is_absent(*id));
+        let linked = linked.count();
         if linked == 0 || self.is_watched || lost.len() < 2 || 3 * lost.len() < self.swim.probers()
         {
+            self.peers.set_absent(BTreeSet::new());
             return self.swim.set_witnesses(None);
         }
         self.swim
@@ -263,6 +266,7 @@ impl Membership {
         let suits = |id| {
             id != target.id()
                 && !is_guest(id)
+                && !peers.is_absent(id)
                 && !(peers.is_out_of_handshakes && peers.is_indirect(id))
         };
         let probes = |id| suits(id) && !self.registry.is_covered(id);
@@ -288,6 +292,9 @@ impl Membership {
 
     /// A member has answered, to this node or to a helper.
     pub(crate) fn on_answer(&mut self, id: NodeId, number: ProbeNumber) {
+        if let Some(call) = self.roll_call.as_mut().filter(|_| number == 0) {
+            call.on_answer(id);
+        }
         let is_answered = |probe: &Probe| (probe.node.id(), probe.number) == (id, number);
         if let Some(index) = self.probes.running.iter().position(is_answered) {
             self.probes.running.remove(index);
@@ -301,6 +308,9 @@ impl Membership {
             return;
         }
         if probe.is_regular && probe.is_own_fault() {
+            if probe.asked > 0 && self.swim.health.is_good() {
+                self.begin_roll_call();
+            }
             self.swim.health.worsen();
         }
         self.count_probers();

@@ -10,10 +10,9 @@ use crate::id::NodeEpoch;
 use crate::id::SwimId;
 use crate::membership::{Membership, Phase};
 use crate::swim::{LEFT, is_active};
-use crate::wire::codec::{gossip_for, is_gossip, parse, shorten};
+use crate::wire::codec::{gossip_for, is_gossip, parse};
 use crate::wire::entry::{Entry, Stamp};
 use crate::wire::packet::Doubt;
-use crate::wire::packet::PacketBuilder;
 use crate::{Event, Identity, NodeId, Output};
 
 impl Membership {
@@ -155,7 +154,7 @@ impl Membership {
         if !self.affords(to.id()) {
             return;
         }
-        let mut packet = PacketBuilder::new(self.registry.side(), &shorten(swim));
+        let mut packet = self.begin_packet(swim);
         self.add_digest(to.id(), swim, &mut packet);
         if self.registry.member(to.id()).is_some() {
             let limit = self.transmissions();

@@ -2,7 +2,7 @@
 //!
 //! A partition looks like many deaths: each side declares the other down.
 //! Nodes that are declared down are contacted periodically, and an answer shows which side is larger.
-//! *Invariant: of two sides that declared each other down, the smaller one rejoins with new epochs, and the larger one keeps its epochs.*
+//! *Invariant: of two sides that declared each other down, the one with fewer machines rejoins with new epochs, and the other keeps its epochs.*
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::swim::LEFT;
 use crate::swim::tempo::TOMBSTONE_TIME;
 use crate::wire::codec::packet;
 use crate::wire::frame::Gone;
-use crate::wire::packet::Side;
+use crate::wire::packet::{Side, Weight};
 use crate::{Epoch, Identity, NodeId, Time};
 
 /// The most tombstones.
@@ -182,7 +182,12 @@ impl Tombs {
         let tomb = self
             .tombs
             .get_mut(&id)
-            .filter(|tomb| tomb.node.epoch == epoch && !tomb.pardoned)?;
+            .filter(|tomb| tomb.node.epoch >= epoch && !tomb.pardoned)?;
+        if tomb.node.epoch > epoch {
+            // The witness has missed a restart. It may never probe the former incarnation, if a daemon answered for that.
+            let left = false;
+            return Some(Gone { id, epoch, left });
+        }
         tomb.next_call = tomb.next_call.min(now);
         if !tomb.witnesses.contains(&witness) {
             tomb.witnesses.truncate(WITNESSES_MAX - 1);
@@ -253,13 +258,17 @@ impl Membership {
     ///
     /// If so, this node withdraws its own declarations, because the other side keeps its epochs.
     /// The other side then reports which of those nodes are alive.
-    pub(crate) fn yields_to(&mut self, src: SwimId, theirs: Side) -> bool {
+    pub(crate) fn yields_to(&mut self, src: SwimId, theirs: Side, weight: Option<Weight>) -> bool {
         if self.tombs.left(src.0) {
             return false;
         }
         let ours = self.registry.side();
         let own = self.swim.identity();
-        let prevails = ours.outweighs(&theirs) || (ours == theirs && own.id() < src.id());
+        // An old node on either side compares only the numbers of members, and all nodes have to come to the same answer.
+        let prevails = match self.registry.weight().zip(weight) {
+            Some((own_weight, weight)) if own_weight != weight => own_weight > weight,
+            _ => ours.outweighs(&theirs) || (ours == theirs && own.id() < src.id()),
+        };
         if prevails && self.guest.is_none() {
             if self
                 .tombs

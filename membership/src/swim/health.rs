@@ -27,6 +27,11 @@ impl Health {
         self.score = self.score.saturating_sub(1);
     }
 
+    /// Whether nothing suggests that this node is slow.
+    pub(crate) fn is_good(&self) -> bool {
+        self.score == 0
+    }
+
     /// Scales a timeout that would be `time` at a healthy node.
     pub(crate) fn scale(&self, time: Duration) -> Duration {
         time * (u32::from(self.score) + 1)

@@ -105,6 +105,12 @@ pub(crate) fn is_gossip(mut packet: &[u8]) -> bool {
     header.is_ok_and(|header| header.message == Message::Gossip)
 }
 
+/// Whether a packet tells its receiver that it is down.
+pub(crate) fn is_refusal(mut packet: &[u8]) -> bool {
+    let header = PacketCodec.decode_header(&mut packet);
+    header.is_ok_and(|header| header.message == Message::TurnUndead)
+}
+
 /// Readdresses a gossip packet, whose content does not depend on the receiver; `None` for any other packet.
 pub(crate) fn gossip_for(packet: &[u8], other: SwimId) -> Option<Vec<u8>> {
     if !is_gossip(packet) {

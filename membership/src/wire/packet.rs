@@ -4,7 +4,7 @@
 //! kind 1 | live 2 | low 8 | swim length 2 | swim | (news length 2 | news)*
 //! ```
 //!
-//! `live` and `low` describe the sender's side of a partition; they decide which side rejoins with new epochs when two sides that declared each other down meet again.
+//! `live` and `low` describe the sender's side of a partition; after its [`Weight`], they decide which side rejoins with new epochs when two sides that declared each other down meet again.
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -49,12 +49,21 @@ impl Side {
         }
     }
 
-    /// Whether this side keeps its epochs when both declared each other down: the larger side does, and of two equal sides the one with the lowest id.
+    /// Whether this side keeps its epochs when both declared each other down and their weights do not decide: the larger side does, and of two equal sides the one with the lowest id.
     ///
     /// Both sides come to the same answer, or to no answer if they are one side.
     pub(crate) fn outweighs(&self, other: &Side) -> bool {
         (self.live, other.low) > (other.live, self.low)
     }
+}
+
+/// How much a side counts, whatever the number of processes on each of its machines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Weight {
+    /// How many different IP addresses its nodes have.
+    pub(crate) machines: u32,
+    /// How many nodes it has. Attached processes count in neither field.
+    pub(crate) nodes: u32,
 }
 
 /// What one node tells another beside SWIM.
@@ -72,6 +81,8 @@ pub(crate) enum News<'a> {
     Digest(Digest),
     /// The sender is the receiver's daemon, and watches it.
     Heartbeat,
+    /// The weight of the sender's side. It comes with a refusal, unless an old node is on that side.
+    Weight(Weight),
 }
 
 impl News<'_> {
@@ -91,6 +102,14 @@ pub(crate) struct Packet<'a> {
 }
 
 impl<'a> Packet<'a> {
+    /// The weight of the sender's side, if the datagram has it.
+    pub(crate) fn weight(&self) -> Option<Weight> {
+        self.news.iter().find_map(|news| match news {
+            News::Weight(weight) => Some(*weight),
+            _ => None,
+        })
+    }
+
     /// Decodes a datagram; `None` if it is malformed.
     pub(crate) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
         if bytes.len() > DATAGRAM_BYTES_MAX || bytes.try_get_u8().ok()? != KIND {

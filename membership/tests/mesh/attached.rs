@@ -177,3 +177,49 @@ fn a_lone_survivor_does_not_take_itself_for_deaf() {
     [1, 3, 5].into_iter().for_each(|place| net.crash(place));
     assert!(net.run_until(SECOND * 15, Net::all_know_all).is_some());
 }
+
+/// Three daemons, of which the last has five processes and is cut off. Returns the places that rejoin when the network heals.
+fn rejoined_after_a_split(seed: u64, revision_of_first: u8) -> Vec<usize> {
+    let mut net = Net::new(Setup::new(seed, Profile::Lan), 8);
+    for place in 0..8 {
+        let mut record = Record::new(net.identity(place, 1));
+        if place == 0 {
+            record.revision = revision_of_first;
+        }
+        record.attached = (place >= 3).then(|| {
+            Box::new(Attached {
+                daemon: id(2),
+                is_dialable: true,
+                may: May::ALL,
+            })
+        });
+        net.start_with(place, record, &[if place < 3 { 0 } else { 2 }]);
+    }
+    net.run(SECOND * 20);
+    net.split(|place| u32::from(place >= 2));
+    net.run(SECOND * 90);
+    assert_eq!([0, 2].map(|at| net.view(at).members().count()), [1, 5]);
+    let since = net.now();
+    net.heal();
+    net.run(SECOND * 60);
+    assert!(net.all_know_all(), "seed {seed}");
+    let renewed = net.seen(since, |event| matches!(event, Event::Renewed(_)));
+    let mut places = Vec::from_iter(renewed.into_iter().map(|(_, place)| place));
+    places.sort_unstable();
+    places
+}
+
+#[test]
+fn one_machine_with_many_processes_does_not_outweigh_two_machines() {
+    for seed in 0..10 {
+        let rejoined = rejoined_after_a_split(seed, 1);
+        assert_eq!(rejoined, [2, 3, 4, 5, 6, 7], "seed {seed}");
+    }
+}
+
+#[test]
+fn beside_an_old_node_all_nodes_count_members_as_it_does() {
+    for seed in 0..10 {
+        assert_eq!(rejoined_after_a_split(seed, 0), [0, 1], "seed {seed}");
+    }
+}

@@ -56,13 +56,26 @@ fn a_crash_is_found_out() {
 }
 
 #[test]
-fn the_crash_of_most_nodes_is_found_out_soon_after_their_links_are_lost() {
+fn the_crash_of_most_nodes_is_found_out_in_ten_seconds() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 15);
         net.run(SECOND * 15);
         (3..15).for_each(|place| net.crash(place));
-        let took = net.run_until(SECOND * 13, Net::all_know_all);
+        let took = net.run_until(SECOND * 10, Net::all_know_all);
         assert!(took.is_some(), "seed {seed}");
+    }
+}
+
+#[test]
+fn most_nodes_may_stall_together_for_five_seconds() {
+    for (seed, places) in (0..20).flat_map(|seed| [5, 15].map(|places| (seed, places))) {
+        let mut net = Net::joined(Setup::new(seed, Profile::Lan), places);
+        net.run(SECOND * 15 + Duration::from_millis(seed * 137));
+        let since = net.now();
+        (2..places).for_each(|place| net.pause(place, SECOND * 5));
+        net.run(SECOND * 30);
+        let deaths = net.seen(since, |event| matches!(event, Event::Down(_)));
+        assert_eq!(deaths, [], "{places} nodes, seed {seed}");
     }
 }
 
