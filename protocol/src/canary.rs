@@ -45,6 +45,10 @@ rolecast_membership::canaries! {
     AckBeforeTaken,
     /// A link between two attached processes is never closed.
     IndirectLinkKept,
+    /// A batch crosses a link once for each process behind it.
+    ContentNotShared,
+    /// A packed frame repeats the latest content, whichever was meant.
+    WrongContentRepeated,
     /// A link that was lost is not dialled again.
     RedialForgotten,
     /// A member that is declared down keeps its roles.

@@ -242,6 +242,7 @@ impl Engine {
             || !self.cx.links.are_all_linked()
             || self.cx.links.are_any_reopening()
             || self.cx.links.has_indirect_links()
+            || self.cx.links.packing.has_sent()
             || self.cx.links.surplus(self.cx.limits.links_max) > 0
             || !self.receiver.admission.quarantined.is_empty()
             || !self.record().unreachable.is_empty()
@@ -252,6 +253,7 @@ impl Engine {
     /// Runs the periodic work that has no deadline of its own.
     fn tick(&mut self, now: Time) {
         self.cx.link_layer().maintain_routes(now);
+        self.cx.link_layer().trim_packing();
         self.cx.link_layer().release_stuck_forwarded();
         self.route_notices(now);
         self.release_known(now);

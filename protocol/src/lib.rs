@@ -53,5 +53,7 @@ pub use crate::sender::large::LARGE_OPEN_MAX;
 pub use crate::wire::batch::{
     BATCH_BYTES_FULL, Batch, BatchBuilder, BatchMessage, Messages, SINGLE_BYTES_MIN,
 };
-pub use crate::wire::explain::{carries_messages, explain, messages_for, payload_bytes};
+pub use crate::wire::explain::{
+    carries_messages, explain, messages_for, packed_batch, payload_bytes,
+};
 pub use rolecast_membership as membership;

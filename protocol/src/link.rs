@@ -7,6 +7,7 @@ pub(crate) mod dialling;
 mod gathering;
 pub(crate) mod hello;
 pub(crate) mod idle;
+pub(crate) mod packing;
 pub(crate) mod route;
 pub(crate) mod routing;
 pub(crate) mod send;
@@ -31,6 +32,7 @@ use crate::link::bulk::SmallTraffic;
 use crate::link::connection::{Contact, Link, Path, Tombstone};
 use crate::link::dialling::Dial;
 use crate::link::idle::Activity;
+use crate::link::packing::Packing;
 use crate::link::route::{Carrier, InboundRoute};
 use crate::link::routing::Avoided;
 use crate::link::session::{Recipient, Session};
@@ -62,6 +64,7 @@ pub(crate) struct Links {
     /// Links that recently failed as part of a route.
     avoided: Avoided,
     indirect: Indirect,
+    pub(crate) packing: Packing,
     /// The source of a relayed datagram and the route back to it, if the source is not a member.
     /// Set only while that datagram is handled.
     pub(crate) non_member_source: Option<(NodeId, Vec<NodeId>)>,
@@ -105,6 +108,8 @@ pub(crate) struct Peer {
     ended_at: Option<Time>,
     /// The incarnation in which the peer is a member, and since when.
     member_since: Option<(Epoch, Time)>,
+    /// Whether the record of that incarnation says that it reads packed frames.
+    reads_packed: bool,
     /// The latest few datagrams that wait for a link, each with the time at which it was queued.
     waiting: VecDeque<(Time, Bytes)>,
     /// When the latest link to the peer came up. `linked_addr` is the peer's address on that link.
@@ -210,6 +215,7 @@ impl Links {
             reopening: BTreeSet::new(),
             avoided: Avoided::default(),
             indirect: Indirect::default(),
+            packing: Packing::default(),
             non_member_source: None,
             heads: Heads::default(),
             gathering: Vec::new(),
@@ -314,7 +320,7 @@ impl Links {
         let on_trial = peer.trial.as_ref().map(|trial| trial.id);
         self.indirect.any_link |= is_indirect;
         for replaced in before.into_iter().chain(on_trial) {
-            self.by_link.remove(&replaced);
+            self.remove_link(replaced);
         }
         self.by_link.insert(id, node);
         let peer = self.by_node.get_mut(&node).expect("it was just there");
@@ -349,7 +355,7 @@ impl Links {
         if peer.awaits_idle_close(now) && self.mark_idle_closed(now, node).is_some() {
             return Some((node, LostLink::Idle));
         }
-        self.by_link.remove(&id);
+        self.remove_link(id);
         let peer = self.by_node.get_mut(&node)?;
         peer.count_loss(now);
         peer.unlinked_since.get_or_insert(now);
@@ -410,7 +416,7 @@ impl Links {
 
     /// Hands frames of a session to its link, as long as the transport has room.
     pub(crate) fn pump(&mut self, own_epoch: Epoch, node: NodeId, out: &mut VecDeque<Output>) {
-        let Some((first, waiting)) = self.first_link(node) else {
+        let Some(first) = self.first_link(node) else {
             self.reopen_for_session(node);
             return;
         };
@@ -427,6 +433,7 @@ impl Links {
         if link.hello != Some(session.peer_epoch) {
             return;
         }
+        let mut exit = first.exit(&mut self.packing, out);
         let mut relayed = [0; 2];
         for name in StreamName::ALL {
             // An empty stream needs no `Resume`: the peer expects nothing on it until there is a frame to send.
@@ -444,10 +451,10 @@ impl Links {
                     first: first_frame,
                     generation,
                 });
-                bytes += link.hand_over(own_epoch, first, name, head, Bytes::new(), out);
+                bytes += link.hand_over(own_epoch, &mut exit, name, head, Bytes::new());
             }
             let mut room = link.room(name, stream);
-            let waiting = waiting[name as usize];
+            let waiting = first.waiting[name as usize];
             while link.stream_mut(name).waiting.own().max(waiting + bytes) < self.link_bytes_max
                 && room > 0
                 && let Some(number) = stream.next_number()
@@ -459,11 +466,11 @@ impl Links {
                 }
                 let head = frame.head.clone();
                 let body = frame.body.clone();
-                bytes += link.hand_over(own_epoch, first, name, head, body, out);
+                bytes += link.hand_over(own_epoch, &mut exit, name, head, body);
             }
             relayed[name as usize] = bytes;
         }
-        self.count_relayed(first, relayed);
+        self.count_relayed(first.id, relayed);
     }
 
     /// Reopens the idle-closed link to a peer if the session has frames to send.

@@ -11,6 +11,7 @@ pub(crate) mod closed;
 pub(crate) mod dest_set;
 pub(crate) mod digest;
 pub(crate) mod explain;
+pub(crate) mod packed;
 pub(crate) mod relay;
 #[cfg(test)]
 pub(crate) mod strategies;
@@ -29,6 +30,7 @@ use crate::api::{FlowId, Origin, Refusal};
 use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestSet, SOURCES_MAX};
 use crate::wire::digest::{FlowDigest, Gone, Pull, Span};
+use crate::wire::packed::PackedHead;
 use crate::wire::relay::RelayHead;
 
 /// How many frames were received in each stream, in the order of [`StreamName::ALL`].
@@ -245,6 +247,10 @@ pub(crate) enum DataHead {
     Answers(WireAnswer),
     /// The sender wants to know when one of its requests has left the inbox. The answer is [`WireAnswer::Taken`] with a body: the microseconds until then.
     Watch { call: u64 },
+    /// A [`DataHead::Relay`] in its short form, on a link other than the last of the route. It belongs to no session either.
+    Packed(PackedHead),
+    /// The sender has dropped all but the newest entries of the table for this stream's packed frames. It belongs to no session.
+    Trim { kept: u16 },
     /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
     #[serde(skip)]
     Later,
@@ -438,10 +444,14 @@ pub(crate) const SEQ_MAX: u64 = 1 << 62;
 pub(crate) const SKIPS_MAX: usize = 256;
 /// The highest known tag of [`Control`].
 const CONTROL_TAG_MAX: u32 = 8;
+/// The tag of a [`Control::Digest`].
+const DIGEST_TAG: u32 = 3;
 /// The tag of a [`Control::Pull`].
 pub(crate) const PULL_TAG: u32 = 4;
 /// The tag of a [`Control::Gone`].
 pub(crate) const GONE_TAG: u32 = 5;
+/// The tag of a [`DataHead::DestSet`].
+const DEST_SET_TAG: u32 = 1;
 /// The tag of a [`DataHead::Batch`].
 pub(crate) const BATCH_TAG: u32 = 2;
 /// The tag of a [`DataHead::Relay`].
@@ -450,8 +460,12 @@ pub(crate) const RELAY_TAG: u32 = 11;
 const CLOSED_TAG: u32 = 12;
 /// The tag of a [`DataHead::Changes`].
 pub(crate) const CHANGES_TAG: u32 = 13;
+/// The tag of a [`DataHead::Packed`].
+const PACKED_TAG: u32 = 17;
+/// The tag of a [`DataHead::Trim`].
+const TRIM_TAG: u32 = 18;
 /// The highest known tag of [`DataHead`].
-const DATA_TAG_MAX: u32 = 16;
+const DATA_TAG_MAX: u32 = TRIM_TAG;
 /// The maximum size of a varint, such as the length that precedes a head.
 const VARINT_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
@@ -571,7 +585,7 @@ mod tests {
             decode_data(&longer.into()),
             Some((head, Bytes::from_static(b"body")))
         );
-        let unknown = Bytes::from_static(&[2, 17, 0, 1, 2, 3]);
+        let unknown = Bytes::from_static(&[2, 19, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
         assert_eq!(decode_control(&[9, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);

@@ -24,6 +24,7 @@ use crate::wire::batch::Body;
 use crate::wire::bundle::{self, BUNDLE_BYTES_MAX};
 use crate::wire::closed::ClosedFlows;
 use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
+use crate::wire::relay::RelayHead;
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_before_stop, decode_control,
     decode_with_headers,
@@ -198,14 +199,20 @@ impl Engine {
                 if matches!(carrier, Carrier::Route(..)) {
                     return Err("a relayed frame within a relayed frame");
                 }
-                if let Some(routed) =
-                    self.cx
-                        .link_layer()
-                        .on_relay(now, node, stream_kind, head, &body)?
-                {
-                    self.route_notices(now);
-                    self.on_routed(now, &routed, &body);
-                }
+                self.on_relay(now, node, stream_kind, head, &body)
+            }
+            DataHead::Packed(packed) => {
+                let Carrier::Link(link) = carrier else {
+                    return Err("a relayed frame within a relayed frame");
+                };
+                let (head, body) = self.cx.links.packing.unpack(link, stream, packed, body)?;
+                self.on_relay(now, node, stream_kind, head, &body)
+            }
+            DataHead::Trim { kept } => {
+                let Carrier::Link(link) = carrier else {
+                    return Err("a frame of a link on a route");
+                };
+                self.cx.links.packing.on_trimmed(link, stream, kept);
                 Ok(())
             }
             head => self.on_numbered(
@@ -219,6 +226,23 @@ impl Engine {
                 frame,
             ),
         }
+    }
+
+    /// Relays a frame, or handles it if its route ends here.
+    fn on_relay(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        stream_kind: StreamKind,
+        head: RelayHead,
+        body: &Bytes,
+    ) -> Result<(), &'static str> {
+        let mut links = self.cx.link_layer();
+        if let Some(routed) = links.on_relay(now, peer, stream_kind, head, body)? {
+            self.route_notices(now);
+            self.on_routed(now, &routed, body);
+        }
+        Ok(())
     }
 
     /// Handles a numbered frame of a session, unless it is a duplicate.
@@ -267,7 +291,11 @@ impl Engine {
             return Ok(());
         }
         match head {
-            DataHead::Resume { .. } | DataHead::Relay(_) | DataHead::Later => {}
+            DataHead::Resume { .. }
+            | DataHead::Relay(_)
+            | DataHead::Packed(_)
+            | DataHead::Trim { .. }
+            | DataHead::Later => {}
             DataHead::DestSet(set) if set.key.origin == from.node && set.key.epoch > from.epoch => {
                 return Err("a flow of an incarnation that has not begun");
             }
@@ -729,6 +757,8 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         DataHead::Resume { .. }
         | DataHead::Skipped { .. }
         | DataHead::Relay(_)
+        | DataHead::Packed(_)
+        | DataHead::Trim { .. }
         | DataHead::Later => None,
         DataHead::DestSet(set) => Some(StreamName::of_flow(set.key.flow)),
         DataHead::Batch { key, .. } => Some(StreamName::of_flow(key.flow)),

@@ -153,11 +153,13 @@ impl AntiEntropyTimer {
     }
 
     /// Whether the origin sends to every member, and has not had long to announce that all have its last batch.
-    pub(crate) fn awaits_origin(&self, now: Time) -> bool {
-        self.pace == Pace::Calm
-            && self
-                .batch_at
-                .is_some_and(|at| now < at + ORIGIN_AWAITED_FOR)
+    /// An origin that is still heard from has longer, because it is waiting for a member that has stalled.
+    pub(crate) fn awaits_origin(&self, now: Time, origin_heard_at: Time) -> bool {
+        let is_awaited = |batch_at: Time| {
+            now < batch_at.max(origin_heard_at) + ORIGIN_AWAITED_FOR
+                && now < batch_at + LIVE_ORIGIN_AWAITED_FOR
+        };
+        self.pace == Pace::Calm && self.batch_at.is_some_and(is_awaited)
     }
 
     /// Whether no batch has arrived for at least `ROUND_DELAY`.
@@ -200,6 +202,8 @@ const ROUNDS_TO_PERIOD_MAX: u32 = 9;
 
 /// How long after a batch members leave it to the origin to reach those that they have no open route to.
 const ORIGIN_AWAITED_FOR: Duration = Duration::from_secs(3);
+/// The same while the origin is heard from. By then a member that has stalled is declared down.
+const LIVE_ORIGIN_AWAITED_FOR: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {

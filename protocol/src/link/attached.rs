@@ -5,7 +5,8 @@
 //! Where an idle-closed link would be dialled, they open the known route: process, daemon, daemon, process.
 //! SWIM's probes take that route one by one, and need no state. Gossip does not: a process gossips with its daemon.
 //!
-//! Indirect members dial each other if the known route fails or is in doubt, if the program asks for it, or if the route carries much.
+//! Indirect members dial each other if the known route fails or is in doubt, if the program asks for it, or if the route carries much that few other routes [share](crate::link::packing).
+//! A route whose first link is still coming up waits for it.
 //! From there on they are like any two members, until the known route works and they are idle.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +62,8 @@ pub(crate) struct Indirect {
     pub(super) any_link: bool,
     /// The idle-closed peers for which something is to be sent.
     pub(super) needed: Vec<NodeId>,
+    /// The needed peers whose routes wait for a link to their daemon, by daemon.
+    deferred: BTreeMap<NodeId, Vec<NodeId>>,
     /// The roles whose holders the program wants links to, each with the number of its channels.
     direct_roles: BTreeMap<RoleName, usize>,
     /// The first frames of routes whose sources are not members yet: a process may send before its record has spread.
@@ -108,8 +111,33 @@ impl Links {
         !self.indirect.needed.is_empty()
     }
 
+    /// Tries again to open the routes that wait for the link to a daemon.
+    pub(super) fn resume_deferred(&mut self, daemon: NodeId) {
+        for node in self.indirect.deferred.remove(&daemon).unwrap_or_default() {
+            self.reopen_again(node);
+        }
+    }
+
+    /// The same for all daemons, since a link may have failed to come up.
+    pub(super) fn resume_all_deferred(&mut self) {
+        for daemon in Vec::from_iter(self.indirect.deferred.keys().copied()) {
+            self.resume_deferred(daemon);
+        }
+    }
+
     pub(super) fn is_indirect(&self, node: NodeId) -> bool {
         self.indirect.any && self.get(node).is_some_and(Peer::is_indirect)
+    }
+
+    /// For each daemon, how many routes to its processes have lately shared more than so many bytes with other routes.
+    fn sharing_routes(&self, bytes: u128) -> BTreeMap<NodeId, usize> {
+        let mut sharing = BTreeMap::new();
+        for (_, route) in self.routes() {
+            if route.load.shared_bytes as u128 > bytes {
+                *sharing.entry(route.last_relay()).or_default() += 1;
+            }
+        }
+        sharing
     }
 
     /// Records a control frame about messages. Closing the link soon after could lose it.
@@ -169,6 +197,7 @@ impl LinkLayer<'_> {
         let member = self.membership.member(id);
         let pairing = member.map_or(Pairing::Linked, |member| Pairing::of(own, &member.record));
         let peer = self.links.get_or_create(id);
+        peer.reads_packed = member.is_some_and(|member| !member.record.is_old());
         let before = std::mem::replace(&mut peer.pairing, pairing);
         if pairing == Pairing::Linked {
             if before != Pairing::Linked {
@@ -297,11 +326,32 @@ impl LinkLayer<'_> {
                 Some(hops) if !self.wants_link(node) => self.start_route(now, node, Some(hops)),
                 Some(_) => self.links.dial_soon(node),
                 None => {
-                    self.links.dial_soon(node);
+                    match self.awaited_daemon(now, node) {
+                        Some(daemon) => {
+                            let deferred = &mut self.links.indirect.deferred;
+                            deferred.entry(daemon).or_default().push(node);
+                        }
+                        None => self.links.dial_soon(node),
+                    }
                     self.reopen_link_to_daemon(node);
                 }
             }
         }
+    }
+
+    /// A member's daemon, if the known route starts with a link to it that is about to come up.
+    fn awaited_daemon(&self, now: Time, node: NodeId) -> Option<NodeId> {
+        let daemon = self.membership.member(node)?.record.daemon()?;
+        let peer = self.links.get(daemon).filter(|peer| !peer.is_indirect())?;
+        let met_at = peer
+            .linked_at
+            .max(peer.member_since.map(|(_, since)| since))?;
+        let is_dialled = peer.unlinked_since.is_none()
+            && self.links.direct(daemon).is_none()
+            && now < met_at + DAEMON_LINK_AWAITED_FOR;
+        let is_coming = peer.is_idle_closed() || is_dialled;
+        let is_sound = self.is_sound(self.me.id, daemon) && self.is_sound(daemon, node);
+        (is_coming && is_sound).then_some(daemon)
     }
 
     /// Reopens this node's link to a member's daemon, which `Limits::links_max` may have closed.
@@ -318,7 +368,9 @@ impl LinkLayer<'_> {
     /// Sends one of SWIM's packets to an indirect peer over the known route; returns whether there is one.
     pub(super) fn send_over_daemons(&mut self, now: Time, node: NodeId, bytes: &Bytes) -> bool {
         let Some(hops) = self.known_route(now, node) else {
-            self.links.reopen_by_dialling(node);
+            if self.awaited_daemon(now, node).is_none() {
+                self.links.reopen_by_dialling(node);
+            }
             self.reopen_link_to_daemon(node);
             return false;
         };
@@ -330,7 +382,7 @@ impl LinkLayer<'_> {
         let body = bytes.clone();
         let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, inner, body);
         // SWIM copes with a lost packet.
-        let _ = self.links.forward(next, envelope, self.out);
+        let _ = self.links.forward(next, &envelope, self.out);
         true
     }
 
@@ -341,6 +393,7 @@ impl LinkLayer<'_> {
         }
         self.give_up_needless_dials(now);
         let bytes_max = TICK.as_millis() * ROUTE_BYTES_PER_MS_MAX;
+        let sharing = self.links.sharing_routes(bytes_max / 4);
         let is_open =
             |peer: &Peer| peer.is_indirect() && peer.link.is_some() && !peer.is_idle_closed();
         let open = self.links.awake().filter(|(_, peer)| is_open(peer));
@@ -355,10 +408,13 @@ impl LinkLayer<'_> {
             }
             let is_sound = self.known_route(now, node).is_some();
             let route = self.links.get_mut(node).and_then(Peer::route_mut);
-            if let Some(bytes) = route.map(|route| std::mem::take(&mut route.unsampled_bytes))
-                && (!is_sound || bytes as u128 > bytes_max || self.wants_link(node))
-            {
-                self.links.dial_soon(node);
+            if let Some(route) = route {
+                let bytes = route.load.sample();
+                let is_shared = sharing.get(&route.last_relay()) >= Some(&SHARING_ROUTES_MIN);
+                let is_heavy = bytes as u128 > bytes_max && !is_shared;
+                if !is_sound || is_heavy || self.wants_link(node) {
+                    self.links.dial_soon(node);
+                }
             }
             if planted!(IndirectLinkKept) {
                 continue;
@@ -421,6 +477,10 @@ impl LinkLayer<'_> {
 const LARGE_MESH: usize = 128;
 /// A route that carries more than this, a megabyte a second, gives way to a link.
 const ROUTE_BYTES_PER_MS_MAX: u128 = 1_000;
+/// Routes to a machine stay, whatever they carry, while so many of them repeat what another one carries: links would multiply the copies.
+const SHARING_ROUTES_MIN: usize = 4;
+/// How long a route waits for the first link to a daemon. A machine that starts many processes is slow to shake hands.
+const DAEMON_LINK_AWAITED_FOR: Duration = Duration::from_secs(3);
 /// How long early frames are kept. The source gives its route up soon after.
 const EARLY_FOR: Duration = Duration::from_secs(3);
 /// A source sends only a hello and keep-alives until it is answered.

@@ -6,7 +6,6 @@
 //! Tombstones are kept apart from the peers because they can far outnumber the members: a node may join, send one message and leave.
 //! Every scan over all peers would otherwise pay for them.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use crate::api::{LinkId, Output};
 use crate::link::bulk::BulkWindow;
 use crate::link::dialling::Waiting;
 use crate::link::idle::IdleClosed;
+use crate::link::packing::Exit;
 use crate::link::route::Route;
 use crate::link::stream::{Stream, StreamName};
 use crate::link::{Links, Peer};
@@ -102,36 +102,32 @@ impl Link {
         window.saturating_sub(stream.in_flight_bytes())
     }
 
-    /// Sends a frame of a stream over `first`, which is this link or the first link of the route.
+    /// Sends a frame of a stream over `exit`, which is this link or the first link of the route.
     /// Returns the number of bytes sent over the route, or 0 for a direct link.
     /// The driver continues in `Driver::on_output`, which calls `Driver::send_frame`.
     pub(super) fn hand_over(
         &mut self,
         incarnation: Epoch,
-        first: LinkId,
+        exit: &mut Exit<'_>,
         name: StreamName,
         head: Bytes,
         body: Bytes,
-        out: &mut VecDeque<Output>,
     ) -> usize {
         match &mut self.path {
             Path::Direct(_) => {
                 let bytes = head.len() + body.len();
                 self.stream_mut(name).waiting.add_own(bytes);
                 let stream_kind = name.stream_kind();
-                let link = first;
-                out.push_back(Output::Frame {
-                    link,
+                exit.out.push_back(Output::Frame {
+                    link: exit.link,
                     stream_kind,
                     head,
                     body,
                 });
                 0
             }
-            Path::Over(route) => {
-                route.hand_over(incarnation, first, name.stream_kind(), head, body, out)
-            }
-            // An idle-closed link has no `first` link, so this is not reached.
+            Path::Over(route) => route.hand_over(incarnation, exit, name.stream_kind(), head, body),
+            // An idle-closed link has no exit, so this is not reached.
             Path::IdleClosed(_) => 0,
         }
     }

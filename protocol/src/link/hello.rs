@@ -234,6 +234,7 @@ impl LinkLayer<'_> {
         {
             self.switch_to_trial_link(now, node);
         }
+        self.links.resume_deferred(node);
         self.links.pump(self.me.epoch, node, self.out);
         self.notify(Notice::Resumed(node, hello.epoch));
     }

@@ -226,7 +226,7 @@ impl Links {
             addr: peer.dial.addr,
             ..Dial::default()
         };
-        self.by_link.remove(&id);
+        self.remove_link(id);
         self.awake_peers.remove(&node);
         Some(id)
     }
@@ -307,6 +307,18 @@ impl Links {
         }
         self.awake_peers.insert(node);
         self.reopening.insert(node);
+    }
+
+    /// Starts the reopening of the route to an indirect peer over, with the whole time for it.
+    pub(super) fn reopen_again(&mut self, node: NodeId) {
+        let now = self.now;
+        let link = self.get_mut(node).and_then(|peer| peer.link.as_mut());
+        if let Some(Path::IdleClosed(closed)) = link.map(|link| &mut link.path)
+            && let Some(since) = &mut closed.reopening
+        {
+            *since = now;
+            self.indirect.needed.push(node);
+        }
     }
 
     /// Ends the idle-closed state and leaves the peer without a link.

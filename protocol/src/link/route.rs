@@ -16,6 +16,7 @@ use rolecast_membership::{Epoch, NodeId, Time};
 
 use crate::api::{LinkId, Output, StreamKind};
 use crate::link::connection::{Link, Path};
+use crate::link::packing::{Exit, Packing};
 use crate::link::stream::StreamName;
 use crate::link::{Incoming, Links, Peer, Trial};
 use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
@@ -33,8 +34,26 @@ pub(crate) struct Route {
     keep_alive_at: Time,
     /// How many frames of each stream were sent over the route.
     sent: [u64; 3],
-    /// The bytes of session frames that were sent since `tend_indirect` last looked.
-    pub(super) unsampled_bytes: usize,
+    /// What `tend_indirect` looks at.
+    pub(super) load: Load,
+}
+
+/// The session frames that a route has carried.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Load {
+    /// The bytes since the last sample.
+    bytes: usize,
+    /// The bytes that another route had already taken over the first link.
+    /// They fade within seconds, which is how far the holders of a large payload drift apart.
+    pub(super) shared_bytes: usize,
+}
+
+impl Load {
+    /// Returns the bytes since the last sample.
+    pub(super) fn sample(&mut self) -> usize {
+        self.shared_bytes -= self.shared_bytes.div_ceil(4);
+        std::mem::take(&mut self.bytes)
+    }
 }
 
 impl Route {
@@ -46,13 +65,18 @@ impl Route {
             opened_at: now,
             keep_alive_at: now,
             sent: [0; 3],
-            unsampled_bytes: 0,
+            load: Load::default(),
         }
     }
 
     /// The first relaying node.
     pub(crate) fn relay(&self) -> NodeId {
         self.hops[1]
+    }
+
+    /// The last relaying node.
+    pub(crate) fn last_relay(&self) -> NodeId {
+        self.hops[self.hops.len() - 2]
     }
 
     /// The node that follows `node` on the route.
@@ -66,26 +90,23 @@ impl Route {
     pub(super) fn hand_over(
         &mut self,
         incarnation: Epoch,
-        first: LinkId,
+        exit: &mut Exit<'_>,
         stream_kind: StreamKind,
         head: Bytes,
         body: Bytes,
-        out: &mut VecDeque<Output>,
     ) -> usize {
         let bytes = head.len() + body.len();
-        self.unsampled_bytes = self.unsampled_bytes.saturating_add(bytes);
-        let ahead = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let sign = (bytes > LONG_BYTES)
-            .then(|| self.put(incarnation, stream_kind, ahead, Bytes::new(), Bytes::new()));
-        let mut relayed = 0;
-        for envelope in sign
-            .into_iter()
-            .chain([self.wrap(incarnation, stream_kind, head, body)])
-        {
-            relayed += envelope.len_bytes();
-            out.push_back(envelope.over(first));
+        let mut sent = 0;
+        if bytes > LONG_BYTES {
+            let ahead = u32::try_from(bytes).unwrap_or(u32::MAX);
+            let sign = self.put(incarnation, stream_kind, ahead, Bytes::new(), Bytes::new());
+            sent += exit.send(&sign);
         }
-        relayed
+        sent += exit.send(&self.wrap(incarnation, stream_kind, head, body));
+        self.load.bytes = self.load.bytes.saturating_add(bytes);
+        let spared = bytes.saturating_sub(sent);
+        self.load.shared_bytes = self.load.shared_bytes.saturating_add(spared);
+        sent
     }
 
     /// Puts the next frame of a stream into its envelope.
@@ -120,12 +141,12 @@ impl Route {
     }
 }
 
-/// An encoded `Relay` frame that is ready to be sent.
+/// A `Relay` frame that is to be sent. Its content is `inner` followed by `body`.
 #[derive(Debug)]
 pub(crate) struct Envelope {
-    stream: StreamKind,
-    head: Bytes,
-    body: Bytes,
+    pub(super) head: RelayHead,
+    pub(super) inner: Bytes,
+    pub(super) body: Bytes,
 }
 
 impl Envelope {
@@ -143,42 +164,48 @@ impl Envelope {
             incarnation,
             what,
         };
-        Envelope {
-            stream: head.stream(),
-            head: head.encode(&inner),
-            body,
-        }
+        Envelope { head, inner, body }
     }
 
     /// An envelope as a relaying node sends it to the next hop.
-    pub(super) fn onward(head: &mut RelayHead, body: Bytes) -> Self {
+    pub(super) fn onward(mut head: RelayHead, body: Bytes) -> Self {
         head.at += 1;
-        let encoded = head.encode(&[]);
-        head.at -= 1;
-        Envelope {
-            stream: head.stream(),
-            head: encoded,
-            body,
-        }
+        let inner = Bytes::new();
+        Envelope { head, inner, body }
+    }
+
+    /// The head from which [`Envelope::onward`] made this envelope.
+    pub(super) fn into_received(mut self) -> RelayHead {
+        self.head.at -= 1;
+        self.head
     }
 
     /// The stream on which the envelope is sent.
     pub(crate) fn stream(&self) -> StreamKind {
-        self.stream
+        self.head.stream()
     }
+}
 
-    /// The envelope's size on a link.
-    pub(crate) fn len_bytes(&self) -> usize {
-        self.head.len() + self.body.len()
-    }
+/// The first link on the path to a peer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FirstLink {
+    pub(super) id: LinkId,
+    /// For a route, this node's own bytes that are queued in each stream of the link.
+    pub(super) waiting: [usize; 2],
+    /// Whether the link starts a route, and its peer reads packed frames.
+    packs: bool,
+}
 
-    /// The output that sends the envelope over `link`.
-    pub(crate) fn over(self, link: LinkId) -> Output {
-        Output::Frame {
-            link,
-            stream_kind: self.stream,
-            head: self.head,
-            body: self.body,
+impl FirstLink {
+    pub(super) fn exit<'a>(
+        &self,
+        packing: &'a mut Packing,
+        out: &'a mut VecDeque<Output>,
+    ) -> Exit<'a> {
+        Exit {
+            link: self.id,
+            packing: self.packs.then_some(packing),
+            out,
         }
     }
 }
@@ -425,6 +452,12 @@ impl Peer {
         lately.then_some((heard.number, &heard.back))
     }
 
+    /// When anything last arrived from the peer, if only a keep-alive of its route.
+    pub(crate) fn alive_at(&self) -> Time {
+        let kept_alive_at = self.inbound_route.as_ref().map(|route| route.at);
+        self.heard_at().max(kept_alive_at.unwrap_or_default())
+    }
+
     /// The incarnation of the peer's inbound route, if that route is alive.
     fn inbound_route_incarnation(&self, now: Time) -> Option<Epoch> {
         self.live_inbound_route(now)?;
@@ -492,17 +525,30 @@ impl Links {
         }
     }
 
-    /// The first link on the path to a peer. For a route, also this node's own bytes that are queued in each stream of that link.
-    pub(super) fn first_link(&self, node: NodeId) -> Option<(LinkId, [usize; 2])> {
+    /// The first link on the path to a peer.
+    pub(super) fn first_link(&self, node: NodeId) -> Option<FirstLink> {
         match &self.get(node)?.link.as_ref()?.path {
-            Path::Direct(id) => Some((*id, [0; 2])),
+            Path::Direct(id) => Some(FirstLink {
+                id: *id,
+                waiting: [0; 2],
+                packs: false,
+            }),
             Path::IdleClosed(_) => None,
-            Path::Over(route) => {
-                let link = self.direct(route.relay())?;
-                let first = self.get(route.relay())?.link.as_ref()?;
-                Some((link, first.waiting()))
-            }
+            Path::Over(route) => self.link_to_relay(route.relay()),
         }
+    }
+
+    /// The direct link to a peer, for relayed frames.
+    fn link_to_relay(&self, relay: NodeId) -> Option<FirstLink> {
+        let id = self.direct(relay)?;
+        let peer = self.get(relay)?;
+        let link = peer.link.as_ref()?;
+        Some(FirstLink {
+            id,
+            waiting: link.waiting(),
+            // Another incarnation may be of another release.
+            packs: peer.reads_packed && link.hello == peer.member_since.map(|(epoch, _)| epoch),
+        })
     }
 
     /// Adds bytes that were sent over a route to this node's own queued bytes on the route's first link.
@@ -523,7 +569,7 @@ impl Links {
     pub(super) fn forward(
         &mut self,
         next: NodeId,
-        envelope: Envelope,
+        envelope: &Envelope,
         out: &mut VecDeque<Output>,
     ) -> Result<(), RelayError> {
         let room = self.link_bytes_max;
@@ -535,16 +581,18 @@ impl Links {
             }
             return Err(RelayError::IdleClosed);
         }
-        let link = self.direct(next).ok_or(RelayError::NoLink)?;
+        let first = self.link_to_relay(next).ok_or(RelayError::NoLink)?;
         self.on_busy(next);
         let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
-        let entry = self.get_mut(next).and_then(|peer| peer.link.as_mut());
-        let waiting = &mut entry.ok_or(RelayError::NoLink)?.stream_mut(stream).waiting;
+        let link = self
+            .by_node
+            .get_mut(&next)
+            .and_then(|peer| peer.link.as_mut());
+        let waiting = &mut link.ok_or(RelayError::NoLink)?.stream_mut(stream).waiting;
         if waiting.relayed() >= room {
             return Err(RelayError::NoRoom);
         }
-        waiting.add_relayed(envelope.len_bytes());
-        out.push_back(envelope.over(link));
+        waiting.add_relayed(first.exit(&mut self.packing, out).send(envelope));
         Ok(())
     }
 
@@ -565,13 +613,12 @@ impl Links {
         let envelope = route.wrap(incarnation, stream_kind, frame, Bytes::new());
         let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
         // Without a link or room the frame is dropped. The destination notices the gap and reports it.
-        if let Some((first, waiting)) = first
-            && waiting[stream as usize] < room
+        if let Some(first) = first
+            && first.waiting[stream as usize] < room
         {
             let mut bytes = [0; 2];
-            bytes[stream as usize] = envelope.len_bytes();
-            out.push_back(envelope.over(first));
-            self.count_relayed(first, bytes);
+            bytes[stream as usize] = first.exit(&mut self.packing, out).send(&envelope);
+            self.count_relayed(first.id, bytes);
         }
     }
 

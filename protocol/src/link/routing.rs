@@ -8,7 +8,7 @@
 //! This module opens and gives up routes, relays other nodes' frames, and returns to a link once it is stable.
 //!
 //! Routing is source routing: the source names all hops.
-//! A relaying node makes no decision, keeps no state and delivers nothing. It relays the frame or reports that it cannot.
+//! A relaying node makes no decision and delivers nothing, and its only state is that of [packing](crate::link::packing). It relays the frame or reports that it cannot.
 //! To the session, a route is a link like any other: it starts with a hello, and the session resumes over it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -246,18 +246,19 @@ impl LinkLayer<'_> {
     }
 
     /// Relays a frame to the next node of its route, or reports the failure to its source.
-    fn relay_to_next_hop(&mut self, mut head: RelayHead, next: NodeId, body: Bytes) {
+    fn relay_to_next_hop(&mut self, head: RelayHead, next: NodeId, body: Bytes) {
         let route = match &head.what {
             Relayed::Datagram => Some(0),
             Relayed::Frame(frame) => Some(frame.route),
             // A lost failure report is not reported: the source of the route notices the silence.
             Relayed::Failed(_) => None,
         };
-        let envelope = Envelope::onward(&mut head, body);
-        let passed = self.links.forward(next, envelope, self.out);
+        let envelope = Envelope::onward(head, body);
+        let passed = self.links.forward(next, &envelope, self.out);
         if let (Some(route), Err(why)) = (route, passed) {
             // A busy link must not be reported as dead.
             let beyond = (why == RelayError::NoLink).then_some(next);
+            let head = envelope.into_received();
             self.report_failure(
                 head.route_back(),
                 Failed {
@@ -275,7 +276,7 @@ impl LinkLayer<'_> {
         let body = Bytes::new();
         let envelope = Envelope::new(back, self.me.epoch, Relayed::Failed(failed), inner, body);
         // If the report is lost, the source notices the silence.
-        let _ = self.links.forward(next, envelope, self.out);
+        let _ = self.links.forward(next, &envelope, self.out);
     }
 
     pub(crate) fn on_relay_at_destination(
@@ -623,6 +624,7 @@ impl LinkLayer<'_> {
 
     /// Periodic maintenance of links and routes.
     pub(crate) fn maintain_routes(&mut self, now: Time) {
+        self.links.resume_all_deferred();
         for node in self.links.reopen_timed_out(now) {
             self.end_idle(now, node);
         }
@@ -718,7 +720,7 @@ impl LinkLayer<'_> {
         let inner = Bytes::new();
         let body = bytes.clone();
         let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, inner, body);
-        let sent = self.links.forward(next, envelope, self.out);
+        let sent = self.links.forward(next, &envelope, self.out);
         sent.is_ok()
     }
 }

@@ -10,7 +10,7 @@ use crate::wire::bundle::{BUNDLE_BYTES_FULL, Entry};
 use crate::wire::{DataHead, FlowKey, WireAnswer, encode_head};
 
 /// The streams of a session. Each has its own frame numbers, and its own transport stream on every link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StreamName {
     /// Messages, calls, and all other small frames.
     Data,

@@ -22,6 +22,7 @@ use crate::flow::dissemination;
 use crate::flow::retained::RetainedBatch;
 use crate::flow::timer::AntiEntropyTimer;
 use crate::group::is_over;
+use crate::link::Peer;
 use crate::link::session::Recipient;
 use crate::receiver::{FlowIn, Receiver};
 use crate::repair::Repair;
@@ -231,11 +232,12 @@ fn put_digests_of(
     let me = cx.me.id;
     let peers = &cx.links;
     let membership = &cx.group.membership;
+    let origin_heard_at = peers.get(key.origin).map_or(Time::ZERO, Peer::alive_at);
     // A route that opens makes further digests due at both ends, so one slow holder would have all attached holders open routes to each other.
     let opens_routes = waits
         || cx.lifecycle.stopping
         || flow.dead_since.is_some()
-        || !flow.retained.timer.awaits_origin(now);
+        || !flow.retained.timer.awaits_origin(now, origin_heard_at);
     let reachable = |place: usize| {
         let &DestMember {
             node, epoch, start, ..

@@ -13,6 +13,7 @@ use rolecast_membership::{
 use crate::api::config::{Config, Limits};
 use crate::api::{Event, FlowId, InboxId, Input, LinkId, Output, ReplyTo, StreamKind, Ticket};
 use crate::engine::Engine;
+use crate::link::packing::Packing;
 
 /// A few engines, joined by links with one millisecond of latency.
 #[derive(Default)]
@@ -25,6 +26,8 @@ pub(crate) struct Net {
     /// The far end of each link.
     pub(crate) links: BTreeMap<LinkId, (u8, LinkId)>,
     last_link: u64,
+    /// Follows the tables of all links, to show packed frames.
+    pub(crate) packing: Packing,
     /// Pairs that cannot reach each other.
     pub(crate) cut: BTreeSet<(u8, u8)>,
     /// Pairs between which packets vanish, so that a dial takes as long to fail as the transport waits for an answer.
@@ -132,8 +135,7 @@ impl Net {
                 let Some(&(to, far)) = self.links.get(&link) else {
                     return;
                 };
-                let from = self.links[&far].0;
-                self.show_frame(from, to, stream_kind, &bytes);
+                self.show_frame(link, stream_kind, &bytes);
                 self.input(
                     to,
                     Input::Frame {

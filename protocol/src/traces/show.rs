@@ -7,11 +7,13 @@ use bytes::Bytes;
 use rolecast_membership::{Event as MembershipEvent, NodeId};
 
 use crate::api::{
-    Delivery, Event, Gap, InboxId, Input, LagReason, Lagged, ReplyTo, Started, StreamKind,
+    Delivery, Event, Gap, InboxId, Input, LagReason, Lagged, LinkId, ReplyTo, Started, StreamKind,
 };
+use crate::link::stream::StreamName;
 use crate::traces::net::{Happening, Net};
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::digest::{Claim, FlowDigest, GoneReason, Pull, Span};
+use crate::wire::packed::PackedContent;
 use crate::wire::relay::{RelayHead, Relayed};
 use crate::wire::{Control, DataHead, decode_control, decode_data};
 
@@ -145,8 +147,24 @@ impl Net {
         self.lines.push('\n');
     }
 
-    pub(crate) fn show_frame(&mut self, from: u8, to: u8, stream_kind: StreamKind, bytes: &Bytes) {
-        if let Some(what) = Self::frame_text(stream_kind, bytes) {
+    pub(crate) fn show_frame(&mut self, link: LinkId, stream_kind: StreamKind, bytes: &Bytes) {
+        let (to, far) = self.links[&link];
+        let from = self.links[&far].0;
+        let what = match StreamName::of(stream_kind).zip(decode_data(bytes)) {
+            Some((stream, (DataHead::Packed(packed), body))) => {
+                let is_repeated = matches!(packed.content, PackedContent::Repeated(_));
+                let suffix = if is_repeated { " (repeated)" } else { "" };
+                let unpacked = self.packing.unpack(link, stream, packed, body);
+                let (head, body) = unpacked.expect("the engines are honest");
+                Self::relay_text(&head, &body).map(|text| text + suffix)
+            }
+            Some((stream, (DataHead::Trim { kept }, _))) => {
+                self.packing.on_trimmed(link, stream, kept);
+                None
+            }
+            _ => Self::frame_text(stream_kind, bytes),
+        };
+        if let Some(what) = what {
             writeln!(self.lines, "  {from} -> {to} {what}").expect("a string");
         }
     }
@@ -215,7 +233,10 @@ impl Net {
 
     fn data_text(head: &DataHead) -> String {
         match head {
-            DataHead::Relay(_) => unreachable!("what is relayed is told with its body"),
+            DataHead::Relay(_) | DataHead::Packed(_) => {
+                unreachable!("what is relayed is told with its body")
+            }
+            DataHead::Trim { .. } => unreachable!("it is not told"),
             DataHead::Closed(_) => "closed flows".to_owned(),
             DataHead::Changes { .. } => "changes".to_owned(),
             DataHead::Calls { role, .. } => format!("calls {role}"),

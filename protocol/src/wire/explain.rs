@@ -4,10 +4,11 @@ use bytes::Bytes;
 use rolecast_membership::NodeId;
 
 use crate::api::{FlowId, Origin, Seq, StreamKind};
-use crate::wire::relay::{Relayed, RouteStream};
+use crate::wire::packed::PackedContent;
+use crate::wire::relay::{RelayHead, Relayed, RouteStream};
 use crate::wire::{
-    BATCH_TAG, CHANGES_TAG, Control, DataHead, GONE_TAG, PULL_TAG, RELAY_TAG, control_tag,
-    data_tag, decode_control, decode_data,
+    BATCH_TAG, CHANGES_TAG, Control, DataHead, GONE_TAG, PACKED_TAG, PULL_TAG, RELAY_TAG, TRIM_TAG,
+    control_tag, data_tag, decode_control, decode_data,
 };
 
 /// Describes a frame in its `Debug` form, for traces and diagrams; the text is not for parsing.
@@ -38,18 +39,22 @@ pub fn carries_messages(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> 
         return matches!(control_tag(head), Some(PULL_TAG | GONE_TAG));
     }
     // Only relayed frames are decoded, because this is called for every frame.
-    if data_tag(head) != Some(RELAY_TAG) {
-        return true;
+    match data_tag(head) {
+        Some(RELAY_TAG | PACKED_TAG) => {}
+        tag => return tag != Some(TRIM_TAG),
     }
-    match decode_data(head) {
+    let (stream_kind, has_content) = match decode_data(head) {
         Some((DataHead::Relay(relay), inner)) => match relay.what {
-            Relayed::Frame(frame) => {
-                frame.stream_kind != RouteStream::Control && !(inner.is_empty() && body.is_empty())
-            }
-            Relayed::Datagram | Relayed::Failed(_) => false,
+            Relayed::Frame(frame) => (frame.stream_kind, !inner.is_empty()),
+            Relayed::Datagram | Relayed::Failed(_) => return false,
         },
-        _ => true,
-    }
+        Some((DataHead::Packed(packed), inner)) => (
+            packed.stream_kind,
+            !inner.is_empty() || packed.content != PackedContent::Once,
+        ),
+        _ => return true,
+    };
+    stream_kind != RouteStream::Control && (has_content || !body.is_empty())
 }
 
 /// The number of payload bytes for programs in a frame whose bytes are `head` followed by `body`, whether it is direct or relayed.
@@ -58,27 +63,38 @@ pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usi
     if stream_kind == StreamKind::Control || data_tag(head) == Some(CHANGES_TAG) {
         return 0;
     }
-    if data_tag(head) != Some(RELAY_TAG) {
+    if !matches!(data_tag(head), Some(RELAY_TAG | PACKED_TAG)) {
         return body.len();
     }
-    let Some((DataHead::Relay(relay), inner)) = decode_data(head) else {
-        return body.len();
+    let frame = relayed_data(head, body).and_then(|frame| decode_data(&frame));
+    let frame = frame.filter(|(head, _)| !matches!(head, DataHead::Changes { .. }));
+    frame.map_or(0, |(_, payload)| payload.len())
+}
+
+/// The batch that a packed frame, whose bytes are `head` followed by `body`, carries in full.
+///
+/// An observer of a link can use this to count the copies of a multicast.
+#[must_use]
+pub fn packed_batch(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> Option<Bytes> {
+    if stream_kind == StreamKind::Control || data_tag(head) != Some(PACKED_TAG) {
+        return None;
+    }
+    relayed_data(head, body).filter(|frame| data_tag(frame) == Some(BATCH_TAG))
+}
+
+/// The data or bulk frame inside a relayed frame.
+fn relayed_data(head: &Bytes, body: &Bytes) -> Option<Bytes> {
+    let (head, inner) = decode_data(head)?;
+    let stream_kind = match head {
+        DataHead::Relay(RelayHead {
+            what: Relayed::Frame(frame),
+            ..
+        }) => frame.stream_kind,
+        DataHead::Packed(packed) => packed.stream_kind,
+        _ => return None,
     };
-    match relay.what {
-        // At a relaying node the whole inner frame is in `body`; at the source, its head is part of `head`.
-        Relayed::Frame(frame) => {
-            let whole = [inner, body.clone()].concat().into();
-            match frame.stream_kind.stream_kind() {
-                StreamKind::Control => 0,
-                StreamKind::Data | StreamKind::Bulk => {
-                    let frame = decode_data(&whole)
-                        .filter(|(head, _)| !matches!(head, DataHead::Changes { .. }));
-                    frame.map_or(0, |(_, payload)| payload.len())
-                }
-            }
-        }
-        Relayed::Datagram | Relayed::Failed(_) => 0,
-    }
+    // At a relaying node the whole inner frame is in `body`; at the source, its head is part of `head`.
+    (stream_kind != RouteStream::Control).then(|| [&inner[..], body].concat().into())
 }
 
 /// The messages that a frame brings to node `me`, directly or over a route: their origin, their flow, and the first and last of them.
@@ -120,7 +136,7 @@ pub fn messages_for(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::relay::{RelayHead, RouteFrame};
+    use crate::wire::relay::RouteFrame;
     use crate::wire::{FlowKey, encode_head};
     use rolecast_membership::{Epoch, NodeId};
 

@@ -12,6 +12,7 @@ use crate::wire::batch::{Batch, Note};
 use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
+use crate::wire::packed::{PackedContent, PackedHead, PackedRoute, RouteName};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, Skips, WireAnswer, encode_control,
@@ -204,7 +205,34 @@ pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
         }),
         1 => Just(DataHead::Answers(WireAnswer::Reply)),
         1 => number().prop_map(|call| DataHead::Watch { call }),
+        3 => packed().prop_map(DataHead::Packed),
+        1 => (0u16..3).prop_map(|kept| DataHead::Trim { kept }),
     ]
+}
+
+fn packed() -> impl Strategy<Value = PackedHead> {
+    let content = prop_oneof![
+        Just(PackedContent::Once),
+        Just(PackedContent::Added),
+        (0u16..3).prop_map(PackedContent::Repeated),
+    ];
+    let distance = proptest::option::of(0u16..3);
+    (relay(), distance, content).prop_filter_map(
+        "only frames are packed",
+        |(head, distance, content)| {
+            let Relayed::Frame(frame) = head.what else {
+                return None;
+            };
+            let added = PackedRoute::Added(RouteName::of(&head, &frame));
+            Some(PackedHead {
+                route: distance.map_or(added, PackedRoute::Repeated),
+                stream_kind: frame.stream_kind,
+                number: frame.number,
+                ahead: frame.ahead,
+                content,
+            })
+        },
+    )
 }
 
 /// The same, of a kind that every release knows.
