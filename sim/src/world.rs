@@ -6,9 +6,10 @@
 //! Begin with [`World::run`], which takes one [`Happening`] after another from its schedule.
 //! The state is in `process` (an engine and its driver's state), `application` (the program on it) and `network` (links and paths).
 //! The other modules are methods of [`World`]: `places` starts processes, `operations`, `larges`, `sites`, `patterns` and `turnover` play the workload, and `faults` plays the plan.
-//! `outputs` and `links` carry out what engines say, `probes` notes rare situations, and `rest` decides when the run is over.
+//! `outputs` and `links` carry out what engines say, `copies` checks where multicasts go, `probes` notes rare situations, and `rest` decides when the run is over.
 
 pub(crate) mod application;
+mod copies;
 mod faults;
 mod larges;
 mod links;
@@ -138,6 +139,7 @@ pub(crate) struct World<'a> {
     reached: Reached,
     sightings: probes::Sightings,
     joiner: outputs::Joiner,
+    copies: copies::Copies,
     /// The end at which a frame is being handled.
     hearing: Option<EndId>,
     /// When something that is no heartbeat was last sent.
@@ -209,6 +211,7 @@ impl<'a> World<'a> {
             reached: Reached::default(),
             sightings: probes::Sightings::default(),
             joiner: outputs::Joiner::default(),
+            copies: copies::Copies::default(),
             hearing: None,
             busy_at: Time::ZERO,
             latencies: Histogram::default(),
@@ -430,6 +433,7 @@ impl<'a> World<'a> {
     fn input(&mut self, now: Time, process: ProcessId, input: Input) -> Result<(), Violation> {
         self.note_input(now, process, &input);
         self.note_arrival(process, &input);
+        self.check_barred(now, process, &input)?;
         self.tell(now, process, |engine, now| engine.handle(now, input));
         self.carry_out(now, process)?;
         self.close_idle_flows(now, process)

@@ -1,5 +1,6 @@
 //! A mesh of real nodes in virtual time, for tests of programs.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -42,6 +43,8 @@ struct State {
     /// The rules that [`Sim::heal`] lifts.
     broken: Vec<RuleId>,
     stream: Stream,
+    /// Whether the nodes that are described next get no seeds.
+    omits_seeds: bool,
 }
 
 /// A place and the process that is there.
@@ -83,6 +86,7 @@ impl Sim {
                 rules: 0,
                 broken: Vec::new(),
                 stream: Stream::new(seed, Purpose::Application, 0),
+                omits_seeds: false,
             }),
         }));
         if stream.percent(30) {
@@ -145,6 +149,23 @@ impl Sim {
     pub fn sent(&self) -> (u64, u64) {
         let trace = self.0.network.trace();
         (trace.datagrams, trace.bytes)
+    }
+
+    /// The bytes that a place has sent so far, by the place to which they went.
+    ///
+    /// For this crate's reports and tests; not part of the interface for programs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sent_by(&self, place: usize) -> BTreeMap<usize, u64> {
+        self.0.network.sent_by(slot(place))
+    }
+
+    /// From here on, a node has only the seeds that the caller gives it.
+    ///
+    /// For this crate's reports and tests; not part of the interface for programs.
+    #[doc(hidden)]
+    pub fn omit_seeds(&self) {
+        self.state().omits_seeds = true;
     }
 
     /// A number below `bound` that follows from the seed, for the test's own choices.
@@ -421,7 +442,8 @@ impl Sim {
         let next = state.places[place]
             .place
             .next(self.0.seed, slot(place), &self.0.network);
-        let seeds: Vec<SocketAddr> = state.places.iter().filter_map(|spot| spot.addr).collect();
+        let known = state.places.iter().take_while(|_| !state.omits_seeds);
+        let seeds: Vec<SocketAddr> = known.filter_map(|spot| spot.addr).collect();
         let spot = &mut state.places[place];
         spot.addr = Some(next.addr);
         spot.process = next.process.clone();

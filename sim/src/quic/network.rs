@@ -84,6 +84,8 @@ struct Path {
     stream: Stream,
     /// When what was sent last arrives: a path keeps the order, or QUIC would take most of it for lost.
     last_us: u64,
+    /// How many bytes it has carried.
+    bytes: u64,
 }
 
 /// A datagram in flight.
@@ -182,6 +184,15 @@ impl Network {
     /// What was sent so far.
     pub(crate) fn trace(&self) -> PacketTrace {
         self.state().trace
+    }
+
+    /// The bytes that the network has carried from a place, by destination.
+    pub(crate) fn sent_by(&self, from: Slot) -> BTreeMap<usize, u64> {
+        let state = self.state();
+        let paths = state.paths.range((from, 0)..=(from, Slot::MAX));
+        paths
+            .map(|(edge, path)| (edge.1.into(), path.bytes))
+            .collect()
     }
 
     /// Sends datagrams of `segment` bytes each.
@@ -308,7 +319,9 @@ impl State {
         let edge = (slot_of(datagram.from), slot_of(to));
         self.luck.doubled += u64::from(fate.copies > 0);
         for copy in 0..=u64::from(fate.copies) {
-            let due_us = self.arrival_us(edge, now_us + fate.extra_us) + fate.late_us + copy;
+            let due_us = self.arrival_us(edge, now_us + fate.extra_us, datagram.bytes.len())
+                + fate.late_us
+                + copy;
             self.launched += 1;
             let flight = Flight {
                 due_us,
@@ -328,8 +341,8 @@ impl State {
         late.then(|| self.courier.clone()).flatten()
     }
 
-    /// When something arrives that is sent at this time.
-    fn arrival_us(&mut self, edge: Edge, sent_us: u64) -> u64 {
+    /// When so many bytes arrive that are sent at this time.
+    fn arrival_us(&mut self, edge: Edge, sent_us: u64, bytes: usize) -> u64 {
         let seed = self.seed;
         let shape = self.shape;
         let path = self.paths.entry(edge).or_insert_with(|| {
@@ -340,12 +353,14 @@ impl State {
                 latency_us: stream.between(low, high),
                 stream,
                 last_us: 0,
+                bytes: 0,
             }
         });
         let jitter_us = match shape.jitter_us {
             0 => 0,
             most => path.stream.between(0, most),
         };
+        path.bytes += bytes as u64;
         path.last_us = path.last_us.max(sent_us + path.latency_us + jitter_us);
         path.last_us
     }

@@ -65,17 +65,22 @@ impl Scenario {
         // Likewise, a member that has to hold a k-safe message may be alive without being known.
         let waits = core.is_some() || family.lasting || workload.is_ever_safe();
         let bound_us = bound_us(profile) + if waits { patience_us } else { 0 };
+        let attached = if family.attached {
+            draw_attached(&mut stream, nodes)
+        } else {
+            Vec::new()
+        };
+        let workload = match attached.last() {
+            Some(&(place, _)) if stream.percent(25) => workload.barring(place, 0),
+            _ => workload,
+        };
         let scenario = Scenario {
             family: family.name.to_string(),
             level: Level::Engine,
             seed,
             nodes,
             starts_us,
-            attached: if family.attached {
-                draw_attached(&mut stream, nodes)
-            } else {
-                Vec::new()
-            },
+            attached,
             profile,
             limits,
             network,

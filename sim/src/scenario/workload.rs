@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rolecast_membership::{Place, RoleName, Time};
+use rolecast_membership::{May, Place, RoleName, Time};
 use rolecast_protocol::{Dissemination, Mode, Order, SlowMembers};
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +45,9 @@ pub struct Workload {
     /// How soon flows end, and how many further names nodes hold. Whole nodes ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub turnover: Option<Turnover>,
+    /// An attached place, and a role to which its processes have no right. They may not broadcast either.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub barred: Option<(Slot, RoleIndex)>,
 }
 
 /// One of the run's roles: those with names, then the one of everyone, and then each of them scoped to each site.
@@ -308,6 +311,36 @@ impl Workload {
             (0..self.roles).map(|role| RoleName::new(&format!("r{role}")).expect("a valid name"));
         let whole = named.chain([RoleName::everyone()]).collect();
         with_scoped(whole, !self.sites.is_empty())
+    }
+
+    /// The roles that the processes at a place may use.
+    pub(crate) fn may(&self, node: Slot) -> May {
+        let Some((_, barred)) = self.barred.filter(|(slot, _)| *slot == node) else {
+            return May::ALL;
+        };
+        let roles = (0..self.roles).filter(|role| *role != barred);
+        May::parse(roles.map(|role| format!("r{role}"))).expect("the names are valid")
+    }
+
+    /// The same, with a place that has no right to a role, and so does not use it.
+    pub(crate) fn barring(mut self, node: Slot, barred: RoleIndex) -> Self {
+        let is_allowed = |role| self.base(role) != barred && self.base(role) < self.roles;
+        let is_kept = |operation: &&Operation| match operation.ask {
+            _ if operation.node != node => true,
+            Ask::Multicast { role, .. }
+            | Ask::Large { role, .. }
+            | Ask::Gather { role, .. }
+            | Ask::Anycast { role, .. }
+            | Ask::Unicast { role, .. }
+            | Ask::TakeUp { role }
+            | Ask::Drop { role } => is_allowed(role),
+            Ask::Pattern { .. } | Ask::Register(_) | Ask::Unregister { .. } => false,
+            Ask::Cancel | Ask::Move { .. } => true,
+        };
+        self.operations = self.operations.iter().filter(is_kept).cloned().collect();
+        self.held[usize::from(node)].retain(|role| *role != barred);
+        self.barred = Some((node, barred));
+        self
     }
 
     /// The same, with senders that wait for slow holders and leave nothing out for them.

@@ -169,6 +169,7 @@ impl Exhaust {
             sites: Vec::new(),
             subscriptions: Vec::new(),
             turnover: None,
+            barred: None,
         }
     }
 }

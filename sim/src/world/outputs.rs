@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use rolecast_membership::{Event as MembershipEvent, Time};
 use rolecast_protocol::{
     Answer, CloseReason, Delivery, Event, Gap, InboxId, Input, Lagged, Output, ReplyTo,
-    SlowMembers, Started, StreamKind, carries_messages, explain, payload_bytes,
+    SlowMembers, Started, StreamKind, carries_messages, explain, packed_batch, payload_bytes,
 };
 
 use super::larges::IncomingLarge;
@@ -74,6 +74,10 @@ impl World<'_> {
                 }
                 if let Some(end) = self.processes[process.0 as usize].links.get(link) {
                     let to = self.network.end(end.other()).party.process;
+                    if let Some(batch) = packed_batch(stream_kind, &head, &body) {
+                        let checked = self.copies.on_packed(now, end, batch);
+                        checked.map_err(|broken| self.violation(now, process, broken))?;
+                    }
                     let bytes = self.joiner.join(head, body);
                     let stamp = self
                         .film

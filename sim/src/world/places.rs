@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use rolecast_membership::{Attached, Epoch, Identity, May, NodeId, Record, Time};
+use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record, Time};
 use rolecast_protocol::{Config, Engine};
 
 use super::{Happening, World};
@@ -147,7 +147,7 @@ impl World<'_> {
             Some(Box::new(Attached {
                 daemon: node_id(self.scenario.seed, daemon, keys),
                 is_dialable: true,
-                may: May::ALL,
+                may: self.scenario.workload.may(slot),
             }))
         });
         let turnover = self.scenario.workload.turnover;

@@ -265,3 +265,23 @@ fn holders_open_no_routes_to_each_other_while_one_of_them_is_late() {
         assert!(extra < 40 * nodes.len() as u64, "{extra} datagrams");
     });
 }
+
+#[test]
+fn holders_open_no_routes_to_each_other_while_the_sender_waits_for_one_that_hangs() {
+    Check::new().seeds(0..effort(1, 6)).run(|sim| async move {
+        let nodes = crowd(&sim).await;
+        let mut inboxes = Vec::new();
+        for holder in &nodes[2..] {
+            inboxes.push(holder.register("news").await.unwrap());
+        }
+        let channel = nodes[0].channel("news");
+        channel.wait_for_holders(inboxes.len()).await.unwrap();
+        sim.sleep(secs(10)).await;
+        sim.pause(2);
+        channel.multicast("late for one").await.unwrap();
+        // The routes of the sender, and its answers to the holders, cost the same in both periods.
+        sim.sleep(millis(900)).await;
+        let extra = extra_datagrams(&sim, async {}).await;
+        assert!(extra < 20 * nodes.len() as u64, "{extra} datagrams");
+    });
+}

@@ -8,12 +8,14 @@
 //! | `guarantees` | `report guarantees` |
 //! | `long_paths` | `report long-ways` |
 //! | `membership` | `report membership`, and tests of the same bounds on small meshes |
+//! | `scale` | `report scale` |
 //! | `swarm` | failure detectors alone in virtual time, which `membership` measures |
 //! | `whole_nodes` | measurements on whole nodes, for `bench` and `long_paths` |
 
 mod guarantees;
 mod long_paths;
 mod membership;
+mod scale;
 mod swarm;
 mod whole_nodes;
 
@@ -27,7 +29,7 @@ use rolecast_sim::{Family, Level, Scenario, Statistics, run};
 use serde::Serialize;
 
 use crate::sweep::runner::Sweep;
-use crate::{code, refuse};
+use crate::{code, memory, refuse};
 use membership::Extent;
 use whole_nodes::bench_quic;
 
@@ -49,7 +51,7 @@ pub(crate) struct ReportArgs {
     /// Of `dissemination`, `recovery` and `membership`: how many seeds each figure is drawn from; 200, if not given.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     seeds: Option<u64>,
-    /// Of `membership`: measure small meshes only, in a few seconds.
+    /// Of `membership` and `scale`: measure small meshes only, in a few seconds.
     #[arg(long)]
     short: bool,
     /// Of `membership`: measure the rows whose name has this in it, such as `crash`, `slow`, `role`, `idle`, `heal`, `restart`, `fast`, `wan`, or `16 of 128 deaf`.
@@ -71,9 +73,10 @@ impl ReportArgs {
             Report::Dissemination | Report::Recovery | Report::Membership
         );
         let membership = matches!(self.name, Report::Membership);
+        let is_scale = matches!(self.name, Report::Scale);
         let given = [
             ("--seeds", self.seeds.is_some(), seeds),
-            ("--short", self.short, membership),
+            ("--short", self.short, membership || is_scale),
             ("--only", self.only.is_some(), membership),
             ("--changes", self.changes.is_some(), membership),
         ];
@@ -98,6 +101,8 @@ enum Report {
     LongWays,
     /// How soon a mesh knows of a crash, of a role or of itself after a split, how often it is wrong, and what it costs, beside plain foca.
     Membership,
+    /// What up to 300 whole nodes cost at rest and how they get through faults, and what a multicast to 1,000 attached processes costs.
+    Scale,
 }
 
 /// One figure.
@@ -320,6 +325,12 @@ pub(crate) fn report(args: &ReportArgs) -> io::Result<ExitCode> {
                 changes: args.changes.unwrap_or(u64::MAX),
             };
             membership::print(&mut printer, extent)?;
+        }
+        Report::Scale => {
+            if let Err(code) = memory::check(Level::Quic, scale::nodes_max(args.short), 1) {
+                return Ok(code);
+            }
+            scale::print(&mut printer, args.short)?;
         }
     }
     if let Some(only) = &args.only

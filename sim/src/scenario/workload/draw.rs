@@ -93,6 +93,7 @@ impl Workload {
             sites,
             subscriptions: Vec::new(),
             turnover: None,
+            barred: None,
         }
     }
 }

@@ -258,6 +258,7 @@ fn workload(nodes: Slot) -> Workload {
         sites: Vec::new(),
         subscriptions: Vec::new(),
         turnover: None,
+        barred: None,
     }
 }
 

@@ -250,6 +250,7 @@ fn scenario(holders: Slot, traffic: Option<Traffic>, plan: FaultPlan) -> Scenari
             sites: Vec::new(),
             subscriptions: Vec::new(),
             turnover: None,
+            barred: None,
         },
         core: None,
         ..Scenario::draw_from(calm, 1, Some(nodes))
