@@ -236,55 +236,46 @@ fn used(package: &Package) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn every_direct_dependency_has_its_reason() {
-    let mut written = written_reasons();
-    for (name, users) in actual_dependencies() {
-        let (said, reason) = written.remove(&name).unwrap_or_else(|| {
-            panic!("docs/dependencies.md lacks the line: | `{name}` | {users} | why |")
-        });
-        assert_eq!(said, users, "who uses {name}, in docs/dependencies.md");
-        assert!(reason.len() > 30, "that is no reason for {name}: {reason}");
+fn every_third_party_dependency_has_its_reason() {
+    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).expect("it is text");
+    let table: Vec<&str> = manifest
+        .lines()
+        .skip_while(|line| *line != "[workspace.dependencies]")
+        .skip(1)
+        .take_while(|line| !line.starts_with('['))
+        .collect();
+    let mut explained = BTreeSet::new();
+    let mut reason = "";
+    for line in table {
+        if let Some(comment) = line.strip_prefix("# ") {
+            reason = comment;
+            continue;
+        }
+        if !line.is_empty() && !line.contains("path = ") {
+            assert!(reason.len() > 30, "Cargo.toml lacks a reason above: {line}");
+            explained.insert(package_of(line));
+        }
+        reason = "";
     }
-    let left: Vec<_> = written.keys().collect();
-    assert!(left.is_empty(), "no crate depends directly on {left:?}");
-}
-
-/// The table in docs/dependencies.md: who uses a dependency, and why.
-fn written_reasons() -> BTreeMap<String, (String, String)> {
-    let text = std::fs::read_to_string(root().join("docs/dependencies.md"))
-        .expect("docs/dependencies.md is there");
-    let mut written = BTreeMap::new();
-    for line in text.lines().filter(|line| line.starts_with("| `")) {
-        let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
-        let [name, users, reason] = cells[..] else {
-            panic!("three columns are wanted: {line}");
-        };
-        let entry = (users.to_owned(), reason.to_owned());
-        let before = written.insert(name.trim_matches('`').to_owned(), entry);
-        assert!(before.is_none(), "{name} has two lines");
-    }
-    written
-}
-
-/// Every direct dependency from outside, and the directories of those who have it.
-fn actual_dependencies() -> BTreeMap<String, String> {
-    let mut actual: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for package in packages()
-        .into_values()
-        .filter(|package| package.name != SUPPORT)
-    {
-        let dependencies = package.dependencies.into_iter();
-        for (name, dependency) in dependencies.filter(|(_, dependency)| !dependency.in_workspace) {
-            let mark = if dependency.dev_only { " (dev)" } else { "" };
-            let user = format!("{}{mark}", package.dir);
-            actual.entry(name).or_default().insert(user);
+    let packages = packages();
+    let mut used = BTreeSet::new();
+    for package in packages.values() {
+        for (name, dependency) in &package.dependencies {
+            if !dependency.in_workspace {
+                used.insert(name.as_str());
+            }
         }
     }
-    let joined = |users: BTreeSet<String>| users.into_iter().collect::<Vec<_>>().join(", ");
-    actual
-        .into_iter()
-        .map(|(name, users)| (name, joined(users)))
-        .collect()
+    assert_eq!(used, explained, "see [workspace.dependencies]");
+}
+
+/// The package that an entry of a dependency table names, even if the entry renames it.
+fn package_of(entry: &str) -> &str {
+    let name = match entry.split_once("package = \"") {
+        Some((_, rest)) => rest,
+        None => entry,
+    };
+    name.split([' ', '"']).next().unwrap_or(name)
 }
 
 #[test]

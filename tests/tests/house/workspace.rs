@@ -11,8 +11,6 @@ use serde_json::Value;
 pub(crate) struct Package {
     /// Its name.
     pub(crate) name: String,
-    /// Its directory, relative to the root.
-    pub(crate) dir: String,
     /// Its direct dependencies by name, those inside the workspace included.
     pub(crate) dependencies: BTreeMap<String, Dependency>,
 }
@@ -118,11 +116,6 @@ fn tree(package: &str, format: &str) -> String {
 
 fn package(value: &Value) -> Package {
     let text = |value: &Value| value.as_str().expect("a text").to_owned();
-    let manifest = PathBuf::from(text(&value["manifest_path"]));
-    let dir = manifest.parent().expect("a manifest lies in a directory");
-    let dir = dir
-        .strip_prefix(root())
-        .expect("packages lie below the root");
     let mut dependencies = BTreeMap::new();
     for dependency in value["dependencies"].as_array().expect("a list") {
         let entry = dependencies
@@ -135,7 +128,6 @@ fn package(value: &Value) -> Package {
     }
     Package {
         name: text(&value["name"]),
-        dir: dir.to_string_lossy().into_owned(),
         dependencies,
     }
 }
