@@ -125,11 +125,12 @@ class Terminal:
 
     def __init__(self, name: str) -> None:
         self.screen = HOME / f"{name}.stdout"
+        self.stderr = HOME / f"{name}.stderr"
         self.status = HOME / f"{name}.status"
         self.screen.touch()
         master, slave = pty.openpty()
         tty.setraw(slave)
-        with (HOME / f"{name}.stderr").open("ab") as stderr:
+        with self.stderr.open("ab") as stderr:
             self.shell = subprocess.Popen(
                 ["bash", "-euo", "pipefail"],
                 stdin=subprocess.PIPE,
@@ -237,6 +238,7 @@ def readme_shell(reader: Reader) -> None:
         "the subscriber's message",
         lambda: reader.terminal.matches(r"orders:new.* 17 shoes$"),
     )
+    assert "warning:" not in reader.terminal.stderr.read_text(), "the example warns"
 
 
 def readme_python(reader: Reader) -> None:
@@ -335,12 +337,21 @@ def cron_job(reader: Reader) -> None:
 
 
 def background_jobs(reader: Reader) -> None:
+    submit = reader.unread[0].code
     reader.paste()
     reader.stop_dev(signal.SIGKILL)
     reader.start_dev()
     assert waiting_jobs("mail") == 1, "the job did not survive the restart"
     reader.save("python")
     reader.paste()
+
+    # This worker's outage would use up the default of three attempts.
+    reader.terminal.run("kill $(jobs -p); wait")
+    reader.terminal.run(
+        "rolecast work mail --with 'test $ROLECAST_ATTEMPT -gt 3 && printf recovered' &"
+    )
+    reader.terminal.run(submit)
+    reader.terminal.run('rolecast result "$ticket"', ["recovered"])
 
 
 def deploy(reader: Reader) -> None:
