@@ -102,7 +102,7 @@ impl Links {
     }
 
     /// Whether there are so many peers that work which concerns all of them is rationed.
-    pub(super) fn is_large(&self) -> bool {
+    pub(crate) fn is_large(&self) -> bool {
         self.by_node.len() > LARGE_MESH
     }
 
@@ -293,6 +293,17 @@ impl LinkLayer<'_> {
             || !self.links.is_indirect(node) && self.membership.record().attached.is_none()
     }
 
+    /// Whether a silent route to an attached process gets more time: in a large mesh, a multicast keeps the machines busy, and dials would add to that.
+    pub(super) fn excuses_silence(&self, now: Time, node: NodeId) -> bool {
+        let peer = self.links.get(node).filter(|peer| peer.is_indirect());
+        let Some((peer, route)) = peer.and_then(|peer| Some((peer, peer.route()?))) else {
+            return false;
+        };
+        self.links.is_large()
+            && now < peer.alive_at().max(route.opened_at) + BUSY_ROUTE_TIMEOUT
+            && self.known_route(now, node).as_ref() == Some(&route.hops)
+    }
+
     /// Whether a member is this node's daemon, or one of its processes.
     pub(super) fn is_attachment(&self, node: NodeId) -> bool {
         let member = self.membership.member(node);
@@ -412,7 +423,9 @@ impl LinkLayer<'_> {
                 let bytes = route.load.sample();
                 let is_shared = sharing.get(&route.last_relay()) >= Some(&SHARING_ROUTES_MIN);
                 let is_heavy = bytes as u128 > bytes_max && !is_shared;
-                if !is_sound || is_heavy || self.wants_link(node) {
+                // In a large mesh, one busy daemon would have all its processes dialled. A route that is dead falls silent.
+                let is_in_doubt = !is_sound && !self.links.is_large();
+                if is_in_doubt || is_heavy || self.wants_link(node) {
                     self.links.dial_soon(node);
                 }
             }
@@ -481,6 +494,8 @@ const ROUTE_BYTES_PER_MS_MAX: u128 = 1_000;
 const SHARING_ROUTES_MIN: usize = 4;
 /// How long a route waits for the first link to a daemon. A machine that starts many processes is slow to shake hands.
 const DAEMON_LINK_AWAITED_FOR: Duration = Duration::from_secs(3);
+/// In a large mesh, a route over daemons that answer their probes may be silent for this long.
+const BUSY_ROUTE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long early frames are kept. The source gives its route up soon after.
 const EARLY_FOR: Duration = Duration::from_secs(3);
 /// A source sends only a hello and keep-alives until it is answered.

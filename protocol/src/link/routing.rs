@@ -664,7 +664,9 @@ impl LinkLayer<'_> {
                 .get(node)
                 .and_then(|peer| peer.inbound_route.as_ref());
             let is_heard = heard.is_some_and(|heard| heard.is_heard(now, opened_at));
-            let silent = !is_heard && now.since(opened_at) > ROUTE_TIMEOUT;
+            let silent = !is_heard
+                && now.since(opened_at) > ROUTE_TIMEOUT
+                && !self.excuses_silence(now, node);
             if silent {
                 self.links.avoid_route(now, node);
             }

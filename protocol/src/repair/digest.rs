@@ -222,7 +222,16 @@ fn put_digests_of(
     let reach = beyond.last().map_or(upto, |span| span.last);
     // A member that waits to learn which members hold a message sends its digest anyway.
     let waits = flow.safety.as_ref().is_some_and(|s| s.needs_claims());
-    if !waits && flow.retained.has_no_offer() {
+    let origin_heard_at = cx.links.get(key.origin).map_or(Time::ZERO, Peer::alive_at);
+    // A route that opens makes further digests due at both ends, so one slow holder would have all attached holders open routes to each other.
+    let opens_routes = waits
+        || cx.lifecycle.stopping
+        || flow.dead_since.is_some()
+        || !flow.retained.timer.awaits_origin(now, origin_heard_at);
+    // Among hundreds of holders, searching for one with a route and asking the origin would delay the acknowledgements for which the origin waits.
+    let is_attached = cx.group.membership.record().attached.is_some();
+    let leaves_it_to_origin = !opens_routes && is_attached && cx.links.is_large();
+    if leaves_it_to_origin || !waits && flow.retained.has_no_offer() {
         flow.retained.timer.begin(now, upto, reach);
         return;
     }
@@ -232,12 +241,6 @@ fn put_digests_of(
     let me = cx.me.id;
     let peers = &cx.links;
     let membership = &cx.group.membership;
-    let origin_heard_at = peers.get(key.origin).map_or(Time::ZERO, Peer::alive_at);
-    // A route that opens makes further digests due at both ends, so one slow holder would have all attached holders open routes to each other.
-    let opens_routes = waits
-        || cx.lifecycle.stopping
-        || flow.dead_since.is_some()
-        || !flow.retained.timer.awaits_origin(now, origin_heard_at);
     let reachable = |place: usize| {
         let &DestMember {
             node, epoch, start, ..

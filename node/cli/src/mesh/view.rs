@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use rolecast::{LinkState, Liveness, MemberInfo, MeshEvent, MeshEvents, Node};
 use tokio::time::{Instant, timeout_at};
 
@@ -53,6 +54,8 @@ impl<'a> View<'a> {
                 Ok(true) => {}
                 Ok(false) | Err(_) => return others,
             }
+            // A large mesh arrives as a thousand events at once, and one look at the members serves for all.
+            while self.next_addition().now_or_never() == Some(true) {}
         }
     }
 
