@@ -64,6 +64,12 @@ pub(crate) enum Notice {
     Requested(Origin, Box<Batch>),
     /// The origin of a flow has readmitted this node, which therefore skips messages.
     Readmitted(FlowKey),
+    /// An origin that has ceased to be a member had sent this stability watermark.
+    LateWatermark {
+        key: FlowKey,
+        version: u32,
+        stability: u64,
+    },
     /// Every inbox has taken its part of a delivery.
     Taken(Ticket),
 }

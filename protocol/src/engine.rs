@@ -369,6 +369,11 @@ impl Engine {
                         calls.on_request_delivered(cx, to, RequestLocation::Application);
                     }
                 }
+                Notice::LateWatermark {
+                    key,
+                    version,
+                    stability,
+                } => repair.on_stability(cx, receiver, key, version, stability),
                 Notice::Taken(ticket) => self.on_consumed(now, ticket),
                 Notice::Readmitted(key) => {
                     ordering.on_readmitted(cx, sender, receiver, now, key);

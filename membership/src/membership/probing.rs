@@ -264,10 +264,9 @@ impl Membership {
                 .is_some_and(|member| member.record.may().is_guest())
         };
         let suits = |id| {
-            id != target.id()
-                && !is_guest(id)
-                && !peers.is_absent(id)
-                && !(peers.is_out_of_handshakes && peers.is_indirect(id))
+            let is_out_of_reach =
+                peers.is_absent(id) || peers.is_out_of_handshakes && peers.is_indirect(id);
+            id != target.id() && !is_guest(id) && !is_out_of_reach
         };
         let probes = |id| suits(id) && !self.registry.is_covered(id);
         let mut helpers = self.registry.draw(rng, HELPERS, probes);

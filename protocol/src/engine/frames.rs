@@ -238,8 +238,9 @@ impl Engine {
         body: &Bytes,
     ) -> Result<(), &'static str> {
         let mut links = self.cx.link_layer();
-        if let Some(routed) = links.on_relay(now, peer, stream_kind, head, body)? {
-            self.route_notices(now);
+        let routed = links.on_relay(now, peer, stream_kind, head, body)?;
+        self.route_notices(now);
+        if let Some(routed) = routed {
             self.on_routed(now, &routed, body);
         }
         Ok(())

@@ -23,7 +23,7 @@ use crate::group::is_over;
 use crate::link::route::{Carrier, Envelope, InboundRoute, ROUTE_TIMEOUT, RelayError, RouteOrder};
 use crate::link::send::ROUTE_AFTER;
 use crate::link::{LinkLayer, Links, Peer};
-use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame};
+use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::{Control, decode_control};
 
 /// Links that failed as part of a route, each with the time until which it is avoided.
@@ -308,7 +308,10 @@ impl LinkLayer<'_> {
                     .on_route_frame(now, head, *frame)
                     .filter(|_| !body.is_empty());
             }
-            Relayed::Frame(_) if incarnation < Some(head.incarnation) => {
+            Relayed::Frame(frame) if incarnation < Some(head.incarnation) => {
+                if frame.stream_kind == RouteStream::Control {
+                    self.pass_on_late_watermarks(head, body);
+                }
                 self.links.keep_early_frame(now, head, body);
             }
             Relayed::Failed(failed) if incarnation.is_some() => {
@@ -317,6 +320,24 @@ impl LinkLayer<'_> {
             Relayed::Datagram | Relayed::Frame(_) | Relayed::Failed(_) => {}
         }
         None
+    }
+
+    /// Believes what a source that is not a member says about the stability of its own flows.
+    ///
+    /// The news of a leave overtakes the sender's last frames. Without its watermark, all holders would open routes to each other.
+    fn pass_on_late_watermarks(&mut self, head: &RelayHead, frame: &Bytes) {
+        let Some(Control::Digest(digests)) = decode_control(frame) else {
+            return;
+        };
+        for digest in digests {
+            if (digest.key.origin, digest.key.epoch) == (head.source(), head.incarnation) {
+                self.notify(Notice::LateWatermark {
+                    key: digest.key,
+                    version: digest.version,
+                    stability: digest.stability,
+                });
+            }
+        }
     }
 
     fn on_route_frame(&mut self, now: Time, head: &RelayHead, frame: RouteFrame) -> Option<Routed> {

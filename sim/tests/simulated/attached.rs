@@ -285,3 +285,30 @@ fn holders_open_no_routes_to_each_other_while_the_sender_waits_for_one_that_hang
         assert!(extra < 20 * nodes.len() as u64, "{extra} datagrams");
     });
 }
+
+#[test]
+fn holders_open_no_routes_to_each_other_when_the_sender_leaves_after_its_receipt() {
+    Check::new().seeds(0..effort(2, 6)).run(|sim| async move {
+        let nodes = crowd(&sim).await;
+        sim.omit_seeds();
+        let sender = sim
+            .builder()
+            .seeds([nodes[0].addr()])
+            .start()
+            .await
+            .unwrap();
+        for (place, holder) in nodes.iter().enumerate().skip(2) {
+            let mut inbox = holder.register("news").await.unwrap();
+            sim.spawn(place, async move { while inbox.next().await.is_some() {} });
+        }
+        let channel = sender.channel("news");
+        channel.wait_for_holders(nodes.len() - 2).await.unwrap();
+        sim.sleep(secs(10)).await;
+        let receipt = channel.multicast("the last").await.unwrap();
+        receipt.acked().await.unwrap();
+        let before = sim.sent().0;
+        tokio::join!(sender.shutdown(), sim.sleep(secs(4)));
+        let sent = sim.sent().0 - before;
+        assert!(sent < 50 * nodes.len() as u64, "{sent} datagrams");
+    });
+}
