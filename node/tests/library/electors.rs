@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
-use rolecast::{ElectorState, InboxItem, MeshSecret, Node, NodeBuilder, Ownership, Profile};
+use rolecast::{
+    ElectorState, InboxItem, MeshSecret, Node, NodeBuilder, Ownership, Profile, SendError, Unknown,
+};
 
 use crate::mesh::{builder, within};
 
@@ -103,6 +105,10 @@ async fn a_restart_of_the_only_elector_reports_a_loss_only_in_roles_that_had_ord
             ledger.multicast("add 5").await.unwrap();
             elector.shutdown().await;
             elector = start().await;
+            // The holder may learn of the restart only from the answer to this message.
+            if let Err(error) = ledger.multicast("add 1").await {
+                assert!(matches!(error, SendError::Unknown(Unknown::CutOff)));
+            }
             let orders = holder.channel("orders:new").total_order();
             orders.multicast("17 shoes").await.unwrap();
             for inbox in &mut inboxes {
