@@ -319,7 +319,9 @@ impl Workload {
             return May::ALL;
         };
         let roles = (0..self.roles).filter(|role| *role != barred);
-        May::parse(roles.map(|role| format!("r{role}"))).expect("the names are valid")
+        let short_lived = self.turnover.map(|_| "visitor:*".to_owned());
+        let names = roles.map(|role| format!("r{role}")).chain(short_lived);
+        May::parse(names).expect("the names are valid")
     }
 
     /// The same, with a place that has no right to a role, and so does not use it.
