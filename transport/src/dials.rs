@@ -6,7 +6,7 @@
 //! A router that forwards a port, as a host does for its containers, remembers for each pair of addresses and ports where packets go, for as long as they come.
 //! If the machine behind the port is replaced, a node that keeps dialling from the same port keeps the stale entry alive, and never gets through.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
@@ -120,7 +120,10 @@ const REMEMBERED_MAX: usize = 4_096;
 pub(crate) struct FreshPorts {
     /// The transport's own address; `None` if its socket is not the system's.
     beside: Option<SocketAddr>,
+    /// The newest is the last.
     endpoints: Mutex<Vec<Endpoint>>,
+    /// The addresses that the newest endpoint has dialled.
+    dialled: Mutex<BTreeSet<SocketAddr>>,
 }
 
 impl FreshPorts {
@@ -128,11 +131,27 @@ impl FreshPorts {
         FreshPorts {
             beside,
             endpoints: Mutex::default(),
+            dialled: Mutex::default(),
         }
     }
 
-    /// An endpoint on an unused port; `None` if none can be opened.
-    pub(crate) fn open(&self, config: &EndpointConfig, dials: &Arc<Dials>) -> Option<Endpoint> {
+    /// An endpoint on a port that has not dialled this address; `None` if none can be opened.
+    ///
+    /// Dials to different addresses share one, because its receive buffer takes 13 MB.
+    pub(crate) fn for_dial(
+        &self,
+        addr: SocketAddr,
+        config: &EndpointConfig,
+        dials: &Arc<Dials>,
+    ) -> Option<Endpoint> {
+        let mut endpoints = lock(&self.endpoints);
+        let mut dialled = lock(&self.dialled);
+        if let Some(newest) = endpoints.last()
+            && dialled.len() < REMEMBERED_MAX
+            && dialled.insert(addr)
+        {
+            return Some(newest.clone());
+        }
         let open = |beside: SocketAddr| -> io::Result<Endpoint> {
             let socket: UdpSocket = bind(SocketAddr::new(beside.ip(), 0))?;
             let (socket, runtime) = system(socket, dials)?;
@@ -142,7 +161,7 @@ impl FreshPorts {
         let endpoint = open(self.beside?)
             .inspect_err(|error| tracing::debug!(%error, "there is no fresh port"))
             .ok()?;
-        let mut endpoints = lock(&self.endpoints);
+        *dialled = BTreeSet::from([addr]);
         endpoints.retain(|endpoint| endpoint.open_connections() > 0);
         endpoints.push(endpoint.clone());
         Some(endpoint)
@@ -184,6 +203,25 @@ mod tests {
         assert_eq!([dial(true), dial(true), dial(false)], [true; 3]);
         // The node's own port works again.
         assert_eq!([(); 3].map(|()| dial(true)), [false; 3]);
+    }
+
+    #[tokio::test]
+    async fn a_fresh_port_serves_many_addresses_and_each_of_them_once() {
+        let ports = FreshPorts::new(Some(([127, 0, 0, 1], 0).into()));
+        let dials = Arc::default();
+        let round = || {
+            let addrs = (1..=40).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+            let open = |addr| ports.for_dial(addr, &EndpointConfig::default(), &dials);
+            Vec::from_iter(addrs.map(|addr| open(addr).expect("a port is free")))
+        };
+        let ports_of = |endpoints: &[Endpoint]| {
+            let addrs = endpoints.iter().map(Endpoint::local_addr);
+            BTreeSet::from_iter(addrs.map(|addr| addr.expect("it is bound").port()))
+        };
+        let first = round();
+        let second = round();
+        assert_eq!([ports_of(&first).len(), ports_of(&second).len()], [1, 1]);
+        assert_ne!(ports_of(&first), ports_of(&second));
     }
 
     #[tokio::test]

@@ -136,7 +136,7 @@ impl Transport {
         let config = self.settings.dialling(addr, known);
         let fresh = begun.from_fresh_port.then(|| {
             self.fresh_ports
-                .open(&self.settings.endpoint, &self.shared.dials)
+                .for_dial(addr, &self.settings.endpoint, &self.shared.dials)
         });
         let endpoint = fresh.flatten().unwrap_or_else(|| self.endpoint.clone());
         let connecting = endpoint
