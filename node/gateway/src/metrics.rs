@@ -17,8 +17,9 @@ use serde_json::Value;
 use self::recorder::{Family, Kind, Registry};
 use crate::history::History;
 
-/// How many vanished queues keep their counters.
+/// How many vanished queues keep their counters, and for how long.
 const QUEUES_MAX: usize = 10_000;
+const GONE_SHOWN_FOR: Duration = Duration::from_secs(300);
 const SKIPS_LOGGED_EVERY: Duration = Duration::from_secs(60);
 
 /// The gateway's own counters, and its state between scrapes.
@@ -30,8 +31,8 @@ pub(crate) struct Counters {
     seats: AtomicU8,
     /// The same for keepers.
     keeper_seats: AtomicU8,
-    /// Every queue's metrics at the last scrape.
-    queues: Mutex<BTreeMap<String, QueueInfo>>,
+    /// Every queue's metrics at the last scrape, and when a scrape last found the queue.
+    queues: Mutex<BTreeMap<String, (QueueInfo, Instant)>>,
 }
 
 impl Counters {
@@ -40,13 +41,14 @@ impl Counters {
         self.by_class[class.min(5)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Adds the queues that earlier scrapes have shown, so that no counter falls or vanishes, and no unknown gauge shows as 0.
-    fn merge_with_previous(&self, present: Vec<QueueInfo>) -> Vec<QueueInfo> {
+    /// Adds the queues that recent scrapes have shown, so that a restart of their workers makes no counter fall or vanish, and no unknown gauge shows as 0.
+    fn merge_with_previous(&self, now: Instant, present: Vec<QueueInfo>) -> Vec<QueueInfo> {
         // The map is well-formed at every point.
         let mut known = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         let mut earlier = std::mem::take(&mut *known);
         for mut queue in present {
-            let before = earlier.remove(&queue.name).unwrap_or_default();
+            let before = earlier.remove(&queue.name);
+            let before = before.map(|(before, _)| before).unwrap_or_default();
             // Scrapes may overtake each other.
             queue.done_total = queue.done_total.max(before.done_total);
             queue.failed_total = queue.failed_total.max(before.failed_total);
@@ -57,16 +59,17 @@ impl Counters {
                     queue.oldest = before.oldest;
                 }
             }
-            known.insert(queue.name.clone(), queue);
+            known.insert(queue.name.clone(), (queue, now));
         }
-        for (name, before) in earlier.into_iter().take(QUEUES_MAX) {
+        earlier.retain(|_, (_, seen_at)| now < *seen_at + GONE_SHOWN_FOR);
+        for (name, (before, seen_at)) in earlier.into_iter().take(QUEUES_MAX) {
             let mut gone = QueueInfo::default();
             gone.name = before.name;
             gone.done_total = before.done_total;
             gone.failed_total = before.failed_total;
-            known.insert(name, gone);
+            known.insert(name, (gone, seen_at));
         }
-        known.values().cloned().collect()
+        known.values().map(|(queue, _)| queue.clone()).collect()
     }
 }
 
@@ -118,7 +121,7 @@ pub(crate) async fn text(
     let me = node.id();
     let queues = node.queues().await;
     history.sample(&queues);
-    let queues = counters.merge_with_previous(queues);
+    let queues = counters.merge_with_previous(Instant::now(), queues);
     let mut writer = MetricWriter {
         text: &mut text,
         node: me,
@@ -427,13 +430,19 @@ mod tests {
         let mut queue = QueueInfo::default();
         queue.running = 2;
         queue.done_total = 40;
-        counters.merge_with_previous(vec![queue]);
+        let now = Instant::now();
+        counters.merge_with_previous(now, vec![queue]);
         let mut stalled = QueueInfo::default();
         stalled.is_partial = true;
         for (present, running) in [(vec![stalled], 2), (vec![], 0)] {
-            let shown = &counters.merge_with_previous(present)[0];
+            let shown = &counters.merge_with_previous(now, present)[0];
             assert_eq!((shown.running, shown.done_total), (running, 40));
         }
+        let shown_after = |time| counters.merge_with_previous(now + time, Vec::new()).len();
+        assert_eq!(
+            [GONE_SHOWN_FOR / 2, GONE_SHOWN_FOR].map(shown_after),
+            [1, 0]
+        );
     }
 
     #[test]
