@@ -97,6 +97,7 @@ impl Engine {
             repair: Repair::default(),
             announcing: Announcing::default(),
         };
+        engine.cx.links.small_mesh_max = config.small_mesh_max;
         engine.finish_step(now);
         engine
     }
@@ -280,7 +281,8 @@ impl Engine {
         self.finish_step(now);
         let has_pending_acks = |node| self.receiver.acks.is_pending(node);
         self.cx.link_layer().close_idle_links(now, has_pending_acks);
-        self.cx.link_layer().tend_indirect(now, has_pending_acks);
+        let is_needed = |node| has_pending_acks(node) || self.sender.owes_watermark(node);
+        self.cx.link_layer().tend_indirect(now, is_needed);
     }
 
     /// Ends every step: passes on what the parts have left, and opens the routes and links that are needed.

@@ -36,6 +36,7 @@ pub(crate) fn engine(limits: Limits) -> Engine {
         profile: Profile::Local,
         limits,
         flows_before: 0,
+        small_mesh_max: crate::link::attached::SMALL_MESH_MAX,
         #[cfg(feature = "canaries")]
         canary: None,
     };

@@ -27,7 +27,7 @@ use crate::api::config::Limits;
 use crate::api::{Event, FlowId, LinkId, Origin, Output, StreamKind};
 use crate::canary::planted;
 use crate::context::{Lifecycle, Notice};
-use crate::link::attached::{Indirect, Pairing};
+use crate::link::attached::{Indirect, Pairing, SMALL_MESH_MAX};
 use crate::link::bulk::SmallTraffic;
 use crate::link::connection::{Contact, Link, Path, Tombstone};
 use crate::link::dialling::Dial;
@@ -47,6 +47,8 @@ pub(crate) struct Links {
     by_link: BTreeMap<LinkId, NodeId>,
     gone: BTreeMap<NodeId, Tombstone>,
     link_bytes_max: usize,
+    /// With more peers than this, the mesh is [large](Links::is_large).
+    pub(crate) small_mesh_max: usize,
     /// The time of the input or command that is being handled.
     pub(crate) now: Time,
     /// When small traffic (a message or a call) was last sent or received.
@@ -206,6 +208,7 @@ impl Links {
             by_link: BTreeMap::new(),
             gone: BTreeMap::new(),
             link_bytes_max,
+            small_mesh_max: SMALL_MESH_MAX,
             now: Time::ZERO,
             small: SmallTraffic::default(),
             dials: BinaryHeap::new(),
@@ -341,6 +344,7 @@ impl Links {
         peer.link = Some(Link::new(Path::Direct(id)));
         self.awake_peers.insert(node);
         self.reopening.remove(&node);
+        self.update_routed_peers(node);
         match before {
             Some(_) => NewLink::Replacement,
             None => NewLink::First,
@@ -360,6 +364,7 @@ impl Links {
         peer.count_loss(now);
         peer.unlinked_since.get_or_insert(now);
         if peer.trial.take_if(|trial| trial.id == id).is_some() {
+            self.update_routed_peers(node);
             return Some((node, LostLink::OnTrial));
         }
         peer.link = None;

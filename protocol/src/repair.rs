@@ -10,6 +10,7 @@ pub(crate) mod fetch;
 pub(crate) mod forward;
 pub(crate) mod missing;
 pub(crate) mod origin;
+mod successors;
 
 use crate::context::Context;
 use crate::receiver::Receiver;

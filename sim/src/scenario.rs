@@ -47,6 +47,9 @@ pub struct Scenario {
     /// The places of attached processes, each with the place of its daemon.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attached: Vec<(Slot, Slot)>,
+    /// Whether the nodes follow the rules of a large mesh, however few they are.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub counts_as_large: bool,
     /// How patient failure detection is.
     #[serde(with = "limits::ProfileData")]
     pub profile: Profile,

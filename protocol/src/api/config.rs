@@ -7,6 +7,7 @@ use rolecast_membership::{Profile, Record};
 
 #[cfg(feature = "canaries")]
 use crate::canary::Canary;
+use crate::link::attached::SMALL_MESH_MAX;
 use crate::wire::batch::BATCH_BYTES_FULL;
 
 /// The configuration with which an engine starts.
@@ -22,6 +23,8 @@ pub struct Config {
     pub limits: Limits,
     /// How many flows the node opens before its first one, as far as their ids go; for tests of ids that wrap.
     pub flows_before: u64,
+    /// With more peers than this, the node rations work that concerns all of them; for tests of those rules among few nodes.
+    pub small_mesh_max: usize,
     /// A bug to plant, to test that the simulator's checks find it.
     #[cfg(feature = "canaries")]
     pub canary: Option<Canary>,
@@ -37,6 +40,7 @@ impl Config {
             profile,
             limits,
             flows_before: 0,
+            small_mesh_max: SMALL_MESH_MAX,
             #[cfg(feature = "canaries")]
             canary: None,
         }

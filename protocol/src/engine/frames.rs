@@ -122,9 +122,11 @@ impl Engine {
             ..
         } = self;
         if let Control::Idle { from, to } = control {
-            let has_pending_acks = receiver.acks.is_pending(node);
+            let is_route = matches!(carrier, Carrier::Route(..));
+            let is_needed =
+                receiver.acks.is_pending(node) || is_route && sender.owes_watermark(node);
             cx.link_layer()
-                .on_close_request(now, node, carrier, from, to, has_pending_acks);
+                .on_close_request(now, node, carrier, from, to, is_needed);
             return Ok(());
         }
         cx.links.on_heard(node);

@@ -117,7 +117,7 @@ impl Engine {
             // The origin itself sends the other members whatever arrived since this node began to stop.
             flow.retained.may_stop()
         } else {
-            flow.retained.is_empty()
+            flow.retained.is_empty() || flow.retained.handover.is_done
         }
     }
 

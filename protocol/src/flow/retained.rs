@@ -28,6 +28,7 @@ use crate::wire::digest::Pull;
 pub(crate) struct Retained {
     /// The anti-entropy timer: when this node sends its next digest.
     pub(crate) timer: AntiEntropyTimer,
+    pub(crate) handover: Handover,
     /// Keyed by their first message.
     batches: BTreeMap<u64, RetainedBatch>,
     /// How many batches refer to each destination set, by version.
@@ -43,6 +44,17 @@ pub(crate) struct Retained {
     stops_after: u64,
     /// What was sent to each member in answer to its pulls: the member's epoch, the last message, and the time of the last answer.
     sent: BTreeMap<NodeId, (Epoch, u64, Time)>,
+}
+
+/// How far a holder in a large mesh has got in offering its batches to its successors.
+#[derive(Debug, Default)]
+pub(crate) struct Handover {
+    /// When it first offered the latest batch.
+    pub(crate) since: Option<Time>,
+    /// Whether the latest batch came from another holder, which shows that the origin has missed some.
+    pub(crate) is_spreading: bool,
+    /// Whether they had all batches at the last round.
+    pub(crate) is_done: bool,
 }
 
 /// A batch as received, with the destination set that it refers to.
@@ -100,6 +112,7 @@ impl Retained {
         }
         self.shrink_to(bytes_max);
         self.timer.on_batch(now);
+        self.handover = Handover::default();
     }
 
     /// Drops the oldest batches until at most `bytes_max` remain.

@@ -162,6 +162,19 @@ impl AntiEntropyTimer {
         self.pace == Pace::Calm && self.batch_at.is_some_and(is_awaited)
     }
 
+    /// Until when a holder in a large mesh leaves repair to the origin, if that sends to every member.
+    ///
+    /// A batch from another holder does not prolong the wait, or each step of its spread would take that long.
+    pub(crate) fn left_to_origin_until(&self, origin_heard_at: Time) -> Option<Time> {
+        let batch_at = self.batch_at.filter(|_| self.pace != Pace::Fast)?;
+        Some((origin_heard_at + ORIGIN_AWAITED_FOR).min(batch_at + LIVE_ORIGIN_AWAITED_FOR))
+    }
+
+    /// Puts the next round off, unless there is a change.
+    pub(crate) fn postpone(&mut self, until: Time) {
+        self.due_at = self.due_at.map(|at| at.max(until));
+    }
+
     /// Whether no batch has arrived for at least `ROUND_DELAY`.
     pub(crate) fn is_quiet(&self, now: Time) -> bool {
         self.batch_at.is_none_or(|last| last + ROUND_DELAY <= now)

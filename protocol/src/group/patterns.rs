@@ -22,6 +22,10 @@ impl Group {
     /// The members that a flow to this role has.
     pub(crate) fn receivers_of(&self, role: &RoleName) -> Vec<Holder> {
         let mut holders = self.holders_of(role);
+        // No pattern matches this role, and every node lists its holders whenever a member joins or leaves.
+        if *role == RoleName::everyone() {
+            return holders;
+        }
         let base = role.base();
         let place = role.place();
         let registration = |node| {

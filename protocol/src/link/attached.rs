@@ -103,7 +103,12 @@ impl Links {
 
     /// Whether there are so many peers that work which concerns all of them is rationed.
     pub(crate) fn is_large(&self) -> bool {
-        self.by_node.len() > LARGE_MESH
+        self.by_node.len() > self.small_mesh_max
+    }
+
+    /// Whether the mesh is large, and reaching a member may take a route that has to be opened first.
+    pub(crate) fn has_many_indirect_peers(&self) -> bool {
+        self.indirect.any && self.is_large()
     }
 
     /// Whether `reopen_indirect` has work to do.
@@ -378,7 +383,12 @@ impl LinkLayer<'_> {
 
     /// Sends one of SWIM's packets to an indirect peer over the known route; returns whether there is one.
     pub(super) fn send_over_daemons(&mut self, now: Time, node: NodeId, bytes: &Bytes) -> bool {
-        let Some(hops) = self.known_route(now, node) else {
+        // In a large mesh, a multicast may keep a daemon from answering a probe. An open route that is dead falls silent.
+        let open_route = || {
+            let route = self.links.get(node)?.route()?;
+            self.links.is_large().then(|| route.hops.clone())
+        };
+        let Some(hops) = self.known_route(now, node).or_else(open_route) else {
             if self.awaited_daemon(now, node).is_none() {
                 self.links.reopen_by_dialling(node);
             }
@@ -398,7 +408,7 @@ impl LinkLayer<'_> {
     }
 
     /// Dials the indirect peers whose routes should give way to links, and asks the idle ones to close.
-    pub(crate) fn tend_indirect(&mut self, now: Time, has_pending_acks: impl Fn(NodeId) -> bool) {
+    pub(crate) fn tend_indirect(&mut self, now: Time, is_needed: impl Fn(NodeId) -> bool) {
         if !self.links.indirect.any {
             return;
         }
@@ -434,7 +444,7 @@ impl LinkLayer<'_> {
             }
             if self.links.is_long_idle(now, node, self.limits.link_idle)
                 && is_sound
-                && !has_pending_acks(node)
+                && !is_needed(node)
             {
                 self.ask_to_close(now, node);
             }
@@ -487,7 +497,8 @@ impl LinkLayer<'_> {
     }
 }
 
-const LARGE_MESH: usize = 128;
+/// A mesh with more peers than this is large.
+pub(crate) const SMALL_MESH_MAX: usize = 128;
 /// A route that carries more than this, a megabyte a second, gives way to a link.
 const ROUTE_BYTES_PER_MS_MAX: u128 = 1_000;
 /// Routes to a machine stay, whatever they carry, while so many of them repeat what another one carries: links would multiply the copies.

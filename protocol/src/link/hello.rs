@@ -151,9 +151,12 @@ impl LinkLayer<'_> {
     }
 
     pub(crate) fn on_written(&mut self, link: LinkId, stream_kind: StreamKind, bytes: usize) {
+        let was_full = self.links.holds_up_routes(link);
         if let Some(node) = self.links.on_written(link, stream_kind, bytes) {
             self.links.pump(self.me.epoch, node, self.out);
-            self.pump_over(node);
+            if was_full {
+                self.pump_over(node);
+            }
         }
     }
 

@@ -397,7 +397,7 @@ impl LinkLayer<'_> {
         carrier: Carrier,
         from: Epoch,
         to: Epoch,
-        has_pending_acks: bool,
+        is_needed: bool,
     ) {
         let link = match carrier {
             Carrier::Link(link) if self.links.direct(node) != Some(link) => return,
@@ -406,7 +406,7 @@ impl LinkLayer<'_> {
             Carrier::Route(..) => None,
         };
         let agreed = to == self.me.epoch
-            && !has_pending_acks
+            && !is_needed
             && self.incarnation_if_unused(node) == Some(from)
             && self.links.is_quiet(now, node, self.limits.link_idle / 2);
         let Some(link) = link else {
@@ -461,7 +461,8 @@ impl LinkLayer<'_> {
             member.liveness == Liveness::Alive && member.record.identity.epoch == incarnation;
         let is_attachment = self.is_attachment(node);
         let reported_unreachable = self.membership.record().unreachable.contains(&node);
-        let passes_on = self.links.routes().any(|(_, route)| route.relay() == node);
+        let passes_on = self.links.direct(node).is_some()
+            && self.links.routes().any(|(_, route)| route.relay() == node);
         (well && !is_attachment && !reported_unreachable && !passes_on && !self.lifecycle.draining)
             .then_some(incarnation)
     }

@@ -551,6 +551,13 @@ impl Links {
         })
     }
 
+    /// Whether routes that start with this link may be waiting for room on it.
+    pub(super) fn holds_up_routes(&self, id: LinkId) -> bool {
+        let relay = self.has_routed_peers().then(|| self.node_of(id)).flatten();
+        let link = relay.and_then(|relay| self.get(relay)?.link.as_ref());
+        link.is_some_and(|link| link.waiting().iter().any(|&own| own >= self.link_bytes_max))
+    }
+
     /// Adds bytes that were sent over a route to this node's own queued bytes on the route's first link.
     pub(super) fn count_relayed(&mut self, first: LinkId, bytes: [usize; 2]) {
         let relay = self.node_of(first).filter(|_| bytes != [0; 2]);
@@ -735,9 +742,15 @@ impl Links {
     /// Brings `routed_peers` up to date after the route or trial of this peer has changed.
     pub(super) fn update_routed_peers(&mut self, node: NodeId) {
         let is_detoured = |peer: &Peer| peer.is_routed() || peer.trial.is_some();
-        self.routed_peers.insert(node);
-        self.routed_peers
-            .retain(|node| self.by_node.get(node).is_some_and(|peer| is_detoured(peer)));
+        if self.get(node).is_some_and(is_detoured) {
+            self.routed_peers.insert(node);
+        } else {
+            self.routed_peers.remove(&node);
+        }
+        debug_assert!(
+            (self.routed_peers.iter()).all(|&node| self.get(node).is_some_and(is_detoured)),
+            "every change of a route or trial is followed by this call"
+        );
     }
 
     /// Whether any peer is reached over a route or has a link on trial.
@@ -745,7 +758,7 @@ impl Links {
         !self.routed_peers.is_empty()
     }
 
-    /// A superset of the peers with a route or a link on trial: all peers if there is such a peer, and none otherwise.
+    /// The peers with a route or a link on trial.
     fn maybe_routed(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.routed_peers
             .iter()

@@ -187,12 +187,20 @@ impl Links {
     }
 
     /// Avoids all links of the route to a peer: the route loses frames, and no node has reported where.
+    ///
+    /// Of the route to an indirect peer, only the last link is avoided.
+    /// The others carry the routes to many processes, which would all be dialled because one has crashed.
     fn avoid_route(&mut self, now: Time, node: NodeId) {
         let Some(route) = self.get(node).and_then(Peer::route) else {
             return;
         };
         let hops = route.hops.clone();
-        for link in hops.windows(2) {
+        let first = if self.is_indirect(node) {
+            hops.len() - 2
+        } else {
+            0
+        };
+        for link in hops[first..].windows(2) {
             self.avoided.add(now, link[0], link[1], now + AVOID_FOR);
         }
     }
@@ -594,9 +602,6 @@ impl LinkLayer<'_> {
 
     /// Sends more over the routes that start with the link to `relay`, because that link has room again.
     pub(super) fn pump_over(&mut self, relay: NodeId) {
-        if !self.links.has_routed_peers() {
-            return;
-        }
         let over = self
             .links
             .routes()

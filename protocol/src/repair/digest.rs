@@ -25,9 +25,9 @@ use crate::group::is_over;
 use crate::link::Peer;
 use crate::link::session::Recipient;
 use crate::receiver::{FlowIn, Receiver};
-use crate::repair::Repair;
 use crate::repair::fetch::is_arriving_from_origin;
 use crate::repair::origin::put_own_digests_of;
+use crate::repair::{Repair, successors};
 use crate::sender::Sender;
 use crate::wire::FlowKey;
 use crate::wire::dest_set::{DestEvicted, DestMember};
@@ -223,36 +223,32 @@ fn put_digests_of(
     // A member that waits to learn which members hold a message sends its digest anyway.
     let waits = flow.safety.as_ref().is_some_and(|s| s.needs_claims());
     let origin_heard_at = cx.links.get(key.origin).map_or(Time::ZERO, Peer::alive_at);
-    // A route that opens makes further digests due at both ends, so one slow holder would have all attached holders open routes to each other.
-    let opens_routes = waits
-        || cx.lifecycle.stopping
-        || flow.dead_since.is_some()
-        || !flow.retained.timer.awaits_origin(now, origin_heard_at);
-    // Among hundreds of holders, searching for one with a route and asking the origin would delay the acknowledgements for which the origin waits.
-    let is_attached = cx.group.membership.record().attached.is_some();
-    let leaves_it_to_origin = !opens_routes && is_attached && cx.links.is_large();
-    if leaves_it_to_origin || !waits && flow.retained.has_no_offer() {
+    // Among hundreds of holders, every route and every wake-up delays the acknowledgements for which the origin waits.
+    // The origin's last watermark may also arrive after the news of its leave.
+    let may_wait = !waits && !cx.lifecycle.stopping && cx.links.has_many_indirect_peers();
+    // A later incarnation of the origin repairs nothing.
+    let heard_at = origin_heard_at.min(flow.dead_since.unwrap_or(now));
+    let waits_until = flow.retained.timer.left_to_origin_until(heard_at);
+    if let Some(until) = waits_until.filter(|until| may_wait && now < *until) {
+        flow.retained.timer.begin(now, upto, reach);
+        flow.retained.timer.postpone(until);
+        return;
+    }
+    if !waits && flow.retained.has_no_offer() {
         flow.retained.timer.begin(now, upto, reach);
         return;
     }
-    let count = few.unwrap_or(dissemination::of(flow.mode).digest_fanout());
-    let known = flow.newest_dest_set().map(|known| known.set.clone());
-    let members = known.as_ref().map_or(&[][..], |set| &set.members);
-    let me = cx.me.id;
-    let peers = &cx.links;
-    let membership = &cx.group.membership;
-    let reachable = |place: usize| {
-        let &DestMember {
-            node, epoch, start, ..
-        } = &members[place];
-        let other = node != me && node != key.origin;
-        let peer = peers.get(node).filter(|peer| other && peer.is_linked());
-        let peer = peer.filter(|peer| opens_routes || !peer.lacks_daemon_route())?;
-        (!is_over(peer.dead_epoch, membership, node, epoch)).then_some((node, epoch, start))
+    let targets = if successors::applies_to(cx, flow) {
+        successors::take(cx, flow, now)
+    } else {
+        // A route that opens makes further digests due at both ends, so one slow holder would have all attached holders open routes to each other.
+        let opens_routes = waits
+            || cx.lifecycle.stopping
+            || flow.dead_since.is_some()
+            || !flow.retained.timer.awaits_origin(now, origin_heard_at);
+        let count = few.unwrap_or(dissemination::of(flow.mode).digest_fanout());
+        take_in_turn(cx, flow, count, opens_routes)
     };
-    let own = || members.partition_point(|member| member.node < me);
-    let turns = &mut flow.digest_targets;
-    let targets = turns.take_reachable(own, members.len(), count, reachable);
     send_set_to_stragglers(cx, receiver, key, &targets);
     let flow = receiver.flows.get_mut(&key).expect("it is due");
     let targets = targets.into_iter().map(|(node, _, start)| (node, start));
@@ -281,6 +277,32 @@ fn put_digests_of(
     // An evicted member may still miss messages that were sent before its eviction.
     let evicted = evicted.into_iter();
     digests.extend(evicted.map(|evicted| (evicted.node, digest_for(&evicted, &digest))));
+}
+
+/// Selects the next `count` members that get a digest, each with its first message.
+fn take_in_turn(
+    cx: &Context,
+    flow: &mut FlowIn,
+    count: usize,
+    opens_routes: bool,
+) -> Vec<(NodeId, Epoch, u64)> {
+    let known = flow.newest_dest_set().map(|known| known.set.clone());
+    let members = known.as_ref().map_or(&[][..], |set| &set.members);
+    let me = cx.me.id;
+    let origin = flow.key.origin;
+    let membership = &cx.group.membership;
+    let reachable = |place: usize| {
+        let &DestMember {
+            node, epoch, start, ..
+        } = &members[place];
+        let other = node != me && node != origin;
+        let peer = cx.links.get(node).filter(|peer| other && peer.is_linked());
+        let peer = peer.filter(|peer| opens_routes || !peer.lacks_daemon_route())?;
+        (!is_over(peer.dead_epoch, membership, node, epoch)).then_some((node, epoch, start))
+    };
+    let own = || members.partition_point(|member| member.node < me);
+    let turns = &mut flow.digest_targets;
+    turns.take_reachable(own, members.len(), count, reachable)
 }
 
 /// Selects the evicted members that get a digest in this round.
@@ -315,7 +337,8 @@ fn send_set_to_stragglers(
     let is_behind = |&&(node, epoch, start): &&(NodeId, Epoch, u64)| {
         let reported = flow.others.reported_by(node, epoch);
         let knows = flow.others.knows_set(node, epoch, known.set.version);
-        start <= flow.held() && reported < flow.held() && !knows
+        let is_awaited = successors::may_yet_report(cx, flow, node, epoch);
+        start <= flow.held() && reported < flow.held() && !knows && !is_awaited
     };
     let behind = targets.iter().filter(is_behind);
     let behind = behind.filter(|_| flow.retained.timer.is_stuck_for_long());

@@ -19,7 +19,7 @@ use crate::link::stream::StreamName;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
 use crate::repair::digest::LARGE_PULL_DELAY;
-use crate::repair::{Repair, is_closed};
+use crate::repair::{Repair, is_closed, successors};
 use crate::sender::Sender;
 use crate::wire::digest::{FlowDigest, Gone, GoneReason, Pull, Span};
 use crate::wire::{Control, FlowKey, SEQ_MAX};
@@ -60,7 +60,7 @@ impl Repair {
         if newer {
             send_set_to_lagging(cx, receiver, Recipient { node, epoch }, digest);
         }
-        answer_digest(receiver, node, digest)
+        answer_digest(cx, receiver, node, digest)
     }
 
     /// Records the progress in a member's digest; returns `None` if the digest is of no use here.
@@ -290,7 +290,12 @@ fn fetch_offered(
 }
 
 /// The answer to a member's digest, if it needs one.
-fn answer_digest(receiver: &Receiver, node: NodeId, digest: &FlowDigest) -> Option<FlowDigest> {
+fn answer_digest(
+    cx: &Context,
+    receiver: &Receiver,
+    node: NodeId,
+    digest: &FlowDigest,
+) -> Option<FlowDigest> {
     let flow = receiver.flows.get(&digest.key)?;
     if node == digest.key.origin {
         return flow.safety.is_some().then(|| flow.answer());
@@ -299,7 +304,9 @@ fn answer_digest(receiver: &Receiver, node: NodeId, digest: &FlowDigest) -> Opti
     // A member that retains nothing sends no digests of its own, so the peer would wait for it in vain.
     // A digest that is itself an answer is answered only with a higher stability watermark.
     let upto = flow.held();
-    let waited_for = flow.retained.is_empty() && digest.stability < upto;
+    // Nor does a successor send any to the holder that looks after it.
+    let takes_over = upto >= digest.upto && successors::applies_to(cx, flow);
+    let waited_for = (flow.retained.is_empty() || takes_over) && digest.stability < upto;
     // This answer prompts the peer to send the destination set of messages that this node knows only by number.
     let waits = flow.dead_since.is_some() && flow.lacks_dest_set();
     if digest.stability >= stability && (!digest.wants_answer() || !waited_for && !waits) {

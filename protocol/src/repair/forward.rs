@@ -74,6 +74,11 @@ impl Repair {
                 body,
             };
             self.retain(cx, receiver, now, key, batch);
+            if from != key.origin
+                && let Some(flow) = receiver.flows.get_mut(&key)
+            {
+                flow.retained.handover.is_spreading = true;
+            }
         }
         if let Some(known) = to_forward {
             let batch = EncodedBatch {

@@ -15,6 +15,7 @@ use crate::receiver::dest_sets::Addressee;
 use crate::receiver::large::Stage;
 use crate::receiver::{FlowIn, Receiver};
 use crate::repair::fetch::pull;
+use crate::repair::successors;
 use crate::sender::Sender;
 use crate::wire::dest_set::DestMember;
 use crate::wire::digest::Span;
@@ -62,6 +63,11 @@ fn may_arrive(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bo
         let mut members = concerned.into_iter().flat_map(|(_, members)| members);
         return members
             .any(|(member, _)| cx.group.is_alive(member) && flow.is_offered_by_member(member));
+    }
+    // From successor to successor, a message takes longer to get round.
+    let is_on_its_way = |since: Time| now < since + 2 * cx.limits.gap_after;
+    if successors::applies_to(cx, flow) && flow.waits_since().is_some_and(is_on_its_way) {
+        return true;
     }
     // The origin's next incarnation has no messages of this one.
     let origin = flow.key.origin;

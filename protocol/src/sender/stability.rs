@@ -120,6 +120,18 @@ impl Sender {
         send_watermark(cx, cx.own_key(id), version, stability, &members);
     }
 
+    /// Whether a member is still to be told that all members have a message.
+    ///
+    /// A route to it has to stay open until then: the watermark would be dropped while the route reopens, and the sender may leave right after it.
+    pub(crate) fn owes_watermark(&self, node: NodeId) -> bool {
+        let is_unstable = |flow: &FlowOut| {
+            dissemination::keeps(flow.mode)
+                && flow.registration_of(node).is_some()
+                && flow.stability() < flow.next - 1
+        };
+        self.flows.values().any(|flow| is_unstable(flow))
+    }
+
     /// Checks the flows whose bursts may have ended by `now`.
     pub(crate) fn send_due_watermarks(&mut self, cx: &mut Context, now: Time) {
         while let Some((_, id)) = self.watermark_timers.take(now) {

@@ -418,7 +418,7 @@ pub const FAMILIES: [Family; 24] = [
     },
     Family {
         name: "attached",
-        about: "Two daemons with attached processes, of which one may lack the right to a role, and everything that can break.",
+        about: "Two daemons with attached processes, of which one may lack the right to a role, and everything that can break; often under the rules of a large mesh.",
         nodes: &[4, 4, 5, 5, 6, 7],
         attached: true,
         weight: 0,

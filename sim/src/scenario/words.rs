@@ -70,6 +70,9 @@ pub fn describe(scenario: &Scenario) -> Vec<String> {
             turnover.flows_kept, turnover.flows_before, turnover.names_held
         ));
     }
+    if scenario.counts_as_large {
+        lines.push("the nodes follow the rules of a large mesh".to_string());
+    }
     if let Some(canary) = &scenario.canary {
         lines.push(format!("the bug {canary} is planted in every engine"));
     }

@@ -122,6 +122,7 @@ impl Exhaust {
             workload: self.workload(),
             core: None,
             attached: Vec::new(),
+            counts_as_large: false,
             bound_us: 60_000_000,
             canary: None,
         }

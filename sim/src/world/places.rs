@@ -151,10 +151,13 @@ impl World<'_> {
             }))
         });
         let turnover = self.scenario.workload.turnover;
-        let config = Config {
+        let mut config = Config {
             flows_before: turnover.map_or(0, |turnover| turnover.flows_before.into()),
             ..Config::new(record, self.seeds(), self.scenario.profile, limits)
         };
+        if self.scenario.counts_as_large {
+            config.small_mesh_max = 0;
+        }
         #[cfg(feature = "canaries")]
         let config = Config {
             canary: self.canary,

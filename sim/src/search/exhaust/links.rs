@@ -199,6 +199,7 @@ impl LinkCuts {
             workload: workload(nodes),
             core: None,
             attached: Vec::new(),
+            counts_as_large: false,
             bound_us: 30_000_000,
             canary: None,
         }
