@@ -4,12 +4,14 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rolecast::{InboxItem, MeshEvent, Node, NodeBuilder, NodeId};
+use rolecast::{Channel, InboxItem, MeshEvent, Node, NodeBuilder, NodeId};
 use rolecast_sim::{Sim, secs};
+use tokio::task::JoinSet;
 
 use super::{Figure, Goal, Printer};
 
@@ -22,6 +24,13 @@ struct Extent {
     holders: usize,
     /// How many meshes lose most of their nodes.
     seeds: u64,
+}
+
+impl Extent {
+    /// The daemons come first, and the sender last.
+    fn holder_places(&self) -> Range<usize> {
+        self.machines..self.machines * (1 + self.holders)
+    }
 }
 
 const FULL: Extent = Extent {
@@ -189,10 +198,9 @@ impl Mesh {
         self.print(printer, "halves meet", took, half).await?;
 
         let began = sim.now();
-        for place in 0..self.size {
-            self.nodes[place].shutdown().await;
-            self.nodes[place] = self.start_node(place, sim.builder_at(place)).await;
-            see_all(&sim, &self.nodes[place], &self.nodes).await;
+        let places = Vec::from_iter(0..self.size);
+        for tenth in places.chunks(self.size.div_ceil(10)) {
+            self.restart(tenth).await;
         }
         let took = self.converge(began).await;
         self.print(printer, "rolling restart", took, 0).await?;
@@ -202,6 +210,22 @@ impl Mesh {
         self.nodes.truncate(left);
         let took = self.converge(sim.now()).await;
         self.print(printer, "a third killed", took, 0).await
+    }
+
+    /// Stops these nodes together and starts them again, and waits until they see all others.
+    async fn restart(&mut self, places: &[usize]) {
+        let mut stopping = JoinSet::new();
+        for &place in places {
+            let node = self.nodes[place].clone();
+            stopping.spawn(async move { node.shutdown().await });
+        }
+        stopping.join_all().await;
+        for &place in places {
+            self.nodes[place] = self.start_node(place, self.sim.builder_at(place)).await;
+        }
+        for &place in places {
+            see_all(&self.sim, &self.nodes[place], &self.nodes).await;
+        }
     }
 }
 
@@ -265,7 +289,8 @@ fn print_mass_failure(printer: &mut Printer, seeds: u64) -> io::Result<()> {
 async fn print_fan_out(sim: &Sim, printer: &mut Printer, extent: &Extent) -> io::Result<()> {
     let machines = extent.machines;
     let holders = machines * extent.holders;
-    let nodes = start_machines(sim, extent).await;
+    let delivered = Arc::default();
+    let nodes = start_machines(sim, extent, &delivered).await;
     // The news of the start ends.
     sim.sleep(secs(40)).await;
     let sender = start(sim.builder().seeds([nodes[0].addr()])).await;
@@ -290,6 +315,8 @@ async fn print_fan_out(sim: &Sim, printer: &mut Printer, extent: &Extent) -> io:
     let large_copies = multicast(LARGE_BYTES).await / LARGE_BYTES as f64;
     sim.sleep(secs(2)).await;
     let links = sim.sent_by(nodes.len()).len() as f64;
+    let stall = stall_one_holder(sim, extent, &channel).await;
+    let crash = crash_while_sending(sim, extent, &channel, &delivered).await;
     // What is above one copy is QUIC's framing, and a reference for each holder.
     let one_copy = Some(Goal::AtMost(1.2));
     let one_each = Some(Goal::AtMost(machines as f64));
@@ -299,6 +326,30 @@ async fn print_fan_out(sim: &Sim, printer: &mut Printer, extent: &Extent) -> io:
         ("50 kB to a machine take", copies, "copies", one_copy),
         ("4 MB to a machine take", large_copies, "copies", one_copy),
         ("links of the sender", links, "links", one_each),
+        (
+            "a holder stalls: another sends",
+            stall,
+            "B",
+            Some(Goal::AtMost(STALL_BYTES_MAX)),
+        ),
+        (
+            "sender crashes: all have it after",
+            crash.took,
+            "s",
+            Some(Goal::AtMost(10.0)),
+        ),
+        (
+            "sender crashes: a holder sends",
+            crash.bytes,
+            "B",
+            Some(Goal::AtMost(REPAIR_BYTES_MAX)),
+        ),
+        (
+            "sender crashes: holders dial",
+            crash.dials,
+            "links",
+            Some(Goal::AtMost(0.0)),
+        ),
     ] {
         let name = format!("{machines} x {} holders: {what}", extent.holders);
         let figure = Figure::new(name, holders as u64, value, unit);
@@ -310,19 +361,88 @@ async fn print_fan_out(sim: &Sim, printer: &mut Printer, extent: &Extent) -> io:
     Ok(())
 }
 
-/// Starts the daemons at the first places, and behind them the holders of [`ROLE`].
-async fn start_machines(sim: &Sim, extent: &Extent) -> Vec<Node> {
+/// One holder is late for longer than a route may be idle. Returns the bytes that a holder sends meanwhile, on average.
+async fn stall_one_holder(sim: &Sim, extent: &Extent, channel: &Channel) -> f64 {
+    // The routes of earlier messages close.
+    sim.sleep(secs(40)).await;
+    let holders = extent.holder_places();
+    let before = bytes_sent_by(sim, holders.clone());
+    sim.pause(holders.start);
+    let sent = channel.multicast("one is late").await;
+    let receipt = sent.expect("the role has holders");
+    sim.sleep(secs(6)).await;
+    sim.resume(holders.start);
+    receipt.acked().await.expect("the sender runs");
+    sim.sleep(secs(1)).await;
+    (bytes_sent_by(sim, holders.clone()) - before) as f64 / holders.len() as f64
+}
+
+fn bytes_sent_by(sim: &Sim, places: Range<usize>) -> u64 {
+    places
+        .flat_map(|place| sim.sent_by(place).into_values())
+        .sum()
+}
+
+/// What it takes the holders to pass a message on among themselves.
+struct Repair {
+    /// Seconds until all have it.
+    took: f64,
+    /// What one holder sends within [`REPAIRING`], on average.
+    bytes: f64,
+    /// The other holders to which any has sent a packet.
+    dials: f64,
+}
+
+/// The sender, which is at the last place, crashes when its message has reached only one machine.
+async fn crash_while_sending(
+    sim: &Sim,
+    extent: &Extent,
+    channel: &Channel,
+    delivered: &AtomicUsize,
+) -> Repair {
+    let holders = extent.holder_places();
+    let sender = holders.end;
+    let sent = || holders.clone().flat_map(|place| sim.sent_by(place));
+    let bytes = || bytes_sent_by(sim, holders.clone());
+    let dials = || sent().filter(|(to, _)| holders.contains(to)).count();
+    let bytes_before = bytes();
+    let dials_before = dials();
+    let began = sim.now();
+    delivered.store(0, Ordering::Relaxed);
+    sim.partition([sender], 1..sender);
+    let sent = channel.multicast("the last one").await;
+    sent.expect("the role has holders");
+    let reached = || delivered.load(Ordering::Relaxed);
+    sim.until(secs(2), async || reached() > 0).await;
+    sim.crash(sender);
+    assert!(reached() <= extent.holders, "others have it already");
+    let has_spread = async || reached() == holders.len();
+    sim.until(REPAIRING - secs(3), has_spread).await;
+    let took = sim.now() - began;
+    sim.sleep(REPAIRING - took).await;
+    Repair {
+        took: took.as_secs_f64(),
+        bytes: (bytes() - bytes_before) as f64 / holders.len() as f64,
+        dials: (dials() - dials_before) as f64,
+    }
+}
+
+/// Starts the daemons at the first places, and behind them the holders of [`ROLE`], which count their messages.
+async fn start_machines(sim: &Sim, extent: &Extent, delivered: &Arc<AtomicUsize>) -> Vec<Node> {
     let mut nodes = sim.start(extent.machines).await;
     sim.omit_seeds();
-    for place in extent.machines..extent.machines * (1 + extent.holders) {
+    for place in extent.holder_places() {
         let daemon = &nodes[place % extent.machines];
         let node = start(sim.builder().behind(daemon.id()).seeds([daemon.addr()])).await;
         let mut inbox = node.register(ROLE).await.expect("the role is not held");
+        let delivered = Arc::clone(delivered);
         sim.spawn(place, async move {
             while let Some(item) = inbox.next().await {
                 if let InboxItem::Large(large) = item {
                     let mut reader = large.into_reader();
                     while let Ok(Some(_)) = reader.chunk().await {}
+                } else if matches!(item, InboxItem::Message(_)) {
+                    delivered.fetch_add(1, Ordering::Relaxed);
                 }
             }
         });
@@ -373,6 +493,11 @@ const ROLE: &str = "part";
 /// How long an idle mesh is measured.
 const RESTING: Duration = Duration::from_secs(30);
 const AGREED_WITHIN: Duration = Duration::from_secs(300);
+/// Heartbeats, and one route to the sender. Routes to other holders would take several times as much.
+const STALL_BYTES_MAX: f64 = 6_000.0;
+const REPAIRING: Duration = Duration::from_secs(30);
+/// A holder announces the destination set of 45 kB to two successors. Digests to all 1,000 others would take several times as much.
+const REPAIR_BYTES_MAX: f64 = 150_000.0;
 const MESSAGE_BYTES: usize = 50_000;
 /// A large payload, which travels in chunks.
 const LARGE_BYTES: usize = 4_000_000;
