@@ -1,5 +1,6 @@
 //! What the tests of real processes share with their programs, and the examples of the manual.
 
+pub mod ageing;
 pub mod candidacy;
 pub mod talk;
 

@@ -1,4 +1,6 @@
 //! A process under test: it holds a role, talks to it when it is told to, and reports what it hears; see `rolecast_tests::talk`.
+//!
+//! With arguments, it is a program of the ageing test instead, which so needs no binary of its own.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, Write as _};
@@ -10,6 +12,11 @@ use tokio::sync::mpsc;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if !arguments.is_empty() {
+        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        return rolecast_tests::ageing::run(&arguments).await;
+    }
     let mut tasks = read_tasks();
     let mut talker = None;
     while let Some(task) = tasks.recv().await {
