@@ -1,0 +1,194 @@
+"""The daemons of the ageing test, each with HTTP, supervised programs and a disk of its own.
+
+A restart would hide a leak, so one keeper and one other daemon are never restarted.
+"""
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from asyncio.subprocess import DEVNULL, PIPE, Process
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from nodes import HOST, spawn
+from values import Failure
+
+HERE = Path(__file__).resolve().parent
+SEEDS = ",".join(f"{HOST}:{7400 + seat}" for seat in (1, 2, 3))
+PATIENCE_S = 90
+
+
+class Reported(Exception):
+    """The product has reported that an operation failed."""
+
+
+async def until(what: str, holds: Callable[[], Awaitable[bool]]) -> None:
+    """Wait for something that the product must achieve by itself."""
+    deadline = time.monotonic() + PATIENCE_S
+    while not await holds():
+        if time.monotonic() > deadline:
+            raise Failure(f"it did not happen within {PATIENCE_S} s that {what}")
+        await asyncio.sleep(0.1)
+
+
+class Cluster:
+    """Three keepers and two other daemons, in the current directory."""
+
+    def __init__(self, binary: str, talker: str) -> None:
+        self.binary = binary
+        self.languages = {
+            "rust": [talker],
+            "python": [sys.executable, str(HERE / "programs/program.py")],
+            "typescript": ["node", str(HERE / "programs/program.mjs")],
+        }
+        self.keepers = [
+            Daemon(self, "keeper-1", 1, ["rust"]),
+            Daemon(self, "keeper-2", 2, ["python"]),
+            Daemon(self, "keeper-3", 3, ["rust"]),
+        ]
+        self.gateway = Daemon(self, "gateway", 4, ["python", "typescript"])
+        self.edge = Daemon(self, "edge", 5, ["rust"])
+        self.daemons = [*self.keepers, self.gateway, self.edge]
+        self.lasting = [self.keepers[0], self.gateway]
+
+    async def start(self) -> None:
+        """Start the daemons, and wait until they and their programs are ready."""
+        await self.command("secret", "new", "--out", "mesh.secret")
+        for daemon in self.daemons:
+            daemon.install()
+        await asyncio.gather(*(daemon.start() for daemon in self.daemons))
+        await asyncio.gather(*(daemon.await_programs() for daemon in self.daemons))
+        await until("the keepers are ready", self.has_all_keepers)
+
+    async def has_all_keepers(self) -> bool:
+        """Say whether the store would survive the loss of one keeper."""
+        states = [keeper["state"] for keeper in await self.gateway.view("kept/keepers")]
+        return sorted(states) == ["follows", "follows", "leads"]
+
+    async def spawn(self, log: str, command: list[str], **options: Any) -> Process:
+        """Start a process, whose output goes to a log unless the options redirect it."""
+        env = {
+            "PYTHONPATH": str(HERE.parents[1] / "node/clients/python"),
+            "PYTHONPYCACHEPREFIX": str(Path("bytecode").resolve()),
+            "PYTHONDONTWRITEBYTECODE": "",
+            "PYTHONUNBUFFERED": "1",
+            **options.pop("env", {}),
+        }
+        with _open_log(log) as output:
+            streams: dict[str, Any] = {"stdin": DEVNULL, "stdout": output, "stderr": output}
+            return await spawn(command, env=env, **(streams | options))
+
+    async def command(self, *arguments: str, at: "Daemon | None" = None) -> str:
+        """Run `rolecast` on the machine of a daemon, and return its output."""
+        env = {"ROLECAST_ATTACH": str((at or self.gateway).socket)}
+        command = [self.binary, *arguments]
+        process = await self.spawn("commands", command, env=env, stdout=PIPE, stderr=PIPE)
+        output, errors = await process.communicate()
+        if process.returncode not in range(10):
+            raise Failure(f"{command} crashed with {process.returncode}: {errors.decode()}")
+        if process.returncode:
+            raise Reported(" ".join(errors.decode().split()))
+        return output.decode()
+
+
+class Daemon:
+    """A `rolecast node`, which runs an echo service in each of some languages."""
+
+    process: Process
+
+    def __init__(self, cluster: Cluster, name: str, number: int, programs: list[str]) -> None:
+        self.name = name
+        self.programs = programs
+        self.port = 7480 + number
+        self.url = f"http://{HOST}:{self.port}"
+        self.disk = Path(name).resolve()
+        self.socket = Path(f"{name}.sock").resolve()
+        self._cluster = cluster
+        self._number = number
+
+    def install(self) -> None:
+        """Mount the disk, and write the configuration."""
+        self.disk.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512m", "disk", self.disk], check=True)
+        lines = [
+            f'listen = "{HOST}:{7400 + self._number}"',
+            f"seeds = {json.dumps(SEEDS.split(','))}",
+            f'http = "{HOST}:{self.port}"',
+            'secret-file = "mesh.secret"',
+            f'state-dir = "{self.disk}/state"',
+            f'attach = "{self.socket}"',
+        ]
+        if self in self._cluster.keepers:
+            lines += [f'elector = "{self._number}/3"', f'store = "{self.disk}/store"']
+        for language in self.programs:
+            script = self.write_version(language, "first")
+            lines += [f"[program.{language}]", f'command = ["{script}"]']
+            lines += [f'roles = ["echo:{language}"]']
+        Path(f"{self.name}.toml").write_text("\n".join(lines))
+
+    def write_version(self, language: str, version: str) -> Path:
+        """Write a version of an echo service, to be deployed."""
+        command = " ".join(f"'{word}'" for word in self._cluster.languages[language])
+        script = Path(f"{self.name}-{language}-{version}.sh").resolve()
+        script.write_text(f"#!/bin/sh\n# {version}\nexec {command} echo echo:{language}\n")
+        script.chmod(0o755)
+        return script
+
+    async def start(self) -> None:
+        """Start the process, and wait until it is in the mesh."""
+        command = [self._cluster.binary, "node", "--config", f"{self.name}.toml"]
+        self.process = await self._cluster.spawn(self.name, command)
+
+        async def is_ready() -> bool:
+            self.check_alive()
+            return await self.get("/readyz") is not None
+
+        await until(f"{self.name} is ready", is_ready)
+
+    async def restart(self, how: signal.Signals) -> None:
+        """End the process with a signal, and start it again."""
+        self.check_alive()
+        self.process.send_signal(how)
+        await self.process.wait()
+        await self.start()
+
+    async def await_programs(self) -> None:
+        """Wait until all programs are ready."""
+
+        async def are_ready() -> bool:
+            states = [program["state"] for program in await self.view("programs")]
+            return states == ["ready"] * len(self.programs)
+
+        await until(f"the programs of {self.name} are ready", are_ready)
+
+    def check_alive(self) -> None:
+        """Fail if the process has ended by itself."""
+        if self.process.returncode is not None:
+            raise Failure(f"{self.name} ended with code {self.process.returncode}")
+
+    async def get(self, path: str) -> bytes | None:
+        """Return a resource, or None if the node does not serve it now."""
+
+        def fetch() -> bytes | None:
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            try:
+                with opener.open(self.url + path, timeout=10) as response:
+                    return bytes(response.read())
+            except OSError:
+                return None
+
+        return await asyncio.to_thread(fetch)
+
+    async def view(self, resource: str) -> list[dict[str, Any]]:
+        """Return a list under /v1, which is empty if the node does not serve it now."""
+        response = json.loads(await self.get(f"/v1/{resource}") or "{}")
+        return list(response.get(resource.rpartition("/")[2], []))
+
+
+def _open_log(name: str) -> BinaryIO:
+    return Path(f"{name}.log").open("ab")
