@@ -14,6 +14,7 @@ from fnmatch import fnmatch
 from typing import NamedTuple
 
 from figures import COST, DESCRIPTORS, DISK, IDLE, MEMORY, SERIES, THREADS, Figure, Sample
+from residents import NURSERY, RUST
 from turnover import Lane
 
 
@@ -63,7 +64,7 @@ SHORT_RUN_NOISE = NOISE | {
 """A short run ends before the caches are full, and never rests until the pools have shrunk."""
 
 _DAEMONS = ("keeper-1", "gateway")
-_NODES = (*_DAEMONS, "attached", "full", "nursery")
+_NODES = (*_DAEMONS, *RUST, NURSERY)
 _HTTP_WORKERS = ("queues.python", "queues.typescript", "consumers.python", "consumers.typescript")
 
 # None of these times has a setting. The sizes in bytes are generous estimates.
@@ -74,6 +75,8 @@ RETAINED = [
     Retention(("ids.*",), ("keeper-1",), {MEMORY: 300e-6, DISK: 150e-6}, seconds=60),
     # A node remains a queue's worker for a minute after the last poll (docs/http.md).
     Retention(_HTTP_WORKERS, _DAEMONS, {SERIES: 8}, seconds=60),
+    # Each of the two Rust senders keeps its last 1,536 flows open (docs/guarantees.md).
+    Retention(("names.*", "subscriptions.*"), RUST, {MEMORY: 4500e-6}, count_max=2 * 1536),
     # A member leaves a tombstone for a day, and its last epoch in tables of limited size.
     Retention(("members.*",), _NODES, {MEMORY: 500e-6}, count_max=16_384),
 ]

@@ -17,7 +17,7 @@ def print_figures(tenths: list[Tenth]) -> None:
                 continue
             _print_row(figure.subject, [tenth.measured[figure] for tenth in tenths])
             by_design = [tenth.retained.get(figure, 0) for tenth in tenths]
-            if any(by_design):
+            if max(by_design) >= 0.1:
                 _print_row("  retained by design", by_design)
 
 
