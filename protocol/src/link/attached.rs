@@ -358,6 +358,11 @@ impl LinkLayer<'_> {
     /// A member's daemon, if the known route starts with a link to it that is about to come up.
     fn awaited_daemon(&self, now: Time, node: NodeId) -> Option<NodeId> {
         let daemon = self.membership.member(node)?.record.daemon()?;
+        // A node that joins gets the records in any order.
+        if !self.membership.has_fetched_members() && self.membership.member(daemon).is_none() {
+            let (_, since) = self.links.get(node)?.member_since?;
+            return (now < since + DAEMON_LINK_AWAITED_FOR).then_some(daemon);
+        }
         let peer = self.links.get(daemon).filter(|peer| !peer.is_indirect())?;
         let met_at = peer
             .linked_at
