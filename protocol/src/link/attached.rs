@@ -277,13 +277,15 @@ impl LinkLayer<'_> {
     }
 
     /// Whether `to` answers probes, and nothing is known against the link from `from` to it.
+    ///
+    /// In a large mesh a mere suspicion does not count: hundreds of processes would dial, and their handshakes would cause further suspicions.
     fn is_sound(&self, from: NodeId, to: NodeId) -> bool {
         let Some(next) = self.membership.member(to) else {
             return false;
         };
         let relay = self.membership.member(from).map(|member| &member.record);
         let relays = |relay: &Record| relay.may().is_all() && !relay.unreachable.contains(&to);
-        next.liveness == Liveness::Alive
+        (next.liveness == Liveness::Alive || self.links.is_large())
             && !next.record.unreachable.contains(&from)
             && relay.is_none_or(relays)
             && !self.links.avoided.has(from, to)
@@ -388,7 +390,7 @@ impl LinkLayer<'_> {
 
     /// Sends one of SWIM's packets to an indirect peer over the known route; returns whether there is one.
     pub(super) fn send_over_daemons(&mut self, now: Time, node: NodeId, bytes: &Bytes) -> bool {
-        // In a large mesh, a multicast may keep a daemon from answering a probe. An open route that is dead falls silent.
+        // In a large mesh, doubt is no reason to dial past an open route. One that is dead falls silent.
         let open_route = || {
             let route = self.links.get(node)?.route()?;
             self.links.is_large().then(|| route.hops.clone())
@@ -510,7 +512,7 @@ const ROUTE_BYTES_PER_MS_MAX: u128 = 1_000;
 const SHARING_ROUTES_MIN: usize = 4;
 /// How long a route waits for the first link to a daemon. A machine that starts many processes is slow to shake hands.
 const DAEMON_LINK_AWAITED_FOR: Duration = Duration::from_secs(3);
-/// In a large mesh, a route over daemons that answer their probes may be silent for this long.
+/// In a large mesh, a route over daemons that are not declared down may be silent for this long.
 const BUSY_ROUTE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long early frames are kept. The source gives its route up soon after.
 const EARLY_FOR: Duration = Duration::from_secs(3);
