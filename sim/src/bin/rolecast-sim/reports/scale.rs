@@ -311,14 +311,13 @@ async fn print_fan_out(sim: &Sim, printer: &mut Printer, extent: &Extent) -> io:
     let first = (sim.now() - began).as_secs_f64();
     sim.sleep(Duration::from_millis(300)).await;
     let small = multicast(100).await;
-    // What any message takes, such as a reference for each holder, is no copy.
-    let copies = (multicast(MESSAGE_BYTES).await - small) / MESSAGE_BYTES as f64;
+    let copies = multicast(MESSAGE_BYTES).await / MESSAGE_BYTES as f64;
     let large_copies = multicast(LARGE_BYTES).await / LARGE_BYTES as f64;
     sim.sleep(secs(2)).await;
     let links = sim.sent_by(nodes.len()).len() as f64;
     let stall = stall_one_holder(sim, extent, &channel).await;
     let crash = crash_while_sending(sim, extent, &channel, &delivered).await;
-    // What is above one copy is QUIC's framing, and the references to each chunk.
+    // What is above one copy is QUIC's framing, and a reference for each holder.
     let one_copy = Some(Goal::AtMost(1.2));
     let one_each = Some(Goal::AtMost(machines as f64));
     for (what, value, unit, goal) in [
