@@ -172,11 +172,12 @@ mod tests {
         let outages: [fn(usize) -> bool; 3] = [
             |_| false,
             |index| index % 3 == 1,
-            |index| (100..900).contains(&index),
+            // Four fifths. Ids are random, so the processes of failed machines are scattered over the set.
+            |index| (index * index * 7_919 + index * 31) % 1_009 % 5 != 0,
         ];
-        for is_down in outages {
+        for (is_down, rounds_max) in outages.into_iter().zip([20, 20, 25]) {
             let (rounds, pairs) = spread(1_000, is_down);
-            assert!(rounds <= 20 || is_down(500) && rounds <= 100, "{rounds}");
+            assert!(rounds <= rounds_max, "{rounds}");
             assert!(pairs <= 2_000, "{pairs}");
         }
     }
