@@ -23,11 +23,11 @@ use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
 use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
 
-use crate::api::config::Limits;
+use crate::api::config::{Limits, SMALL_MESH_MAX};
 use crate::api::{Event, FlowId, LinkId, Origin, Output, StreamKind};
 use crate::canary::planted;
 use crate::context::{Lifecycle, Notice};
-use crate::link::attached::{Indirect, Pairing, SMALL_MESH_MAX};
+use crate::link::attached::{Indirect, Pairing};
 use crate::link::bulk::SmallTraffic;
 use crate::link::connection::{Contact, Link, Path, Tombstone};
 use crate::link::dialling::Dial;

@@ -7,7 +7,6 @@ use rolecast_membership::{Profile, Record};
 
 #[cfg(feature = "canaries")]
 use crate::canary::Canary;
-use crate::link::attached::SMALL_MESH_MAX;
 use crate::wire::batch::BATCH_BYTES_FULL;
 
 /// The configuration with which an engine starts.
@@ -143,6 +142,8 @@ impl Limits {
     }
 }
 
+/// A mesh with more peers than this is large.
+pub(crate) const SMALL_MESH_MAX: usize = 128;
 /// A frame's length field has four bytes, and a frame holds a head in addition to its payload.
 const PAYLOAD_BYTES_MAX: usize = u32::MAX as usize - (1 << 20);
 /// Leaves headroom, because multiples of limits are added up.

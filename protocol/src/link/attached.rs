@@ -504,8 +504,6 @@ impl LinkLayer<'_> {
     }
 }
 
-/// A mesh with more peers than this is large.
-pub(crate) const SMALL_MESH_MAX: usize = 128;
 /// A route that carries more than this, a megabyte a second, gives way to a link.
 const ROUTE_BYTES_PER_MS_MAX: u128 = 1_000;
 /// Routes to a machine stay, whatever they carry, while so many of them repeat what another one carries: links would multiply the copies.

@@ -97,7 +97,7 @@ impl Net {
             profile: Profile::Local,
             limits,
             flows_before: 0,
-            small_mesh_max: crate::link::attached::SMALL_MESH_MAX,
+            small_mesh_max: crate::api::config::SMALL_MESH_MAX,
             #[cfg(feature = "canaries")]
             canary: None,
         };
