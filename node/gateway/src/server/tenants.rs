@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::StatusCode;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -19,6 +20,8 @@ use crate::metrics::recorder;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node of an instance that has ended waits for acknowledgements.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many connections are identified at once. Each lookup takes a thread, and a copy of the process table.
+const LOOKUPS_MAX: usize = 2;
 
 /// The instances that have a node.
 pub(crate) struct Tenants {
@@ -26,6 +29,7 @@ pub(crate) struct Tenants {
     by_mark: Mutex<BTreeMap<String, Arc<Api>>>,
     /// Ensures that concurrent requests of an instance start only one node.
     starting: tokio::sync::Mutex<()>,
+    lookups: Arc<Semaphore>,
 }
 
 impl Tenants {
@@ -34,6 +38,7 @@ impl Tenants {
             host,
             by_mark: Mutex::default(),
             starting: tokio::sync::Mutex::default(),
+            lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
         }
     }
 
@@ -48,7 +53,13 @@ impl Tenants {
         server: SocketAddr,
     ) -> Result<Option<Tenant>, Problem> {
         let host = Arc::clone(&self.host);
-        let found = spawn_blocking(move || host.by_connection(client, server)).await;
+        let turn = Arc::clone(&self.lookups).acquire_owned().await;
+        let look_up = move || {
+            // The lookup goes on if the request is cancelled, and keeps its turn.
+            let _turn = turn;
+            host.by_connection(client, server)
+        };
+        let found = spawn_blocking(look_up).await;
         let found = found.unwrap_or_else(|error| Err(error.into()));
         found.map_err(|error| {
             let detail = format!(
@@ -99,5 +110,50 @@ impl Tenants {
     fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Api>>> {
         // A panic while the lock is held leaves a map that is still well-formed.
         self.by_mark.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::future::{BoxFuture, join_all};
+    use rolecast::Node;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct SlowHost {
+        running: AtomicUsize,
+        most: AtomicUsize,
+    }
+
+    impl Host for SlowHost {
+        fn by_token(&self, _: &str) -> Option<Tenant> {
+            None
+        }
+
+        fn by_connection(&self, _: SocketAddr, _: SocketAddr) -> io::Result<Option<Tenant>> {
+            let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;
+            self.most.fetch_max(running, Ordering::SeqCst);
+            std::thread::sleep(Duration::from_millis(5));
+            self.running.fetch_sub(1, Ordering::SeqCst);
+            Ok(None)
+        }
+
+        fn start_node<'a>(&'a self, _: &'a Tenant) -> BoxFuture<'a, Result<Node, String>> {
+            unreachable!("no connection belongs to an instance")
+        }
+    }
+
+    #[tokio::test]
+    async fn a_burst_of_connections_is_identified_by_few_threads() {
+        let host = Arc::new(SlowHost::default());
+        let tenants = Tenants::new(host.clone());
+        let addr = ([127, 0, 0, 1], 7401).into();
+        let found = join_all((0..30).map(|_| tenants.by_connection(addr, addr))).await;
+        assert!(found.iter().all(|found| matches!(found, Ok(None))));
+        assert!(host.most.load(Ordering::SeqCst) <= LOOKUPS_MAX);
     }
 }
