@@ -240,7 +240,7 @@ fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Itera
     let consumers = consumers.flat_map(move |(own, consumer)| {
         let role = name.clone();
         let name = own;
-        parts_of_consumer(ConsumerId { role, name }, consumer)
+        parts_of_consumer(ConsumerId { role, name }, *consumer)
     });
     let head = [head].into_iter().chain(details);
     head.chain(slots).chain(keys).chain(tags).chain(consumers)

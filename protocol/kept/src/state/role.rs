@@ -32,7 +32,8 @@ pub(crate) struct Role {
     pub(crate) messages: Slots,
     pub(crate) results: Slots,
     pub(super) keys: Keys,
-    pub(crate) consumers: BTreeMap<String, Consumer>,
+    /// Boxed, because a map allocates room for eleven at once, and most roles have one or none.
+    pub(crate) consumers: BTreeMap<String, Box<Consumer>>,
     pub(super) ends: Ends,
     /// No message is stored while the role has this many bytes.
     pub(crate) bytes_max: Option<u64>,
@@ -117,10 +118,10 @@ impl Role {
 
     /// Whether it is empty but for a consumer that only its jobs have created. Its next job would create that again.
     pub(super) fn is_idle_queue(&self) -> bool {
-        let is_implicit = |(name, consumer): (&String, &Consumer)| {
+        let is_implicit = self.consumers.iter().all(|(name, consumer)| {
             name == DEFAULT_CONSUMER && consumer.settings == ConsumerSettings::default()
-        };
-        !self.has_content() && self.consumers.iter().all(is_implicit)
+        });
+        !self.has_content() && is_implicit
     }
 
     fn has_content(&self) -> bool {
@@ -232,7 +233,7 @@ impl Role {
             if self.consumers.len() >= CONSUMERS_MAX {
                 return Err(Limit::Consumers);
             }
-            let mut consumer = Consumer::default();
+            let mut consumer = Box::<Consumer>::default();
             consumer.first_position = first_position;
             consumer.pending = self.positions_from(first_position);
             self.consumers.insert(name.to_owned(), consumer);
@@ -398,7 +399,7 @@ impl Role {
         };
         let is_held = position < self.first_claimed()
             || self.is_holding
-            || self.consumers.values().any(holds)
+            || self.consumers.values().map(Box::as_ref).any(holds)
             || self.keys.is_newest(position)
             || self
                 .messages
@@ -542,7 +543,7 @@ impl Role {
     }
 
     pub(crate) fn consumer_statuses(&self, now_ms: u64) -> Vec<ConsumerStatus> {
-        let status = |(name, consumer): (&String, &Consumer)| ConsumerStatus {
+        let status = |(name, consumer): (&String, &Box<Consumer>)| ConsumerStatus {
             name: name.clone(),
             waiting: consumer.pending.count(),
             dead: consumer.dead.len() as u64,
@@ -561,7 +562,7 @@ impl Role {
         let consumers: u64 = self
             .consumers
             .values()
-            .map(Consumer::checkpoint_bytes)
+            .map(|consumer| consumer.checkpoint_bytes())
             .sum();
         256 + 20 * entries + self.keys.checkpoint_bytes() + consumers
     }
