@@ -114,11 +114,15 @@ impl Probes {
 impl Membership {
     /// Gives a member a random place in the current round.
     pub(crate) fn add_to_round(&mut self, id: NodeId) {
-        let round = &mut self.probes.round;
-        if !self.is_watched && !round.contains(&id) {
-            round.insert(self.rng.random_range(0..=round.len()), id);
-            self.probes.resume(self.now + self.tempo.probe_period);
+        if self.is_watched {
+            return;
         }
+        let round = &mut self.probes.round;
+        if !round.contains(&id) {
+            round.insert(self.rng.random_range(0..=round.len()), id);
+        }
+        // A round that stopped when the last member failed may still list the one that has returned.
+        self.probes.resume(self.now + self.tempo.probe_period);
     }
 
     /// Ends the probes that are due, asks helpers, and begins the next probe of the round.
