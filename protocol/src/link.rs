@@ -12,6 +12,7 @@ pub(crate) mod route;
 pub(crate) mod routing;
 pub(crate) mod send;
 pub(crate) mod session;
+mod stand_in;
 pub(crate) mod stream;
 
 use std::cmp::Reverse;
@@ -36,6 +37,7 @@ use crate::link::packing::Packing;
 use crate::link::route::{Carrier, InboundRoute};
 use crate::link::routing::Avoided;
 use crate::link::session::{Recipient, Session};
+use crate::link::stand_in::StandIn;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::{DataHead, FlowKey, Heads, encode_head};
 
@@ -124,6 +126,7 @@ pub(crate) struct Peer {
     pub(crate) doubted_since: Option<Time>,
     dial: Dial,
     activity: Activity,
+    stand_in: StandIn,
     pairing: Pairing,
 }
 

@@ -116,6 +116,11 @@ impl AntiEntropyTimer {
         aged
     }
 
+    /// The two values that the last round was started with.
+    pub(crate) fn last_reported(&self) -> (u64, u64) {
+        self.last_reported
+    }
+
     /// Whether a digest would be useless at this point.
     /// A digest offers what this node had at its previous round, and all members have every message up to `agreed`.
     pub(crate) fn has_no_offer(&self, agreed: u64) -> bool {

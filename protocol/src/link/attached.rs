@@ -8,13 +8,14 @@
 //! Indirect members dial each other if the known route fails or is in doubt, if the program asks for it, or if the route carries much that few other routes [share](crate::link::packing).
 //! A route whose first link is still coming up waits for it.
 //! From there on they are like any two members, until the known route works and they are idle.
+//! A link that only stood in for the route is [given up](crate::link::stand_in) even if it is busy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{
-    Epoch, Identity, Input as MembershipInput, Liveness, NodeId, Record, RoleName, Time,
+    Epoch, Identity, Input as MembershipInput, NodeId, Record, RoleName, Time,
 };
 
 use crate::canary::planted;
@@ -106,9 +107,11 @@ impl Links {
         self.by_node.len() > self.small_mesh_max
     }
 
-    /// Whether the mesh is large, and reaching a member may take a route that has to be opened first.
+    /// Whether there are too many indirect peers for every member to open routes to all others.
+    ///
+    /// Such work grows with the square of the members, so it is rationed long before the mesh is large.
     pub(crate) fn has_many_indirect_peers(&self) -> bool {
-        self.indirect.any && self.is_large()
+        self.indirect.any && 4 * self.by_node.len() > self.small_mesh_max
     }
 
     /// Whether `reopen_indirect` has work to do.
@@ -231,7 +234,10 @@ impl LinkLayer<'_> {
             return Some(hops);
         }
         let works = |link: &[NodeId]| self.is_sound(link[0], link[1]);
-        let is_sound = !self.is_daemon_silent(now) && hops.windows(2).all(works);
+        let is_suspected = |hop: &NodeId| self.counts_as_suspected(*hop, node);
+        let is_sound = !self.is_daemon_silent(now)
+            && hops.windows(2).all(works)
+            && !hops[1..].iter().any(is_suspected);
         is_sound.then_some(hops)
     }
 
@@ -262,7 +268,11 @@ impl LinkLayer<'_> {
     /// Tells the membership whether packets may not get through this node's own daemon.
     pub(super) fn check_daemon(&mut self, now: Time) {
         if let Some(daemon) = self.membership.record().daemon() {
-            let is_in_doubt = || self.is_daemon_silent(now) || !self.is_sound(self.me.id, daemon);
+            let is_in_doubt = || {
+                self.is_daemon_silent(now)
+                    || !self.is_sound(self.me.id, daemon)
+                    || self.counts_as_suspected(daemon, daemon)
+            };
             let is_lost = self.links.direct(daemon).is_none()
                 || !self.membership.is_watched() && is_in_doubt();
             self.membership.set_daemon_lost(is_lost);
@@ -276,17 +286,28 @@ impl LinkLayer<'_> {
         daemon.is_some_and(|daemon| daemon.heard_at() < self.links.indirect.unanswered_since)
     }
 
-    /// Whether `to` answers probes, and nothing is known against the link from `from` to it.
+    /// Whether a route that may still work is reason enough to dial its end. One that is dead falls silent.
     ///
-    /// In a large mesh a mere suspicion does not count: hundreds of processes would dial, and their handshakes would cause further suspicions.
+    /// The end of a partition puts most routes in doubt for a moment, and handshakes cause further suspicions.
+    /// So among many indirect peers only the program's messages are worth such a dial, and in a large mesh nothing is.
+    fn dials_in_doubt(&self, end: NodeId) -> bool {
+        let has_messages = || self.links.get(end).is_some_and(Peer::has_frames_under_way);
+        !self.links.is_large() && (!self.links.has_many_indirect_peers() || has_messages())
+    }
+
+    /// Whether a node on the route to `end` is suspected, and that is a reason to dial.
+    fn counts_as_suspected(&self, hop: NodeId, end: NodeId) -> bool {
+        self.membership.is_suspect(hop) && self.dials_in_doubt(end)
+    }
+
+    /// Whether `to` is a member, and nothing is known against the link from `from` to it.
     fn is_sound(&self, from: NodeId, to: NodeId) -> bool {
         let Some(next) = self.membership.member(to) else {
             return false;
         };
         let relay = self.membership.member(from).map(|member| &member.record);
         let relays = |relay: &Record| relay.may().is_all() && !relay.unreachable.contains(&to);
-        (next.liveness == Liveness::Alive || self.links.is_large())
-            && !next.record.unreachable.contains(&from)
+        !next.record.unreachable.contains(&from)
             && relay.is_none_or(relays)
             && !self.links.avoided.has(from, to)
     }
@@ -319,7 +340,7 @@ impl LinkLayer<'_> {
     }
 
     /// Whether the program has a channel that wants a link to this member.
-    fn wants_link(&self, node: NodeId) -> bool {
+    pub(super) fn wants_link(&self, node: NodeId) -> bool {
         let dialable = |peer: &Peer| peer.pairing == Pairing::Indirect;
         let member = self.membership.member(node);
         let member = member.filter(|_| self.links.get(node).is_some_and(dialable));
@@ -360,8 +381,8 @@ impl LinkLayer<'_> {
     /// A member's daemon, if the known route starts with a link to it that is about to come up.
     fn awaited_daemon(&self, now: Time, node: NodeId) -> Option<NodeId> {
         let daemon = self.membership.member(node)?.record.daemon()?;
-        // A node that joins gets the records in any order.
-        if !self.membership.has_fetched_members() && self.membership.member(daemon).is_none() {
+        // Records arrive in any order when a node joins, or a partition ends.
+        if self.membership.member(daemon).is_none() {
             let (_, since) = self.links.get(node)?.member_since?;
             return (now < since + DAEMON_LINK_AWAITED_FOR).then_some(daemon);
         }
@@ -373,7 +394,10 @@ impl LinkLayer<'_> {
             && self.links.direct(daemon).is_none()
             && now < met_at + DAEMON_LINK_AWAITED_FOR;
         let is_coming = peer.is_idle_closed() || is_dialled;
-        let is_sound = self.is_sound(self.me.id, daemon) && self.is_sound(daemon, node);
+        let is_sound = self.is_sound(self.me.id, daemon)
+            && self.is_sound(daemon, node)
+            && !self.counts_as_suspected(daemon, node)
+            && !self.counts_as_suspected(node, node);
         (is_coming && is_sound).then_some(daemon)
     }
 
@@ -388,14 +412,22 @@ impl LinkLayer<'_> {
         }
     }
 
-    /// Sends one of SWIM's packets to an indirect peer over the known route; returns whether there is one.
+    /// Sends one of SWIM's packets to an indirect peer over the known route; returns whether that settles it.
     pub(super) fn send_over_daemons(&mut self, now: Time, node: NodeId, bytes: &Bytes) -> bool {
-        // In a large mesh, doubt is no reason to dial past an open route. One that is dead falls silent.
         let open_route = || {
             let route = self.links.get(node)?.route()?;
-            self.links.is_large().then(|| route.hops.clone())
+            (!self.dials_in_doubt(node)).then(|| route.hops.clone())
         };
-        let Some(hops) = self.known_route(now, node).or_else(open_route) else {
+        let hops = if self.membership.is_watched() {
+            // The daemon answers for this process, so none of its packets is worth a handshake.
+            let Some(hops) = self.route_over_daemons(node) else {
+                return true;
+            };
+            Some(hops)
+        } else {
+            self.known_route(now, node).or_else(open_route)
+        };
+        let Some(hops) = hops else {
             if self.awaited_daemon(now, node).is_none() {
                 self.links.reopen_by_dialling(node);
             }
@@ -435,13 +467,15 @@ impl LinkLayer<'_> {
                 self.send_queued_datagrams(now, node);
             }
             let is_sound = self.known_route(now, node).is_some();
+            let is_in_doubt = !is_sound && self.dials_in_doubt(node);
             let route = self.links.get_mut(node).and_then(Peer::route_mut);
             if let Some(route) = route {
                 let bytes = route.load.sample();
                 let is_shared = sharing.get(&route.last_relay()) >= Some(&SHARING_ROUTES_MIN);
                 let is_heavy = bytes as u128 > bytes_max && !is_shared;
-                // In a large mesh, one busy daemon would have all its processes dialled. A route that is dead falls silent.
-                let is_in_doubt = !is_sound && !self.links.is_large();
+                if is_heavy {
+                    self.links.choose_link(node);
+                }
                 if is_in_doubt || is_heavy || self.wants_link(node) {
                     self.links.dial_soon(node);
                 }
@@ -454,6 +488,8 @@ impl LinkLayer<'_> {
                 && !is_needed(node)
             {
                 self.ask_to_close(now, node);
+            } else {
+                self.ask_to_return_if_due(now, node);
             }
         }
     }

@@ -146,7 +146,10 @@ impl Links {
         let now = self.now;
         if let Some(peer) = self.get_mut(node) {
             peer.activity.at = now;
-            peer.activity.has_crossed_close |= peer.is_indirect() && peer.awaits_idle_close(now);
+            // The end of a link may be noticed long after the request, if its close was lost.
+            let may_be_closed = peer.awaits_idle_close(now)
+                || peer.activity.asked_at.is_some() && peer.direct().is_some();
+            peer.activity.has_crossed_close |= peer.is_indirect() && may_be_closed;
         }
     }
 
@@ -202,7 +205,8 @@ impl Links {
     fn note_close_request(&mut self, now: Time, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
             peer.activity.asked_at = Some(now);
-            peer.activity.has_crossed_close = false;
+            // The peer may have closed the link at an earlier request.
+            peer.activity.has_crossed_close &= peer.direct().is_some();
         }
     }
 
@@ -221,6 +225,7 @@ impl Links {
             return None;
         };
         *link = Link::idle_closed(now, link.hello);
+        peer.stand_in.is_chosen = false;
         peer.activity.asked_at = None;
         peer.dial = Dial {
             addr: peer.dial.addr,
@@ -252,6 +257,7 @@ impl Links {
     fn put_idle_closed(&mut self, now: Time, node: NodeId, hello: Option<Epoch>) {
         let peer = self.get_or_create(node);
         peer.link = Some(Link::idle_closed(now, hello));
+        peer.stand_in.is_chosen = false;
         if let Some(inbound) = &mut peer.inbound_route {
             inbound.close();
         }
@@ -375,9 +381,12 @@ impl LinkLayer<'_> {
 
     /// Asks a peer to close the link or route, if this node has no use for it.
     pub(super) fn ask_to_close(&mut self, now: Time, node: NodeId) {
-        let Some(to) = self.incarnation_if_unused(node) else {
-            return;
-        };
+        if let Some(to) = self.incarnation_if_unused(node) {
+            self.send_close_request(now, node, to);
+        }
+    }
+
+    pub(super) fn send_close_request(&mut self, now: Time, node: NodeId, to: Epoch) {
         let idle = Control::Idle {
             from: self.me.epoch,
             to,
@@ -389,7 +398,7 @@ impl LinkLayer<'_> {
         self.links.note_close_request(now, node);
     }
 
-    /// Handles a peer's request to close an idle link. This node closes the link if it has no use for it either.
+    /// Handles a peer's request to close an idle link. This node closes the link if it has no use for it either, or if a route can replace it.
     pub(crate) fn on_close_request(
         &mut self,
         now: Time,
@@ -399,20 +408,34 @@ impl LinkLayer<'_> {
         to: Epoch,
         is_needed: bool,
     ) {
-        let link = match carrier {
+        let is_route = match carrier {
             Carrier::Link(link) if self.links.direct(node) != Some(link) => return,
-            Carrier::Link(link) => Some(link),
+            Carrier::Link(_) => false,
             Carrier::Route(..) if !self.links.is_indirect(node) => return,
-            Carrier::Route(..) => None,
+            Carrier::Route(..) => true,
         };
         let agreed = to == self.me.epoch
             && !is_needed
             && self.incarnation_if_unused(node) == Some(from)
             && self.links.is_quiet(now, node, self.limits.link_idle / 2);
-        let Some(link) = link else {
+        if is_route {
             return self.on_route_close_request(now, node, agreed);
-        };
-        if agreed && self.links.mark_idle_closed(now, node).is_some() {
+        }
+        let is_replaced = !agreed
+            && to == self.me.epoch
+            && self.incarnation_if_replaceable(now, node) == Some(from);
+        if agreed || is_replaced {
+            self.close_as_idle(now, node);
+        }
+        if is_replaced {
+            // Control frames that were on the link are repeated after a hello.
+            self.links.reopen(node, false);
+        }
+    }
+
+    /// Closes the link to a peer that expects it.
+    pub(super) fn close_as_idle(&mut self, now: Time, node: NodeId) {
+        if let Some(link) = self.links.mark_idle_closed(now, node) {
             let reason = CloseReason::Idle;
             self.out.push_back(Output::Close { link, reason });
             self.on_idle_closed(now, node);
@@ -461,8 +484,7 @@ impl LinkLayer<'_> {
             member.liveness == Liveness::Alive && member.record.identity.epoch == incarnation;
         let is_attachment = self.is_attachment(node);
         let reported_unreachable = self.membership.record().unreachable.contains(&node);
-        let passes_on = self.links.direct(node).is_some()
-            && self.links.routes().any(|(_, route)| route.relay() == node);
+        let passes_on = self.links.is_first_link_of_route(node);
         (well && !is_attachment && !reported_unreachable && !passes_on && !self.lifecycle.draining)
             .then_some(incarnation)
     }

@@ -780,6 +780,11 @@ impl Links {
             .filter_map(|(node, peer)| Some((node, peer.route()?)))
     }
 
+    /// Whether a route of this node starts with the link to a peer.
+    pub(super) fn is_first_link_of_route(&self, node: NodeId) -> bool {
+        self.direct(node).is_some() && self.routes().any(|(_, route)| route.relay() == node)
+    }
+
     /// The peers whose routes are due for a keep-alive, each with the streams that need one: control, and those with frames in flight.
     pub(super) fn due_keep_alives(&mut self, now: Time) -> Vec<(NodeId, Vec<StreamKind>)> {
         let mut due = Vec::new();

@@ -394,6 +394,11 @@ impl LinkLayer<'_> {
 
     /// Handles a route that a peer has opened to this node. The peer has no link, so this node makes sure that it has a route back.
     fn answer_route(&mut self, now: Time, node: NodeId, answers: u64) {
+        let awaits_close = |peer: &Peer| peer.is_indirect() && peer.awaits_idle_close(now);
+        if self.links.get(node).is_some_and(awaits_close) {
+            // The route has overtaken the end of the link, which would otherwise be dialled again.
+            self.close_as_idle(now, node);
+        }
         let is_idle = |peer: &Peer| peer.is_indirect() && peer.is_idle_closed();
         if self.links.get(node).is_some_and(is_idle)
             && let Some(back) = self.links.route_back(now, node)
@@ -616,6 +621,11 @@ impl LinkLayer<'_> {
         let all: Vec<NodeId> = self.links.routes().map(|(node, _)| node).collect();
         for node in all {
             self.lose_route(now, node, false);
+            // The route has not failed, so an indirect peer is not dialled.
+            let member = self.membership.member(node);
+            if let Some(member) = member.filter(|_| self.links.is_indirect(node)) {
+                self.keep_in_touch(now, member.record.identity, now);
+            }
         }
     }
 

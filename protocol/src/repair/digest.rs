@@ -118,7 +118,7 @@ impl Repair {
     /// Schedules digests after a link to `node` came up: the peer may miss messages, or know that they are stable.
     pub(crate) fn digest_to(
         &mut self,
-        cx: &Context,
+        cx: &mut Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
@@ -128,11 +128,19 @@ impl Repair {
             let known = flow.newest_dest_set();
             flow.key.origin == node || known.is_some_and(|k| k.set.member(node).is_some())
         };
+        let is_indirect = cx.links.get(node).is_some_and(Peer::is_indirect);
+        let mut questions = Vec::new();
         let flows = receiver.flows.values_mut();
         for flow in flows.filter(|flow| !flow.retained.is_empty() && concerned(flow)) {
+            // The digest that opened this route was dropped, and the route may be idle-closed again before the next round.
+            if is_indirect && flow.key.origin == node && flow.retained.timer.is_stuck() {
+                let digest = digest_of(flow, flow.retained.timer.last_reported());
+                questions.push((node, digest.since(1)));
+            }
             flow.retained.on_news(now);
             self.digests.reschedule(flow.key, &mut flow.retained.timer);
         }
+        cx.send_digests(&questions);
         self.own_digests_to(cx, sender, now, node);
     }
 
@@ -218,8 +226,7 @@ fn put_digests_of(
     let more_comes = is_arriving_from_origin || flow.retained.timer.is_streaming(now);
     let few = more_comes.then_some(TARGETS_WHILE_STREAMING);
     let upto = flow.held();
-    let mut beyond = flow.sack_ranges();
-    let reach = beyond.last().map_or(upto, |span| span.last);
+    let reach = flow.sack_ranges().last().map_or(upto, |span| span.last);
     // A member that waits to learn which members hold a message sends its digest anyway.
     let waits = flow.safety.as_ref().is_some_and(|s| s.needs_claims());
     let origin_heard_at = cx.links.get(key.origin).map_or(Time::ZERO, Peer::alive_at);
@@ -256,13 +263,25 @@ fn put_digests_of(
     // While batches arrive they carry the stability watermark; afterwards the origin has to be asked for it.
     let asks = flow.retained.timer.is_stuck() || !flow.is_wanted();
     targets.extend(origin.filter(|_| asks).map(|o| (o, 1)));
-    let (aged, aged_reach) = flow.retained.timer.begin(now, upto, reach);
+    let aged = flow.retained.timer.begin(now, upto, reach);
+    let digest = digest_of(flow, aged);
+    let targets = targets.into_iter();
+    digests.extend(targets.map(|(node, start)| (node, digest.clone().since(start))));
+    // An evicted member may still miss messages that were sent before its eviction.
+    let evicted = evicted.into_iter();
+    digests.extend(evicted.map(|evicted| (evicted.node, digest_for(&evicted, &digest))));
+}
+
+/// The digest of a received flow, which offers what this node had at an earlier round.
+fn digest_of(flow: &FlowIn, earlier: (u64, u64)) -> FlowDigest {
+    let (aged, aged_reach) = earlier;
+    let mut beyond = flow.sack_ranges();
     beyond.retain(|span| span.last <= aged_reach);
-    let digest = FlowDigest {
-        key,
+    FlowDigest {
+        key: flow.key,
         version: flow.newest_version(),
-        upto,
-        aged,
+        upto: flow.held(),
+        aged: aged.min(flow.held()),
         sack_ranges: beyond,
         stability: flow.retained.agreed(),
         claim: flow.claim(),
@@ -271,12 +290,7 @@ fn put_digests_of(
         } else {
             Vec::new()
         },
-    };
-    let targets = targets.into_iter();
-    digests.extend(targets.map(|(node, start)| (node, digest.clone().since(start))));
-    // An evicted member may still miss messages that were sent before its eviction.
-    let evicted = evicted.into_iter();
-    digests.extend(evicted.map(|evicted| (evicted.node, digest_for(&evicted, &digest))));
+    }
 }
 
 /// Selects the next `count` members that get a digest, each with its first message.

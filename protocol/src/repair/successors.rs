@@ -64,6 +64,10 @@ pub(super) fn take(cx: &Context, flow: &mut FlowIn, now: Time) -> Vec<(NodeId, E
     let targets = walk.targets.iter().map(|&index| &members[index]);
     let targets: Vec<_> = targets.map(|to| (to.node, to.epoch, to.start)).collect();
     flow.retained.handover.is_done = targets.is_empty() && !walk.has_passed_unreachable;
+    if flow.retained.handover.is_done {
+        // Members that return later have not kept this holder waiting.
+        flow.retained.handover.since = None;
+    }
     targets
 }
 
