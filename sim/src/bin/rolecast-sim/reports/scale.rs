@@ -2,6 +2,8 @@
 //!
 //! All figures but the memory are counts or virtual times, which do not depend on the machine.
 
+mod recovery;
+
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -75,6 +77,15 @@ pub(crate) fn print(printer: &mut Printer, is_short: bool) -> io::Result<()> {
     print_mass_failure(printer, extent.seeds)?;
     Sim::run_unchecked(SEED, async |sim| {
         print_fan_out(&sim, printer, &extent).await
+    })?;
+    // Enough members for rationed repair, and too few for the other rules of a large mesh.
+    let extent = Extent {
+        machines: extent.machines.min(5),
+        holders: extent.holders.clamp(15, 20),
+        ..extent
+    };
+    Sim::run_unchecked(SEED, async |sim| {
+        recovery::print(&sim, printer, &extent).await
     })
 }
 
