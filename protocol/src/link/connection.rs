@@ -6,6 +6,7 @@
 //! Tombstones are kept apart from the peers because they can far outnumber the members: a node may join, send one message and leave.
 //! Every scan over all peers would otherwise pay for them.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -263,12 +264,15 @@ impl Links {
         present.is_some_and(|(present, since)| epoch < present && since + time <= self.now)
     }
 
-    /// Turns tombstones into peers again: this node starts another incarnation, in which peers that it had declared down may be alive.
+    /// Turns the latest tombstones into peers again: this node starts another incarnation, in which peers that it had declared down may be alive.
     pub(super) fn restore_tombstones(&mut self) {
-        let gone = std::mem::take(&mut self.gone).into_iter();
-        let recalled = gone.take(RESTORED_TOMBSTONES_MAX);
-        self.by_node
-            .extend(recalled.map(|(node, gone)| (node, gone.into())));
+        let mut gone = Vec::from_iter(std::mem::take(&mut self.gone));
+        gone.sort_by_key(|(_, gone)| Reverse(gone.since));
+        for (node, gone) in gone.into_iter().take(RESTORED_TOMBSTONES_MAX) {
+            self.by_node.insert(node, gone.into());
+            // Only peers that are awake are forgotten again.
+            self.awake_peers.insert(node);
+        }
     }
 
     /// Removes unused peers, and leaves a tombstone for each one with an ended incarnation.
@@ -333,6 +337,20 @@ const RESTORED_TOMBSTONES_MAX: usize = 4_096;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restored_tombstones_are_forgotten_again() {
+        let mut peers = Links::new(1);
+        for number in 0..200 {
+            let node = NodeId::from_bytes([number; 32]);
+            peers.get_or_create(node).dead_epoch = Some(Epoch(1));
+        }
+        peers.forget(Duration::ZERO);
+        peers.restore_tombstones();
+        assert!(peers.is_large());
+        peers.forget(Duration::ZERO);
+        assert!(!peers.is_large());
+    }
 
     #[test]
     fn pruning_keeps_the_latest_tombstones() {
