@@ -29,6 +29,11 @@ pub(crate) struct Forgotten {
     by_node: BTreeMap<NodeId, Origin>,
     /// The nodes in `by_node`, in order of insertion.
     order: VecDeque<NodeId>,
+    /// The nodes that have watermarks, by the number of their latest one.
+    by_age: BTreeMap<u64, NodeId>,
+    /// How many watermarks were ever inserted, and how many there are.
+    inserted: u64,
+    watermarks: usize,
 }
 
 /// A registration of a role to which messages of a forgotten flow were addressed.
@@ -46,6 +51,10 @@ struct Origin {
     ended_before: Epoch,
     /// For each flow: its latest epoch, its watermark in that epoch, and the registration to which the watermark belongs.
     watermarks: BTreeMap<FlowId, (Epoch, u64, Registration)>,
+    /// The latest epoch of which a watermark had to make room.
+    evicted_upto: Option<Epoch>,
+    /// Its key in `Forgotten::by_age`.
+    age: u64,
     /// The flows that its latest incarnations have closed.
     closed: VecMap<Epoch, ClosedFlows>,
 }
@@ -53,12 +62,33 @@ struct Origin {
 impl Forgotten {
     /// Marks a flow as forgotten, keeping only its watermark.
     pub(crate) fn insert(&mut self, key: FlowKey, watermark: u64, registration: Registration) {
+        self.inserted += 1;
+        let age = self.inserted;
         let origin = self.origin_mut(key.origin);
         origin.end(key.epoch);
+        let count_before = origin.watermarks.len();
         let known = origin.watermarks.entry(key.flow).or_default();
         *known = (key.epoch, watermark, registration).max(*known);
-        while origin.watermarks.len() > FLOWS_MAX {
-            origin.watermarks.pop_first();
+        origin.make_room(key.epoch);
+        let count = origin.watermarks.len();
+        let age_before = std::mem::replace(&mut origin.age, age);
+        self.by_age.remove(&age_before);
+        self.by_age.insert(age, key.origin);
+        self.watermarks = self.watermarks + count - count_before;
+        while self.watermarks > WATERMARKS_MAX
+            && let Some((_, oldest)) = self.by_age.pop_first()
+        {
+            self.drop_watermarks(oldest);
+        }
+    }
+
+    fn drop_watermarks(&mut self, node: NodeId) {
+        if let Some(origin) = self.by_node.get_mut(&node) {
+            let dropped = std::mem::take(&mut origin.watermarks);
+            let latest = dropped.values().map(|&(epoch, ..)| epoch).max();
+            origin.evicted_upto = origin.evicted_upto.max(latest);
+            self.watermarks -= dropped.len();
+            self.by_age.remove(&origin.age);
         }
     }
 
@@ -92,6 +122,7 @@ impl Forgotten {
             if self.order.len() == ORIGINS_MAX
                 && let Some(oldest) = self.order.pop_front()
             {
+                self.drop_watermarks(oldest);
                 self.by_node.remove(&oldest);
             }
             self.order.push_back(node);
@@ -122,7 +153,7 @@ impl Forgotten {
         let reported = match origin.watermarks.get(&key.flow) {
             Some(&(epoch, watermark, _)) if epoch == key.epoch => watermark,
             // No message of this flow ever arrived here.
-            None if origin.watermarks.len() < FLOWS_MAX => 0,
+            None if origin.evicted_upto < Some(key.epoch) => 0,
             // The flow's watermark is not known any more.
             _ => return None,
         };
@@ -168,6 +199,23 @@ impl Forgotten {
 }
 
 impl Origin {
+    /// Keeps the watermarks within their limit. Those of earlier epochs go first, since a restarted origin numbers its flows from 1.
+    fn make_room(&mut self, latest: Epoch) {
+        if self.watermarks.len() > FLOWS_MAX && self.evicted_upto < Some(latest) {
+            self.watermarks.retain(|_, &mut (epoch, ..)| {
+                if epoch < latest {
+                    self.evicted_upto = self.evicted_upto.max(Some(epoch));
+                }
+                epoch >= latest
+            });
+        }
+        while self.watermarks.len() > FLOWS_MAX
+            && let Some((_, (epoch, ..))) = self.watermarks.pop_first()
+        {
+            self.evicted_upto = self.evicted_upto.max(Some(epoch));
+        }
+    }
+
     fn end(&mut self, epoch: Epoch) {
         let next = Epoch(epoch.0.saturating_add(1));
         self.ended_before = self.ended_before.max(next);
@@ -323,6 +371,8 @@ const CLOSING_INCARNATIONS_MAX: usize = 4;
 const ADDRESSED_MAX: usize = 1_024;
 /// The maximum number of flows that are remembered for one origin.
 const FLOWS_MAX: usize = 4_096;
+/// The maximum number of flows that are remembered for all origins, which take about 8 MB.
+const WATERMARKS_MAX: usize = 131_072;
 /// The maximum number of members that are remembered, over all flows.
 const MEMBERS_MAX: usize = 4_096;
 /// The maximum size of the destination sets that name those members.
@@ -366,6 +416,42 @@ mod forgotten_tests {
             None,
             "of an incarnation before nothing is known"
         );
+    }
+
+    fn key_of(node: u8, epoch: u64, flow: usize) -> FlowKey {
+        FlowKey {
+            origin: NodeId::from_bytes([node; 32]),
+            epoch: Epoch(epoch),
+            flow: FlowId(flow.try_into().unwrap()),
+        }
+    }
+
+    #[test]
+    fn the_flows_of_an_earlier_process_make_room_for_those_of_a_later_one() {
+        let mut forgotten = Forgotten::default();
+        for flow in 10..10 + FLOWS_MAX {
+            forgotten.insert(key_of(1, 1, flow), 7, Registration(3));
+        }
+        forgotten.insert(key_of(1, 2, 1), 9, Registration(3));
+        assert_eq!(forgotten.reported_upto(key_of(1, 2, 1), Registration(3)), 9);
+        assert_eq!(forgotten.watermarks, 1);
+    }
+
+    #[test]
+    fn the_origin_that_was_silent_longest_loses_its_watermarks() {
+        let mut forgotten = Forgotten::default();
+        for node in 1..=100 {
+            for flow in 1..=2_000 {
+                forgotten.insert(key_of(node, 1, flow), 7, Registration(3));
+            }
+            forgotten.insert(key_of(1, 1, 1), 7, Registration(3));
+        }
+        let origins = forgotten.by_node.values();
+        let count: usize = origins.map(|origin| origin.watermarks.len()).sum();
+        assert!(count == forgotten.watermarks && count <= WATERMARKS_MAX);
+        let upto = |node| forgotten.reported_upto(key_of(node, 1, 5), Registration(3));
+        assert_eq!([upto(1), upto(2), upto(100)], [7, 0, 7]);
+        assert!(forgotten.contains(key_of(2, 1, 5)));
     }
 
     #[test]
