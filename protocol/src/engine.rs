@@ -232,7 +232,7 @@ impl Engine {
             self.cx.lifecycle.tick_at = now + TICK;
             self.tick(now);
         }
-        self.cx.links.dial_due(now, &mut self.cx.out);
+        self.cx.link_layer().dial_due(now);
     }
 
     /// Whether there may be periodic work for a tick to do.
@@ -296,7 +296,7 @@ impl Engine {
             self.cx.link_layer().reopen_indirect(now);
             self.drain_parts(now);
         }
-        self.cx.links.dial_due(now, &mut self.cx.out);
+        self.cx.link_layer().dial_due(now);
     }
 
     /// Passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.

@@ -71,6 +71,8 @@ pub(crate) struct Indirect {
     early: BTreeMap<NodeId, (Time, Vec<(RelayHead, Bytes)>)>,
     /// When this node first sent one of SWIM's packets over its daemon after it had last heard from the daemon.
     unanswered_since: Time,
+    /// When this process may make its next rationed dial.
+    next_turn: Time,
 }
 
 impl Peer {
@@ -295,21 +297,48 @@ impl LinkLayer<'_> {
         !self.links.is_large() && (!self.links.has_many_indirect_peers() || has_messages())
     }
 
+    /// When a peer may be dialled; a turn that has come is used up.
+    ///
+    /// In a large mesh, a route that fails although its daemons are linked has most likely met overload, which handshakes would prolong.
+    /// So the processes share a fixed rate of such dials.
+    pub(super) fn take_turn_to_dial(&mut self, now: Time, node: NodeId) -> Time {
+        let is_unchosen = |peer: &Peer| peer.is_indirect() && !peer.stand_in.is_chosen;
+        let has_route =
+            |hops: Vec<NodeId>| hops.windows(2).all(|link| self.can_relay(link[0], link[1]));
+        let is_rationed = self.links.is_large()
+            && self.membership.is_watched()
+            && self.links.get(node).is_some_and(is_unchosen)
+            && !self.wants_link(node)
+            && self.route_over_daemons(node).is_some_and(has_route);
+        if !is_rationed {
+            return now;
+        }
+        let turn = self.links.indirect.next_turn;
+        if turn <= now {
+            let members = u32::try_from(self.links.by_node.len()).unwrap_or(u32::MAX);
+            self.links.indirect.next_turn = now + RATIONED_DIAL_PERIOD * members;
+        }
+        turn
+    }
+
     /// Whether a node on the route to `end` is suspected, and that is a reason to dial.
     fn counts_as_suspected(&self, hop: NodeId, end: NodeId) -> bool {
         self.membership.is_suspect(hop) && self.dials_in_doubt(end)
     }
 
-    /// Whether `to` is a member, and nothing is known against the link from `from` to it.
+    /// Whether nothing is known against the link from `from` to `to`.
     fn is_sound(&self, from: NodeId, to: NodeId) -> bool {
+        self.can_relay(from, to) && !self.links.avoided.has(from, to)
+    }
+
+    /// Whether `to` is a member, and the records say that `from` can relay to it.
+    fn can_relay(&self, from: NodeId, to: NodeId) -> bool {
         let Some(next) = self.membership.member(to) else {
             return false;
         };
         let relay = self.membership.member(from).map(|member| &member.record);
         let relays = |relay: &Record| relay.may().is_all() && !relay.unreachable.contains(&to);
-        !next.record.unreachable.contains(&from)
-            && relay.is_none_or(relays)
-            && !self.links.avoided.has(from, to)
+        !next.record.unreachable.contains(&from) && relay.is_none_or(relays)
     }
 
     /// Whether a node without a link is worth a search for a route, and repeated dials.
@@ -548,6 +577,8 @@ const SHARING_ROUTES_MIN: usize = 4;
 const DAEMON_LINK_AWAITED_FOR: Duration = Duration::from_secs(3);
 /// In a large mesh, a route over daemons that are not declared down may be silent for this long.
 const BUSY_ROUTE_TIMEOUT: Duration = Duration::from_secs(12);
+/// All processes together make one rationed dial in this time.
+const RATIONED_DIAL_PERIOD: Duration = Duration::from_millis(30);
 /// How long early frames are kept. The source gives its route up soon after.
 const EARLY_FOR: Duration = Duration::from_secs(3);
 /// A source sends only a hello and keep-alives until it is answered.

@@ -13,8 +13,8 @@ use rolecast_membership::{NodeId, Time};
 
 use crate::api::Output;
 use crate::canary::planted;
-use crate::link::Links;
 use crate::link::attached::Pairing;
+use crate::link::{LinkLayer, Links, Peer};
 
 /// The state of dialling one peer.
 #[derive(Debug, Default)]
@@ -106,41 +106,6 @@ impl Links {
         awaited
     }
 
-    /// Starts the dials that are due.
-    #[inline]
-    pub(crate) fn dial_due(&mut self, now: Time, out: &mut VecDeque<Output>) {
-        // This runs on every event, and rarely finds a dial.
-        if self.dials.peek().is_some_and(|&Reverse((at, _))| at <= now) {
-            self.start_dials(now, out);
-        }
-    }
-
-    #[cold]
-    fn start_dials(&mut self, now: Time, out: &mut VecDeque<Output>) {
-        while let Some(&Reverse((at, node))) = self.dials.peek()
-            && at <= now
-        {
-            self.dials.pop();
-            let Some(peer) = self.by_node.get_mut(&node) else {
-                continue;
-            };
-            let addr = peer
-                .dial
-                .addr
-                .filter(|_| peer.pairing != Pairing::Undialable);
-            let Some(addr) = addr else { continue };
-            if peer.direct().is_none() && peer.dial.at.is_some_and(|at| at <= now) {
-                let next = now + DIAL_TIMEOUT;
-                peer.dial.at = Some(next);
-                self.dials.push(Reverse((next, node)));
-                out.push_back(Output::Dial {
-                    addr,
-                    peer: Some(node),
-                });
-            }
-        }
-    }
-
     /// When a dial may be due.
     pub(crate) fn next_dial(&self) -> Option<Time> {
         if self.needs_indirect_peers() {
@@ -166,6 +131,50 @@ impl Links {
             let at = now + peer.dial.backoff().mul_f64(rng.random_range(0.1..1.0));
             peer.dial.at = Some(at);
             self.dials.push(Reverse((at, node)));
+        }
+    }
+}
+
+impl LinkLayer<'_> {
+    /// Starts the dials that are due.
+    #[inline]
+    pub(crate) fn dial_due(&mut self, now: Time) {
+        // This runs on every event, and rarely finds a dial.
+        if self
+            .links
+            .dials
+            .peek()
+            .is_some_and(|&Reverse((at, _))| at <= now)
+        {
+            self.start_dials(now);
+        }
+    }
+
+    #[cold]
+    fn start_dials(&mut self, now: Time) {
+        while let Some(&Reverse((at, node))) = self.links.dials.peek()
+            && at <= now
+        {
+            self.links.dials.pop();
+            let is_due = |peer: &&Peer| {
+                peer.pairing != Pairing::Undialable
+                    && peer.direct().is_none()
+                    && peer.dial.at.is_some_and(|at| at <= now)
+            };
+            let peer = self.links.get(node).filter(is_due);
+            let Some(addr) = peer.and_then(|peer| peer.dial.addr) else {
+                continue;
+            };
+            let turn = self.take_turn_to_dial(now, node);
+            let next = if turn <= now {
+                let peer = Some(node);
+                self.out.push_back(Output::Dial { addr, peer });
+                now + DIAL_TIMEOUT
+            } else {
+                turn
+            };
+            self.links.get_or_create(node).dial.at = Some(next);
+            self.links.dials.push(Reverse((next, node)));
         }
     }
 }

@@ -264,6 +264,9 @@ fn put_digests_of(
     let asks = flow.retained.timer.is_stuck() || !flow.is_wanted();
     targets.extend(origin.filter(|_| asks).map(|o| (o, 1)));
     let aged = flow.retained.timer.begin(now, upto, reach);
+    if successors::applies_to(cx, flow) && flow.retained.timer.is_stuck_for_long() {
+        flow.retained.timer.postpone(now + successors::STUCK_PERIOD);
+    }
     let digest = digest_of(flow, aged);
     let targets = targets.into_iter();
     digests.extend(targets.map(|(node, start)| (node, digest.clone().since(start))));

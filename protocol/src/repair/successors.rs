@@ -52,7 +52,7 @@ pub(super) fn applies_to(cx: &Context, flow: &FlowIn) -> bool {
 pub(super) fn take(cx: &Context, flow: &mut FlowIn, now: Time) -> Vec<(NodeId, Epoch, u64)> {
     let waited = now.since(*flow.retained.handover.since.get_or_insert(now));
     let widenings = waited.as_millis() / WIDENS_AFTER.as_millis();
-    let width = usize::try_from(1 + widenings).unwrap_or(usize::MAX);
+    let width = usize::try_from(1 + widenings).map_or(WIDTH_MAX, |width| width.min(WIDTH_MAX));
     let Some(known) = flow.newest_dest_set() else {
         return Vec::new();
     };
@@ -137,6 +137,10 @@ fn walk(
 
 /// A guess: long enough for a busy machine to open a route and answer.
 const WIDENS_AFTER: Duration = Duration::from_secs(4);
+/// If more successors in a row are behind, the machines are overloaded, and further routes would keep them so.
+const WIDTH_MAX: usize = 2;
+/// How often successors that do not catch up get another digest.
+pub(super) const STUCK_PERIOD: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

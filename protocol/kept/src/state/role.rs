@@ -543,7 +543,7 @@ impl Role {
     }
 
     pub(crate) fn consumer_statuses(&self, now_ms: u64) -> Vec<ConsumerStatus> {
-        let status = |(name, consumer): (&String, &Box<Consumer>)| ConsumerStatus {
+        let status = |name: &String, consumer: &Consumer| ConsumerStatus {
             name: name.clone(),
             waiting: consumer.pending.count(),
             dead: consumer.dead.len() as u64,
@@ -552,7 +552,8 @@ impl Role {
             settings: consumer.settings.clone(),
             jobs: JobCounts::default(),
         };
-        self.consumers.iter().map(status).collect()
+        let consumers = self.consumers.iter();
+        consumers.map(|(name, own)| status(name, own)).collect()
     }
 
     /// About how much of a checkpoint it takes, rather more than less.
