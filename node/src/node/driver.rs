@@ -342,6 +342,7 @@ impl Driver {
                 break;
             }
         }
+        self.calls.ended_early.clear();
         self.check_access();
         self.refresh_stale_roles();
         self.note_informed();

@@ -34,6 +34,8 @@ pub(super) struct Calls {
     waiting: BTreeMap<NodeId, VecDeque<Reply>>,
     /// The requests that were cancelled, and that the program has not ended yet.
     abandoned: BTreeSet<ReplyTo>,
+    /// The requests that the program has ended in this turn, after the engine had cancelled them and before it said so.
+    pub(super) ended_early: BTreeSet<ReplyTo>,
 }
 
 impl Calls {
@@ -47,7 +49,9 @@ impl Calls {
         for done in self.watched.remove(&to).into_iter().flatten() {
             let _ = done.send(());
         }
-        self.abandoned.insert(to);
+        if !self.ended_early.remove(&to) {
+            self.abandoned.insert(to);
+        }
         let Entry::Occupied(mut waiting) = self.waiting.entry(to.origin.node) else {
             return;
         };
@@ -60,6 +64,14 @@ impl Calls {
         }
         if waiting.get().is_empty() {
             waiting.remove();
+        }
+    }
+
+    /// The program has ended a request. `is_gone` says that the engine did not know it any more.
+    fn on_ended(&mut self, to: ReplyTo, is_gone: bool) {
+        self.watched.remove(&to);
+        if !self.abandoned.remove(&to) && is_gone {
+            self.ended_early.insert(to);
         }
     }
 
@@ -291,8 +303,8 @@ impl Driver {
             Err(_) => Err(ReplyError::Gone),
             Ok(()) => Ok(()),
         };
-        self.calls.watched.remove(&reply.to);
-        self.calls.abandoned.remove(&reply.to);
+        let is_gone = matches!(sent, Err(ReplyError::Gone));
+        self.calls.on_ended(reply.to, is_gone);
         if let Some(done) = reply.done {
             // The responder may not be waiting.
             let _ = done.send(sent);
@@ -314,3 +326,30 @@ fn result(answer: EngineAnswer) -> Result<Bytes, NoAnswer> {
 
 /// A program that takes longer than this to reply waits for the driver, so that it does not keep the driver from running.
 const REPLIES_TAKEN_FOR: Duration = Duration::from_micros(500);
+
+#[cfg(test)]
+mod tests {
+    use rolecast_membership::Epoch;
+    use rolecast_protocol::Origin;
+
+    use super::*;
+
+    #[test]
+    fn a_reply_and_a_cancellation_leave_nothing_in_either_order() {
+        let origin = Origin {
+            node: NodeId::from_bytes([1; 32]),
+            epoch: Epoch(1),
+        };
+        let [first, second] = [1, 2].map(|call| ReplyTo {
+            origin,
+            call: CallId(call),
+        });
+        let mut calls = Calls::default();
+        calls.cancelled(first);
+        assert_eq!(calls.abandoned.len(), 1);
+        calls.on_ended(first, true);
+        calls.on_ended(second, true);
+        calls.cancelled(second);
+        assert!(calls.abandoned.is_empty() && calls.ended_early.is_empty());
+    }
+}
