@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, Profile};
+use rolecast_membership::{NodeId, Profile, RoleName};
 use rolecast_transport::attach::{self, Admission, ToDaemon, ToProcess};
 use rolecast_transport::{NodeKey, Trust};
 use tokio::io::{AsyncWriteExt as _, BufReader};
@@ -188,7 +188,7 @@ impl Attachment {
                 biased;
                 message = self.connection.next() => message?,
                 _ = claims.changed() => {
-                    let roles = claims.borrow_and_update().iter().map(ToString::to_string).collect();
+                    let roles = reported_claims(&claims.borrow_and_update());
                     self.connection.send(&ToDaemon::Claims(roles)).await?;
                     continue;
                 }
@@ -362,6 +362,24 @@ fn complete(builder: &mut NodeBuilder, admission: Admission) {
     };
 }
 
+/// The claims that fit into a line to the daemon.
+///
+/// The daemon looks for the roles that a program's configuration names, and those are shorter than generated names.
+fn reported_claims(claims: &[RoleName]) -> Vec<String> {
+    let mut names = Vec::from_iter(claims.iter().map(RoleName::as_str));
+    names.sort_unstable_by_key(|name| (name.len(), *name));
+    let mut bytes = 0;
+    let fits = |name: &&str| {
+        // Quotes, a comma, and an escape for every character.
+        bytes += 3 + 2 * name.len();
+        bytes <= CLAIMS_BYTES_MAX
+    };
+    let names = names.into_iter().take_while(fits);
+    names.map(str::to_owned).collect()
+}
+
+/// A daemon closes the connection at a line of 64 KiB.
+const CLAIMS_BYTES_MAX: usize = 60 << 10;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A daemon that starts many processes at once gets no more processor time than each of them.
 const BUSY_DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
@@ -375,3 +393,19 @@ const REDIAL_EVERY: Duration = Duration::from_millis(500);
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// An admission has all certificates of a CA file.
 const LINE_BYTES_MAX: usize = 4 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thousands_of_claims_fit_into_the_daemons_line_with_the_short_ones() {
+        let generated = (0..5_000).map(|number| format!("lock:\"\\{number:036}"));
+        let names = generated.chain(["scheduler".to_owned()]);
+        let claims = Vec::from_iter(names.map(|name| RoleName::new(&name).unwrap()));
+        let reported = reported_claims(&claims);
+        assert_eq!(reported[0], "scheduler");
+        assert!(ToDaemon::Claims(reported).encode().len() < 64 << 10);
+        assert_eq!(reported_claims(&claims[..500]).len(), 500);
+    }
+}
