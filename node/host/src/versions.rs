@@ -142,6 +142,24 @@ impl Store {
         Ok(directory)
     }
 
+    /// Deletes the copy of one build of the configured file.
+    pub(crate) fn remove_original(&self, stamp: &str) {
+        self.remove_copy(stamp);
+    }
+
+    /// Deletes what a failed deploy has copied.
+    pub(crate) fn remove_version(&self, number: u32) {
+        self.remove_copy(&number.to_string());
+        self.remove_copy(&format!("{number}.data"));
+    }
+
+    fn remove_copy(&self, name: &str) {
+        // An empty stamp would name all versions. If this fails, the next change tries again.
+        if !name.is_empty() {
+            let _ = fs::remove_dir_all(self.0.join(VERSIONS).join(name));
+        }
+    }
+
     /// Deletes all copies but those of these paths.
     pub(crate) fn retain_versions(&self, kept: &[PathBuf]) {
         // The state directory may have been spelled in another way before.

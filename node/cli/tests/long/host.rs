@@ -284,6 +284,33 @@ fn three_versions_are_kept_with_their_data_and_outlast_the_daemon() {
 }
 
 #[test]
+fn neither_rebuilds_nor_failed_deploys_leave_copies_behind() {
+    let mut machine = Machine::new();
+    machine.start(ANSWER);
+    let copies = || {
+        let versions = fs::read_dir(machine.place.path("state/programs/answer/versions"));
+        versions.map_or(0, Iterator::count)
+    };
+    for build in ["second", "the third"] {
+        let crashed = machine.await_ready("answer");
+        machine.replier("one", &format!("echo {build}"));
+        signal(crashed[0], Signal::SIGKILL);
+        eventually("the restart", || {
+            machine.pids("answer").iter().any(|pid| *pid != crashed[0])
+        });
+        machine.await_ready("answer");
+        assert_eq!(machine.answer(), build);
+    }
+    eventually("a single copy", || copies() == 1);
+
+    fs::create_dir(machine.place.path("data")).unwrap();
+    machine
+        .run(&["deploy", "answer", "data", "--data", "data", "--copy"])
+        .assert_error(1, &["cannot be deployed"]);
+    assert_eq!(copies(), 1);
+}
+
+#[test]
 fn the_claim_to_a_unique_role_that_the_old_version_owns_counts_as_ready() {
     let mut machine = Machine::new();
     for name in ["one", "two"] {

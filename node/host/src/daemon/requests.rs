@@ -101,7 +101,10 @@ impl Supervisor {
         }
         let (version, store) = program.reserve_version();
         let user = program.program().user.clone();
-        let copy = move || copy_version(&store, version, action, user.as_deref());
+        let copy = move || {
+            let copied = copy_version(&store, version, action, user.as_deref());
+            copied.inspect_err(|_| store.remove_version(version))
+        };
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             match spawn_blocking(copy)

@@ -254,6 +254,11 @@ impl Supervised {
                     superseded_at: None,
                 },
             );
+            // The file was rebuilt and started without a change, which would prune the copies.
+            let is_unused = |stamp: &String| self.originals.values().all(|kept| kept.ran != *stamp);
+            if let Some(stamp) = known.filter(is_unused) {
+                self.store.remove_original(&stamp);
+            }
         }
         Ok(None)
     }
