@@ -565,7 +565,7 @@ impl Claims {
                 }
             }
             ClientEvent::Refused(role) => {
-                tracing::error!(%role, "the electors have no room for this claim");
+                tracing::error!(%role, "the electors refuse this claim, because the mesh has 65,536 already; each lock and each worker of a queue counts");
                 self.claims.remove(&role);
             }
             ClientEvent::LongLease(is_lease_accepted) => {

@@ -44,24 +44,39 @@ pub(super) async fn register_role(
         begun,
     };
     agent.send(begin).map_err(|_| core.closed_reason())?;
+    let mut registering = Registering {
+        agent,
+        role: Some(role.clone()),
+    };
     if !patience.is_zero() {
         // A sender that sees this holder reaches it from its first message on.
         let deadline = deadline_in(patience);
         let _ = core.timeout_at(deadline, begins).await;
     }
-    let result = core.hold_matching(role.clone(), replay, filter).await;
-    // A closed node gets no messages.
-    let _ = match &result {
-        Ok(inbox) => agent.send(AgentCommand::Attach {
-            feed: Feed {
-                sink: OrderedSink::of(inbox),
-                waiting_bytes: WaitingBytes::new(role.clone(), agent.clone()),
-            },
-            role,
-        }),
-        Err(_) => agent.send(AgentCommand::End(role)),
+    let inbox = core.hold_matching(role.clone(), replay, filter).await?;
+    registering.role = None;
+    let feed = Feed {
+        sink: OrderedSink::of(&inbox),
+        waiting_bytes: WaitingBytes::new(role.clone(), agent.clone()),
     };
-    result
+    // A closed node gets no messages.
+    let _ = agent.send(AgentCommand::Attach { feed, role });
+    Ok(inbox)
+}
+
+/// Stops following a role if its registration fails or is cancelled.
+struct Registering<'a> {
+    agent: &'a mpsc::UnboundedSender<AgentCommand>,
+    role: Option<RoleName>,
+}
+
+impl Drop for Registering<'_> {
+    fn drop(&mut self) {
+        if let Some(role) = self.role.take() {
+            // A closed node follows nothing.
+            let _ = self.agent.send(AgentCommand::End(role));
+        }
+    }
 }
 
 /// How many bytes wait in an inbox.

@@ -120,7 +120,7 @@ impl OrderQueue {
         for (offset, done) in (0..).zip(sent.done) {
             let result = match outcome {
                 AppendOutcome::At(first) => Ok(first.saturating_add(offset)),
-                AppendOutcome::Refused => Err(NotSent::Full.into()),
+                AppendOutcome::Refused => Err(NotSent::TooManyOrderedRoles.into()),
                 AppendOutcome::Unknown => Err(Unknown::CutOff.into()),
             };
             // The caller may have gone.

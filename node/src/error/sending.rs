@@ -118,6 +118,11 @@ pub enum NotSent {
         "total order applies only to all holders of one role, not to a pattern, a place, a service or a broadcast"
     )]
     NotOrdered,
+    /// The electors have ordered messages for 16,384 other roles, and remember the position of each.
+    #[error(
+        "the electors keep a total order for at most 16,384 roles, and never forget one: send to a role that has had such messages, and tell the topics apart by a header"
+    )]
+    TooManyOrderedRoles,
     /// No node holds the role, because this node could not join its mesh, for the reason given.
     #[error("this node is alone: {0}")]
     NotJoined(Box<JoinError>),

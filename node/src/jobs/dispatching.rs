@@ -243,6 +243,8 @@ async fn serve_as_owner(core: &Core, queue: &RoleName) {
             Ownership::NoQuorum => {}
         }
     }
+    // The electors have no room for the claim.
+    sleep(Duration::from_secs(5)).await;
 }
 
 /// Serves as the dispatcher if no other worker does, until another worker has the role too, or electors appear.

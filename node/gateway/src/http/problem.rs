@@ -253,7 +253,9 @@ impl From<NotSent> for Problem {
             NotSent::NoHolder { .. } | NotSent::NotJoined(_) | NotSent::TooFewHolders { .. } => {
                 (StatusCode::SERVICE_UNAVAILABLE, "no-holder")
             }
-            NotSent::OldHolder { .. } => (StatusCode::SERVICE_UNAVAILABLE, "too-many-roles"),
+            NotSent::OldHolder { .. } | NotSent::TooManyOrderedRoles => {
+                (StatusCode::SERVICE_UNAVAILABLE, "too-many-roles")
+            }
             NotSent::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
             NotSent::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
             NotSent::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),

@@ -276,7 +276,7 @@ impl Claims {
             EndReason::Expired => ("expired", "the claim has expired".to_owned()),
             EndReason::Closed => (
                 "closed",
-                "the node is closed, or holds the role in another way".to_owned(),
+                "the node is closed or holds the role in another way, or the mesh has too many claims".to_owned(),
             ),
             EndReason::Refused(error) => ("closed", error.to_string()),
         };

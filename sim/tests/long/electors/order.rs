@@ -134,3 +134,43 @@ fn an_inbox_goes_on_when_its_role_is_asked_for_again() {
         assert_eq!(message.expect("nothing is lost here").payload(), "add 5");
     });
 }
+
+#[test]
+fn cancelled_registrations_leave_no_polls_behind() {
+    check(|sim| async move {
+        let nodes = mesh(&sim, 1).await;
+        let idle_bytes = async || {
+            sim.sleep(secs(10)).await;
+            let before: u64 = sim.sent_by(3).values().sum();
+            sim.sleep(secs(10)).await;
+            sim.sent_by(3).values().sum::<u64>() - before
+        };
+        let before = idle_bytes().await;
+        for number in 0..300 {
+            let register = nodes[3].register(format!("user:{number}"));
+            let cancelled = tokio::time::timeout(Duration::ZERO, register).await;
+            assert!(cancelled.is_err());
+        }
+        let after = idle_bytes().await;
+        assert!(after < before + 5_000, "{before}, then {after}");
+    });
+}
+
+#[test]
+fn a_role_beyond_the_limit_of_ordered_roles_is_refused_by_name() {
+    rolecast_sim::Check::new()
+        .seeds(0..1)
+        .run(|sim| async move {
+            let node = sim.builder().elector(1, 1).start().await.unwrap();
+            let send = async |number: usize| {
+                let channel = node.channel(format!("order:{number}")).total_order();
+                channel.multicast("").await.map(drop)
+            };
+            for number in 0..16_384 {
+                send(number).await.unwrap();
+            }
+            let refused = send(16_384).await.unwrap_err();
+            assert!(refused.to_string().contains("16,384 roles"), "{refused}");
+            send(0).await.unwrap();
+        });
+}
