@@ -236,8 +236,19 @@ impl Node {
     /// The live members as this node sees them, itself first; empty once the node is closed.
     /// Cancel safe: it only reads.
     pub async fn members(&self) -> Vec<MemberInfo> {
+        self.members_with(|_, _| true).await
+    }
+
+    /// As [`Node::members`], with only the roles that `is_listed` accepts. Copying all roles of a mesh would hold up the node's messages.
+    #[doc(hidden)]
+    pub async fn members_with(
+        &self,
+        is_listed: impl Fn(NodeId, &RoleName) -> bool + Send + 'static,
+    ) -> Vec<MemberInfo> {
         let (done, members) = oneshot::channel();
-        if self.shared().submit(Command::Members { done }).is_err() {
+        let is_listed = Box::new(is_listed);
+        let command = Command::Members { is_listed, done };
+        if self.shared().submit(command).is_err() {
             return Vec::new();
         }
         members.await.unwrap_or_default()

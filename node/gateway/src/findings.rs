@@ -225,11 +225,8 @@ impl Examiner {
             sleep(CATCHES_UP_WITHIN).await;
             keepers = node.keepers().await;
         }
-        let without_roles = |mut member: rolecast::MemberInfo| {
-            member.roles.clear();
-            Member::from(&member)
-        };
-        let members = Vec::from_iter(node.members().await.into_iter().map(without_roles));
+        let members = node.members_with(|_, _| false).await;
+        let members = Vec::from_iter(members.iter().map(Member::from));
         Answers {
             electors: (electors.iter().map(|elector| Elector::new(elector, ""))).collect(),
             keepers: keepers.iter().map(Keeper::from).collect(),

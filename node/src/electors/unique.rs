@@ -144,7 +144,8 @@ impl RegisterUnique<'_> {
         let core = &self.node.core();
         let mut role = self.role?;
         core.check_holding(&role)?;
-        let members = self.node.members().await;
+        let wanted = role.clone();
+        let members = self.node.members_with(move |_, role| *role == wanted).await;
         let own = members.into_iter().find(|member| member.id == core.id());
         let own = own.ok_or_else(|| RegisterError::Closed(core.closed_reason()))?;
         if own.roles.contains(&role) {
@@ -275,7 +276,7 @@ impl UniqueRole {
         &self.role
     }
 
-    /// Waits for the next change of ownership; `None` if the node is closed.
+    /// Waits for the next change of ownership; `None` if the node is closed, or if the electors have refused the claim because the mesh has 65,536 already.
     ///
     /// Between two calls only the last change is kept.
     /// Cancel safe: nothing is lost when the future is dropped before it resolved.

@@ -20,6 +20,9 @@ use crate::node::Node;
 use crate::node::driver::command::Command;
 use crate::runtime::queue::Queue;
 
+/// Decides which roles of which members are listed.
+pub(crate) type RoleFilter = Box<dyn Fn(NodeId, &RoleName) -> bool + Send>;
+
 /// A live member of the mesh.
 ///
 /// ```

@@ -212,13 +212,14 @@ impl Api {
         if !problem.is_no_holder() {
             return problem;
         }
-        let is_related = |held: &&RoleName| match (held.prefix(), role.prefix()) {
+        let wanted = role.clone();
+        let is_related = move |_, held: &RoleName| match (held.prefix(), wanted.prefix()) {
             (Some(one), Some(other)) => one.starts_with(other) || other.starts_with(one),
-            _ => held.subscribes_to(role),
+            _ => held.subscribes_to(&wanted),
         };
-        let members = self.node.members().await;
+        let members = self.node.members_with(is_related).await;
         let mut held = members.iter().flat_map(|member| &member.roles);
-        match (held.find(is_related), role.is_pattern()) {
+        match (held.next(), role.is_pattern()) {
             (None, _) => problem,
             (Some(pattern), true) => problem.with_hint(&format!(
                 "there is a subscriber of {pattern}, but a sender's pattern stands only for roles that have holders: name one role"

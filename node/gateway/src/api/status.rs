@@ -44,7 +44,7 @@ impl Api {
     pub(super) async fn readiness(&self, call: Call<'_>) -> Answer {
         let is_strict = call.query.flag("restart")?;
         let not_ready = |detail| Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", detail);
-        let members = self.node.members().await;
+        let members = self.node.members_with(|_, _| false).await;
         if members.is_empty() {
             return Err(not_ready("the node is closed".to_owned()));
         }
@@ -184,7 +184,7 @@ impl Api {
 
     pub(super) async fn electors(&self, _: Call<'_>) -> Answer {
         let electors = self.node.electors().await;
-        let members = self.node.members().await;
+        let members = self.node.members_with(|_, _| false).await;
         let electors = electors.iter().map(|elector| {
             let member = members.iter().find(|member| member.id == elector.node);
             let addr = member.map_or_else(|| "-".to_owned(), |member| member.addr.to_string());

@@ -1,6 +1,6 @@
 //! The processes that are attached to the daemon: their admission, their certificates, their roles and their end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use rolecast::MeshEvent;
@@ -32,7 +32,9 @@ impl Supervisor {
     }
 
     pub(super) async fn refresh_roles(&mut self) {
-        let members = self.node.members().await.into_iter();
+        let nodes = BTreeSet::from_iter(self.attached.values().map(|attached| attached.node));
+        let members = self.node.members_with(move |id, _| nodes.contains(&id));
+        let members = members.await.into_iter();
         let roles: BTreeMap<_, _> = members.map(|member| (member.id, member.roles)).collect();
         for attached in self.attached.values_mut() {
             attached.roles = roles.get(&attached.node).cloned().unwrap_or_default();

@@ -18,7 +18,7 @@ use crate::messaging::multicast::Outbox;
 use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::role::Role;
 use crate::node::describe::DescriptionChange;
-use crate::node::members::{MemberInfo, WatchQueue, send_closed};
+use crate::node::members::{MemberInfo, RoleFilter, WatchQueue, send_closed};
 use crate::node::shared::UnansweredGuard;
 use crate::node::simulation::Sight;
 
@@ -127,6 +127,7 @@ pub(crate) enum Command {
     Work { done: oneshot::Sender<WorkSample> },
     /// List the members.
     Members {
+        is_listed: RoleFilter,
         done: oneshot::Sender<Vec<MemberInfo>>,
     },
     /// Send mesh events to this queue.
@@ -248,9 +249,9 @@ impl Driver {
             Command::Work { done } => {
                 let _ = done.send(self.work.sample(&self.engine, &self.shared.other_work));
             }
-            Command::Members { done } => {
+            Command::Members { is_listed, done } => {
                 // The caller may have gone.
-                let _ = done.send(self.members());
+                let _ = done.send(self.members_with(&is_listed));
             }
             Command::Watch { queue } => self.watch(queue),
             #[cfg(feature = "simulation")]

@@ -20,7 +20,7 @@ use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::messaging::role::{HolderEntry, Role};
 use crate::node::joining::JOINS_WITHIN;
 use crate::node::layer::Occupancy;
-use crate::node::members::{LinkState, MemberInfo, MeshEvent, WatchQueue, send_event};
+use crate::node::members::{LinkState, MemberInfo, MeshEvent, RoleFilter, WatchQueue, send_event};
 use crate::runtime::watch;
 
 /// A node that has left the mesh or was declared down.
@@ -240,14 +240,21 @@ impl Driver {
         role.set_holders(holders.map(entry).collect());
     }
 
-    pub(super) fn members(&self) -> Vec<MemberInfo> {
-        let members = self.engine.members().into_iter();
-        members
-            .map(|member| {
-                let link = self.link_state(member.record.identity.id);
-                MemberInfo::new(member, link)
-            })
-            .collect()
+    pub(super) fn members_with(&self, is_listed: &RoleFilter) -> Vec<MemberInfo> {
+        let service = RoleName::service();
+        let others = self.engine.others().map(|member| &member.record);
+        let records = std::iter::once(self.engine.record()).chain(others);
+        let describe = |record: &Record| {
+            let id = record.identity.id;
+            let roles = record.roles.iter();
+            let roles = roles.filter(|(role, _)| **role == service || is_listed(id, role));
+            let mut listed = record.head();
+            listed.roles = roles
+                .map(|(role, number)| (role.clone(), *number))
+                .collect();
+            self.member_of(listed)
+        };
+        records.map(describe).collect()
     }
 
     pub(super) fn watch(&mut self, queue: Arc<WatchQueue>) {
