@@ -7,6 +7,7 @@ mod kept_jobs;
 mod planted;
 mod queues;
 mod quic;
+mod year;
 
 use rolecast_sim::{Check, Sim, Verdict};
 use rolecast_test_support::effort;
