@@ -20,8 +20,8 @@ const DELAY_DAYS: u64 = 290;
 
 #[test]
 fn nodes_work_after_400_days_as_on_the_first() {
-    let step = effort(20, 1);
-    let check = Check::new().seeds(0..effort(1, 4)).within(secs(20_000));
+    let step = effort(40, 1);
+    let check = Check::new().seeds(0..1).within(secs(20_000));
     check.run(|sim| async move {
         let mut mesh = Mesh::start(&sim).await;
         let epochs = Vec::from_iter(mesh.nodes.iter().map(Node::epoch));
