@@ -111,6 +111,7 @@ export class Kept {
 
   /** Retries all dead letters, or those of a consumer or at a position, and counts them. */
   async again(options: Abortable & { consumer?: string; position?: number } = {}): Promise<number> {
+    checkSelection("again", options, ["consumer", "position", "signal"]);
     const query = { as: options.consumer, position: options.position };
     return (await this.#post<{ again: number }>("again", query, options)).again;
   }
@@ -119,6 +120,7 @@ export class Kept {
   async purge(
     options: Abortable & { older?: Duration; where?: MessageHeaders } = {},
   ): Promise<number> {
+    checkSelection("purge", options, ["older", "where", "signal"]);
     const query = { older: toSeconds(options.older), where: conditionsOf(options.where) };
     return (await this.#post<{ purged: number }>("purge", query, options)).purged;
   }
@@ -174,4 +176,14 @@ export class Kept {
   #post<T>(resource: string, query: Query, { signal }: Abortable): Promise<T> {
     return this.#caller.json({ method: "POST", path: `${this.#path}/${resource}`, query, signal });
   }
+}
+
+/** Refuses options that would be ignored, since the call would then apply to all messages. */
+function checkSelection(method: string, options: unknown, names: string[]): void {
+  const takes = `it takes an object with ${names.join(", ")}`;
+  if (typeof options !== "object" || options === null || options instanceof Date) {
+    throw new TypeError(`${method} cannot use ${String(options)}: ${takes}`);
+  }
+  const unknown = Object.keys(options).find((name) => !names.includes(name));
+  if (unknown !== undefined) throw new TypeError(`${method} has no option "${unknown}": ${takes}`);
 }

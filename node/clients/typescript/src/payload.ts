@@ -120,9 +120,10 @@ export function documentOf(value: object): Body {
 function rawDataOf(payload: unknown): Body["data"] | undefined {
   if (payload === undefined) return new Uint8Array();
   if (typeof payload === "string") return encoder.encode(payload);
-  if (payload instanceof ArrayBuffer) return new Uint8Array(payload);
+  // Bytes are copied, because they are sent later and the caller may reuse its buffer.
+  if (payload instanceof ArrayBuffer) return new Uint8Array(payload).slice();
   if (ArrayBuffer.isView(payload)) {
-    return new Uint8Array(payload.buffer, payload.byteOffset, payload.byteLength);
+    return new Uint8Array(payload.buffer, payload.byteOffset, payload.byteLength).slice();
   }
   if (payload instanceof Blob) return payload;
   if (typeof payload === "object" && payload !== null && Symbol.asyncIterator in payload) {

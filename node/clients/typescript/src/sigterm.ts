@@ -44,13 +44,26 @@ export function drainOnSigterm(worker: Drainable): () => void {
 
 function onSigterm(): void {
   if (stop === undefined) {
-    stop = { since: now(), hasOtherHandler: (process?.listenerCount("SIGTERM") ?? 0) > 1 };
+    stop = { since: now(), hasOtherHandler: handlerCount() > 1 };
     for (const worker of workers) worker.drain();
   } else if (now() - stop.since >= ECHO_WITHIN_MS) {
     const exit = () => process?.exit(EXIT_CODE);
     afterIfAlive(GIVE_BACK_WITHIN_MS, exit);
     Promise.all([...workers].map((worker) => worker.giveBack())).then(exit, exit);
   }
+}
+
+/**
+ * How many listeners handle SIGTERM. Those of the package `signal-exit`, which many libraries use,
+ * do not: they end the process only if there is no other listener.
+ */
+function handlerCount(): number {
+  const emitters: ({ count?: number } | undefined)[] = [
+    Reflect.get(globalThis, Symbol.for("signal-exit: emitter")),
+    Reflect.get(process ?? {}, "__signal_exit_emitter__"),
+  ];
+  const passive = emitters.reduce((sum, emitter) => sum + (emitter?.count ?? 0), 0);
+  return (process?.listenerCount("SIGTERM") ?? 0) - passive;
 }
 
 function stopListening(): void {

@@ -66,6 +66,8 @@ const POLL_MS = 2000;
 /** A draining worker does not wait longer for a node that leaves its poll unanswered. */
 const LAST_POLL_MS = POLL_MS + 2000;
 const POLL_SILENCE_MS_MAX = 10_000;
+/** A job that waits no longer than this is begun, however short its time limit is. */
+const LATE_MS_MIN = 50;
 /** With the default limit of connections, 64 jobs of a worker learn of a cancellation at once. */
 const CONNECTIONS_PER_WATCH = 12;
 
@@ -182,7 +184,10 @@ export class Worker implements Drainable {
     try {
       for (let pause = duePause(); pause; pause = duePause()) await pause;
       noteBusy();
-      if (this.#state.draining.aborted || attempt.job.lost) await attempt.giveBack();
+      const { draining, timeLimitMs } = this.#state;
+      // The jobs before it have blocked the event loop, and its time limit has been running.
+      const isLate = now() - attempt.takenAt > Math.max(LATE_MS_MIN, timeLimitMs / 10);
+      if (draining.aborted || attempt.job.lost || isLate) await attempt.giveBack();
       else await this.#attempt(attempt, handler);
     } catch (error) {
       this.#fail(error);
@@ -197,6 +202,9 @@ export class Worker implements Drainable {
     let result: unknown;
     try {
       result = await this.#withinTimeLimit(attempt, handler);
+      if (kindOf(result) === "Generator") {
+        throw new TypeError("the handler is a generator, whose body has not run");
+      }
     } catch (error) {
       await attempt.awaitEnd();
       const { caller, queue } = this.#state;
@@ -227,6 +235,12 @@ export class Worker implements Drainable {
     try {
       await job.done(result as Payload);
     } catch (error) {
+      if (kindOf(result) === "AsyncGenerator") {
+        // Its body runs while the result is sent, so the work is not done.
+        this.#state.caller.warn(`a job of ${job.queue} has failed:`, error);
+        await job.fail(describe(error));
+        return;
+      }
       const problem = `cannot be sent: ${describe(error)}`;
       this.#state.caller.warn(`the result of a job of ${job.queue} ${problem}`);
       // Only the consumer `default` runs kept jobs, for whose results a client may wait.
@@ -280,6 +294,10 @@ export async function* jobsOf(
 /** The reason for which a job fails if its loop moves on without ending it. */
 class LeftByLoop extends Error {
   override message = "its worker moved on with neither a result nor a reason";
+}
+
+function kindOf(value: unknown): unknown {
+  return Object(value)[Symbol.toStringTag];
 }
 
 function takeCall({ queue, aliveMs }: WorkerState, options: WorkOptions): Call {

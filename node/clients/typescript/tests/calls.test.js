@@ -6,7 +6,7 @@ import { test } from "node:test";
 import { setImmediate, setTimeout } from "node:timers/promises";
 import { Mesh } from "../dist/index.js";
 import { Quota } from "../dist/pool.js";
-import { mockNode, sendEvent, sendJson, simpleNode } from "./mock-node.js";
+import { block, mockNode, sendEvent, sendJson, simpleNode } from "./mock-node.js";
 
 test("calls share one listener on a long-lived signal, and leave none", async (t) => {
   const mesh = new Mesh({ url: await mockNode(t, simpleNode()), connections: 12 });
@@ -156,4 +156,61 @@ test("a stream disconnects while its page is hidden, and then resumes", async (t
 test("tools that ignore exports find the module and its types", () => {
   const { main, types, exports } = createRequire(import.meta.url)("../package.json");
   assert.deepEqual({ types, default: main }, exports["."]);
+});
+
+test("a buffer may be reused as soon as the call has begun", async (t) => {
+  const url = await mockNode(t, async (request, response) => {
+    sendJson(response, Buffer.concat(await request.toArray()).toString());
+  });
+  const buffer = Buffer.from("first");
+  const result = new Mesh(url).submit("echo", buffer);
+  buffer.write("later");
+  assert.equal((await result).json(), "first");
+});
+
+test("purge and again refuse what they would ignore", async (t) => {
+  const calls = [];
+  const kept = new Mesh(await mockNode(t, simpleNode({ calls }))).kept("orders");
+  for (const options of [{ olderThan: "7d" }, "7d", new Date()]) {
+    await assert.rejects(kept.purge(options), TypeError);
+    await assert.rejects(kept.again(options), TypeError);
+  }
+  assert.deepEqual(calls, []);
+});
+
+test("jobs that a blocked loop has not begun go back before their time limit", async (t) => {
+  const calls = [];
+  const mesh = new Mesh(await mockNode(t, simpleNode({ jobs: 4, calls })));
+  let runs = 0;
+  const handler = () => {
+    runs++;
+    block(1200);
+  };
+  await mesh.work("pdf", handler, {
+    atOnce: 4,
+    timeLimit: "10s",
+    signal: AbortSignal.timeout(4000),
+  });
+  assert.equal(runs, 1);
+});
+
+test("a generator that does not run to its end fails its kept message", async (t) => {
+  function* never() {}
+  async function* broken() {
+    yield "begun";
+    throw new Error("the bank is down");
+  }
+  for (const handler of [never, broken]) {
+    const calls = [];
+    const node = simpleNode({ calls });
+    // A node answers only once it has the whole body.
+    const url = await mockNode(t, (request, response) => {
+      request.resume().on("end", () => node(request, response));
+    });
+    const mesh = new Mesh({ url, onWarning() {} });
+    await mesh.work("orders", handler, { keptAs: "billing", signal: AbortSignal.timeout(1000) });
+    const ends = calls.filter((call) => /\/(done|failed)/.test(call));
+    assert.equal(ends.length, 1);
+    assert.match(ends[0], /failed/);
+  }
 });

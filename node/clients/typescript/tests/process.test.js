@@ -52,6 +52,15 @@ describe("a process", { concurrency: true }, () => {
     assert.equal(await run(t, code), "SIGTERM");
   });
 
+  test("does not take the listener of signal-exit for a handler", async (t) => {
+    const code = `
+      globalThis[Symbol.for("signal-exit: emitter")] = { count: 1 };
+      process.on("SIGTERM", () => process.listenerCount("SIGTERM") === 1 && process.exit(7));
+      setInterval(() => {}, 1000);
+      await mesh.work("jobs", () => process.kill(process.pid, "SIGTERM"));`;
+    assert.equal(await run(t, code), 7);
+  });
+
   test("decides for itself if it has a handler for SIGTERM", async (t) => {
     const code = `
       process.once("SIGTERM", () => {});
