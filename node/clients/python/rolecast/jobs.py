@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import sys
 import time
@@ -228,6 +229,8 @@ class BaseJob(Readable):
 
         The result is encoded at once, because the program may change it before the steps run.
         """
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            return self._fail(TypeError("the function is a generator, whose body has not run"))
         try:
             return self._send_result(body_of_result(result), config)
         except Exception as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import inspect
+import os
 import socket
 import threading
 import time
@@ -93,6 +94,7 @@ class Worker(BaseWorker):
 
     def run(self, function: Handler) -> None:
         """Do jobs with a function, whose exceptions are failures."""
+        process = os.getpid()
         # The jobs are closed also after Ctrl-C, whose traceback would keep the last one in hand.
         with closing(_Coroutines(function)) as coroutines, closing(self.jobs()) as jobs:
             for job in jobs:
@@ -101,7 +103,7 @@ class Worker(BaseWorker):
                     if isinstance(result, Awaitable):
                         result = coroutines.run(await_result(job, result, self.config.time_limit))
                 except BaseException as error:
-                    if not is_failure(error):
+                    if not is_failure(error) or process != os.getpid():
                         raise
                     self.blocking.run(job._fail(error))
                 else:
@@ -116,13 +118,16 @@ class Worker(BaseWorker):
 
     def _jobs(self) -> Generator[Job, None, None]:
         self._workers.add(self)
+        process = os.getpid()
         try:
             with drained_on_sigterm(self):
                 while job := self._next_job():
                     try:
                         yield job
                     finally:
-                        self.blocking.run(job._abandon())
+                        # A child that the job has forked passes here when it exits.
+                        if process == os.getpid():
+                            self.blocking.run(job._abandon())
                         self.job = None
                 if seconds := echo_wait_s():
                     time.sleep(seconds)

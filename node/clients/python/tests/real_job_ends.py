@@ -67,6 +67,12 @@ class Ends(JobCase):
             sent = self.mesh.send(self.name, "x", keep=60, ack=True)
         self.assertEqual(sent.outcome, "taken")
 
+    def test_a_generator_does_not_acknowledge_what_it_has_not_processed(self):
+        self.work(lambda job: (step for step in job.text), kept_as="billing", attempts=1)
+        with self.assertLogs("rolecast"):
+            sent = self.mesh.send(self.name, "x", keep=60, ack=True)
+        self.assertEqual(sent.outcome, "dead")
+
     def test_a_coroutine_is_cancelled_at_its_time_limit_and_frees_its_slot(self):
         was_lost = []
 

@@ -97,6 +97,13 @@ class AioWorkers(Workers):
 
 
 class Threads(RealCase):
+    def test_a_forked_child_that_exits_does_not_fail_the_job(self):
+        main = "fork = lambda job: os.waitpid(os.fork() or sys.exit(0), 0) and 'ok'\n"
+        main += "rolecast.Mesh(url).work(queue, fork)"
+        worker = self.lab.python(HEAD + main, self.node.url, self.name)
+        self.addCleanup(worker.kill)
+        self.assertEqual(self.mesh.submit(self.name, "a", attempts=1, timeout=15).text, "ok")
+
     def test_a_main_thread_that_does_something_else_ends_after_the_drain(self):
         main = "threading.Thread(target=work).start(); signal.pause(); threading.Event().wait()"
         worker = self.lab.python(HEAD + BLOCKING + main, self.node.url, self.name)
