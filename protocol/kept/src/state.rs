@@ -342,8 +342,10 @@ impl State {
         let stored_ms = self.head.stamp.now_ms;
         let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
         let first = hash.and_then(|hash| self.repeats.position_of(&hash));
-        if let Some(position) = first.filter(|first| !self.is_rescheduled(&item.role, *first, mode))
-        {
+        let gives_way = |first: u64| {
+            self.is_rescheduled(&item.role, first, mode) || self.is_lost(&item.role, first)
+        };
+        if let Some(position) = first.filter(|first| !gives_way(*first)) {
             return Stored::Duplicate(position);
         }
         let slot = Slot {
@@ -394,6 +396,12 @@ impl State {
             !running.contains(&position)
                 && !matches!(outcome(), Some(Outcome::Taken(_) | Outcome::Dead { .. }))
         })
+    }
+
+    /// Whether a recovery has discarded a message, so that its sender may store it again.
+    fn is_lost(&self, role: &RoleName, position: u64) -> bool {
+        let role = self.roles.get(role);
+        self.format == Format::V2 && role.is_some_and(|role| role.is_lost(position))
     }
 
     /// For a keeper that does not lead, and so schedules nothing.

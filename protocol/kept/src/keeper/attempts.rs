@@ -188,7 +188,7 @@ impl Leader<'_> {
         self.state.changed.insert(role.clone());
     }
 
-    /// Recalls what no worker has begun, because it was selected under a consumer's former settings.
+    /// Recalls what no worker has begun, because it was selected under a consumer's former settings, or before earlier messages came back.
     pub(super) fn recall_all(&mut self, id: &ConsumerId) {
         self.with_scheduler(id, |leader, _, scheduler| {
             let is_offered = |stage| matches!(stage, Stage::Offered(_) | Stage::Running(..));
@@ -198,7 +198,7 @@ impl Leader<'_> {
         });
     }
 
-    /// Begins no attempt of a message for a moment, and recalls one that no worker has. Returns false while there is such an attempt.
+    /// Begins no attempt of a message for a moment, and recalls one that no worker has. Returns false while it is open whether a worker has one.
     pub(super) fn withhold(&mut self, id: &ConsumerId, position: u64) -> bool {
         let stage = self.with_scheduler(id, |_, turn, scheduler| {
             scheduler.withhold(turn, position);
@@ -208,7 +208,10 @@ impl Leader<'_> {
         if matches!(stage, Some(Stage::Offered(_))) {
             self.order(id, Order::Recall(position));
         }
-        !matches!(stage, Some(Stage::Beginning | Stage::Offered(_)))
+        !matches!(
+            stage,
+            Some(Stage::Beginning | Stage::Offered(_) | Stage::InDoubt(_))
+        )
     }
 
     /// Cancels the attempts of a consumer that was forgotten, and ends its scheduler.

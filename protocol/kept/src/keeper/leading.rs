@@ -18,7 +18,7 @@ use siphasher::sip::SipHasher13;
 use super::admission::Roster;
 use super::clock::Clock;
 use super::reading::Reads;
-use super::scheduler::{Fetched, Scheduler, Stage};
+use super::scheduler::{Fetched, Scheduler};
 use super::transfer::missing_after;
 use super::{Config, Now, Order, Output, QueryId, store_log};
 use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Format, filter_of};
@@ -67,6 +67,8 @@ pub(super) enum Proposal {
     },
     /// A change that makes messages pending, so that the role's schedulers start over.
     Change(QueryId, RoleName),
+    /// The same, and the earlier messages come before those that were offered.
+    Rewind(QueryId, ConsumerId),
     Purge {
         id: QueryId,
         role: RoleName,
@@ -159,6 +161,7 @@ impl LeaderState {
         for proposal in self.proposals.into_values() {
             if let Proposal::Store { id, .. }
             | Proposal::Change(id, ..)
+            | Proposal::Rewind(id, ..)
             | Proposal::Purge { id, .. }
             | Proposal::Configure { id, .. }
             | Proposal::Reply(id, _)
@@ -336,11 +339,11 @@ impl Leader<'_> {
         is_certain
     }
 
-    /// The positions of those jobs that a worker has, or may have.
+    /// The positions of those jobs that a worker has.
     fn running_among(&self, batch: &[u8]) -> Vec<u64> {
         let running = self.jobs_among(batch).filter_map(|(consumer, position)| {
             let stage = self.state.schedulers.get(&consumer)?.stage_of(position)?;
-            (stage.is_running() || matches!(stage, Stage::InDoubt(_))).then_some(position)
+            stage.is_running().then_some(position)
         });
         running.collect()
     }
@@ -378,7 +381,7 @@ impl Leader<'_> {
             return Ok(Some(Reply::NoConsumer));
         }
         let position = self.position_of(&consumer.role, start);
-        let proposal = Proposal::Change(id, consumer.role.clone());
+        let proposal = Proposal::Rewind(id, consumer.clone());
         self.change(&Command::Rewind(consumer, position), proposal)
     }
 
@@ -628,6 +631,11 @@ impl Leader<'_> {
             (Proposal::Reply(id, reply), _) => (id, reply),
             (Proposal::Change(id, role), effect) => {
                 self.start_over(&role);
+                (id, reply_to(effect))
+            }
+            (Proposal::Rewind(id, consumer), effect) => {
+                self.recall_all(&consumer);
+                self.start_over(&consumer.role);
                 (id, reply_to(effect))
             }
             (Proposal::Purge { id, role, left }, effect) => {

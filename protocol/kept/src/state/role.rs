@@ -478,6 +478,11 @@ impl Role {
         }
     }
 
+    pub(super) fn is_lost(&self, position: u64) -> bool {
+        // A position that is merely too old to be remembered was most likely taken.
+        position >= self.ends.known_from && self.ends.of(position) == Some(End::Lost)
+    }
+
     /// What became of a message, at all consumers or only at the default one. A result is not filled in.
     pub(crate) fn outcome(&self, position: u64, is_job: bool) -> Outcome {
         if self.messages.get(position).is_none() {

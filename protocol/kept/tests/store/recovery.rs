@@ -1,10 +1,10 @@
 //! Damage to a majority stops a store and never empties it. An operator then recovers it, also to restore a backup or to change the number of seats.
 
 use rolecast_kept::simulated::Image;
-use rolecast_kept::{Query, Recovery, Reply, Trouble};
+use rolecast_kept::{Message, Properties, Query, Recovery, Reply, Trouble};
 
 use crate::cluster::Cluster;
-use crate::script::consumer;
+use crate::script::{PLAIN, consumer};
 
 const BYTES_MAX: u64 = 1 << 20;
 const PAYLOADS: [&str; 3] = ["apples", "boots", "candles"];
@@ -94,6 +94,35 @@ fn damaged_copies_give_what_is_intact_in_them() {
         assert!(cluster.recover().has_gaps);
         assert_eq!(cluster.payloads("a"), ["apples", "candles"]);
     }
+}
+
+#[test]
+fn a_message_that_a_recovery_has_discarded_can_be_sent_again_with_its_id() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.subscribe(&consumer("a", "b"));
+    let orders = PAYLOADS.map(|id| Message::new(&Properties { id, ..PLAIN }, id.as_bytes()));
+    cluster.store_all("a", &orders);
+    cluster.churn();
+    cluster.cut_all_power();
+    // Cleaning may have left older copies.
+    let mut image = cluster.nodes[0].disk.lock().image();
+    for file in image.values_mut() {
+        for at in 0..file.len() {
+            if file[at..].starts_with(b"boots") {
+                file[at] ^= 1;
+            }
+        }
+    }
+    cluster.replace_disk(0, image);
+    // The first recovery starts the store, and the second gives up what it still misses.
+    for _ in 0..2 {
+        cluster.run_for(30_000);
+        cluster.states = None;
+        cluster.ask_node(0, Query::Recover { is_dry_run: false });
+    }
+    assert_eq!(cluster.payloads("a"), ["apples", "candles"]);
+    cluster.try_store("a", &orders);
+    assert_eq!(cluster.payloads("a"), ["apples", "candles", "boots"]);
 }
 
 #[test]

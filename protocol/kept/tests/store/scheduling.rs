@@ -3,12 +3,12 @@
 use rand::RngExt as _;
 use rolecast_kept::{
     AttemptEvent, ConsumerId, Delivery, JobOptions, Kind, Message, Order, Properties, Query, Reply,
-    Stored,
+    Start, StoreOptions, Stored, Trouble,
 };
 use rolecast_queue::{GRACE_PERIOD, JobPhase, Outcome};
 
 use crate::cluster::{CLIENT, Cluster, Event, Input};
-use crate::script::{PLAIN, consumer, role};
+use crate::script::{PLAIN, consumer, role, store_query};
 
 const BYTES_MAX: u64 = 8 << 20;
 
@@ -185,6 +185,50 @@ pub(crate) fn adoption(seed: u64) {
         cluster.events.iter().any(is_cancelled),
         "a worker that comes too late is stopped"
     );
+}
+
+#[test]
+fn a_rewind_recalls_the_message_that_was_offered_ahead() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.store_all("jobs", &[job(0, Some("a")), job(0, Some("a"))]);
+    let first = cluster.delivered_within(1_000);
+    cluster.end(&first[0], Outcome::Rejected("no".to_owned()));
+    assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);
+    cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
+    let is_recall = |event: &Event| matches!(event, Event::Order(_, _, Order::Recall(2)));
+    assert!(cluster.events.iter().any(is_recall));
+}
+
+#[test]
+fn a_job_in_doubt_is_not_taken_for_running_by_a_reschedule() {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+    cluster.run_for(1_000);
+    let properties = Properties {
+        kind: Kind::Job(JobOptions::default()),
+        id: "reminder",
+        ..PLAIN
+    };
+    let reminder = [Message::new(&properties, b"job")];
+    cluster.store_all("jobs", &reminder);
+    assert_eq!(positions(&cluster.delivered_within(1_000)), [1]);
+    let leader = cluster.await_leader();
+    cluster.kill(leader);
+    cluster.delivered_within(1_000);
+    let Query::Store { number, batch, .. } = store_query(99, "jobs", &reminder) else {
+        unreachable!("it makes no other query");
+    };
+    let reschedule = Query::StoreWith {
+        sender: 99,
+        number,
+        batch,
+        options: StoreOptions {
+            replaces: false,
+            reschedules: true,
+        },
+    };
+    let leader = cluster.await_leader();
+    let reply = cluster.ask_node(leader, reschedule);
+    assert_eq!(reply, Some(Reply::Unavailable(Trouble::Busy)));
 }
 
 #[test]
