@@ -166,7 +166,15 @@ impl Disk for Directory {
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
-        self.file(name)?.sync_data()
+        let file = self.file(name)?;
+        file.sync_data()?;
+        // Writes to a deleted file succeed, and are gone after a restart.
+        #[cfg(unix)]
+        if std::os::unix::fs::MetadataExt::nlink(&file.metadata()?) == 0 {
+            let problem = format!("the store's file {name} was deleted");
+            return Err(io::Error::new(io::ErrorKind::NotFound, problem));
+        }
+        Ok(())
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
@@ -271,4 +279,22 @@ fn read_at(_: &File, _: u64, _: &mut [u8]) -> io::Result<()> {
 #[cfg(not(unix))]
 fn write_at(_: &File, _: u64, _: &[u8]) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_to_a_deleted_file_is_not_confirmed() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut directory = Directory::open(folder.path().to_owned()).unwrap();
+        directory.create("log", 16).unwrap();
+        directory.write("log", 0, b"order").unwrap();
+        directory.sync("log").unwrap();
+        fs::remove_file(folder.path().join("log")).unwrap();
+        directory.write("log", 5, b"order").unwrap();
+        let error = directory.sync("log").unwrap_err();
+        assert!(error.to_string().contains("was deleted"), "{error}");
+    }
 }
