@@ -259,6 +259,9 @@ pub enum ClosedReason {
     /// The node's socket failed or its runtime is going away.
     #[error("the node's socket is closed, or the runtime in which it was started has ended")]
     Transport,
+    /// The machine has lost the address of this attached node, and its daemon has come back at another one.
+    #[error("the machine's address has changed: start this program again")]
+    AddressChanged,
     /// The node has lost ownership of this inbox's role ([`Node::register_unique`](crate::Node::register_unique)), and keeps running.
     #[error("this node has lost ownership of the role")]
     NotOwner,

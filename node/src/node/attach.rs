@@ -5,7 +5,7 @@
 //! The node does not depend on that connection: if the daemon restarts, the node attaches again with the same key.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +91,8 @@ pub(crate) struct Attachment {
     redial_addrs: Vec<SocketAddr>,
     /// How many more times that address is dialled.
     redials_left: u32,
+    /// The address on which the node listens, if it has named one.
+    ip: Option<IpAddr>,
 }
 
 /// How an attached node proves that it belongs to the mesh.
@@ -138,6 +140,10 @@ impl Attachment {
         let seeds = admission.seeds.clone();
         let daemon = admission.daemon;
         complete(builder, admission);
+        let ip = match &builder.listen {
+            Listen::At(addr) => addr.parse().ok().map(|addr: SocketAddr| addr.ip()),
+            _ => None,
+        };
         Ok(Attachment {
             socket,
             request,
@@ -145,6 +151,7 @@ impl Attachment {
             trust,
             connection,
             daemon,
+            ip,
             redial_addrs: Vec::new(),
             redials_left: 0,
         })
@@ -253,6 +260,12 @@ impl Attachment {
             )
             .await;
             if let Ok(Ok((connection, admission))) = attached {
+                if self.ip.is_some_and(|ip| has_moved(ip, &admission.listen)) {
+                    let reason = ClosedReason::AddressChanged;
+                    tracing::error!(%reason, "the node shuts down");
+                    let patience = Duration::ZERO;
+                    let _ = shared.submit(Command::Shutdown { reason, patience });
+                }
                 self.connection = connection;
                 self.seeds.clone_from(&admission.seeds);
                 let daemon = self.seeds.first().and_then(|seed| seed.parse().ok());
@@ -362,6 +375,13 @@ fn complete(builder: &mut NodeBuilder, admission: Admission) {
     };
 }
 
+/// Whether the daemon hands out another address than this node's, which the machine does not have any more.
+fn has_moved(own: IpAddr, handed_out: &str) -> bool {
+    let is_lost = |error: io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
+    let is_other = |addr: SocketAddr| addr.ip() != own && !addr.ip().is_unspecified();
+    handed_out.parse().is_ok_and(is_other) && UdpSocket::bind((own, 0)).is_err_and(is_lost)
+}
+
 /// The claims that fit into a line to the daemon.
 ///
 /// The daemon looks for the roles that a program's configuration names, and those are shorter than generated names.
@@ -397,6 +417,14 @@ const LINE_BYTES_MAX: usize = 4 << 20;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_has_moved_only_if_the_machine_has_lost_its_address() {
+        let lost = IpAddr::from([192, 0, 2, 1]);
+        assert!(has_moved(lost, "127.0.0.1:0"));
+        assert!(!has_moved(lost, "0.0.0.0:0"), "the address is behind NAT");
+        assert!(!has_moved([127, 0, 0, 1].into(), "192.0.2.1:0"));
+    }
 
     #[test]
     fn thousands_of_claims_fit_into_the_daemons_line_with_the_short_ones() {
