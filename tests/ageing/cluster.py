@@ -70,6 +70,11 @@ class Cluster:
         states = [keeper["state"] for keeper in await self.gateway.view("kept/keepers")]
         return sorted(states) == ["follows", "follows", "leads"]
 
+    async def count_expired(self) -> int:
+        """Return how many messages of the role `ledger` have expired unprocessed; 0 if unknown."""
+        role = await self.gateway.get("/v1/kept/ledger")
+        return int(json.loads(role)["expired"]) if role else 0
+
     async def spawn(self, log: str, command: list[str], **options: Any) -> Process:
         """Start a process, whose output goes to a log unless the options redirect it."""
         env = {

@@ -8,11 +8,13 @@ import asyncio
 import math
 import time
 from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
 
 from values import Failure
 
 AT_LEAST_ONCE = {"queues", "consumers", "ids"}
-ARRIVAL_WITHIN_S = 60
+ARRIVAL_WITHIN_S = 70
+"""By then a kept message has expired."""
 
 
 class Ledger:
@@ -22,6 +24,7 @@ class Ledger:
         self.confirmed = 0
         self.repeated = 0
         self.reported_lost = 0
+        self._expired = 0
         self._issued = Counter[str]()
         self._arrived = defaultdict[tuple[str, str], bytearray](bytearray)
         self._missing: set[tuple[str, str]] = set()
@@ -70,13 +73,20 @@ class Ledger:
         """Note that a reader was told that it has missed so many messages, or `unknown` many."""
         self._skipped[receiver] += int(count) if count.isdigit() else math.inf
 
-    async def settle(self) -> None:
-        """Wait for the confirmed messages, and fail if one was lost without a report."""
+    async def settle(self, count_expired: Callable[[], Awaitable[int]]) -> None:
+        """Wait for the confirmed messages, and fail if one was lost without a report.
+
+        `count_expired` returns how many kept messages the keepers report as expired unprocessed.
+        """
         deadline = time.monotonic() + ARRIVAL_WITHIN_S
         while unexplained := self._unexplained():
             if time.monotonic() > deadline:
                 examples = ", ".join(f"{id} at {receiver}" for id, receiver in unexplained[:5])
                 raise Failure(f"lost without a report: {len(unexplained)}, such as {examples}")
+            if any(receiver == "ledger" for _, receiver in unexplained):
+                expired = max(self._expired, await count_expired())
+                self._skipped["ledger"] += expired - self._expired
+                self._expired = expired
             await asyncio.sleep(0.05)
         self.reported_lost += len(self._missing)
         self._missing.clear()
