@@ -189,10 +189,7 @@ async fn claim_with(
     };
     let closed = || RegisterError::Closed(core.closed_reason());
     core.electors().agent.send(command).map_err(|_| closed())?;
-    if !claimed.await.map_err(|_| closed())? {
-        let role = role.to_string();
-        return Err(RegisterError::Held { role });
-    }
+    // From here on, dropping this future withdraws the claim.
     core.electors()
         .claimed
         .send_modify(|claims| claims.push(role.base()));
@@ -202,6 +199,10 @@ async fn claim_with(
         claimed: role,
         events,
     };
+    if !claimed.await.map_err(|_| closed())? {
+        let role = unique.claimed.to_string();
+        return Err(RegisterError::Held { role });
+    }
     if !lease.is_long() {
         return Ok(unique);
     }

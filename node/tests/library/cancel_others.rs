@@ -1,6 +1,6 @@
 //! Futures that are dropped before they resolve: those of holders, services, broadcasts and values.
 
-use rolecast::{HolderChange, TypedItem, TypedMessage};
+use rolecast::{HolderChange, MeshSecret, Node, TypedItem, TypedMessage};
 
 use crate::cancel::{POLLS_MAX, dropped_after, others_run};
 use crate::mesh::{mesh, message, within};
@@ -126,6 +126,30 @@ async fn values_and_their_answers_are_not_lost_by_looking_and_answered_once_at_m
         }
         let left = dropped_after(POLLS_MAX, inbox.next()).await;
         assert!(left.is_none(), "nothing is left over");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_lock_is_free_after_its_claim_was_dropped() {
+    within(async {
+        let builder = Node::builder().secret(MeshSecret::generate());
+        let builder = builder.listen("127.0.0.1:0").elector(1, 1);
+        let node = builder.start().await.expect("there is one seat");
+        for polls in 0..POLLS_MAX {
+            let mut claim = node.register_unique("lock").into_future();
+            for _ in 0..polls {
+                if let Some(claimed) = dropped_after(0, &mut claim).await {
+                    drop(claimed);
+                    break;
+                }
+                others_run().await;
+            }
+            drop(claim);
+            others_run().await;
+            let again = node.register_unique("lock").await;
+            again.expect("no claim is left").release().await;
+        }
     })
     .await;
 }
