@@ -392,3 +392,19 @@ fn the_crash_of_an_attached_process_is_known_behind_another_daemon_at_once() {
             .unwrap();
     });
 }
+
+#[test]
+fn a_daemon_that_sees_only_its_own_programs_is_not_ready() {
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let seed = silent.local_addr().unwrap();
+    let mut machine = Machine::new();
+    machine.start(&format!(
+        "seeds = ['{seed}']\nhttp = '127.0.0.1:0'\n{ANSWER}"
+    ));
+    machine.await_ready("answer");
+    let mut curl = std::process::Command::new("curl");
+    let url = format!("{}readyz", machine.page);
+    let answer = curl.args(["-s", "--noproxy", "*", &url]).output().unwrap();
+    let answer = String::from_utf8_lossy(&answer.stdout);
+    assert!(answer.contains("has not found the mesh"), "{answer}");
+}
