@@ -240,6 +240,7 @@ impl Node {
     }
 
     /// As [`Node::members`], with only the roles that `is_listed` accepts. Copying all roles of a mesh would hold up the node's messages.
+    /// Cancel safe: it only reads.
     #[doc(hidden)]
     pub async fn members_with(
         &self,
