@@ -3,7 +3,7 @@
 import { describe, MayHaveArrived, NotSent, Unreachable } from "./errors.js";
 import type { Body } from "./payload.js";
 import { fetchOptions, isConnectFailure, type NetworkCause, process } from "./runtime.js";
-import { after, onAbort } from "./time.js";
+import { afterSilence, onAbort } from "./time.js";
 
 /** What an exchange sends. */
 export interface HttpRequest {
@@ -128,7 +128,7 @@ export class Exchange {
 
   #startWatchdog(extraMs: number): void {
     this.#stopWatchdog();
-    this.#stopWatchdog = after(this.#request.silenceMs + extraMs, () => {
+    this.#stopWatchdog = afterSilence(this.#request.silenceMs + extraMs, () => {
       this.#isSilent = true;
       this.#abort.abort();
     });

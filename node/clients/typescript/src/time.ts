@@ -1,5 +1,7 @@
 /** Durations, timers, and waits that a signal can end. */
 
+import { pollSockets } from "./runtime.js";
+
 /** Milliseconds, or a text with a unit, such as `"30s"` or `"7d"`. */
 export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d"}`;
 
@@ -58,6 +60,27 @@ export function after(ms: number, callback: () => void): () => void {
   };
   if (ms !== Infinity) arm(ms);
   return () => clearTimeout(timer);
+}
+
+/**
+ * Does what `after` does, for a timer that gives up on the node.
+ *
+ * After a blocked event loop, timers fire before the sockets are read. The time by which this timer
+ * is late is therefore added once, up to `ms`, so that a response that has arrived is not dropped.
+ */
+export function afterSilence(ms: number, callback: () => void): () => void {
+  const dueAt = now() + ms;
+  let isCancelled = false;
+  let cancelTimer = after(ms, () => {
+    cancelTimer = after(Math.min(now() - dueAt, ms), async () => {
+      await pollSockets();
+      if (!isCancelled) callback();
+    });
+  });
+  return () => {
+    isCancelled = true;
+    cancelTimer();
+  };
 }
 
 const abortCallbacks = new WeakMap<AbortSignal, Set<() => void>>();

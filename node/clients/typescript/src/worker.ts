@@ -10,6 +10,7 @@ import { Retry } from "./retry.js";
 import { type Drainable, drainOnSigterm } from "./sigterm.js";
 import {
   after,
+  afterSilence,
   Condition,
   type Duration,
   now,
@@ -119,7 +120,7 @@ export class Worker implements Drainable {
     let cancelTimer = () => {};
     const cleanups = [
       onAbort(this.#draining.signal, () => {
-        cancelTimer = after(LAST_POLL_MS, () => this.#abandonPoll.abort());
+        cancelTimer = afterSilence(LAST_POLL_MS, () => this.#abandonPoll.abort());
       }),
       onAbort(this.#options.signal, () => this.drain()),
       drainOnSigterm(this),
@@ -134,17 +135,21 @@ export class Worker implements Drainable {
   }
 
   async #takeJobs(handler: Handler): Promise<void> {
-    const { caller, queue, draining } = this.#state;
+    const { caller, queue, draining, aliveMs, timeLimitMs } = this.#state;
+    // After a poll that took this long, as in a blocked event loop, another worker may have its jobs.
+    const staleAfterMs = Math.max(LAST_POLL_MS, Math.min(aliveMs, timeLimitMs));
     const retry = new Retry(caller.workerPatienceMs, (error) =>
       caller.warn(`the worker of ${queue} waits for its node: ${error.message}`),
     );
     while (!draining.aborted) {
       try {
+        const polledAt = now();
         const jobs = await this.#poll();
+        const isStale = now() - polledAt >= staleAfterMs;
         retry.noteSuccess();
         // All their leases begin before a handler can block the event loop.
         const attempts = jobs.map((job) => new Attempt(this.#state, job));
-        for (const attempt of attempts) void this.#occupySlot(attempt, handler);
+        for (const attempt of attempts) void this.#occupySlot(attempt, handler, isStale);
       } catch (error) {
         if (!draining.aborted) await sleep(retry.pauseForNode(error), draining);
       }
@@ -179,7 +184,7 @@ export class Worker implements Drainable {
     this.#isStandby = Boolean(warning);
   }
 
-  async #occupySlot(attempt: Attempt, handler: Handler): Promise<void> {
+  async #occupySlot(attempt: Attempt, handler: Handler, isStale: boolean): Promise<void> {
     this.#attempts.add(attempt);
     try {
       for (let pause = duePause(); pause; pause = duePause()) await pause;
@@ -187,7 +192,7 @@ export class Worker implements Drainable {
       const { draining, timeLimitMs } = this.#state;
       // The jobs before it have blocked the event loop, and its time limit has been running.
       const isLate = now() - attempt.takenAt > Math.max(LATE_MS_MIN, timeLimitMs / 10);
-      if (draining.aborted || attempt.job.lost || isLate) await attempt.giveBack();
+      if (draining.aborted || attempt.job.lost || isLate || isStale) await attempt.giveBack();
       else await this.#attempt(attempt, handler);
     } catch (error) {
       this.#fail(error);
