@@ -208,16 +208,21 @@ export class Mesh implements AsyncDisposable {
   }
 
   /**
-   * Closes the streams, drains the workers, and releases the unique roles.
+   * Drains the workers, closes the streams, and releases the unique roles.
    *
-   * It aborts the signals of the functions given to `own`, and waits for those and for the running
-   * jobs, so neither may await it. It waits up to 5 s for the loops that are handling a message,
-   * and then up to 5 s for the sends in flight.
+   * It first waits for the running jobs, which may need locks and streams. Then it aborts the
+   * signals of the functions given to `own`, and waits for those. Neither a job nor such a function
+   * may await it. It waits up to 5 s for the loops that are handling a message, and then up to 5 s
+   * for the sends in flight.
    *
-   * From here on, `own`, `listen`, `events` and `watch` reject with `Closed`. Other calls still work.
+   * Once the jobs have ended, `own`, `listen`, `events` and `watch` reject with `Closed`.
+   * Other calls still work.
    */
   async close(): Promise<void> {
     this.drain();
+    for (const worker of this.#workers.keys()) {
+      if (worker.isBusy) await worker.idle();
+    }
     this.#closing.abort(new Closed());
     const closing = [...this.#streams].map((stream) => stream.close());
     await Promise.allSettled([...closing, ...this.#workers.values(), this.#owners.settle()]);

@@ -111,6 +111,16 @@ export class Worker implements Drainable {
     this.#changed.notify();
   }
 
+  /** Whether it has jobs that have not ended. */
+  get isBusy(): boolean {
+    return this.#attempts.size > 0;
+  }
+
+  /** Waits until its jobs have ended. */
+  idle(): Promise<void> {
+    return this.#changed.until(() => !this.isBusy);
+  }
+
   async giveBack(): Promise<void> {
     await Promise.all([...this.#attempts].map((attempt) => attempt.giveBack()));
   }
@@ -127,7 +137,7 @@ export class Worker implements Drainable {
     ];
     await this.#takeJobs(handler).catch((error) => this.#fail(error));
     cancelTimer();
-    await this.#changed.until(() => this.#attempts.size === 0);
+    await this.idle();
     // A program that calls `work` in a loop must not starve its timers once it is drained.
     await sleep(0);
     for (const cleanup of cleanups) cleanup();

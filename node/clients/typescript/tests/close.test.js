@@ -89,3 +89,23 @@ test("close waits for the sends in flight", async (t) => {
   await mesh.close();
   assert.equal(calls.length, 10);
 });
+
+test("a job that close waits for keeps its lock and its stream, and gets more", async (t) => {
+  const { mesh, calls } = await connect(t);
+  let closing;
+  await mesh.work("jobs", async () => {
+    const chat = await mesh.listen("chat");
+    await mesh.own("held", async (owner) => {
+      closing = mesh.close();
+      await mesh.own("later", () => {});
+      assert.equal(owner.lost, false);
+    });
+    for (const stream of [chat, await mesh.listen("news"), await mesh.watch()]) {
+      assert.equal((await stream.next()).done, false);
+    }
+  });
+  await closing;
+  assert.ok(calls.includes("POST /v1/jobs/1/done"));
+  assert.ok(calls.includes("DELETE /v1/roles/news/messages?after=2"));
+  await assert.rejects(mesh.own("later"), Closed);
+});
