@@ -25,6 +25,7 @@ from .caller import Caller, answer_of
 from .calls import Answer, Call, Endpoint, Query, Steps, segment
 from .connection import Interrupt, shut_down
 from .errors import MayHaveArrived, RolecastError, reason_of
+from .greenlets import call_from_signal_handler
 from .retry import Retry
 from .wildcards import warn_of_foreign_wildcard
 
@@ -137,6 +138,7 @@ class Cursor:
         self.retry = Retry(f"the stream of {call.path}", patience)
         self._endpoint = endpoint
         self._last_id = ""
+        self._has_events = False
         self._parser = EventParser()
         # The ids of the events that the program has not taken, if it can hand them back.
         self._untaken: deque[str] | None = None
@@ -185,6 +187,11 @@ class Cursor:
         """Read what happens in the mesh."""
         return cls(endpoint, Call("GET", "/v1/events"), endpoint.stream_patience)
 
+    @property
+    def awaits_greeting(self) -> bool:
+        """Whether `hand_back` still needs the id of the first event, with which the node greets."""
+        return self._untaken is not None and not self._has_events
+
     def headers(self) -> dict[str, str]:
         """Give the headers of the request that opens or resumes the stream."""
         headers = self._endpoint.headers("text/event-stream")
@@ -207,6 +214,10 @@ class Cursor:
             raise MayHaveArrived("the node ended the stream", type="cut-off")
         ids, arrivals = self._parser.decode(piece)
         if ids:
+            if self.awaits_greeting and arrivals[0][0] == "holding":
+                # A program that closes without reading hands back everything after the greeting.
+                self._taken_id = ids[0]
+            self._has_events = True
             self._last_id = ids[-1]
             if self._untaken is not None:
                 self._untaken.extend(ids)
@@ -220,7 +231,7 @@ class Cursor:
 
     def confirm(self) -> Steps[None] | None:
         """Record that the program has handled its events; give the steps that say so, if that is due."""
-        if not self.confirms:
+        if not self.confirms or not self._taken_id:
             return None
         self._handled_id = self._taken_id
         is_due = not self._untaken or time.monotonic() >= self._confirmed_at + _CONFIRMED_EVERY_S
@@ -287,6 +298,9 @@ class EventSource(Iterator[Arrival]):
         self._process = os.getpid()
         self._ready: deque[Arrival] = deque()
         self._is_closed = threading.Event()
+        self._is_reading = False
+        # Whether `for` or `with` will show if the program has finished its last event.
+        self.has_block = False
         self._fetching = Interrupt()
         self._connection: HTTPConnection | None = None
         self._sock: socket.socket | None = None
@@ -304,6 +318,15 @@ class EventSource(Iterator[Arrival]):
         return self._sock is not None and not self.is_closed
 
     def __next__(self) -> Arrival:
+        self._is_reading = True
+        try:
+            return self._take()
+        finally:
+            self._is_reading = False
+            if self.is_closed:
+                self._hand_back_if_due()
+
+    def _take(self) -> Arrival:
         if confirming := self._cursor.confirm():
             try:
                 self._caller.run(confirming)
@@ -325,7 +348,12 @@ class EventSource(Iterator[Arrival]):
         self.disconnect()
 
     def open(self) -> None:
-        """Open a connection unless there is one, however long it takes."""
+        """Connect, and wait for the greeting of a role, however long it takes."""
+        self._ensure_connected()
+        if self._cursor.awaits_greeting:
+            self._ready.extend(self.read())
+
+    def _ensure_connected(self) -> None:
         while self._response is None and not self.is_closed:
             try:
                 self._connect()
@@ -335,7 +363,7 @@ class EventSource(Iterator[Arrival]):
     def read(self) -> list[Arrival]:
         """Wait for the next events; there are none after `close`."""
         while True:
-            self.open()
+            self._ensure_connected()
             if self._response is None or self.is_closed:
                 return []
             try:
@@ -352,13 +380,14 @@ class EventSource(Iterator[Arrival]):
         return name, self._caller.run(operations.fetch_payload(data), self._fetching)
 
     def close(self) -> None:
-        """End it; a thread that waits for the next event goes on at once."""
+        """End it, and hand back the unread events; a thread that waits for one goes on at once."""
         self._is_closed.set()
         # A forked child shares the sockets with its parent.
         if self._process == os.getpid():
             self._fetching.shut_down(socket.SHUT_RDWR)
             if (sock := self._sock) is not None:
                 shut_down(sock, socket.SHUT_RDWR)
+        call_from_signal_handler(self._hand_back_if_due)
 
     def finish(self, is_interrupted: bool = False) -> None:
         """Disconnect for good, and hand back the events that were not read."""
@@ -375,6 +404,11 @@ class EventSource(Iterator[Arrival]):
             response.close()
         if connection is not None:
             connection.close()
+
+    def _hand_back_if_due(self) -> None:
+        """Hand back after `close`, unless a read may yet take an event, or a block confirm one."""
+        if not self._is_reading and not (self.has_block and self._cursor.has_unhandled):
+            self._cursor.abandon()
 
     def _recover(self, error: BaseException) -> None:
         """Drop the connection and pause; raise the error if another connection would not help."""

@@ -29,7 +29,12 @@ class Events(Iterator[Event]):
     def __next__(self) -> Event:
         return self._parse(*next(self._source))
 
+    def __iter__(self) -> Events:
+        return self.__enter__()
+
     def __enter__(self) -> Events:
+        if isinstance(self._source, EventSource):
+            self._source.has_block = True
         return self
 
     def __exit__(self, error: object = None, *_: object) -> None:
@@ -52,13 +57,15 @@ class Messages(Iterator[Message]):
         self._role = role
 
     def __next__(self) -> Message:
-        for event in self._events:
-            if isinstance(event, Message):
-                return event
+        while not isinstance(event := next(self._events), Message):
             log_event(self._role, event)
-        raise StopIteration
+        return event
+
+    def __iter__(self) -> Messages:
+        return self.__enter__()
 
     def __enter__(self) -> Messages:
+        self._events.__enter__()
         return self
 
     def __exit__(self, error: object = None, *_: object) -> None:

@@ -20,6 +20,7 @@ from rolecast import (
 from rolecast.event_source import EventParser
 
 from .case import NodeCase
+from .clients import ClientCase
 from .mock_node import BreakOff, MockNode, Respond, Stream, event, problem
 
 READ = "GET /v1/roles/chat/messages"
@@ -129,7 +130,7 @@ class Listening(NodeCase):
         self.assertEqual(ids, [None] + ["1-1-2"] * 4)
 
     def test_another_thread_ends_it(self):
-        self.node.on(READ, Stream([b":\n\n"]))
+        self.node.on(READ, Stream([event("holding", 1)]))
         messages = self.mesh.listen("chat")
         threading.Timer(0.05, messages.close).start()
         self.assertEqual(list(messages), [])
@@ -144,7 +145,7 @@ class Listening(NodeCase):
             self.assertEqual(list(messages), [])
 
     def test_ctrl_c_ends_it_at_once(self):
-        self.node.on(READ, Stream([b":\n\n"]))
+        self.node.on(READ, Stream([event("holding", 1)]))
         # In the background of a script, SIGINT is ignored and Python installs no handler.
         former = signal.signal(signal.SIGINT, signal.default_int_handler)
         self.addCleanup(signal.signal, signal.SIGINT, former)
@@ -155,6 +156,76 @@ class Listening(NodeCase):
                 threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGINT)).start()
                 next(messages)
             self.assertLess(time.monotonic() - began, 2)
+
+
+class HandingBack(ClientCase):
+    def listen(self, **options):
+        self.node = MockNode()
+        self.addCleanup(self.node.close)
+        greeting = event("holding", 1)
+        messages = [event("message", n, kind="multicast", payload="x") for n in (2, 3)]
+        self.node.on(READ, Stream([greeting[:9], greeting[9:], *messages]))
+        self.node.on("POST /v1/roles/chat/ack", Respond(204))
+        return self.connect(self.node.url).listen("chat", **options)
+
+    def handed_back(self):
+        return [call.query["after"] for call in self.node.of("DELETE /v1/roles/chat/messages")]
+
+    def test_close_before_the_first_read(self):
+        messages = self.listen()
+        messages.close()
+        self.assertEqual(self.handed_back(), ["1"])
+
+    def test_leaving_the_block_before_the_first_read(self):
+        with self.listen(slow="wait"):
+            pass
+        self.assertEqual(self.handed_back(), ["1"])
+
+    def test_close_after_next(self):
+        with self.listen() as messages:
+            next(messages)
+            messages.close()
+            self.assertEqual(self.handed_back(), ["2"])
+        self.assertEqual(self.handed_back(), ["2"])
+
+
+class AioHandingBack(HandingBack):
+    is_aio = True
+
+
+class ClosingWithAnUnconfirmedMessage(NodeCase):
+    def setUp(self):
+        super().setUp()
+        message = event("message", 2, kind="multicast", payload="x")
+        self.node.on(READ, Stream([event("holding", 1), message]))
+        self.node.on("POST /v1/roles/chat/ack", Respond(204))
+        self.messages = self.mesh.listen("chat", slow="wait")
+
+    handed_back = HandingBack.handed_back
+
+    def test_it_comes_again_if_there_is_no_loop_or_block(self):
+        next(self.messages)
+        self.messages.close()
+        self.assertEqual(self.handed_back(), ["1"])
+
+    def test_a_read_after_the_hand_back_confirms_nothing(self):
+        next(self.messages)
+        self.messages.close()
+        self.assertEqual(list(self.messages), [])
+        confirmations = self.node.of("POST /v1/roles/chat/ack")
+        self.assertEqual([call.query for call in confirmations], [{"upto": "1"}])
+
+    def test_the_end_of_a_loops_body_confirms_it(self):
+        for _ in self.messages:
+            self.messages.close()
+            self.assertEqual(self.handed_back(), [])
+        self.assertEqual(self.handed_back(), ["2"])
+
+    def test_the_end_of_a_block_confirms_it(self):
+        with self.messages:
+            next(self.messages)
+            self.messages.close()
+        self.assertEqual(self.handed_back(), ["2"])
 
 
 class ListeningWithAsyncio(NodeCase):

@@ -70,9 +70,9 @@ class EventSource:
         self.has_loop = False
 
     async def open(self) -> None:
-        """Open a connection unless there is one, however long it takes."""
-        if self._connection is None and not self._is_closed:
-            await self._finish(lambda: self._connect(0.0))
+        """Connect, and wait for the greeting of a role, however long it takes."""
+        while not self._is_closed and (self._connection is None or self._cursor.awaits_greeting):
+            await self._advance()
 
     async def next(self) -> Arrival | None:
         """Give the next event, or None after `close`. It may be cancelled."""
@@ -92,15 +92,8 @@ class EventSource:
             elif self._ready:
                 self._cursor.note_taken(self._ready[0])
                 return self._ready.popleft()
-            elif self._connection is None:
-                await self.open()
             else:
-                try:
-                    self._ready.extend(self._cursor.feed(await self._connection.read()))
-                except OSError as error:
-                    self._reconnect(stream_broke(error))
-                except RolecastError as error:
-                    self._reconnect(error)
+                await self._advance()
         if self._is_hand_back_due:
             self._is_hand_back_due = False
             await Background(self._cursor.hand_back)
@@ -147,6 +140,18 @@ class EventSource:
     def note_interrupted(self) -> None:
         """Record that the program may not have finished its last event."""
         self._cursor.note_interrupted()
+
+    async def _advance(self) -> None:
+        """Open a connection, or read the next piece from it."""
+        if self._connection is None:
+            await self._finish(lambda: self._connect(0.0))
+            return
+        try:
+            self._ready.extend(self._cursor.feed(await self._connection.read()))
+        except OSError as error:
+            self._reconnect(stream_broke(error))
+        except RolecastError as error:
+            self._reconnect(error)
 
     async def _finish(self, start: Callable[[], Awaitable[None]]) -> None:
         """Wait for the task, which is started unless there is one."""
