@@ -576,6 +576,7 @@ impl Engine {
     }
 
     fn on_acks(&mut self, now: Time, node: NodeId, acks: &Acks) -> Result<(), &'static str> {
+        self.cx.links.on_acks(node);
         if let Some(cargo) = self.cx.link_layer().on_session_acks(node, acks)? {
             self.on_frames_acked(
                 now,

@@ -63,6 +63,8 @@ pub(crate) struct Indirect {
     pub(super) any_link: bool,
     /// The idle-closed peers for which something is to be sent.
     pub(super) needed: Vec<NodeId>,
+    /// The peers that count as idle-closed although their link or route has failed, and may have lost acknowledgements.
+    pub(super) interrupted: BTreeSet<NodeId>,
     /// The needed peers whose routes wait for a link to their daemon, by daemon.
     deferred: BTreeMap<NodeId, Vec<NodeId>>,
     /// The roles whose holders the program wants links to, each with the number of its channels.
@@ -101,7 +103,7 @@ impl Peer {
 impl Links {
     /// Whether a tick has to look after links to indirect peers.
     pub(crate) fn has_indirect_links(&self) -> bool {
-        self.indirect.any_link
+        self.indirect.any_link || !self.indirect.interrupted.is_empty()
     }
 
     /// Whether there are so many peers that work which concerns all of them is rationed.
@@ -155,6 +157,16 @@ impl Links {
     pub(crate) fn on_message_control(&mut self, node: NodeId) {
         if self.indirect.any {
             self.on_busy(node);
+        }
+    }
+
+    /// Records that acknowledgements are sent to a peer or have come from it, or would be sent if there were a link.
+    #[inline]
+    pub(crate) fn on_acks(&mut self, node: NodeId) {
+        if self.indirect.any
+            && let Some(peer) = self.get_mut(node)
+        {
+            peer.activity.has_acks = true;
         }
     }
 
@@ -477,6 +489,7 @@ impl LinkLayer<'_> {
 
     /// Dials the indirect peers whose routes should give way to links, and asks the idle ones to close.
     pub(crate) fn tend_indirect(&mut self, now: Time, is_needed: impl Fn(NodeId) -> bool) {
+        self.reopen_interrupted(now);
         if !self.links.indirect.any {
             return;
         }
@@ -539,6 +552,26 @@ impl LinkLayer<'_> {
             if !self.is_worth_a_search(identity.id) || self.known_route(now, identity.id).is_some()
             {
                 self.keep_in_touch(now, identity, now);
+            }
+        }
+    }
+
+    /// Opens the known route to each interrupted peer once it is sound, so that both ends repeat their acknowledgements.
+    fn reopen_interrupted(&mut self, now: Time) {
+        for node in std::mem::take(&mut self.links.indirect.interrupted) {
+            let may_have_lost = |peer: &Peer| {
+                peer.is_indirect()
+                    && peer.is_dormant()
+                    && peer.activity.has_acks
+                    && peer.session.is_some()
+            };
+            if !self.links.get(node).is_some_and(may_have_lost) {
+                continue;
+            }
+            if self.known_route(now, node).is_some() {
+                self.links.reopen(node, false);
+            } else {
+                self.links.indirect.interrupted.insert(node);
             }
         }
     }

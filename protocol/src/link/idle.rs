@@ -43,6 +43,8 @@ pub(crate) struct Activity {
     pub(super) asked_at: Option<Time>,
     /// Whether this node has sent a frame to an indirect peer while it awaited the close. The peer may not have read it.
     has_crossed_close: bool,
+    /// Whether acknowledgements were exchanged since both ends last agreed to close. Only a hello has lost ones repeated.
+    pub(super) has_acks: bool,
 }
 
 impl Activity {
@@ -227,6 +229,7 @@ impl Links {
         *link = Link::idle_closed(now, link.hello);
         peer.stand_in.is_chosen = false;
         peer.activity.asked_at = None;
+        peer.activity.has_acks = false;
         peer.dial = Dial {
             addr: peer.dial.addr,
             ..Dial::default()
@@ -243,6 +246,9 @@ impl Links {
         let is_unlinked = peer.link.is_none() && peer.trial.is_none();
         if is_unlinked {
             peer.reachable_at = Some(now);
+            if peer.activity.has_acks {
+                self.indirect.interrupted.insert(member.id);
+            }
             self.put_idle_closed(now, member.id, Some(member.epoch));
         }
         is_unlinked
@@ -251,6 +257,7 @@ impl Links {
     /// Closes the routes to and from an indirect peer as idle.
     pub(super) fn mark_route_idle_closed(&mut self, now: Time, node: NodeId) {
         self.put_idle_closed(now, node, self.incarnation_of_link(node));
+        self.get_or_create(node).activity.has_acks = false;
         self.update_routed_peers(node);
     }
 

@@ -227,6 +227,7 @@ impl Context {
     }
 
     pub(crate) fn send_acks(&mut self, node: NodeId, flows: Vec<FlowAck>) {
+        self.links.on_acks(node);
         let epoch = self.links.incarnation_of_link(node);
         // The session may have to be created: the last one ended with the peer's previous incarnation, and none was needed since.
         let session = epoch.and_then(|epoch| self.links.session(node, epoch));
