@@ -5,6 +5,7 @@ mod differences;
 mod guests;
 mod inbound;
 mod incarnations;
+mod newcomers;
 mod orphans;
 pub(crate) mod own;
 mod probing;
@@ -30,6 +31,7 @@ use rand::rngs::ChaCha8Rng;
 use self::daemon::Downstream;
 use self::guests::Guest;
 use self::incarnations::KnownIncarnations;
+use self::newcomers::Newcomers;
 use self::orphans::Handshakes;
 use self::probing::Probes;
 use self::revocations::Revocations;
@@ -94,6 +96,7 @@ pub struct Membership {
     pub(crate) heard: Option<NodeId>,
     pub(crate) seeds: Seeds,
     pub(crate) tombs: Tombs,
+    pub(crate) newcomers: Newcomers,
     pub(crate) wants: Wants,
     pub(crate) assemblies: Assemblies,
     pub(crate) incarnations: KnownIncarnations,
@@ -166,6 +169,7 @@ impl Membership {
             certified: BTreeMap::new(),
             heard: None,
             tombs: Tombs::default(),
+            newcomers: Newcomers::default(),
             wants: Wants::default(),
             assemblies: Assemblies::default(),
             incarnations: KnownIncarnations::default(),

@@ -229,6 +229,11 @@ impl Registry {
 
     /// The weight of this node's part of the mesh; `None` if an old node is in it.
     pub(crate) fn weight(&self) -> Option<Weight> {
+        self.weight_without(|_| false)
+    }
+
+    /// The same without some members.
+    pub(crate) fn weight_without(&self, is_left_out: impl Fn(NodeId) -> bool) -> Option<Weight> {
         let mut machines = BTreeSet::new();
         let mut nodes = 0;
         let records = self.members().map(|member| &member.record);
@@ -236,7 +241,7 @@ impl Registry {
             if record.is_old() {
                 return None;
             }
-            if record.attached.is_none() {
+            if record.attached.is_none() && !is_left_out(record.identity.id) {
                 machines.insert(record.identity.addr.ip());
                 nodes += 1;
             }

@@ -17,7 +17,7 @@ use crate::wire::codec::{parse, restore, shorten};
 use crate::wire::entry::Entry;
 use crate::wire::frame::{Frame, Gone, PULL_MAX};
 use crate::wire::packet::{News, Packet, PacketBuilder};
-use crate::{Epoch, NodeId, Output, Record, Time};
+use crate::{NodeId, Output, Record, Time};
 
 /// A guest that has had no daemon for so many probe periods considers every member down, as they consider it.
 const ALONE_AFTER_PERIODS: u32 = 20;
@@ -217,21 +217,5 @@ impl Membership {
         });
         let down = members.map(|node| SwimMember::new(SwimId(node), 0, State::Down));
         self.swim.apply(self.now, Vec::from_iter(down));
-    }
-
-    /// If the daemon lists members that a guest has long considered down, the guest starts over in its next incarnation.
-    pub(crate) fn rejoin_as_guest(&mut self, from: NodeId, listed: &[Entry]) {
-        let patience = 2 * self.heartbeat_period();
-        let is_wrong = |entry: &Entry| {
-            let since = self.tombs.down_since(entry.id, entry.stamp.epoch);
-            since.is_some_and(|since| self.now.since(since) > patience)
-        };
-        if self.guest.is_some() && self.peers.daemon == Some(from) && listed.iter().any(is_wrong) {
-            self.pardon_all(from);
-            let mut next = self.swim.identity();
-            next.0.epoch = Epoch(next.epoch().0.saturating_add(1));
-            self.swim.change_identity(self.now, next);
-            self.settle();
-        }
     }
 }

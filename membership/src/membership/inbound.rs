@@ -200,10 +200,9 @@ impl Membership {
             self.tell_later_incarnation(src);
             return;
         }
-        let refused = parsed.header.message == Message::TurnUndead
-            && parsed.header.dst == self.swim.identity()
-            && self.tombs.epoch(from) == Some(src.epoch());
-        if refused && !self.yields_to(src, datagram.side, datagram.weight()) {
+        let is_refusal = parsed.header.message == Message::TurnUndead
+            && parsed.header.dst == self.swim.identity();
+        if is_refusal && !self.accepts_refusal(src, datagram) {
             return;
         }
         self.answer_suspicions(src, &parsed);
@@ -218,6 +217,15 @@ impl Membership {
         }
         if parsed.header.dst == self.swim.identity() && self.tombs.epoch(from).is_none() {
             self.on_probe_message(src, &parsed.header.message);
+        }
+    }
+
+    /// Whether this node rejoins because a peer says that it is down.
+    fn accepts_refusal(&mut self, src: SwimId, datagram: &Packet<'_>) -> bool {
+        if self.tombs.epoch(src.id()) == Some(src.epoch()) {
+            self.yields_to(src, datagram.side, datagram.weight())
+        } else {
+            !self.refuses_newcomer(src, datagram.side, datagram.weight())
         }
     }
 

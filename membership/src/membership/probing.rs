@@ -295,6 +295,7 @@ impl Membership {
 
     /// A member has answered, to this node or to a helper.
     pub(crate) fn on_answer(&mut self, id: NodeId, number: ProbeNumber) {
+        self.note_vouching(id);
         if let Some(call) = self.roll_call.as_mut().filter(|_| number == 0) {
             call.on_answer(id);
         }

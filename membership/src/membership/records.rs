@@ -54,6 +54,7 @@ impl Membership {
         if !is_wanted {
             // Anti-entropy sends only records of live nodes, so the sender is a witness that this one is alive.
             self.tombs.doubt(self.now, from, id, epoch);
+            self.follow_daemon_verdicts(from, &[Entry { id, stamp }]);
         }
         is_wanted
     }
@@ -215,7 +216,7 @@ impl Membership {
         if self.may(from).is_guest() {
             return self.correct_guest(from, &difference.theirs);
         }
-        self.rejoin_as_guest(from, &difference.theirs);
+        self.follow_daemon_verdicts(from, &difference.theirs);
         let mut pull = Vec::new();
         let mut gone = Vec::new();
         for entry in difference.theirs {

@@ -98,6 +98,7 @@ impl Membership {
         }
         self.incarnations.learned += 1;
         self.add_to_round(id);
+        self.note_newcomer(id);
         let until = self.now + self.tempo.probe_period * MEETING_PROBES;
         self.peers.expect(self.now, id, until);
         let epoch = node.epoch();
@@ -119,6 +120,7 @@ impl Membership {
             self.peers.hail(self.now, identity);
         }
         if let Some(record) = self.registry.remove(id) {
+            self.tombs.note_member(id);
             if record.is_watching {
                 self.uncover(id);
             }

@@ -18,6 +18,7 @@ use crate::random::jitter;
 use crate::swim::LEFT;
 use crate::swim::tempo::TOMBSTONE_TIME;
 use crate::wire::codec::packet;
+use crate::wire::entry::Entry;
 use crate::wire::frame::Gone;
 use crate::wire::packet::{Side, Weight};
 use crate::{Epoch, Identity, NodeId, Time};
@@ -37,6 +38,8 @@ struct Tomb {
     since: Time,
     /// The node left gracefully, and will not answer.
     left: bool,
+    /// Whether the node was a member here, so that a session with it may have ended. Otherwise its death is hearsay.
+    was_member: bool,
     /// SWIM has forgotten that the node is down; it is still contacted.
     pardoned: bool,
     next_call: Time,
@@ -55,10 +58,13 @@ pub(crate) struct Tombs {
 impl Tombs {
     /// Adds a tombstone; returns the incarnation that is evicted, if there are too many.
     pub(crate) fn bury(&mut self, now: Time, node: Identity, left: bool) -> Option<Identity> {
+        let before = self.tombs.get(&node.id).filter(|tomb| !tomb.pardoned);
+        let was_member = before.is_some_and(|tomb| tomb.was_member);
         let tomb = Tomb {
             node,
             since: now,
             left,
+            was_member,
             pardoned: false,
             next_call: now,
             refused: None,
@@ -105,6 +111,18 @@ impl Tombs {
         self.tombs
             .get(&node.id)
             .is_some_and(|tomb| tomb.left && tomb.node.epoch >= node.epoch)
+    }
+
+    /// Records that a node that is down was a member here.
+    pub(crate) fn note_member(&mut self, id: NodeId) {
+        if let Some(tomb) = self.tombs.get_mut(&id) {
+            tomb.was_member = true;
+        }
+    }
+
+    fn has_failed_member(&self) -> bool {
+        let mut tombs = self.tombs.values();
+        tombs.any(|tomb| tomb.was_member && !tomb.left && !tomb.pardoned)
     }
 
     /// Withdraws all declarations of failure, but not the leaves; returns the incarnations, each with the time at which it was declared down.
@@ -279,12 +297,37 @@ impl Membership {
             }
             return false;
         }
-        self.pardon_all(src.id());
-        true
+        self.pardon_all(src.id())
+    }
+
+    /// If its daemon lists members that a watched process has long considered down, the process starts over in its next incarnation.
+    ///
+    /// It contacts no node that is down, and the other side of a partition may never have heard of it.
+    pub(crate) fn follow_daemon_verdicts(&mut self, from: NodeId, listed: &[Entry]) {
+        let patience = 2 * self.heartbeat_period();
+        if !self.is_watched || self.peers.daemon != Some(from) {
+            return;
+        }
+        let is_wrong = |entry: &Entry| {
+            let since = self.tombs.down_since(entry.id, entry.stamp.epoch);
+            since.is_some_and(|since| self.now.since(since) > patience)
+        };
+        if !listed.iter().any(is_wrong) {
+            return;
+        }
+        if self.pardon_all(from) {
+            let mut next = self.swim.identity();
+            next.0.epoch = Epoch(next.epoch().0.saturating_add(1));
+            self.swim.change_identity(self.now, next);
+        }
+        self.settle();
     }
 
     /// Withdraws this node's declarations of failure, and asks a peer which of those nodes are alive.
-    pub(crate) fn pardon_all(&mut self, peer: NodeId) {
+    ///
+    /// Returns whether that takes a new incarnation. It does not for a node that started on its side, and has lost nothing of the other.
+    fn pardon_all(&mut self, peer: NodeId) -> bool {
+        let has_lost_members = self.tombs.has_failed_member();
         let pardoned = self.tombs.pardon_all();
         for &(_, node) in &pardoned {
             self.incarnations.note(NodeEpoch::of(node));
@@ -297,6 +340,7 @@ impl Membership {
         let untold = pardoned.into_iter().filter(|(since, _)| *since >= told_at);
         let alive = untold.map(|(_, node)| SwimMember::alive(SwimId(node)));
         self.swim.apply(self.now, alive);
+        has_lost_members
     }
 
     /// A peer has declared down incarnations that are alive here: the rumour of their death was lost, or it was false.

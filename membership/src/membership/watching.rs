@@ -349,6 +349,7 @@ impl Membership {
                 return;
             }
             self.swim.health.improve();
+            self.note_vouching(from);
             self.await_heartbeat();
         }
         self.begin_exchange();

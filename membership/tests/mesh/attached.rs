@@ -218,6 +218,31 @@ fn one_machine_with_many_processes_does_not_outweigh_two_machines() {
 }
 
 #[test]
+fn what_starts_on_the_smaller_side_makes_no_node_of_the_larger_one_rejoin() {
+    // A daemon, or its process.
+    for (seed, restarted) in (0..16).zip([3, 7].into_iter().cycle()) {
+        let mut net = hosts(seed, 4, 1);
+        net.run(SECOND * 30);
+        net.split(|place| u32::from(place % 4 == 3));
+        net.run(SECOND * (1 + seed as u32 / 2 * 4));
+        let mut record = Record::new(net.identity(restarted, 1_000));
+        record
+            .attached
+            .clone_from(&net.view(restarted).record().attached);
+        net.crash(restarted);
+        net.start_with(restarted, record, &[0, 3, 7]);
+        net.run(SECOND * 240);
+        let since = net.now();
+        net.heal();
+        net.run(SECOND * 90);
+        assert!(net.all_know_all(), "seed {seed}");
+        let renewed = net.seen(since, |event| matches!(event, Event::Renewed(_)));
+        let is_cut_off = |(_, place): &(_, usize)| place % 4 == 3;
+        assert!(renewed.iter().all(is_cut_off), "seed {seed}: {renewed:?}");
+    }
+}
+
+#[test]
 fn beside_an_old_node_all_nodes_count_members_as_it_does() {
     for seed in 0..10 {
         assert_eq!(rejoined_after_a_split(seed, 0), [0, 1], "seed {seed}");
