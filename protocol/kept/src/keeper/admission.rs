@@ -53,6 +53,10 @@ enum Standing {
 }
 
 impl Roster {
+    pub(super) fn has_visits(&self) -> bool {
+        !self.visits.is_empty()
+    }
+
     /// Whether a worker that wants the filter `wanted` has to give way to another one.
     ///
     /// One that enters gives way to any other. One that works does so only to a worker that has asked for the current filter, and not after an operator has changed it.
@@ -109,7 +113,7 @@ impl Leader<'_> {
         let now_ms = self.now_ms();
         self.state.rosters.retain(|consumer, roster| {
             (roster.visits).retain(|_, visit| visit.at_ms + REMEMBERED_MS > now_ms);
-            !roster.visits.is_empty() || self.store.state.consumer(consumer).is_some()
+            roster.has_visits() || self.state.schedulers.contains_key(consumer)
         });
     }
 
@@ -198,6 +202,9 @@ impl Leader<'_> {
         // Otherwise the rival speaks for this node.
         if !(query.has_local_rival && standing == Standing::Waiting) {
             roster.visits.insert(from, visit);
+        }
+        if !self.state.schedulers.contains_key(&query.consumer) {
+            self.state.changed.insert(query.consumer.role.clone());
         }
         match standing {
             Standing::Waiting => self.reserve(id, query),

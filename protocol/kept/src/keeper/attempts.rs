@@ -6,6 +6,7 @@
 //! A message may kill a process that is both its worker and the leader, and then nobody reports an outcome.
 //! So once an attempt has had no end, the leader also commits the worker of each later one, and its successor counts that worker as lost.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use rand::RngExt as _;
@@ -16,15 +17,19 @@ use rolecast_queue::{
 };
 use rolecast_quorum::SEATS_MAX;
 
+use super::admission::Roster;
 use super::leading::{Leader, Proposal, message_id};
 use super::scheduler::{End, Fetched, Scheduler, Stage, TURN_BYTES, TURN_MESSAGES, Turn};
 use super::{Order, Output};
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Format, Next, Settled};
 use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
+use crate::state::State;
 use crate::state::consumer::{Consumer, NO_REASON};
 use crate::state::role::Role;
 
 const REASON_BYTES_MAX: usize = 1_024;
+/// How long the scheduler of a queue outlasts its last job and its last worker.
+const UNUSED_MS: u64 = 5_000;
 
 /// A message to be offered to a consumer's workers.
 #[derive(Clone, Debug)]
@@ -188,11 +193,45 @@ impl Leader<'_> {
         self.state.changed.insert(role.clone());
     }
 
+    /// Lets the attempts that are under way from a position on run again; the ends that are known come before that.
+    pub(super) fn mark_rewound(&mut self, id: &ConsumerId, position: u64) -> io::Result<()> {
+        self.with_scheduler(id, |leader, _, scheduler| {
+            scheduler.rewind(position);
+            leader.propose_ends(id, scheduler)
+        })
+        .unwrap_or(Ok(()))
+    }
+
     /// Recalls what no worker has begun, because it was selected under a consumer's former settings, or before earlier messages came back.
     pub(super) fn recall_all(&mut self, id: &ConsumerId) {
         self.with_scheduler(id, |leader, _, scheduler| {
-            let is_offered = |stage| matches!(stage, Stage::Offered(_) | Stage::Running(..));
-            for position in scheduler.positions_where(is_offered) {
+            for position in scheduler.positions_where(Stage::may_be_recalled) {
+                leader.order(id, Order::Recall(position));
+            }
+        });
+    }
+
+    /// Recalls what no worker has begun, if its order puts it behind a requeued dead letter.
+    pub(super) fn recall_behind_revived(&mut self, id: &ConsumerId) {
+        self.with_scheduler(id, |leader, _, scheduler| {
+            let state = &leader.store.state;
+            let (role, consumer) = state.consumer(id).expect("the consumer exists");
+            // To an in-order consumer, all messages are of one group.
+            let is_in_order = consumer.settings.is_in_order == Some(true);
+            let group_of = |at| {
+                if is_in_order {
+                    Some(0)
+                } else {
+                    role.tags(at).group
+                }
+            };
+            let revived = consumer.progress.keys().copied();
+            let revived = revived.filter(|at| consumer.is_revived(*at));
+            let revived = BTreeSet::from_iter(revived.filter_map(|at| Some((group_of(at)?, at))));
+            let is_behind = |group, at| revived.range((group, 0)..(group, at)).next().is_some();
+            let mut offered = scheduler.positions_where(Stage::may_be_recalled);
+            offered.retain(|at| group_of(*at).is_some_and(|group| is_behind(group, *at)));
+            for position in offered {
                 leader.order(id, Order::Recall(position));
             }
         });
@@ -227,11 +266,22 @@ impl Leader<'_> {
         self.order(id, Order::Retire);
     }
 
-    /// Retires the consumers that the state has forgotten to make room for other roles.
-    pub(super) fn retire_orphans(&mut self) {
-        let ids = self.state.schedulers.keys();
-        let orphans = ids.filter(|id| self.store.state.consumer(id).is_none());
-        for id in Vec::from_iter(orphans.cloned()) {
+    /// Ends the schedulers that are not needed, each of which costs the driver a task. The state may have forgotten their consumers, to make room for other roles.
+    pub(super) fn retire_unused(&mut self) {
+        let now_ms = self.now_ms();
+        let mut unused = Vec::new();
+        for (id, scheduler) in &mut self.state.schedulers {
+            let is_used = scheduler.window > 0
+                || !scheduler.is_at_rest()
+                || needs_scheduler(&self.store.state, &self.state.rosters, id);
+            let since_ms = scheduler.unused_since_ms.unwrap_or(now_ms);
+            scheduler.unused_since_ms = (!is_used).then_some(since_ms);
+            let is_over = !is_used && since_ms + UNUSED_MS <= now_ms;
+            if is_over || self.store.state.consumer(id).is_none() {
+                unused.push(id.clone());
+            }
+        }
+        for id in unused {
             self.retire(&id);
         }
     }
@@ -267,7 +317,9 @@ impl Leader<'_> {
     }
 
     fn ensure_scheduler(&mut self, id: &ConsumerId) {
-        if !self.state.schedulers.contains_key(id) && self.store.state.consumer(id).is_some() {
+        if !self.state.schedulers.contains_key(id)
+            && needs_scheduler(&self.store.state, &self.state.rosters, id)
+        {
             let now_ms = self.now_ms();
             let turn = Turn { id, now_ms };
             let scheduler = Scheduler::new(turn, &self.store.state, self.replica.last_index());
@@ -358,7 +410,7 @@ impl Leader<'_> {
         let selected = scheduler
             .get_mut(position)
             .expect("its attempt is under way");
-        if matches!(selected.stage, Stage::Offered(_) | Stage::Running(..)) {
+        if selected.stage.may_be_recalled() {
             self.order(id, Order::Recall(position));
         }
         if let Stage::Running(attempt, worker) = selected.stage
@@ -482,6 +534,9 @@ impl Leader<'_> {
         if let Some(worker) = worker {
             life.on_granted(worker);
         }
+        if selected.is_rewound && !is_returned {
+            return scheduler.release(turn, state, position);
+        }
         selected.stage = Stage::Ending { worker };
         let workers = self.state.workers_of(turn.id);
         let decision = life.on_outcome(outcome, &workers, self.rng.random());
@@ -525,6 +580,15 @@ impl Leader<'_> {
         scheduler.end_bytes += end.bytes();
         scheduler.ends.push(end);
     }
+}
+
+/// Whether a consumer has messages or workers to look after. One that only its jobs have created needs nothing between them.
+fn needs_scheduler(state: &State, rosters: &BTreeMap<ConsumerId, Roster>, id: &ConsumerId) -> bool {
+    state.consumer(id).is_some_and(|(_, consumer)| {
+        consumer.pending.count() > 0
+            || !consumer.is_implicit(&id.name)
+            || rosters.get(id).is_some_and(Roster::has_visits)
+    })
 }
 
 /// A job's own options override the consumer's settings.

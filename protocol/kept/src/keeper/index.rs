@@ -157,11 +157,9 @@ impl Index {
     }
 
     /// Lets a message hold up its group that was selected before this index was made.
-    pub(super) fn hold_group(&mut self, facts: Facts<'_>, position: u64) {
-        if let Some(group) = facts.group(position) {
-            self.groups.insert(position, group);
-            self.heads.insert((group, position));
-        }
+    pub(super) fn hold_group(&mut self, group: u64, position: u64) {
+        self.groups.insert(position, group);
+        self.heads.insert((group, position));
     }
 
     /// Pauses a message that was taken.

@@ -65,10 +65,10 @@ pub(super) enum Proposal {
         id: QueryId,
         roles: BTreeSet<RoleName>,
     },
-    /// A change that makes messages pending, so that the role's schedulers start over.
-    Change(QueryId, RoleName),
-    /// The same, and the earlier messages come before those that were offered.
-    Rewind(QueryId, ConsumerId),
+    /// Dead letters wait again, and come before the messages that were offered.
+    Revive(QueryId, RoleName),
+    /// The same for a consumer's messages from a position on.
+    Rewind(QueryId, ConsumerId, u64),
     Purge {
         id: QueryId,
         role: RoleName,
@@ -160,7 +160,7 @@ impl LeaderState {
     pub(super) fn resign(self, outputs: &mut VecDeque<Output>) {
         for proposal in self.proposals.into_values() {
             if let Proposal::Store { id, .. }
-            | Proposal::Change(id, ..)
+            | Proposal::Revive(id, ..)
             | Proposal::Rewind(id, ..)
             | Proposal::Purge { id, .. }
             | Proposal::Configure { id, .. }
@@ -187,7 +187,6 @@ impl Leader<'_> {
         may: &May,
         query: Query,
     ) -> io::Result<()> {
-        let change = |role: &RoleName| Proposal::Change(id, role.clone());
         let options = match query {
             Query::StoreWith { options, .. } => options,
             _ => StoreOptions::default(),
@@ -234,7 +233,7 @@ impl Leader<'_> {
                 consumer,
                 positions,
             } => {
-                let proposal = change(&role);
+                let proposal = Proposal::Revive(id, role.clone());
                 let command = Command::Revive {
                     role,
                     consumer,
@@ -381,7 +380,8 @@ impl Leader<'_> {
             return Ok(Some(Reply::NoConsumer));
         }
         let position = self.position_of(&consumer.role, start);
-        let proposal = Proposal::Rewind(id, consumer.clone());
+        self.mark_rewound(&consumer, position)?;
+        let proposal = Proposal::Rewind(id, consumer.clone(), position);
         self.change(&Command::Rewind(consumer, position), proposal)
     }
 
@@ -539,9 +539,8 @@ impl Leader<'_> {
         if !self.state.is_ready() {
             return Ok(());
         }
-        let roles = self.store.state.roles.keys();
-        self.state.changed.extend(roles.cloned());
-        self.retire_orphans();
+        self.note_busy_roles();
+        self.retire_unused();
         if cfg!(debug_assertions) {
             self.state
                 .schedulers
@@ -555,6 +554,22 @@ impl Leader<'_> {
         self.tidy()?;
         self.state.has_refused = false;
         Ok(())
+    }
+
+    /// Has the next turn look at the roles in which something may be left to do. Thousands of others may be idle.
+    fn note_busy_roles(&mut self) {
+        let LeaderState {
+            changed,
+            schedulers,
+            reads,
+            ..
+        } = &mut *self.state;
+        let roles = self.store.state.roles.iter();
+        let with_work = roles.filter(|(_, role)| role.has_work());
+        changed.extend(with_work.map(|(name, _)| name.clone()));
+        let busy = schedulers.iter().filter(|(_, own)| !own.is_at_rest());
+        changed.extend(busy.map(|(id, _)| id.role.clone()));
+        changed.extend(reads.awaited_roles().cloned());
     }
 
     /// Proposes the next entry that the passing of time calls for.
@@ -594,6 +609,8 @@ impl Leader<'_> {
                 return Ok(());
             }
             self.start_clock();
+            let roles = self.store.state.roles.keys();
+            self.state.changed.extend(roles.cloned());
             self.tick()?;
         }
         for (index, effect) in applied {
@@ -603,7 +620,9 @@ impl Leader<'_> {
         }
         let now_ms = self.now_ms();
         if self.state.due_ms.take_if(|due| *due <= now_ms).is_some() {
-            let roles = self.state.schedulers.keys().map(|id| id.role.clone());
+            let schedulers = self.state.schedulers.iter();
+            let waiting = schedulers.filter(|(_, scheduler)| scheduler.due_ms().is_some());
+            let roles = waiting.map(|(id, _)| id.role.clone());
             self.state.changed.extend(roles);
         }
         for role in std::mem::take(&mut self.state.changed) {
@@ -629,11 +648,16 @@ impl Leader<'_> {
                 (id, Reply::Limit(limit))
             }
             (Proposal::Reply(id, reply), _) => (id, reply),
-            (Proposal::Change(id, role), effect) => {
+            (Proposal::Revive(id, role), effect) => {
+                let consumers = self.state.schedulers.keys().filter(|id| id.role == role);
+                for consumer in Vec::from_iter(consumers.cloned()) {
+                    self.recall_behind_revived(&consumer);
+                }
                 self.start_over(&role);
                 (id, reply_to(effect))
             }
-            (Proposal::Rewind(id, consumer), effect) => {
+            (Proposal::Rewind(id, consumer, position), effect) => {
+                self.mark_rewound(&consumer, position)?;
                 self.recall_all(&consumer);
                 self.start_over(&consumer.role);
                 (id, reply_to(effect))
@@ -712,8 +736,7 @@ impl Leader<'_> {
 
     fn on_tidied(&mut self, effect: Effect) -> io::Result<()> {
         self.state.is_tidying = false;
-        let roles = self.store.state.roles.keys();
-        self.state.changed.extend(roles.cloned());
+        self.note_busy_roles();
         let Effect::Expired(count, expiries) = effect else {
             return Ok(());
         };

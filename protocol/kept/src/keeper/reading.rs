@@ -59,6 +59,11 @@ impl Reads {
         None
     }
 
+    /// The roles for whose outcomes queries wait.
+    pub(super) fn awaited_roles(&self) -> impl Iterator<Item = &RoleName> {
+        self.waiting.keys()
+    }
+
     pub(super) fn into_ids(self) -> impl Iterator<Item = QueryId> {
         let unconfirmed = self.unconfirmed.into_iter().map(|(_, read)| read);
         let reads = self

@@ -17,7 +17,7 @@ use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction};
 use super::index::{Facts, Index, Lane, Pause};
 use super::leading::message_id;
 use crate::canary::planted;
-use crate::command::{Conditions, ConsumerId, Next, Settled};
+use crate::command::{Conditions, ConsumerId, DEFAULT_CONSUMER, Format, Next, Settled};
 use crate::message::{JobOptions, Message};
 use crate::query::JobCounts;
 use crate::state::State;
@@ -38,6 +38,10 @@ const READ_PAUSE_MS: u64 = 500;
 const WITHHELD_MS: u64 = 1_000;
 /// How many messages remember the workers that have failed them.
 const RESTRICTIONS_MAX: usize = 16_384;
+
+/// Why a message is a dead letter although it has not failed.
+const FILTERED_OUT: &str =
+    "the consumer's filter leaves it out: change the filter, and requeue the dead letters";
 
 #[derive(Default)]
 pub(super) struct Scheduler {
@@ -65,6 +69,8 @@ pub(super) struct Scheduler {
     pub(super) ends: Vec<End>,
     /// The size of their results and reasons.
     pub(super) end_bytes: usize,
+    /// Since when its consumer has had no use for it.
+    pub(super) unused_since_ms: Option<u64>,
 }
 
 /// A message between its selection and the commit of its end.
@@ -78,6 +84,10 @@ pub(super) struct Selected {
     pub(super) is_cancelled: bool,
     /// See [`Delivery::is_recorded`](super::attempts::Delivery::is_recorded).
     pub(super) is_recorded: bool,
+    /// Whether its consumer was rewound to before it, so that it runs again in its turn however this attempt ends.
+    pub(super) is_rewound: bool,
+    /// The group that it holds up, even if the message has gone meanwhile.
+    group: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,10 +186,25 @@ impl Scheduler {
         self.index = Index::default();
         self.reserved_until = 0;
         for (&position, selected) in &self.selected {
-            if selected.stage != Stage::Skipped {
-                self.index.hold_group(facts, position);
+            let group = selected.group.or(facts.group(position));
+            if let Some(group) = group.filter(|_| !facts.is_in_order())
+                && selected.stage != Stage::Skipped
+            {
+                self.index.hold_group(group, position);
             }
         }
+    }
+
+    /// Marks the attempts from a position on as [rewound](Selected::is_rewound).
+    pub(super) fn rewind(&mut self, position: u64) {
+        for (_, selected) in self.selected.range_mut(position..) {
+            selected.is_rewound = true;
+        }
+    }
+
+    /// Whether no attempt is under way, and nothing waits to be proposed.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.selected.is_empty() && self.ends.is_empty()
     }
 
     /// Ends the grace period if its time has come; returns the positions of the attempts that are still in doubt then.
@@ -252,7 +277,9 @@ impl Scheduler {
 
     /// Takes a message into its lane's window.
     pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched, stage: Stage) {
-        let lane = turn.facts(state, &self.restrictions).lane(fetched.position);
+        let facts = turn.facts(state, &self.restrictions);
+        let lane = facts.lane(fetched.position);
+        let in_doubt = self.selected.get(&fetched.position);
         let bytes = fetched.message.as_bytes().len();
         let load = self.loads.entry(lane.clone()).or_default();
         load.count += 1;
@@ -262,6 +289,8 @@ impl Scheduler {
             lane: Some(lane),
             bytes,
             job: fetched.message.job_options(),
+            is_rewound: in_doubt.is_some_and(|selected| selected.is_rewound),
+            group: facts.role.tags(fetched.position).group,
             ..Selected::new(stage)
         };
         let before = self.selected.insert(fetched.position, selected);
@@ -524,13 +553,29 @@ impl Scheduler {
         } else {
             self.selected
                 .insert(position, Selected::new(Stage::Skipped));
-            let next = Next::Done { result_bytes: 0 };
-            self.ends.push(End {
+            let next = end_of_excluded(turn, &store.state, position, &message);
+            let end = End {
                 settled: Settled { position, next },
                 result: None,
-            });
+            };
+            self.end_bytes += end.bytes();
+            self.ends.push(end);
         }
         true
+    }
+}
+
+/// A message that the filter leaves out counts as finished, unless an operator has requeued it, or it is a job that no consumer takes.
+fn end_of_excluded(turn: Turn<'_>, state: &State, position: u64, message: &Message) -> Next {
+    let (role, consumer) = state.consumer(turn.id).expect("the consumer exists");
+    let is_unwanted_job = turn.id.name == DEFAULT_CONSUMER
+        && message.job_options().is_some()
+        && !role.is_wanted(&message.headers());
+    if state.format == Format::V2 && (is_unwanted_job || consumer.is_revived(position)) {
+        let reason = FILTERED_OUT.to_owned();
+        Next::Dead { reason }
+    } else {
+        Next::Done { result_bytes: 0 }
     }
 }
 
@@ -543,11 +588,18 @@ impl Selected {
             job: None,
             is_cancelled: false,
             is_recorded: false,
+            is_rewound: false,
+            group: None,
         }
     }
 }
 
 impl Stage {
+    /// Whether the driver has the message. A worker that it is assigned to may still return it.
+    pub(super) fn may_be_recalled(self) -> bool {
+        matches!(self, Stage::Offered(_) | Stage::Running(..))
+    }
+
     /// Whether a worker has the message, as far as the log will show.
     pub(super) fn is_running(self) -> bool {
         matches!(self, Stage::Running(..) | Stage::Ending { worker: Some(_) })

@@ -7,7 +7,7 @@ use rolecast_protocol::{Filter, Headers};
 use serde::{Deserialize, Serialize};
 
 use super::ranges::Ranges;
-use crate::command::{Conditions, ConsumerSettings, filter_of, is_same_filter};
+use crate::command::{Conditions, ConsumerSettings, DEFAULT_CONSUMER, filter_of, is_same_filter};
 
 /// The memory for the reasons of one consumer's dead letters. Beyond it, a dead letter has [`NO_REASON`].
 const REASON_BYTES_MAX: u64 = 16 << 20;
@@ -75,6 +75,17 @@ impl Consumer {
     pub(super) fn configure(&mut self, settings: ConsumerSettings) {
         self.filter = settings.filter().unwrap_or_default();
         self.settings = settings;
+    }
+
+    /// Whether only a job has created it, given its name.
+    pub(crate) fn is_implicit(&self, name: &str) -> bool {
+        name == DEFAULT_CONSUMER && self.settings == ConsumerSettings::default()
+    }
+
+    /// Whether a message was a dead letter, and has had no attempt since it was requeued.
+    pub(crate) fn is_revived(&self, position: u64) -> bool {
+        let progress = self.progress.get(&position);
+        progress.is_some_and(|progress| progress.attempts > 0 && progress.due_ms == 0)
     }
 
     pub(crate) fn conditions(&self) -> &[(String, String)] {

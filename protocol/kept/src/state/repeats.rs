@@ -12,7 +12,7 @@ use crate::query::Stored;
 
 /// How long an id is remembered.
 pub const ID_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
-/// The most ids that are remembered, for all roles together. Beyond it, the role that has the most loses its oldest one.
+/// The most ids that are remembered, for all roles together. Beyond it, the role that has the most loses an old one.
 pub const IDS_MAX: usize = 100_000;
 /// The most outcomes that are remembered of the senders' last batches. A sender repeats a batch only for seconds.
 const OUTCOMES_MAX: usize = 16_384;
@@ -98,8 +98,19 @@ impl Repeats {
         }
         let larger = self.by_count.last().filter(|(most, _)| *most > count);
         let loser = larger.map_or(owner, |(_, other)| *other);
-        self.forget_id_at(loser, 0);
+        self.forget_id_at(loser, self.index_to_evict(loser));
         loser == owner
+    }
+
+    /// The id that is due first or last, whichever was stored earlier: the ids of delayed messages must not push out every new one.
+    fn index_to_evict(&self, owner: u64) -> usize {
+        let ids = &self.ids[&owner];
+        let last = ids.len() - 1;
+        if owner != SHARED && ids[last].position < ids[0].position {
+            last
+        } else {
+            0
+        }
     }
 
     /// Forgets an id of this owner, or one from format 1.

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use rolecast_membership::NodeId;
+use rolecast_protocol::Headers;
 use serde::{Deserialize, Serialize};
 
 use super::consumer::{Consumer, Dead, NO_REASON, Setback};
 use super::keys::{self, Keys};
 use super::ranges::Ranges;
 use super::slots::{Slot, Slots};
-use crate::command::{ConsumerSettings, DEFAULT_CONSUMER, Next};
+use crate::command::{DEFAULT_CONSUMER, Next};
 use crate::message::{Kind, Properties};
 use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome};
 
@@ -118,9 +119,8 @@ impl Role {
 
     /// Whether it is empty but for a consumer that only its jobs have created. Its next job would create that again.
     pub(super) fn is_idle_queue(&self) -> bool {
-        let is_implicit = self.consumers.iter().all(|(name, consumer)| {
-            name == DEFAULT_CONSUMER && consumer.settings == ConsumerSettings::default()
-        });
+        let mut consumers = self.consumers.iter();
+        let is_implicit = consumers.all(|(name, consumer)| consumer.is_implicit(name));
         !self.has_content() && is_implicit
     }
 
@@ -168,7 +168,10 @@ impl Role {
         if earlier != Earlier::Untracked && tags != Tags::default() {
             self.tags.insert(position, tags);
         }
-        let is_pending = self.offer(position, properties);
+        let mut is_pending = self.offer(position, properties);
+        if !is_pending && earlier != Earlier::Untracked && properties.job_options().is_some() {
+            is_pending = self.offer_unwanted_job(position);
+        }
         if let Some(key) = key
             && let Some(superseded) = self.keys.set_newest(key.into(), position)
         {
@@ -209,6 +212,28 @@ impl Role {
             }
         }
         is_pending
+    }
+
+    /// Leaves a job that no filter passes to the default consumer, which makes it a dead letter: its client waits for an outcome.
+    fn offer_unwanted_job(&mut self, position: u64) -> bool {
+        let default = self.consumers.get_mut(DEFAULT_CONSUMER);
+        let Some(default) = default.filter(|own| position >= own.first_position) else {
+            return false;
+        };
+        default.pending.insert(position);
+        true
+    }
+
+    /// Whether a consumer's filter passes a message with these headers.
+    pub(crate) fn is_wanted(&self, headers: &Headers) -> bool {
+        let mut consumers = self.consumers.values();
+        consumers.any(|consumer| consumer.filter.accepts(headers))
+    }
+
+    /// Whether a consumer has a message to finish, or has to hear of one that has gone.
+    pub(crate) fn has_work(&self) -> bool {
+        let mut consumers = self.consumers.values();
+        self.removed.all.count() > 0 || consumers.any(|consumer| consumer.pending.count() > 0)
     }
 
     pub(crate) fn tags(&self, position: u64) -> Tags {

@@ -1,8 +1,8 @@
 //! Where a consumer starts, what it misses, and which workers it admits.
 
 use rolecast_kept::{
-    CheckIn, ConsumerId, ConsumerSettings, Expiry, Kind, Limit, Message, Outcome, Properties,
-    Query, Reply, Start,
+    CheckIn, ConsumerId, ConsumerSettings, Expiry, JobOptions, Kind, Limit, Message, Outcome,
+    Properties, Query, Reply, Start,
 };
 use rolecast_membership::NodeId;
 use rolecast_protocol::Headers;
@@ -221,6 +221,37 @@ fn an_operator_changes_the_filter_of_running_workers() {
     ));
     assert!(eu.check_in(&mut cluster));
     assert_eq!(cluster.consumer_of("a").settings, settings);
+}
+
+#[test]
+fn a_requeued_dead_letter_and_a_job_that_no_filter_passes_are_not_dropped() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let set_filter = |cluster: &mut Cluster, id: &ConsumerId, region| {
+        let settings = Worker::new(1, Some(region)).query.settings;
+        cluster.ask(Query::SubscribeFrom(id.clone(), settings, Start::New));
+    };
+    set_filter(&mut cluster, &billing(), "eu");
+    cluster.store_regions(&["eu"]);
+    let rejected = rolecast_queue::Outcome::Rejected("no".to_owned());
+    cluster.work(&billing(), 1, &rejected);
+    set_filter(&mut cluster, &billing(), "us");
+    cluster.ask(Query::Revive {
+        role: role("a"),
+        consumer: None,
+        positions: 0..u64::MAX,
+    });
+    let jobs = consumer("jobs", "default");
+    set_filter(&mut cluster, &jobs, "eu");
+    let kind = Kind::Job(JobOptions::default());
+    cluster.store_all("jobs", &[Message::new(&Properties { kind, ..PLAIN }, b"")]);
+    for id in [billing(), jobs] {
+        cluster.give(0, Input::Window(id.clone(), 1));
+        cluster.run_for(1_000);
+        let Reply::Dead(page) = cluster.ask(Query::Dead(id.role, 0)) else {
+            panic!("the leader runs");
+        };
+        assert!(page.items[0].reason.contains("filter leaves it out"));
+    }
 }
 
 #[test]

@@ -151,3 +151,30 @@ fn a_large_import_evicts_its_own_ids_and_is_told() {
         Reply::Stored(vec![Stored::Duplicate(1), Stored::At(2..3)])
     );
 }
+
+#[test]
+fn the_ids_of_delayed_messages_leave_room_for_new_ones() {
+    let mut cluster = Cluster::founded(1, LARGE, 1);
+    cluster.states = None;
+    let delayed = |id: usize| {
+        let properties = Properties {
+            id: &format!("reminder-{id}"),
+            delay_ms: 86_400_000,
+            ..PLAIN
+        };
+        Message::new(&properties, b"")
+    };
+    for first in (0..IDS_MAX).step_by(2_000) {
+        cluster.store_all("a", &Vec::from_iter((first..first + 2_000).map(delayed)));
+    }
+    let orders = Vec::from_iter((0..100).map(with_id));
+    cluster.try_store("a", &orders);
+    let Reply::Stored(outcomes) = cluster.try_store("a", &orders) else {
+        panic!("the store has room");
+    };
+    assert!(
+        outcomes
+            .iter()
+            .all(|one| matches!(one, Stored::Duplicate(_)))
+    );
+}

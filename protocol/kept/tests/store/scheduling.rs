@@ -188,15 +188,79 @@ pub(crate) fn adoption(seed: u64) {
 }
 
 #[test]
-fn a_rewind_recalls_the_message_that_was_offered_ahead() {
+fn a_dead_letter_that_comes_back_recalls_the_message_that_was_offered_ahead() {
+    let revive = Query::Revive {
+        role: role("jobs"),
+        consumer: None,
+        positions: 1..2,
+    };
+    for query in [Query::Rewind(jobs(), Start::Position(1)), revive] {
+        let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+        cluster.store_all("jobs", &[job(0, Some("a")), job(0, Some("a"))]);
+        let first = cluster.delivered_within(1_000);
+        cluster.end(&first[0], Outcome::Rejected("no".to_owned()));
+        assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);
+        cluster.ask(query);
+        let is_recall = |event: &Event| matches!(event, Event::Order(_, _, Order::Recall(2)));
+        assert!(cluster.events.iter().any(is_recall));
+    }
+}
+
+#[test]
+fn a_message_that_runs_during_a_rewind_runs_again_in_its_turn() {
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
-    cluster.store_all("jobs", &[job(0, Some("a")), job(0, Some("a"))]);
-    let first = cluster.delivered_within(1_000);
-    cluster.end(&first[0], Outcome::Rejected("no".to_owned()));
+    let member = job(0, Some("a"));
+    let properties = Properties {
+        kind: Kind::History,
+        ..member.properties()
+    };
+    cluster.subscribe(&jobs());
+    cluster.store_all("jobs", &vec![Message::new(&properties, b""); 3]);
+    let mut order = Vec::new();
+    while let Some(delivery) = cluster.delivered_within(1_000).pop() {
+        order.push(delivery.attempt.position);
+        cluster.report(&delivery, AttemptEvent::Assigned(CLIENT));
+        if order.len() == 2 {
+            cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
+        }
+        cluster.report(&delivery, AttemptEvent::Ended(Outcome::Done("".into())));
+    }
+    assert_eq!(order, [1, 2, 1, 2, 3]);
+}
+
+#[test]
+fn a_running_message_holds_up_its_group_after_it_has_expired() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let next = job(0, Some("a"));
+    let brief = Properties {
+        ttl_ms: 2_000,
+        ..next.properties()
+    };
+    cluster.store_all("jobs", &[Message::new(&brief, b""), next.clone()]);
+    let running = cluster.delivered_within(1_000).remove(0);
+    cluster.report(&running, AttemptEvent::Assigned(CLIENT));
+    cluster.run_for(3_000);
+    cluster.ask(Query::Rewind(jobs(), Start::Position(2)));
+    assert!(cluster.delivered_within(1_000).is_empty());
+    cluster.report(&running, AttemptEvent::Ended(Outcome::Done("".into())));
     assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);
-    cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
-    let is_recall = |event: &Event| matches!(event, Event::Order(_, _, Order::Recall(2)));
-    assert!(cluster.events.iter().any(is_recall));
+}
+
+#[test]
+fn a_queue_without_jobs_and_workers_is_not_served() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    for _ in 0..2 {
+        cluster.store_all("jobs", &[job(0, None)]);
+        cluster.finish(&jobs(), 1);
+        cluster.run_for(10_000);
+        let is_retired = |event: &Event| matches!(event, Event::Order(_, _, Order::Retire));
+        assert!(cluster.events.iter().any(is_retired));
+    }
+    cluster.events.clear();
+    cluster.restart_all();
+    cluster.run_for(1_000);
+    let is_order = |event: &Event| matches!(event, Event::Order(..));
+    assert!(!cluster.events.iter().any(is_order));
 }
 
 #[test]

@@ -63,6 +63,8 @@ struct Role {
     ids: BTreeMap<String, u64>,
     /// The positions of each purge, and whether it is only for one region.
     purges: Vec<(Range<u64>, bool)>,
+    /// The positions of each requeue of dead letters.
+    revivals: Vec<Range<u64>>,
 }
 
 struct Sent {
@@ -271,8 +273,15 @@ impl Ledger {
 
     pub(super) fn on_recall(&self, of: Subscription, position: u64, now_ms: u64) {
         let serial = self.roles[of.role].serials[&position];
+        let role = &self.roles[of.role];
+        let may_be_revived = |(at, other): (&u64, &usize)| {
+            let work = self.sent[*other].work.get(of.name);
+            work.is_some_and(|work| !work.fatal.is_empty())
+                && role.revivals.iter().any(|range| range.contains(at))
+        };
+        let gives_way = || of.is_in_order && role.serials.range(..position).any(may_be_revived);
         assert!(
-            !of.is_steady || self.may_be_gone(serial, now_ms),
+            !of.is_steady || self.may_be_gone(serial, now_ms) || gives_way(),
             "{position} of {of:?} is recalled for no reason"
         );
     }
@@ -313,6 +322,14 @@ impl Ledger {
         {
             let purge = (positions.clone(), !conditions.is_empty());
             self.role_mut(role.as_str()).purges.push(purge);
+        }
+        if let Query::Revive {
+            role, positions, ..
+        } = query
+        {
+            self.role_mut(role.as_str())
+                .revivals
+                .push(positions.clone());
         }
     }
 
