@@ -122,19 +122,18 @@ impl KeptAttempts {
         Ok(())
     }
 
-    /// The attempts of the latest leader's era.
+    /// The attempts that the latest leader may know. One that began before a recovery is told from those after it by its time, which format 1 does not record.
     pub(super) fn census(&self) -> Vec<FoundAttempt> {
         let table = self.table();
-        let era = table.leader.era;
-        let running = table
-            .running
-            .iter()
-            .filter(|(_, running)| running.era == era);
+        let is_known = |id: &AttemptId, era| era == table.leader.era || id.begun_ms > 0;
+        let running = table.running.iter();
+        let running = running.filter(|(id, running)| is_known(id, running.era));
         let running = running.map(|(id, _)| FoundAttempt {
             id: *id,
             is_running: true,
         });
-        let ended = table.ended.iter().filter(|ended| ended.era == era);
+        let ended = table.ended.iter();
+        let ended = ended.filter(|ended| is_known(&ended.id, ended.era));
         let ended = ended.map(|ended| FoundAttempt {
             id: ended.id,
             is_running: false,

@@ -197,7 +197,7 @@ impl KeptTicket {
         }
     }
 
-    /// Removes the job and its result; returns whether the job was still stored. A worker that runs it is [notified](crate::Job::cancelled).
+    /// Removes the job and its result; returns whether the job was still stored, and not done. A worker that runs it is [notified](crate::Job::cancelled).
     ///
     /// Dropped before it resolved, the job may or may not be removed.
     ///
@@ -205,6 +205,8 @@ impl KeptTicket {
     /// The id is malformed, or the keepers do not answer.
     pub async fn cancel(&self) -> Result<bool, KeptError> {
         let (role, position) = self.parse()?;
+        // A job that is done stays stored while another consumer lags.
+        let is_done = matches!(self.outcome().await?, Outcome::Taken(_));
         let query = Query::Purge {
             role,
             positions: position..position.saturating_add(1),
@@ -212,7 +214,7 @@ impl KeptTicket {
             conditions: Vec::new(),
         };
         match client::change(&self.core, &query, DEFAULT_TIMEOUT).await? {
-            Reply::Purged(count, _) => Ok(count > 0),
+            Reply::Purged(count, _) => Ok(count > 0 && !is_done),
             _ => Err(KeptError::unexpected()),
         }
     }

@@ -169,6 +169,34 @@ fn a_query_for_an_empty_seat_does_not_wait_for_the_electors() {
 }
 
 #[test]
+fn a_job_that_began_before_a_recovery_outlives_its_leader() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        let runs = Arc::new(Mutex::new(Vec::new()));
+        tokio::spawn(work(nodes[1].clone(), runs.clone()));
+        let ticket = job(&nodes[2], 30_000).later().await.unwrap();
+        sim.sleep(secs(2)).await;
+        nodes[2].recover_store().await.unwrap();
+        nodes[0].shutdown().await;
+        let _keeper = keeper(sim.builder_at(0), 0, 1).await;
+        assert_eq!(ticket.result().await.unwrap().attempts, 1);
+        assert_eq!(runs.lock().unwrap().len(), 1);
+    });
+}
+
+#[test]
+fn a_job_that_is_done_is_not_cancelled_although_another_consumer_lags() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        nodes[2].kept("jobs").consumer("audit").await.unwrap();
+        tokio::spawn(work(nodes[1].clone(), Arc::default()));
+        let ticket = job(&nodes[2], 1).later().await.unwrap();
+        ticket.result().await.unwrap();
+        assert!(!ticket.cancel().await.unwrap());
+    });
+}
+
+#[test]
 fn a_worker_that_reaches_no_leader_stops_after_the_grace_period() {
     check(|sim| async move {
         let nodes = start(&sim, 1).await;
