@@ -150,6 +150,24 @@ def test_a_full_disk_and_a_deleted_socket_double_no_instance(machine):
     assert machine.ready("app") == second == machine.processes("sleep\x00600")
 
 
+def test_a_killed_keeper_drains_a_full_disk_that_also_has_its_state(machine):
+    state = machine.path / "state"
+    state.mkdir()
+    subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", state], check=True
+    )
+    machine.mounts.append(state)
+    machine.configure('elector = "1/1"\nstore = "state/kept"\n')
+    machine.start()
+    machine.ok("send", "orders", "17 shoes", "--keep", "1h", "--wait", "60s")
+    machine.daemon.kill()
+    machine.daemon.wait(60)
+    with contextlib.suppress(OSError):
+        (state / "ballast").write_bytes(bytes(64 << 20))
+    machine.start()
+    assert "17 shoes" in machine.ok("kept", "read", "orders", "--wait", "20s")
+
+
 def test_a_read_only_store_is_refused_and_does_not_count_as_damaged(machine):
     machine.configure('elector = "1/1"\nstore = "kept"\n')
     machine.start()

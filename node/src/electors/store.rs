@@ -174,7 +174,9 @@ impl Store {
                     state.write(name, &text).map_err(|error| {
                         let path = state.file(name);
                         io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-                    })
+                    })?;
+                    state.reserve();
+                    Ok(())
                 };
                 beside_the_runtime(written).await
             }

@@ -240,6 +240,10 @@ impl Disk for Directory {
         self.refill_spares();
         let usage = nix::sys::statvfs::statvfs(&self.path);
         usage.map_or(u64::MAX, |usage| {
+            // Some file systems have no table of inodes, and report none.
+            if usage.files() > 0 && usage.files_available() == 0 {
+                return 0;
+            }
             (usage.blocks_available() as u64).saturating_mul(usage.fragment_size() as u64)
         })
     }

@@ -145,6 +145,29 @@ impl StateDir {
 
     /// Replaces a file as a whole: after a crash it holds either the former or the new text.
     pub(crate) fn write(&self, name: &str, text: &str) -> io::Result<()> {
+        match self.replace(name, text) {
+            Err(error)
+                if error.kind() == io::ErrorKind::StorageFull
+                    && fs::remove_file(self.file(RESERVE_FILE)).is_ok() =>
+            {
+                self.replace(name, text)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Sets room aside for [`write`](Self::write). A keeper can drain a full disk only if its elector can write.
+    pub(crate) fn reserve(&self) {
+        let path = self.file(RESERVE_FILE);
+        let is_whole = fs::metadata(&path).is_ok_and(|file| file.len() >= RESERVE_BYTES as u64);
+        let create = || create_private(&path)?.write_all(&[0; RESERVE_BYTES]);
+        if !is_whole && create().is_err() {
+            // The disk may be full already.
+            let _ = fs::remove_file(&path);
+        }
+    }
+
+    fn replace(&self, name: &str, text: &str) -> io::Result<()> {
         let draft = self.path.join(format!("{name}.new"));
         let mut file = create_private(&draft)?;
         file.write_all(text.as_bytes())?;
@@ -220,6 +243,8 @@ const KEY_FILE: &str = "node.key";
 const REVOKED_FILE: &str = "revoked";
 const REVOKED_HEADER: &str = "rolecast revoked 1\n";
 const EPOCH_FILE: &str = "epoch";
+const RESERVE_FILE: &str = "reserve";
+const RESERVE_BYTES: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {
