@@ -614,6 +614,12 @@ impl Assembly {
         }
     }
 
+    /// Whether parts have come, and the program has taken none.
+    pub(super) fn is_unread(&self) -> bool {
+        let state = self.state();
+        state.taken == 0 && !state.parts.is_empty()
+    }
+
     /// All submissions to this job.
     pub(super) fn submissions(&self) -> Vec<SubmissionId> {
         self.state().participants.keys().copied().collect()

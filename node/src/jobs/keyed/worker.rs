@@ -168,6 +168,13 @@ impl WorkerState {
         assembly: Arc<Assembly>,
         outcome: Outcome,
     ) -> oneshot::Receiver<bool> {
+        let outcome = match outcome {
+            // Its clients would send the parts again, for the same end.
+            Outcome::Done(_) if assembly.is_unread() => {
+                Outcome::Rejected("the worker returned without reading a part".to_owned())
+            }
+            outcome => outcome,
+        };
         let (told, hears) = oneshot::channel();
         let worker = Arc::clone(self);
         self.core.spawn(async move {

@@ -259,3 +259,21 @@ fn a_job_that_fails_before_its_parts_are_read_uses_up_its_attempts() {
         }
     });
 }
+
+#[test]
+fn a_job_that_is_done_before_a_part_is_read_runs_once_and_says_why_it_has_no_result() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        sim.meet(&nodes).await;
+        let mut jobs = nodes[0].worker("merge").await.unwrap();
+        let job = nodes[1].queue("merge").job("today").parts(1);
+        let job = job.timeout(secs(60));
+        let (end, ()) = tokio::join!(job.submit_all(|| parts_of(0, 1)), async {
+            let job = jobs.next().await.unwrap();
+            sim.sleep(secs(5)).await;
+            job.done("from the cache").await.unwrap();
+        });
+        let error = end.unwrap_err().to_string();
+        assert!(error.contains("without reading a part"), "{error}");
+    });
+}
