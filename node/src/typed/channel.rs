@@ -74,7 +74,7 @@ impl<T: Serialize> TypedChannel<T> {
     }
 
     /// Sends a value to every holder; see [`Channel::multicast`].
-    /// Cancel safe: if it is dropped before it resolved, nothing was sent, but a large payload is cut short.
+    /// Cancel safe: if it is dropped before it resolved, nothing was sent. A payload above 64 KiB is cut short, unless its last chunk has left.
     ///
     /// # Errors
     /// As [`Channel::multicast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.

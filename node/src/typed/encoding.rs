@@ -45,6 +45,15 @@ pub(super) enum EncodeError {
 }
 
 impl Encoding {
+    /// The encoding that a message's headers name; by default, postcard.
+    pub(super) fn named_in(headers: &Headers) -> Self {
+        match headers.get(CONTENT_TYPE) {
+            #[cfg(feature = "json")]
+            Some(named) if media_type(named).ends_with("json") => Encoding::Json,
+            _ => Encoding::Postcard,
+        }
+    }
+
     pub(super) fn encode<T: Serialize>(self, value: &T) -> Result<Bytes, EncodeError> {
         let encoded = match self {
             Encoding::Postcard => postcard::to_stdvec(value).map_err(EncodeError::Postcard),
@@ -101,8 +110,7 @@ impl Encoding {
 
     /// Whether a payload of this media type may have this encoding.
     fn may_read(self, content_type: &str) -> bool {
-        let media_type = content_type.split(';').next().unwrap_or_default();
-        let media_type = media_type.trim().to_ascii_lowercase();
+        let media_type = media_type(content_type);
         let is_own = match self {
             Encoding::Postcard => media_type.ends_with("postcard"),
             #[cfg(feature = "json")]
@@ -118,6 +126,12 @@ impl Encoding {
             Encoding::Json => "JSON",
         }
     }
+}
+
+/// A content type without its parameters, in lower case.
+fn media_type(content_type: &str) -> String {
+    let media_type = content_type.split(';').next().unwrap_or_default();
+    media_type.trim().to_ascii_lowercase()
 }
 
 impl From<EncodeError> for NotSent {

@@ -148,14 +148,15 @@ impl<T> TypedMessage<T> {
 }
 
 impl Message {
-    /// Answers a request with a value; as [`Message::reply`].
+    /// Answers a request with a value; as [`Message::reply`]. With the feature `json`, a request whose `content-type` is JSON gets JSON.
     /// Dropped before it resolved, the answer may or may not have been sent.
     ///
     /// # Errors
     /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
     pub async fn reply_with<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
-        let payload = Encoding::Postcard.encode(value)?;
-        self.reply(payload).await
+        let encoding = Encoding::named_in(self.headers());
+        let payload = encoding.encode(value)?;
+        self.reply(payload).headers(encoding.headers()).await
     }
 }
 

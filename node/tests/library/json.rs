@@ -17,6 +17,8 @@ struct Order {
 }
 
 const ORDER: Order = Order { id: 17, price: 2.5 };
+/// A parser that is only approximate reads its digits as a neighbour.
+const HARD_TO_READ: f64 = 0.992_209_932_956_621_5;
 const TEXT: &str = r#"{"id":17,"price":2.5}"#;
 
 #[tokio::test]
@@ -75,6 +77,15 @@ async fn requests_and_replies_say_that_they_are_json() {
         let reply = reply.unwrap();
         assert_eq!(reply.payload, TEXT);
         assert_eq!(reply.header("content-type"), Some("application/json"));
+
+        let channel = node.channel_of("floats").json();
+        let mut floats = node.register_of::<f64>("floats").await.unwrap().json();
+        let (reply, ()) = tokio::join!(channel.request::<f64>(&HARD_TO_READ), async {
+            let request = floats.next().await.and_then(TypedItem::into_message);
+            let (value, request) = request.unwrap().into_parts();
+            request.reply_with(&value).await.unwrap();
+        });
+        assert_eq!(reply.unwrap().value.to_bits(), HARD_TO_READ.to_bits());
 
         let keys_are_no_text = BTreeMap::from([((1, 2), 3)]);
         let failed = node
