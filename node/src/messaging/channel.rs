@@ -202,7 +202,7 @@ impl Channel {
     ///
     /// A payload of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min)) travels in chunks on a stream of its own, at a lower priority than small messages, and holders get it as [`InboxItem::Large`](crate::InboxItem::Large).
     /// Such a multicast resolves when the whole payload is in flight.
-    /// If the future is dropped before that, the payload is cut short, and the holders are told.
+    /// If the future is dropped before that, the payload is cut short unless its last chunk has left, and the holders are told.
     ///
     /// # Errors
     /// - [`SendError::NotSent`](crate::SendError::NotSent): no holder gets it, and trying again is safe. Most often [`NoHolder`](crate::NotSent::NoHolder), or [`TimedOut`](crate::NotSent::TimedOut) if a slow holder left no room in time.
@@ -242,7 +242,7 @@ impl Channel {
     /// The message takes its place in the order when sending begins.
     /// Holders get it as [`InboxItem::Large`](crate::InboxItem::Large), and read it as it comes.
     /// Resolves when the whole payload is in flight.
-    /// If the reader fails, or the future is dropped before it resolved, the message is cut short, and the holders are told.
+    /// If the reader fails, or the future is dropped before it resolved, the message is cut short unless its last chunk has left, and the holders are told.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -47,7 +47,7 @@ use crate::runtime::clock::deadline_in;
 pub(crate) use outbox::{Content, Outbox, OutboxEntry, QueuedRequestAll};
 
 /// A multicast, to be awaited; see [`Channel::multicast`] and [`Channel::publish`].
-/// Cancel safe: if it is dropped before it resolved, nothing was sent, but a large payload is cut short.
+/// Cancel safe: if it is dropped before it resolved, nothing was sent. A payload above 64 KiB is cut short, unless its last chunk has left.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

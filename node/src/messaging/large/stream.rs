@@ -22,7 +22,7 @@ use crate::messaging::multicast::{Outbox, reserve};
 use crate::runtime::clock::deadline_in;
 
 /// A multicast whose payload is read while it is sent, to be awaited; see [`Channel::multicast_reader`] and [`Channel::multicast_stream`].
-/// Dropped before it resolved, the payload is cut short, and every holder that has begun to read is told.
+/// Dropped before it resolved, the payload is cut short unless its last chunk has left, and every holder that has begun to read is told.
 /// Holders learn of the payload as soon as there is room, even if its source has given nothing yet.
 ///
 /// ```
