@@ -138,6 +138,25 @@ def test_a_reload_applies_tokens_and_certificates_and_names_other_keys(machine):
     assert statuses(third, new) == {200}
 
 
+def test_a_refused_reload_forbids_a_restart_until_the_file_is_repaired(machine):
+    port = free_port()
+    config = HTTPS.format(port=port) + '[program.app]\ncommand = ["sleep", "600"]\n'
+    certificate = write_certificate(machine)
+    admin, _ = write_tokens(machine, 1)
+    machine.configure(config)
+    machine.start()
+    check = partial(statuses_at, port, certificate, [admin], "/readyz?restart=true")
+    eventually(lambda: check() == {200})
+    for name in ("node.toml", "tokens.toml"):
+        machine.write(name, "[broken", "600")
+        machine.fails(name, "reload")
+        assert check() == {503}
+        machine.configure(config)
+        write_tokens(machine, 1)
+        machine.ok("reload")
+        assert check() == {200}
+
+
 def test_sighup_reloads_a_node_without_a_terminal(machine):
     port = free_port()
     certificate = write_certificate(machine)

@@ -113,8 +113,8 @@ pub struct Examiner {
     had_address: bool,
     /// When the node began to serve, unless it is a command's.
     started: Option<Instant>,
-    /// Why the files of the HTTPS certificate are not used.
-    https_refusal: Option<watch::Receiver<Option<String>>>,
+    /// Why the files of the HTTPS certificate, the tokens and the configuration are not used.
+    refusals: Vec<watch::Receiver<Option<String>>>,
     programs: Programs,
 }
 
@@ -128,7 +128,7 @@ impl Examiner {
             expects_others: false,
             had_address: false,
             started: None,
-            https_refusal: None,
+            refusals: Vec::new(),
             programs: Programs::default(),
         }
     }
@@ -138,7 +138,7 @@ impl Examiner {
         node: &Node,
         history: History,
         expects_others: bool,
-        https_refusal: Option<watch::Receiver<Option<String>>>,
+        refusals: Vec<watch::Receiver<Option<String>>>,
         programs: Programs,
     ) -> Self {
         Examiner {
@@ -147,7 +147,7 @@ impl Examiner {
             expects_others,
             had_address: !machine::is_foreign(node.addr().ip()),
             started: Some(Instant::now()),
-            https_refusal,
+            refusals,
             programs,
         }
     }
@@ -250,10 +250,7 @@ impl Examiner {
     fn inspect_machine(&self, members: &[Member]) -> Machine {
         let is_other_node = |member: &Member| member.link != "self" && members::is_node(member);
         let ip = self.node.addr().ip();
-        let certificate = self
-            .https_refusal
-            .as_ref()
-            .and_then(|why| why.borrow().clone());
+        let refusals = self.refusals.iter().filter_map(|why| why.borrow().clone());
         Machine {
             is_alone: self.expects_others && !members.iter().any(is_other_node),
             lost_address: (self.had_address && machine::is_foreign(ip)).then_some(ip),
@@ -261,7 +258,7 @@ impl Examiner {
                 .node
                 .trust_refusal()
                 .into_iter()
-                .chain(certificate)
+                .chain(refusals)
                 .collect(),
             programs: Vec::new(),
             has_dialled: self.started.is_some_and(|at| at.elapsed() > DIALS_WITHIN),

@@ -19,7 +19,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use rolecast::Node;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -157,6 +157,8 @@ impl Gateway {
             expects_others,
         } = settings;
         let keys = Keys {
+            tokens_refusal: watch::Sender::default(),
+            config_refusal: watch::Sender::default(),
             tokens: Tokens::default(),
             certificate: certificate.as_ref().map(Certificate::open).transpose()?,
         };
@@ -216,7 +218,7 @@ impl Gateway {
             node,
             self.history.clone(),
             self.has_other_seeds,
-            self.keys.as_ref().and_then(Keys::watch_refusal),
+            self.keys.iter().flat_map(Keys::watch_refusals).collect(),
             self.programs.clone(),
         )
     }

@@ -77,8 +77,12 @@ struct NodeParts {
 
 impl Hooks for NodeParts {
     fn read_settings(&self) -> Result<Reloaded, String> {
+        let settings = self.config.read().map_err(|why| why.to_string());
+        if let Some(keys) = &self.key_files.keys {
+            keys.set_config_refusal(settings.as_ref().err().cloned());
+        }
         Ok(Reloaded {
-            settings: self.config.read().map_err(|why| why.to_string())?,
+            settings: settings?,
             restart_keys: self.config.restart_keys(),
         })
     }

@@ -32,10 +32,9 @@ impl KeyFiles {
             return reloaded;
         };
         let certificate = keys.reload_certificate().map_err(|why| why.to_string());
-        for (what, outcome) in [
-            ("tokens", self.reload_tokens(keys)),
-            ("certificate", certificate),
-        ] {
+        let tokens = self.reload_tokens(keys);
+        keys.set_tokens_refusal(tokens.clone().err());
+        for (what, outcome) in [("tokens", tokens), ("certificate", certificate)] {
             match outcome {
                 Ok(true) => reloaded.applied.push(what.to_owned()),
                 Ok(false) => {}

@@ -43,7 +43,7 @@ pub(super) fn refused_files(answers: &Answers) -> Vec<Finding> {
     let describe = |why| {
         let problem =
             format!("This node has refused a changed file ({why}), and goes on with what it had.");
-        let remedy = "Repair the file. Until then, do not restart the node.";
+        let remedy = "Repair the file, and reload. Until then, do not restart the node.";
         Finding::warning("refused-file", problem, remedy)
     };
     answers.machine.refusals.iter().map(describe).collect()

@@ -27,6 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Keys {
     pub(super) tokens: Tokens,
     pub(super) certificate: Option<Arc<Certificate>>,
+    /// Why the last reload has refused the tokens, and the node's configuration.
+    pub(super) tokens_refusal: watch::Sender<Option<String>>,
+    pub(super) config_refusal: watch::Sender<Option<String>>,
 }
 
 impl Keys {
@@ -49,9 +52,21 @@ impl Keys {
         Ok(true)
     }
 
-    /// Why the certificate in the files is not the one that is served, if it is not.
-    pub(super) fn watch_refusal(&self) -> Option<watch::Receiver<Option<String>>> {
-        Some(self.certificate.as_ref()?.refusal.subscribe())
+    /// Records whether a reload has refused the files of the tokens, with which the node might not start again.
+    pub fn set_tokens_refusal(&self, why: Option<String>) {
+        self.tokens_refusal.send_replace(why);
+    }
+
+    /// The same for the node's configuration file.
+    pub fn set_config_refusal(&self, why: Option<String>) {
+        self.config_refusal.send_replace(why);
+    }
+
+    /// For each kind of file, why the node does not use what it holds.
+    pub(super) fn watch_refusals(&self) -> Vec<watch::Receiver<Option<String>>> {
+        let certificate = self.certificate.iter().map(|own| &own.refusal);
+        let all = certificate.chain([&self.tokens_refusal, &self.config_refusal]);
+        all.map(watch::Sender::subscribe).collect()
     }
 }
 
