@@ -143,6 +143,8 @@ pub(crate) struct Api {
     callers: Arc<Semaphore>,
     /// The instance to which these resources belong, unless they are the node's own.
     tenant: Option<Tenant>,
+    /// The resources that the instance had until its node left, with what its readers have yet to confirm or fetch.
+    former: Option<Arc<Api>>,
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) tickets: Arc<Tickets>,
     /// The node at which the jobs of `tickets` wait.
@@ -185,7 +187,7 @@ impl Api {
     /// The resources of an instance with its own node.
     ///
     /// Instances without a restriction share the daemon's tickets: any of them can follow one, and a deploy cancels none.
-    pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant) -> Self {
+    pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant, former: Option<Arc<Api>>) -> Self {
         let callers = Arc::clone(&self.callers);
         let is_restricted = tenant.is_restricted;
         let losses = Arc::clone(&self.arrivals.losses);
@@ -198,6 +200,7 @@ impl Api {
             Some(tenant),
         );
         api.issuer = self.node.clone();
+        api.former = former;
         if !is_restricted {
             api.tickets = Arc::clone(&self.tickets);
             api.ticket_node = self.node.clone();
@@ -234,6 +237,7 @@ impl Api {
             callers,
             public_url,
             tenant,
+            former: None,
             budget,
             node,
             expects_others: false,

@@ -86,7 +86,8 @@ impl Api {
         let role = call.role_or_pattern()?;
         let missing = || Problem::malformed("name the last event that was handled: upto=ID");
         let id = call.query.text("upto").ok_or_else(missing)?;
-        let hub = (self.claims.hub(&role, id)).or_else(|| self.readers.hub(&role));
+        let hub_in = |api: &Api| (api.claims.hub(&role, id)).or_else(|| api.readers.hub(&role));
+        let hub = hub_in(self).or_else(|| hub_in(self.former.as_deref()?));
         let is_known = hub.is_some_and(|hub| hub.backlog().confirm(id));
         is_known.then(no_content).ok_or_else(unknown_reader)
     }
@@ -101,8 +102,11 @@ impl Api {
     }
 
     pub(super) async fn fetch_payload(&self, call: Call<'_>) -> Answer {
-        let payloads = &self.arrivals.payloads;
-        (payloads.fetch(call.number(0)?, call.parts.version, &self.budget)).await
+        let number = call.number(0)?;
+        let former = self.former.as_deref();
+        let former = former.filter(|api| api.arrivals.payloads.has(number));
+        let payloads = &former.unwrap_or(self).arrivals.payloads;
+        (payloads.fetch(number, call.parts.version, &self.budget)).await
     }
 
     pub(super) async fn reply(&self, call: Call<'_>) -> Answer {

@@ -27,6 +27,8 @@ const LOOKUPS_MAX: usize = 2;
 pub(crate) struct Tenants {
     pub(crate) host: Arc<dyn Host>,
     by_mark: Mutex<BTreeMap<String, Arc<Api>>>,
+    /// The resources of the instances whose first node has left. Their readers may still be working through what it has taken.
+    former: Mutex<BTreeMap<String, Arc<Api>>>,
     /// Ensures that concurrent requests of an instance start only one node.
     starting: tokio::sync::Mutex<()>,
     lookups: Arc<Semaphore>,
@@ -37,6 +39,7 @@ impl Tenants {
         Tenants {
             host,
             by_mark: Mutex::default(),
+            former: Mutex::default(),
             starting: tokio::sync::Mutex::default(),
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
         }
@@ -89,7 +92,8 @@ impl Tenants {
         let node = started
             .unwrap_or_else(|_| Err("the daemon does not answer".to_owned()))
             .map_err(|why| Problem::busy(format!("this program cannot join the mesh: {why}")))?;
-        let api = Arc::new(main.for_tenant(node, tenant.clone()));
+        let former = lock(&self.former).get(&tenant.mark).cloned();
+        let api = Arc::new(main.for_tenant(node, tenant.clone(), former));
         self.by_mark().insert(tenant.mark.clone(), Arc::clone(&api));
         tokio::spawn(Arc::clone(self).supervise(tenant.clone(), Arc::clone(&api)));
         Ok(api)
@@ -97,20 +101,31 @@ impl Tenants {
 
     /// Keeps a node until it has left or its instance has ended. An instance that sends while it stops gets another one.
     async fn supervise(self: Arc<Self>, mut tenant: Tenant, api: Arc<Api>) {
+        let mut ended = async || while tenant.is_stopping.changed().await.is_ok() {};
         tokio::select! {
             _ = api.node.closed() => {}
-            () = async { while tenant.is_stopping.changed().await.is_ok() {} } => {}
+            () = ended() => {}
         }
+        lock(&self.former)
+            .entry(tenant.mark.clone())
+            .or_insert_with(|| Arc::clone(&api));
         self.by_mark().remove(&tenant.mark);
         api.abandon();
         api.node.shutdown_within(SHUTDOWN_TIMEOUT).await;
         recorder::GLOBAL.forget(api.node.id());
+        drop(api);
+        ended().await;
+        lock(&self.former).remove(&tenant.mark);
     }
 
     fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Api>>> {
-        // A panic while the lock is held leaves a map that is still well-formed.
-        self.by_mark.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.by_mark)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic while a lock is held leaves a map that is still well-formed.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -155,13 +155,18 @@ impl Arrivals {
                 readers: hub.backlog().readers_accepting(&role, large.headers()),
                 is_holder: !held.is_pattern(),
             };
-            let number = self.payloads.insert(large, audience, &self.budget);
+            hub.backlog().begin_loading();
+            // A reader that confirms may have many events before this one.
+            let mut is_behind = hub.backlog().watch_behind();
+            let reached = async move { drop(is_behind.wait_for(|is_behind| !is_behind).await) };
+            let number = self.payloads.insert(large, audience, reached, &self.budget);
             let content = LargeContent {
                 payload_at: Some(format!("{}/v1/payloads/{number}", self.base_path)),
                 ..LargeContent::default()
             };
             hub.push(&role, describe(content), recipient);
-            return hub.backlog().await_fetch();
+            hub.backlog().await_fetch();
+            return hub.backlog().end_loading();
         };
         hub.backlog().begin_loading();
         let hub = Arc::clone(hub);

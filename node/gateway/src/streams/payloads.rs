@@ -47,10 +47,13 @@ impl Payloads {
     }
 
     /// Begins to receive a payload, which each reader can fetch once; returns its number.
+    ///
+    /// The time to fetch it begins when `reached` resolves.
     pub(crate) fn insert(
         self: &Arc<Self>,
         large: LargeMessage,
         audience: Audience,
+        reached: impl Future<Output = ()> + Send + 'static,
         budget: &MemoryBudget,
     ) -> u64 {
         let number = next_id();
@@ -70,12 +73,17 @@ impl Payloads {
         let budget = budget.for_spools();
         tokio::spawn(async move {
             let expiry = async {
+                reached.await;
                 spool.close_after(FETCH_TIMEOUT).await;
                 payloads.open().remove(&number);
             };
             tokio::join!(spool.fill(large.into_reader(), &budget, patience), expiry);
         });
         number
+    }
+
+    pub(crate) fn has(&self, number: u64) -> bool {
+        self.open().contains_key(&number)
     }
 
     /// Streams a payload.
