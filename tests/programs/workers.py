@@ -168,6 +168,48 @@ for message in Mesh().listen("news"):
     assert machine.ok("logs", "w").count("handled") == 2
 
 
+def test_a_waiting_listener_gets_its_backlog_before_it_is_replaced(machine):
+    machine.write(
+        "one",
+        f"""#!{sys.executable}
+import os, time
+from rolecast import Mesh
+for message in Mesh().listen("news", slow="wait"):
+    print("has one")
+    while not os.path.exists("go"):
+        time.sleep(0.05)
+    time.sleep(0.05)
+    print("handled", len(message.payload))
+""",
+    )
+    machine.configure(
+        '[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "1m"\n'
+    )
+    machine.start()
+    machine.ready("w")
+    machine.write("lines", ("x" * 20_000 + "\n") * 80, "644")
+    command = "exec rolecast send news --timeout 60s <lines >/dev/null 2>&1"
+    with subprocess.Popen(command, shell=True, cwd=machine.path, env=machine.env):
+        eventually(lambda: "has one" in machine.ok("logs", "w"))
+        time.sleep(1)
+        threading.Timer(3, (machine.path / "go").touch).start()
+        machine.ok("restart", "w")
+    assert machine.ok("logs", "w").count("handled") == 80
+
+
+def test_a_named_consumer_starts_its_program_on_demand(machine):
+    command = '["rolecast", "listen", "orders", "--kept", "--as", "billing"]'
+    machine.configure(
+        f'elector = "1/1"\nstore = "kept"\n[program.w]\ncommand = {command}\n'
+        'roles = ["orders"]\nstart = "on-demand"\nidle-stop = "1s"\n'
+    )
+    machine.start()
+    for order in ("shoes", "boots"):
+        eventually(lambda: machine.status("w")["state"] == "idle")
+        machine.ok("send", "orders", order, "--keep", "1h", "--wait", "60s")
+        eventually(lambda order=order: order in machine.ok("logs", "w"))
+
+
 def test_a_new_worker_waits_for_a_daemon_that_is_away(machine):
     write_worker(machine, "one")
     machine.configure(PROGRAM)

@@ -4,6 +4,7 @@
 //! The core knows no layer: it keeps their state without looking inside, and calls the electors through the traits in this file.
 
 use std::any::Any;
+use std::borrow::Cow;
 use std::ops::Range;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::Pin;
@@ -11,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rolecast_membership::{Epoch, May, NodeId, RoleName, RoleNameError};
+use rolecast_membership::{CONSUMER_PREFIX, Epoch, May, NodeId, RoleName, RoleNameError};
 use rolecast_protocol::{Filter, InboxId, Limits};
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -306,12 +307,12 @@ impl Core {
 
     /// Whether a daemon starts a program for this role or queue on demand.
     pub(crate) fn is_startable(&self, name: &RoleName) -> bool {
-        self.0.startable.has(name)
+        self.0.startable.has(&configured_name(name))
     }
 
     /// Asks that daemon to start the program.
     pub(crate) async fn request_start(&self, name: &RoleName, deadline: Instant) {
-        request_start(&self.0, name, deadline).await;
+        request_start(&self.0, &configured_name(name), deadline).await;
     }
 
     /// Requests that program's start if the role has no holder, and waits for it.
@@ -325,6 +326,13 @@ impl Core {
         self.0.other_work.note_change();
         Busy(self.clone())
     }
+}
+
+/// The name under which a daemon's program lists a role or a queue: for a consumer's queue, its role.
+fn configured_name(name: &RoleName) -> Cow<'_, RoleName> {
+    let consumer = name.as_str().strip_prefix(CONSUMER_PREFIX);
+    let role = consumer.and_then(|rest| RoleName::new(rest.split_once(':')?.1).ok());
+    role.map_or(Cow::Borrowed(name), Cow::Owned)
 }
 
 /// See [`Core::mark_busy`].
