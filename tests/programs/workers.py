@@ -194,7 +194,7 @@ for message in Mesh().listen("news", slow="wait"):
         time.sleep(1)
         threading.Timer(3, (machine.path / "go").touch).start()
         machine.ok("restart", "w")
-    assert machine.ok("logs", "w").count("handled") == 80
+    assert machine.ok("logs", "w", "-n", "1000").count("handled") == 80
 
 
 def test_a_named_consumer_starts_its_program_on_demand(machine):

@@ -85,7 +85,7 @@ class Jobs(NodeCase):
         self.accept(2)
         self.node.on("POST /v1/jobs/1/alive", Respond(204), Respond(204), problem(404, "gone"))
         self.node.on("POST /v1/jobs/1/done", problem(404, "gone"))
-        jobs = self.mesh.work("resize", alive=0.06)
+        jobs = self.mesh.work("resize", alive=1.2)
         slow = next(jobs)
         self.node.wait_for("POST /v1/jobs/1/alive", 2)
         self.assertFalse(slow.is_lost)
