@@ -17,6 +17,7 @@ use super::thread::{self, Event, Input, Inputs, OpenStore, send_reply};
 use super::{keeper_channel, keeper_role};
 use crate::electors::elector_role;
 use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
 use crate::{Channel, HolderChange, Inbox, InboxItem};
 
@@ -158,6 +159,12 @@ impl KeeperTask {
                 if is_last {
                     self.orders.remove(&id);
                 }
+            }
+            Event::Unclaimed(role) => {
+                let core = self.core.clone();
+                let deadline = deadline_in(PACKET_WITHIN);
+                self.core
+                    .spawn(async move { core.request_start(&role, deadline).await });
             }
             Event::Failed => {
                 self.delivery_tasks.abort_all();

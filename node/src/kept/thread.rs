@@ -77,6 +77,8 @@ pub(super) enum Input {
 pub(super) enum Event {
     Packet(u8, Bytes),
     Consumer(ConsumerId, Order),
+    /// A role has messages and no consumer, and a daemon starts its program on demand.
+    Unclaimed(RoleName),
     /// The keeper has failed, so all deliveries end.
     Failed,
 }
@@ -441,6 +443,10 @@ impl KeeperThread {
                     }
                 }
                 Output::Expired(expiry) => self.notices.on_expiry(expiry),
+                Output::Unclaimed(role) if self.core.is_startable(&role) => {
+                    tell(Event::Unclaimed(role));
+                }
+                Output::Unclaimed(_) => {}
                 Output::Consumer(id, order) => tell(Event::Consumer(id, order)),
             }
         }

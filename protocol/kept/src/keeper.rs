@@ -29,7 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
-use rolecast_membership::{May, NodeId, Time};
+use rolecast_membership::{May, NodeId, RoleName, Time};
 use rolecast_queue::{AttemptId, Fence};
 use rolecast_quorum::{Entry, LogIndex, Message, Replica, Term};
 use siphasher::sip::SipHasher13;
@@ -94,6 +94,8 @@ pub enum Output {
     Consumer(ConsumerId, Order),
     /// Tell the operator.
     Expired(Expiry),
+    /// Start the program of a role that has messages and no consumer, if a daemon starts it on demand.
+    Unclaimed(RoleName),
 }
 
 /// What the driver has to do for one consumer. It reports with [`Keeper::handle_attempt_events`].

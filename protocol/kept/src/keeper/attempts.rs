@@ -83,6 +83,9 @@ impl Leader<'_> {
         };
         let removed = std::mem::take(&mut role.removed);
         let consumers: Vec<String> = role.consumers.keys().cloned().collect();
+        if consumers.is_empty() && role.messages.count() > 0 {
+            self.outputs.push_back(Output::Unclaimed(name.clone()));
+        }
         for consumer in consumers {
             let id = ConsumerId {
                 role: name.clone(),

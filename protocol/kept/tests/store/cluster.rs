@@ -285,6 +285,7 @@ impl Cluster {
                 }
                 Output::Consumer(consumer, order) => Event::Order(node, consumer, order),
                 Output::Expired(expiry) => Event::Expired(expiry),
+                Output::Unclaimed(_) => continue,
             };
             self.events.push_back(event);
         }
