@@ -45,6 +45,8 @@ struct Tomb {
     next_call: Time,
     /// When the node was last told that it is down, in reply to its claim that this node is down.
     refused: Option<Time>,
+    /// When this process's daemon first listed the node as alive.
+    disputed_at: Option<Time>,
     /// The latest peers that reported the node as alive since.
     witnesses: VecDeque<NodeId>,
 }
@@ -68,6 +70,7 @@ impl Tombs {
             pardoned: false,
             next_call: now,
             refused: None,
+            disputed_at: None,
             witnesses: VecDeque::new(),
         };
         self.tombs.insert(node.id, tomb);
@@ -118,6 +121,12 @@ impl Tombs {
         if let Some(tomb) = self.tombs.get_mut(&id) {
             tomb.was_member = true;
         }
+    }
+
+    /// Records that this process's daemon lists a node that is down here; returns when it first did.
+    fn dispute(&mut self, now: Time, id: NodeId) -> Time {
+        let tomb = self.tombs.get_mut(&id);
+        tomb.map_or(now, |tomb| *tomb.disputed_at.get_or_insert(now))
     }
 
     fn has_failed_member(&self) -> bool {
@@ -304,13 +313,17 @@ impl Membership {
     ///
     /// It contacts no node that is down, and the other side of a partition may never have heard of it.
     pub(crate) fn follow_daemon_verdicts(&mut self, from: NodeId, listed: &[Entry]) {
-        let patience = 2 * self.heartbeat_period();
         if !self.is_watched || self.peers.daemon != Some(from) {
             return;
         }
+        let patience = 2 * self.heartbeat_period();
+        // A process that the other side has declared down is told so, and until then its routes would fail and cause dials.
+        let wait = patience * 2 * u32::from(self.guest.is_none());
+        let now = self.now;
         let is_wrong = |entry: &Entry| {
             let since = self.tombs.down_since(entry.id, entry.stamp.epoch);
-            since.is_some_and(|since| self.now.since(since) > patience)
+            since.is_some_and(|since| now.since(since) > patience)
+                && self.tombs.dispute(now, entry.id) + wait <= now
         };
         if !listed.iter().any(is_wrong) {
             return;
