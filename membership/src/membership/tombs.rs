@@ -361,7 +361,14 @@ impl Membership {
     /// A graceful leave is believed; any other node becomes suspect, and has time to refute.
     pub(crate) fn on_gone(&mut self, gone: &[Gone]) {
         for Gone { id, epoch, left } in gone.iter().take(GONE_MAX) {
-            if *id == self.swim.identity().id() || self.live_epoch(*id) != Some(*epoch) {
+            // The record of a later incarnation may never have come, so that this node still lists the earlier one.
+            let is_listed = !left
+                && self
+                    .registry
+                    .stamp(*id)
+                    .is_some_and(|own| own.epoch == *epoch);
+            let is_alive = self.live_epoch(*id) == Some(*epoch) || is_listed;
+            if *id == self.swim.identity().id() || !is_alive {
                 continue;
             }
             let Some(state) = self.swim.state(*id) else {
