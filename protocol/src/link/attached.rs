@@ -309,6 +309,19 @@ impl LinkLayer<'_> {
         !self.links.is_large() && (!self.links.has_many_indirect_peers() || has_messages())
     }
 
+    /// Whether the route to `end` goes around a daemon that is no member. Such a route stays alive, and no known route may ever replace it.
+    fn bypasses_lost_daemon(&self, end: NodeId) -> bool {
+        let route = self.links.get(end).and_then(Peer::route);
+        let Some((route, member)) = route.zip(self.membership.member(end)) else {
+            return false;
+        };
+        let daemons = [self.membership.record().daemon(), member.record.daemon()];
+        let is_bypassed = |daemon: NodeId| {
+            self.membership.member(daemon).is_none() && !route.hops.contains(&daemon)
+        };
+        daemons.into_iter().flatten().any(is_bypassed)
+    }
+
     /// When a peer may be dialled; a turn that has come is used up.
     ///
     /// In a large mesh, a route that fails although its daemons are linked has most likely met overload, which handshakes would prolong.
@@ -509,7 +522,8 @@ impl LinkLayer<'_> {
                 self.send_queued_datagrams(now, node);
             }
             let is_sound = self.known_route(now, node).is_some();
-            let is_in_doubt = !is_sound && self.dials_in_doubt(node);
+            let is_in_doubt =
+                !is_sound && (self.dials_in_doubt(node) || self.bypasses_lost_daemon(node));
             let route = self.links.get_mut(node).and_then(Peer::route_mut);
             if let Some(route) = route {
                 let bytes = route.load.sample();
