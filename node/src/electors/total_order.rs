@@ -322,7 +322,7 @@ pub struct OrderedReceipt {
 }
 
 impl OrderedReceipt {
-    /// The position of the message among all ordered messages of the role: one more than that of the message before.
+    /// The position of the message among all ordered messages of the role: one more than that of the message before, unless the electors have forgotten the role meanwhile.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.position

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{May, NodeId, Right, RoleName, Time};
 use rolecast_quorum::{
-    Action, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, PeerMessage, Query, QueryId,
-    QueryReply, Request, SEATS_MAX, Status,
+    Action, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, Packet, PeerMessage, Query,
+    QueryId, QueryReply, Request, SEATS_MAX, Status,
 };
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -375,8 +375,8 @@ impl<'a> ElectorTask<'a> {
         let wants_clock = message.header(CLOCK_HEADER).is_some();
         let (payload, responder) = message.into_parts();
         let Some(responder) = responder else {
-            let messages: Option<Vec<PeerMessage>> = decode(&payload).filter(|_| may.is_all());
-            for message in messages.into_iter().flatten() {
+            let packet = decode(&payload).filter(|_| may.is_all());
+            for message in packet.into_iter().flat_map(Packet::into_messages) {
                 self.elector.handle_message(now, message);
             }
             return;
@@ -433,7 +433,7 @@ impl<'a> ElectorTask<'a> {
             }
         }
         for (seat, messages) in packets {
-            self.send(seat, encode(&messages));
+            self.send(seat, encode(&Packet::new(messages)));
         }
     }
 

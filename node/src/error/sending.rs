@@ -118,9 +118,9 @@ pub enum NotSent {
         "total order applies only to all holders of one role, not to a pattern, a place, a service or a broadcast"
     )]
     NotOrdered,
-    /// The electors have ordered messages for 16,384 other roles, and remember the position of each.
+    /// The electors have ordered messages for 16,384 other roles, and cannot forget any while one of them may be of release 0.1.2 or earlier.
     #[error(
-        "the electors keep a total order for at most 16,384 roles, and never forget one: send to a role that has had such messages, and tell the topics apart by a header"
+        "the electors have a total order for 16,384 roles, and forget idle ones only when all electors run 0.1.3 or later: start or upgrade the others"
     )]
     TooManyOrderedRoles,
     /// No node holds the role, because this node could not join its mesh, for the reason given.

@@ -4,8 +4,9 @@
 //! In a group of three, followers learn of a commit before the leader does, so they serve the holders of ordered channels.
 //! The leader answers a renewal or a read only after a majority has confirmed its leadership since the query arrived, as with Raft's ReadIndex.
 //!
-//! This file follows a query from [`Elector::handle_query`] to its reply. `elector/maintenance.rs` has the timers, the catch-up and the status.
+//! This file follows a query from [`Elector::handle_query`] to its reply. `elector/maintenance.rs` has the timers, the catch-up and the status, and `elector/forgetting.rs` makes room for further channels.
 
+mod forgetting;
 mod maintenance;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,11 +25,12 @@ use crate::feed::Feed;
 use crate::leases::{Leadership, LeaseLength, Leases};
 use crate::listeners::{Listen, Updates};
 use crate::machine::StateMachine as _;
-use crate::query::{OwnerEntry, Query, QueryReply, Request};
+use crate::query::{OwnerEntry, Query, QueryReply, Request, or_default};
 use crate::replica::Replica;
 use crate::seat::{Directory, Envelope, Rival, Seat};
 use crate::state::{
-    Action, ActionResult, Client, Command, Effect, Grant, Ordered, State, number_of_position,
+    Action, ActionResult, CLIENTS_MAX, Client, Command, Effect, Grant, Ordered, State,
+    number_of_position,
 };
 use crate::timing::Timing;
 use crate::voter::{GroupId, Voter};
@@ -57,6 +59,35 @@ pub enum PeerMessage {
     CatchUpWithAges(u8, CatchUp, Vec<u64>),
     /// The timestamps that a newcomer needs.
     Ages(Ages),
+}
+
+/// The messages that travel together from one elector to another.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Packet {
+    messages: Vec<PeerMessage>,
+    /// An outdated elector neither sends nor reads this field.
+    #[serde(deserialize_with = "or_default")]
+    is_current: bool,
+}
+
+impl Packet {
+    /// A packet that every release reads.
+    pub fn new(messages: Vec<PeerMessage>) -> Self {
+        Packet {
+            messages,
+            is_current: true,
+        }
+    }
+
+    /// The messages, for [`Elector::handle_message`].
+    pub fn into_messages(mut self) -> Vec<PeerMessage> {
+        for message in &mut self.messages {
+            if let PeerMessage::Consensus(envelope) = message {
+                envelope.is_outdated = !self.is_current;
+            }
+        }
+        self.messages
+    }
 }
 
 /// What the driver has to do for an elector.
@@ -633,20 +664,22 @@ impl Elector {
         is_acceptable && waiting < QUERIES_MAX
     }
 
-    /// Whether listeners lag too far behind for an append, or the directory is not ready for it or for the next client id.
+    /// Whether listeners lag too far behind for an append, or the directory or the state has no room yet for its channel or for another client.
     fn must_throttle(&mut self, now: Time, query: &Query) -> bool {
         match query {
             Query::Execute {
                 action: Action::Append { channel, .. },
                 ..
-            } => !self.seat.use_channel(channel) || self.feed.is_behind(now, channel),
-            Query::Register { .. } => {
-                let registered = self
-                    .seat
-                    .replica()
-                    .map(|replica| replica.state().registered());
-                registered >= Some(self.seat.reserved().ceiling)
+            } => {
+                !self.seat.use_channel(channel)
+                    || self.feed.is_behind(now, channel)
+                    || self.awaits_room_for(channel)
             }
+            Query::Register { .. } => self.seat.replica().is_some_and(|replica| {
+                let state = replica.state();
+                state.registered() >= self.seat.reserved().ceiling
+                    || state.counts().clients + self.proposals.len() >= CLIENTS_MAX
+            }),
             _ => false,
         }
     }

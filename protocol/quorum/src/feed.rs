@@ -116,6 +116,11 @@ impl Feed {
         next
     }
 
+    /// The number of a channel's last batch, if that is kept.
+    pub(crate) fn last_batch_of(&self, channel: &RoleName) -> Option<u64> {
+        self.history.last_of(channel)
+    }
+
     /// Whether a listener lags so far behind that the senders to this channel have to wait.
     pub(crate) fn is_behind(&mut self, now: Time, channel: &RoleName) -> bool {
         self.behind
@@ -192,6 +197,8 @@ impl Feed {
     ) -> Option<Updates> {
         let mut updates = Updates {
             generation: state.generation(),
+            floor: state.floor(),
+            covered: self.history.first()..self.history.next(),
             ..Updates::default()
         };
         let mut bytes = 0;
@@ -238,6 +245,7 @@ impl Feed {
                 .extend(lost_from.map(|from| (channel.clone(), from)));
             for ordered in self.history.since(channel, begin) {
                 if bytes >= UPDATES_BYTES_FULL.min(listen.bytes_max as usize) {
+                    updates.covered.end = updates.covered.end.min(ordered.number);
                     break;
                 }
                 bytes += ordered.batch.len_bytes();
@@ -305,6 +313,12 @@ impl Feed {
                 overdue_ms.map(|ms| Moment::no_later_than(now, ms)),
             ),
         };
+        // The history may have batches of channels that the state has forgotten.
+        if let Cursor::At { .. } = cursor {
+            matches.next = self.history.first();
+        } else if let Some(at) = held_since {
+            matches.next = self.history.number_since(at);
+        }
         let begins = state.channels_matching(&pattern.0).map(|(channel, next)| {
             let first = held_since.and_then(|at| self.history.first_since(channel, at));
             let wanted = first.unwrap_or(next).saturating_sub(back);

@@ -154,6 +154,17 @@ impl History {
         Some(self.batch(*numbers.get(earlier)?).first)
     }
 
+    /// The number of the first kept batch that may have been ordered at this moment or later.
+    pub(crate) fn number_since(&self, moment: Moment) -> u64 {
+        let earlier = self.moments.partition_point(|at| *at < moment);
+        self.first.wrapping_add(earlier as u64)
+    }
+
+    /// The number of the last kept batch of a channel.
+    pub(crate) fn last_of(&self, channel: &RoleName) -> Option<u64> {
+        self.channels.get(channel)?.back().copied()
+    }
+
     /// Whether a batch that is not kept may have been ordered at this moment or later.
     pub(crate) fn lacks_any_since(&self, moment: Moment) -> bool {
         self.first > 0 && self.forgotten_by >= moment

@@ -7,7 +7,7 @@
 //! - A **seat** is a numbered slot for an elector. A **voter** is one process in a seat; a restart makes another voter.
 //! - A **group** is one configuration of voters, with a log of its own.
 //! - A **generation** is the series of groups that descends from one **bootstrap**. It ends when a majority has lost its memory.
-//! - A **fence** is a fencing token, and a **legacy** elector is one of release 0.1.1.
+//! - A **fence** is a fencing token, and a **legacy** elector is one of release 0.1.1. An **outdated** one is of that release or of 0.1.2.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -62,7 +62,7 @@ pub use catch_up::CatchUp;
 pub use claimant::{AppendOutcome, BatchId, Claimant, ClientEvent};
 pub use durable::{Configuration, DurableState, Roster, UsedChannels, Watermarks};
 pub use election::{Heartbeat, Term};
-pub use elector::{Elector, ElectorConfig, Output, PeerMessage, QueryId};
+pub use elector::{Elector, ElectorConfig, Output, Packet, PeerMessage, QueryId};
 pub use leases::LeaseLength;
 pub use listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Pattern, Since, Updates};
 pub use machine::{Entry, StateMachine};

@@ -4,6 +4,7 @@
 //! So the client takes no more than it has room for, names its own resume position, and finds the next leader by asking.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
@@ -213,6 +214,12 @@ pub struct Updates {
     /// Which of the listener's channels the previous generation has used, if that is known.
     #[serde(deserialize_with = "or_default")]
     pub used_in_past: Option<UsedChannels>,
+    /// A channel that the electors have forgotten continues at this position or below, so a jump up to here skips no message.
+    #[serde(deserialize_with = "or_default")]
+    pub floor: u64,
+    /// The numbers of the batches that the reply covers: it has all of them that the listener lacks in its channels.
+    #[serde(deserialize_with = "or_default")]
+    pub covered: Range<u64>,
 }
 
 impl Updates {

@@ -138,6 +138,11 @@ impl Polls {
         &self.polls[index].names
     }
 
+    pub(crate) fn names_in_slot(&self, slot: u8) -> impl Iterator<Item = &RoleName> {
+        let poll = self.polls.iter().find(|poll| poll.slot == slot);
+        poll.into_iter().flat_map(|poll| &poll.names)
+    }
+
     pub(crate) fn next_due(&self) -> Option<Time> {
         self.polls.iter().map(LongPoll::due).min()
     }

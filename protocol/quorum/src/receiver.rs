@@ -55,6 +55,8 @@ pub enum Delivery {
 #[derive(Debug)]
 struct Progress {
     since: Since,
+    /// It has received every batch of the channel whose number is below this one, if that is known.
+    complete_below: Option<u64>,
     /// From when on the program may hold the role, whether or not the channel has begun.
     held_from: Time,
     /// When its last messages came, if it is busy.
@@ -110,6 +112,7 @@ impl Receiver {
         }
         let progress = Progress {
             since: Since::Back(back),
+            complete_below: None,
             held_from,
             last_message_at: None,
             is_full: false,
@@ -223,7 +226,9 @@ impl Receiver {
                 Some(QueryReply::Updates(updates)) => {
                     poll.ask_at = now;
                     let covers_until = poll.covers_until;
+                    let slot = poll.slot;
                     self.on_begins(now, pending.sent, covers_until, &updates);
+                    self.note_complete(slot, updates.covered.end);
                     self.on_messages(now, updates);
                 }
                 Some(reply) => self.picker.follow_redirect(pending.seat, &reply),
@@ -265,6 +270,15 @@ impl Receiver {
                 } if used.is_some_and(|used| used.spared(own, channel)) => {
                     next.max(first_position(generation))
                 }
+                // The channel has continued at the floor, and none of its batches was evicted unread.
+                Since::Position {
+                    generation: own, ..
+                } if own == generation
+                    && position <= updates.floor
+                    && progress.complete_below >= Some(updates.covered.start) =>
+                {
+                    position
+                }
                 Since::Position { position: next, .. } => next,
                 Since::Back(_) => {
                     let first = updates
@@ -280,6 +294,16 @@ impl Receiver {
             if next < position {
                 let missed = Delivery::Missed(channel.clone(), next..position);
                 self.deliveries.push_back(missed);
+            }
+        }
+    }
+
+    /// Records how far the reply to a poll has covered its channels. A channel that was added or resumed has replaced the query.
+    fn note_complete(&mut self, slot: u8, number: u64) {
+        for channel in self.polls.names_in_slot(slot) {
+            let progress = self.channels.get_mut(channel).expect("it has a poll");
+            if !progress.is_full {
+                progress.complete_below = Some(number);
             }
         }
     }
@@ -300,7 +324,7 @@ impl Receiver {
             if ordered.next() <= next || !is_valid {
                 continue;
             }
-            if ordered.first > next {
+            if ordered.first > next.max(updates.floor) {
                 let missed = Delivery::Missed(ordered.channel.clone(), next..ordered.first);
                 self.deliveries.push_back(missed);
             }

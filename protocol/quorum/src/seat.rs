@@ -54,6 +54,9 @@ pub struct Envelope<M: StateMachine> {
     /// The sender.
     from: Voter,
     body: Body<M>,
+    /// Whether the sender is outdated, which the packet around the envelope tells.
+    #[serde(skip)]
+    pub(crate) is_outdated: bool,
 }
 
 impl<M: StateMachine> Envelope<M> {
@@ -274,6 +277,14 @@ impl<M: StateMachine> Seat<M> {
         reachable.filter(|voter| self.is_member(*voter))
     }
 
+    /// Whether a member is outdated, or has never been heard and so may be.
+    pub(crate) fn may_have_outdated_member(&self) -> bool {
+        let others = self.members().iter().filter(|member| **member != self.me);
+        others
+            .filter(|member| !member.is_vacant())
+            .any(|member| self.peers.get(*member).is_none_or(|peer| peer.is_outdated))
+    }
+
     /// Whether a node outside its group holds a seat, and may belong to another group.
     pub(crate) fn suspects_rival(&self) -> bool {
         let is_ours = |seat| self.members().iter().any(|member| member.seat == seat);
@@ -442,7 +453,11 @@ impl<M: StateMachine> Seat<M> {
 
     /// Handles a message from another seat.
     pub fn handle(&mut self, envelope: Envelope<M>) {
-        let Envelope { from, body } = envelope;
+        let Envelope {
+            from,
+            body,
+            is_outdated,
+        } = envelope;
         if from.seat == self.me.seat || !(1..=SEATS_MAX).contains(&from.seat) {
             return;
         }
@@ -453,7 +468,7 @@ impl<M: StateMachine> Seat<M> {
             Phase::Member(group) => &group.members[..],
             _ => &[],
         };
-        let is_occupant = self.peers.observe(from, members);
+        let is_occupant = self.peers.observe(from, is_outdated, members);
         match body {
             Body::Hello(presence) => self.on_hello(from, is_occupant, &presence, None),
             Body::HelloWithStatus(presence, status) if status.durable.is_valid() => {
@@ -722,8 +737,12 @@ impl<M: StateMachine> Seat<M> {
     }
 
     fn send(&mut self, seat: u8, body: Body<M>) {
-        let from = self.me;
-        self.envelopes.push((seat, Envelope { from, body }));
+        let envelope = Envelope {
+            from: self.me,
+            body,
+            is_outdated: false,
+        };
+        self.envelopes.push((seat, envelope));
     }
 }
 

@@ -13,10 +13,10 @@ use crate::leases::LeaseLength;
 use crate::machine::StateMachine;
 
 /// The most clients at one time.
-const CLIENTS_MAX: usize = 16_384;
+pub(crate) const CLIENTS_MAX: usize = 16_384;
 /// The most claims of all clients together, granted or waiting.
 const CLAIMS_MAX: usize = 65_536;
-/// The most ordered channels.
+/// The most ordered channels whose positions are remembered.
 pub(crate) const CHANNELS_MAX: usize = 16_384;
 /// A fence that a process reports is ignored if it is this far above the generation's: a hundred years of milliseconds.
 const FENCE_JUMP_MAX: u64 = 1 << 42;
@@ -105,6 +105,8 @@ pub enum Command {
         /// Its lease.
         lease: LeaseLength,
     },
+    /// Forgets each of these channels, if its next position is still this one. No outdated voter may be in the group.
+    Forget(Vec<(RoleName, u64)>),
 }
 
 /// An action of a client.
@@ -228,6 +230,8 @@ pub struct State {
     clients: BTreeMap<Client, LastAction>,
     owners: Owners,
     /// The position of the next message of each channel that has one, or had one in an earlier generation.
+    ///
+    /// The [floor](Self::floor) is the entry of [`RoleName::everyone`], which has no order, so that a snapshot keeps its released format.
     channels: BTreeMap<RoleName, u64>,
     /// The number of batches that were ordered, in all channels.
     ordered: u64,
@@ -274,6 +278,10 @@ impl StateMachine for State {
                 }
                 Effect::of(None)
             }
+            Command::Forget(channels) => {
+                self.forget(channels);
+                Effect::of(None)
+            }
             Command::Expire(client) => {
                 self.clients.remove(client);
                 Effect::granting(self.owners.remove(*client))
@@ -293,7 +301,7 @@ impl StateMachine for State {
                 action: Action::Append { batch, .. },
                 ..
             } => 64 + batch.len_bytes(),
-            Command::RaisePositions(positions) => positions
+            Command::RaisePositions(positions) | Command::Forget(positions) => positions
                 .iter()
                 .map(|(channel, _)| 64 + channel.as_str().len())
                 .sum(),
@@ -316,6 +324,10 @@ impl StateMachine for State {
 
     fn is_open(&self) -> bool {
         self.owners.is_open()
+    }
+
+    fn suits_outdated_voters(&self) -> bool {
+        !self.has_forgotten()
     }
 }
 
@@ -353,7 +365,39 @@ impl State {
     /// The position that the next message of a channel gets.
     pub fn next_position(&self, channel: &RoleName) -> u64 {
         let next = self.channels.get(channel).copied();
-        next.unwrap_or_else(|| first_position(self.generation))
+        next.unwrap_or_else(|| self.floor())
+    }
+
+    /// The next position of every channel that is not remembered. It is above all positions of the forgotten ones.
+    pub(crate) fn floor(&self) -> u64 {
+        let raised = self.channels.get(&RoleName::everyone()).copied();
+        raised.unwrap_or_else(|| first_position(self.generation))
+    }
+
+    fn has_forgotten(&self) -> bool {
+        self.remembers(&RoleName::everyone())
+    }
+
+    pub(crate) fn remembers(&self, channel: &RoleName) -> bool {
+        self.channels.contains_key(channel)
+    }
+
+    /// The remembered channels, each with its next position.
+    pub(crate) fn channels(&self) -> impl Iterator<Item = (&RoleName, u64)> {
+        let floor = RoleName::everyone();
+        let channels = self.channels.iter().map(|(channel, next)| (channel, *next));
+        channels.filter(move |(channel, _)| **channel != floor)
+    }
+
+    fn forget(&mut self, channels: &[(RoleName, u64)]) {
+        let mut floor = self.floor();
+        for (channel, next) in channels {
+            if self.channels.get(channel) == Some(next) {
+                self.channels.remove(channel);
+                floor = floor.max(*next);
+            }
+        }
+        self.channels.insert(RoleName::everyone(), floor);
     }
 
     /// The channels that a pattern's subscribers receive, each with its next position.

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
-use crate::durable::UsedChannels;
-use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches};
+use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
 use crate::polls::{LARGE_POLLS_MAX, Polls, RECENT};
 use crate::query::{Query, QueryReply};
@@ -40,8 +39,16 @@ struct Subscription {
     /// From when on the program may have its inbox, whether or not the pattern has begun.
     held_from: Time,
     is_full: bool,
-    /// The next position of each matching channel that has had a message.
-    positions: BTreeMap<RoleName, u64>,
+    /// The matching channels that have had a message most recently.
+    positions: BTreeMap<RoleName, Reached>,
+}
+
+/// How far a subscription has come in one channel.
+#[derive(Clone, Copy, Debug)]
+struct Reached {
+    next: u64,
+    /// The number of the batch at which it got there.
+    number: u64,
 }
 
 impl Subscriber {
@@ -148,13 +155,13 @@ impl Subscriber {
             return;
         };
         poll.ask_at = now + pause_after(reply.as_ref());
-        let updates = match reply {
+        let mut updates = match reply {
             Some(QueryReply::Updates(updates)) => updates,
             Some(reply) => return self.picker.follow_redirect(pending.seat, &reply),
             None => return self.picker.on_timeout(now, pending.seat),
         };
         poll.ask_at = now;
-        for matches in updates.matches {
+        for matches in std::mem::take(&mut updates.matches) {
             let pattern = matches.pattern.0.clone();
             let Some(subscription) = self.patterns.get_mut(&pattern) else {
                 continue;
@@ -170,26 +177,17 @@ impl Subscriber {
             let mut deliver = |delivery| {
                 deliveries.push_back(Delivery::Match(pattern.clone(), Box::new(delivery)));
             };
-            subscription.resume(
-                updates.generation,
-                updates.used_in_past.as_ref(),
-                &matches,
-                &mut deliver,
-            );
-            subscription.take(updates.generation, matches, &mut deliver);
+            subscription.resume(&updates, &matches, &mut deliver);
+            subscription.take(&updates, matches, &mut deliver);
         }
     }
 }
 
 impl Subscription {
     /// Moves each channel to where the leader says that it resumes, and reports the positions in between.
-    fn resume(
-        &mut self,
-        generation: u64,
-        used: Option<&UsedChannels>,
-        matches: &Matches,
-        deliver: &mut impl FnMut(Delivery),
-    ) {
+    fn resume(&mut self, updates: &Updates, matches: &Matches, deliver: &mut impl FnMut(Delivery)) {
+        let generation = updates.generation;
+        let used = updates.used_in_past.as_ref();
         let pattern = &matches.pattern.0;
         let first = first_position(generation);
         // From where a channel that has no entry in `positions` is lost.
@@ -207,7 +205,7 @@ impl Subscription {
         let mut reported = BTreeMap::new();
         if !is_same {
             // An earlier generation has ended, and its last messages may have reached nobody.
-            for (channel, next) in std::mem::take(&mut self.positions) {
+            for (channel, Reached { next, .. }) in std::mem::take(&mut self.positions) {
                 let end = first.max(next + 1);
                 deliver(Delivery::Missed(channel.clone(), next..end));
                 reported.insert(channel, end);
@@ -217,45 +215,51 @@ impl Subscription {
                 deliver(Delivery::Missed(pattern.clone(), from..first));
             }
         }
+        // The leader cannot name the channels that it has forgotten.
+        if matches.begins.is_some() && lost_from.is_some() && first < updates.floor {
+            deliver(Delivery::Missed(pattern.clone(), first..updates.floor));
+        }
         let begins = matches.begins.iter().flatten().take(CHANNELS_MAX);
         for (channel, begin) in begins.filter(|(channel, _)| pattern.subscribes_to(channel)) {
             let begin = POSITION_MAX.min(*begin);
-            let reached = self.positions.get(channel).copied();
+            let reached = self.positions.get(channel).map(|reached| reached.next);
             let next = reached.or(reported.get(channel).copied());
             let next = next.or(lost_from.map(|_| first)).unwrap_or(begin);
             if next < begin {
                 deliver(Delivery::Missed(channel.clone(), next..begin));
             }
-            if reached.is_some() || self.positions.len() < CHANNELS_MAX {
-                self.positions
-                    .insert(channel.clone(), begin.max(reached.unwrap_or(0)));
-            }
+            self.reach(channel, begin.max(reached.unwrap_or(0)), matches.next);
         }
     }
 
+    /// Records a channel's next position, and forgets idle channels well after the electors have.
+    fn reach(&mut self, channel: &RoleName, next: u64, number: u64) {
+        if self.positions.len() >= 2 * CHANNELS_MAX {
+            let mut positions = Vec::from_iter(std::mem::take(&mut self.positions));
+            positions.sort_by_key(|(_, reached)| reached.number);
+            self.positions.extend(positions.drain(CHANNELS_MAX..));
+        }
+        self.positions
+            .insert(channel.clone(), Reached { next, number });
+    }
+
     /// Delivers the batches that are new, and advances the cursor.
-    fn take(&mut self, generation: u64, matches: Matches, deliver: &mut impl FnMut(Delivery)) {
+    fn take(&mut self, updates: &Updates, matches: Matches, deliver: &mut impl FnMut(Delivery)) {
+        let generation = updates.generation;
         let number = matches.next;
         self.cursor = Cursor::At { generation, number };
         for ordered in matches.messages {
-            let reached = self.positions.get(&ordered.channel).copied();
-            let next = reached.unwrap_or_else(|| first_position(generation));
+            let reached = self.positions.get(&ordered.channel);
+            let next = reached.map_or(first_position(generation), |reached| reached.next);
             // A peer may send anything.
             let is_valid = matches.pattern.0.subscribes_to(&ordered.channel)
                 && ordered.batch.is_valid()
-                && ordered.first < POSITION_MAX
-                && (reached.is_some() || self.positions.len() < CHANNELS_MAX);
+                && ordered.first < POSITION_MAX;
             if ordered.next() <= next || !is_valid {
                 continue;
             }
-            if ordered.first > next {
-                deliver(Delivery::Missed(
-                    ordered.channel.clone(),
-                    next..ordered.first,
-                ));
-            }
-            self.positions
-                .insert(ordered.channel.clone(), ordered.next());
+            // The batches from the cursor on have no gap, so a jump comes from a channel that was forgotten.
+            self.reach(&ordered.channel, ordered.next(), ordered.number);
             let known = next.saturating_sub(ordered.first) as u32;
             deliver(Delivery::Messages(ordered, known));
         }

@@ -66,6 +66,7 @@ impl Elector {
         }
         self.seat.tick();
         self.raise_fences();
+        self.forget_idle_channels();
         self.advance(now);
         if self.group.is_some() {
             let reachable = self.seat.reachable_members().map(|member| member.seat);

@@ -63,6 +63,8 @@ pub(super) struct Peer {
     pub(super) presence: Presence,
     /// `None` for a legacy voter, and until the peer has heard this seat.
     pub(super) status: Option<PeerStatus>,
+    /// Whether it is of release 0.1.2 or earlier.
+    pub(super) is_outdated: bool,
     /// Ticks since the last hello.
     silent_ticks: u8,
     /// Ticks since the first message.
@@ -188,7 +190,7 @@ impl Peers {
     }
 
     /// Records the sender as the occupant of its seat; returns false if another process keeps the seat.
-    pub(super) fn observe(&mut self, from: Voter, members: &[Voter]) -> bool {
+    pub(super) fn observe(&mut self, from: Voter, is_outdated: bool, members: &[Voter]) -> bool {
         let slot = &mut self.seats[usize::from(from.seat)];
         match slot {
             Some(peer) if peer.voter == from => true,
@@ -203,6 +205,7 @@ impl Peers {
                     voter: from,
                     presence,
                     status: None,
+                    is_outdated,
                     silent_ticks: SILENT_TICKS,
                     known_ticks: 0,
                     is_fresh: false,
