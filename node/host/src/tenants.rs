@@ -4,10 +4,12 @@
 //! So readiness, checks, restrictions, scaling and draining work as for a program that attaches itself.
 //! An instance is known by its token, or else by the process that owns its end of a connection.
 
+mod sockets;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::fs;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -19,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, watch};
 
+use self::sockets::{ClientSocket, find_socket};
 use crate::daemon::Input;
 use crate::guardian::service::find_user;
 use crate::guardian::tree::ProcessTable;
@@ -174,7 +177,7 @@ impl Tenants {
             return Ok(None);
         }
         let is_any_restricted = runs.iter().any(|run| run.launch.may.is_some());
-        let (uid, inode) = match find_socket(client, server) {
+        let ClientSocket { uid, inode } = match find_socket(client, server) {
             Err(error) if is_any_restricted => return Err(error),
             Err(_) => return Ok(None),
             Ok(socket) => socket,
@@ -253,31 +256,4 @@ fn has_file(pid: i32, name: &str) -> bool {
         .flatten()
         .flatten();
     open.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == name))
-}
-
-/// The user and the inode of the client's end of a TCP connection; see proc_net(5).
-fn find_socket(client: SocketAddr, server: SocketAddr) -> io::Result<(u32, u64)> {
-    let hex = |address: SocketAddr, is_v6: bool| {
-        let octets = match address.ip().to_canonical() {
-            IpAddr::V4(ip) if is_v6 => ip.to_ipv6_mapped().octets().to_vec(),
-            IpAddr::V4(ip) => ip.octets().to_vec(),
-            IpAddr::V6(ip) => ip.octets().to_vec(),
-        };
-        let words = octets.as_chunks::<4>().0.iter();
-        let words = words.fold(String::new(), |text, word| {
-            text + &HEXLOWER.encode(&u32::from_ne_bytes(*word).to_be_bytes())
-        });
-        format!("{}:{:04X}", words.to_ascii_uppercase(), address.port())
-    };
-    for (path, is_v6) in [("/proc/net/tcp", false), ("/proc/net/tcp6", true)] {
-        let ends = format!(" {} {} ", hex(client, is_v6), hex(server, is_v6));
-        for line in BufReader::new(File::open(path)?).lines() {
-            if let Some((_, rest)) = line?.split_once(&ends) {
-                let fields: Vec<&str> = rest.split_whitespace().collect();
-                let found = || Some((fields.get(4)?.parse().ok()?, fields.get(6)?.parse().ok()?));
-                return found().ok_or_else(|| io::ErrorKind::InvalidData.into());
-            }
-        }
-    }
-    Err(io::Error::other("its connection is not listed"))
 }
