@@ -31,6 +31,17 @@ groups:
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }}.
 
+      # The rules above take the best view of the mesh, which hides a node that is cut off from it.
+      - alert: RolecastNodeCutOff
+        expr: |
+          rolecast_members < on (job) group_left max by (job) (rolecast_members) * 0.75
+            or (rolecast_electors_leader == 0 and on (job) max by (job) (rolecast_electors_leader) == 1)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The node {{ $labels.instance }} runs, but is cut off from a part of the mesh.
+
       - alert: RolecastElectorDown
         expr: max by (job, seat) (rolecast_elector_state) == 0
         for: 1m

@@ -402,7 +402,7 @@ def restart_behind_a_firewall(machines: list[Machine], stop: str) -> None:
         )
         # The victim reports that there is no leader, which must not raise the critical alerts.
         incident.expect(
-            alerts=["ElectorDown", "KeeperDown"],
+            alerts=["NodeCutOff", "ElectorDown", "KeeperDown"],
             findings=["elector-down 3", "keeper-down 3"],
         )
         while True:
