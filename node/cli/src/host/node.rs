@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt as _;
-use rolecast::{Filter, Inbox, MeshEvents, Node, RoleName};
+use rolecast::{Filter, Inbox, MeshEvent, MeshEvents, Node, RoleName};
 use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
 use rolecast_host::{Daemon, Event, create_public, raise_file_limit};
@@ -196,7 +196,7 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         }
         // Some may have been found while the node took up its roles, or before it was watched.
         log.begin(node.members().await)?;
-        follow(&roles, inboxes, events, log, programs, output).await
+        follow(node, &roles, inboxes, events, log, programs, output).await
     })?;
     if runs_programs && banner.development_dir.is_none() && !Daemon::ends_container() {
         output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` or `stop --all` ends them while a daemon runs");
@@ -257,6 +257,7 @@ async fn serve(
 
 /// Shows what happens in the mesh, what the roles receive, and what becomes of the programs.
 async fn follow(
+    node: &Node,
     roles: &[RoleName],
     inboxes: Vec<Inbox>,
     mut events: MeshEvents,
@@ -273,7 +274,12 @@ async fn follow(
             // Once the output is closed, further messages would be acknowledged without being shown.
             failure = &mut closed => return Err(failure),
             event = events.next() => match event {
-                Some(event) => log.take(event)?,
+                Some(event) => {
+                    if let MeshEvent::Lagged(_) = event {
+                        log.retain(&node.members().await);
+                    }
+                    log.take(event)?;
+                }
                 None => return Err(Failure::failed("the node is closed")),
             },
             Some(event) = async { programs.as_mut()?.recv().await } => daemon::show(&event, output)?,

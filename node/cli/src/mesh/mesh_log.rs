@@ -1,6 +1,6 @@
 //! What happens in the mesh, line by line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anstyle::Style;
 use rolecast::{LinkState, MemberInfo, MeshEvent, NodeId, RoleName};
@@ -49,6 +49,12 @@ impl<'a> MeshLog<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Forgets the members whose departure was among the events that were too many to show.
+    pub(crate) fn retain(&mut self, members: &[MemberInfo]) {
+        let present = BTreeSet::from_iter(members.iter().map(|member| member.id));
+        self.known.retain(|node, _| present.contains(node));
     }
 
     /// Shows one event.
