@@ -235,7 +235,11 @@ impl Backlog {
         let reader = self.last_reader;
         let connection = 0;
         let log = self.log_of(selection).unwrap_or_else(|| {
-            self.logs.insert(reader, self.begin_log(selection));
+            let log = self.begin_log(selection);
+            if confirms {
+                self.relieve_for(selection);
+            }
+            self.logs.insert(reader, log);
             self.log_by_selection.insert(selection.clone(), reader);
             reader
         });

@@ -9,6 +9,7 @@ use rolecast::DeferredAck;
 use tokio::sync::watch;
 
 use super::Backlog;
+use crate::streams::event_log::{Audience, Selection};
 
 /// How many bytes of events a reader may have without confirming them.
 const UNCONFIRMED_BYTES_MAX: usize = 256 << 10;
@@ -127,6 +128,33 @@ impl Backlog {
             let position = self.position(number);
             self.readers.get_mut(&number).expect("it is known").next = position;
             self.confirming.readers.remove(&number);
+        }
+    }
+
+    /// Stops waiting for the readers with other filters, if all are away and a successor with this selection takes over their events.
+    pub(super) fn relieve_for(&mut self, successor: &Selection) {
+        let holding = self
+            .logs
+            .iter()
+            .filter(|(_, log)| log.selection.observed.is_none());
+        let keys = Vec::from_iter(holding.map(|(key, _)| *key));
+        if keys
+            .iter()
+            .any(|key| self.connected_to(*key).next().is_some())
+        {
+            return;
+        }
+        for key in keys {
+            let log = &self.logs[&key];
+            for entry in log.since(self.first_unconfirmed(key).unwrap_or(log.end())) {
+                if let Audience::Accepting(headers, _) = &entry.audience
+                    && !successor.accepts(entry.role.as_ref(), headers)
+                {
+                    // The former reader may still come back for it.
+                    return;
+                }
+            }
+            self.relieve(key);
         }
     }
 

@@ -320,6 +320,25 @@ fn a_successor_that_confirms_misses_nothing_beside_other_readers() {
 }
 
 #[test]
+fn a_successor_with_another_filter_relieves_a_reader_that_has_left() {
+    let mut backlog = Backlog::new(7);
+    let now = Instant::now();
+    let stops = join_confirming(&mut backlog);
+    backlog.leave(now, stops);
+    let selection = filtered(&only("eu"));
+    let confirming = Reading {
+        confirms: true,
+        ..reading(None, &selection)
+    };
+    let (successor, _) = backlog.join(confirming, b"");
+    push(&mut backlog, 0..1, from("eu"));
+    assert_eq!(read(&mut backlog, successor).0, [0]);
+    assert!(backlog.confirm("7-2-1"));
+    backlog.expire_disconnected(now + RECONNECT_GRACE);
+    assert_eq!(backlog.take_skipped(), 0);
+}
+
+#[test]
 fn an_earlier_reader_is_no_successor() {
     let mut backlog = Backlog::new(7);
     join_confirming(&mut backlog);
