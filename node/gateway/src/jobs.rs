@@ -7,13 +7,14 @@ mod pollers;
 pub(crate) mod tickets;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
-use rolecast::{Job, Node, ReplyError, RoleName};
+use rolecast::{Job, Node, RegisterError, ReplyError, RoleName};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -34,6 +35,8 @@ const BATCH_WITHIN: Duration = Duration::from_millis(2);
 const BATCH_BYTES_FULL: usize = 1 << 20;
 /// How long a worker has to end a kept job that was cancelled.
 const WINDS_UP_WITHIN: Duration = Duration::from_secs(10);
+/// The queue's former worker at this node gives up its role within this time, even if its last report finds no dispatcher.
+const RELEASED_WITHIN: Duration = Duration::from_secs(3);
 /// Avoids a busy loop while the node is leaving and ends each of its workers at once.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -158,12 +161,12 @@ impl Jobs {
 
     /// Takes the next jobs of a queue, if one arrives in time; `describe` says what the worker gets of each.
     ///
-    /// The `presence` of a consumer's worker lasts until the jobs end. Cancel safe.
-    pub(crate) async fn take<T>(
+    /// Each job has a future from `attend`, which runs until the job ends. Cancel safe.
+    pub(crate) async fn take<T, Attending: Future<Output = Infallible> + Send + 'static>(
         self: &Arc<Self>,
         queue: &RoleName,
         options: TakeOptions,
-        presence: impl Clone + Send + 'static,
+        attend: impl Fn() -> Attending,
         describe: impl Fn(u64, &Job) -> T,
     ) -> Result<Vec<(Handoff, T)>, Problem> {
         let room = JOBS_MAX.saturating_sub(self.taken().len());
@@ -178,7 +181,7 @@ impl Jobs {
         };
         let mut taken = Vec::new();
         for offer in offers {
-            match self.accept(offer, options, presence.clone(), &describe) {
+            match self.accept(offer, options, attend(), &describe) {
                 Ok(job) => taken.push(job),
                 Err(problem) if taken.is_empty() => return Err(problem),
                 // Dropping the other offers requeues their jobs.
@@ -218,7 +221,7 @@ impl Jobs {
         self: &Arc<Self>,
         offer: Offer,
         options: TakeOptions,
-        presence: impl Send + 'static,
+        attending: impl Future<Output = Infallible> + Send + 'static,
         describe: impl FnOnce(u64, &Job) -> T,
     ) -> Result<(Handoff, T), Problem> {
         // Counted before the check, so that a drain that begins meanwhile waits for it.
@@ -241,8 +244,12 @@ impl Jobs {
         let jobs = Arc::clone(self);
         tokio::spawn(async move {
             let (job, _busy) = offer.accept();
-            let cancelled = supervise(job, options, update_rx, jobs.is_abandoned.subscribe()).await;
-            drop((permit, unfinished, presence));
+            let cancelled = tokio::select! {
+                biased;
+                cancelled = supervise(job, options, update_rx, jobs.is_abandoned.subscribe()) => cancelled,
+                never = attending => match never {},
+            };
+            drop((permit, unfinished));
             if let Some(job) = cancelled {
                 // The next message of a group must not start while the worker is still at this one.
                 if job.kept().is_some() {
@@ -267,9 +274,13 @@ impl Jobs {
             reads_parts,
             ..
         } = options;
+        let released_by = Instant::now() + RELEASED_WITHIN;
         loop {
             let (offer, offered) = oneshot::channel();
-            let pollers = self.pollers_of(queue, interval).await?;
+            let pollers = match self.pollers_of(queue, interval).await {
+                Err(RegisterError::Held { .. }) if Instant::now() < released_by => continue,
+                pollers => pollers?,
+            };
             // The queue's task exits when it is idle, which may race with this request.
             if pollers
                 .send(Poller {
@@ -292,7 +303,7 @@ impl Jobs {
         &self,
         queue: &RoleName,
         interval: Option<Duration>,
-    ) -> Result<mpsc::Sender<Poller>, Problem> {
+    ) -> Result<mpsc::Sender<Poller>, RegisterError> {
         let mut queues = self.queues.lock().await;
         queues.retain(|_, pollers| !pollers.is_closed());
         if let Some(pollers) = queues.get(queue) {

@@ -1,5 +1,6 @@
 //! The resources with which a worker takes jobs and ends them, and the state of the queues.
 
+use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -101,7 +102,7 @@ impl Api {
         let taken = async {
             match &mut consumer {
                 Some(consumer) => self.take_kept(consumer, options, describe).await,
-                None => self.jobs.take(&queue, options, (), describe).await,
+                None => self.jobs.take(&queue, options, pending, describe).await,
             }
         };
         let taken = tokio::select! {
@@ -137,18 +138,20 @@ impl Api {
         let until = Instant::now() + options.wait.max(WAIT_MIN);
         let queue = consumer.queue().clone();
         loop {
-            let presence = tokio::select! {
+            let is_admitted = tokio::select! {
                 biased;
                 () = self.jobs.draining() => return Err(Problem::draining()),
-                presence = consumer.admitted(until) => presence?,
+                is_admitted = consumer.admitted(until) => is_admitted?,
             };
-            if presence.is_none() {
+            if !is_admitted {
                 return Ok(Vec::new());
             }
+            let admitted = consumer.clone();
+            let attend = || admitted.clone().attend();
             options.wait = until.saturating_duration_since(Instant::now());
             tokio::select! {
                 biased;
-                taken = self.jobs.take(&queue, options, presence, describe) => return taken,
+                taken = self.jobs.take(&queue, options, attend, describe) => return taken,
                 () = consumer.displaced() => {}
             }
         }

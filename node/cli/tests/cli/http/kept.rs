@@ -267,6 +267,22 @@ fn an_open_take_recreates_its_consumer_after_a_recovery() {
 }
 
 #[test]
+fn a_worker_in_a_long_job_recreates_its_consumer_after_a_recovery() {
+    let place = Place::new();
+    let keeper = start(&place, &KEEPER);
+    let served = start(&place, &["--seed", &keeper.addr()]);
+    send_from(&keeper, "eu");
+    take(&served, "a", "as=c&alive=60");
+    let forgotten = keeper.get("v1/kept/a/consumers/c", &["-X", "DELETE"]);
+    assert_eq!(forgotten.status, 204);
+    let recovered = place.visit(&keeper.addr(), &["kept", "recover", "--yes"]);
+    assert_eq!(recovered.code, Some(0), "{recovered:?}");
+    eventually("the consumer is back", || {
+        keeper.get("v1/kept/a", &[]).body.contains("\"c\"")
+    });
+}
+
+#[test]
 fn a_consumer_starts_where_it_is_told_and_is_rewound() {
     let place = Place::new();
     let served = start(&place, &KEEPER);

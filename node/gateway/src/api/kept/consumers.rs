@@ -4,6 +4,8 @@
 //! The leading keeper knows the workers on other nodes. All clients of this node share one worker, so this file tracks their filters.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::pending;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -22,7 +24,7 @@ use crate::http::query::{Query, WHERE};
 
 /// How long a `take` relies on an earlier one to have created its consumer. Another node may forget the consumer meanwhile.
 const SUBSCRIBED_FOR: Duration = Duration::from_secs(2);
-/// How often an open `take` checks in with the leader, which may have been restored from a backup.
+/// How often an open `take` or a running job checks in with the leader, which may have been restored from a backup.
 const CHECK_IN_EVERY: Duration = Duration::from_secs(3);
 /// How often a `take` that is not admitted asks again.
 const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -77,6 +79,7 @@ struct Settings {
 }
 
 /// One `take` for a consumer.
+#[derive(Clone)]
 pub(crate) struct ConsumerTake {
     consumer: Arc<Consumer>,
     subscription: Arc<Subscription>,
@@ -85,7 +88,7 @@ pub(crate) struct ConsumerTake {
 }
 
 /// Counts a client as a live worker until this is dropped, and for [`LIVE_FOR`] afterwards.
-pub(crate) struct Presence {
+struct Presence {
     consumer: Arc<Consumer>,
     filter: Option<Filter>,
 }
@@ -145,11 +148,8 @@ impl ConsumerTake {
         &self.subscription.queue
     }
 
-    /// Asks until the take is admitted; `None` if it is not by `until`.
-    pub(crate) async fn admitted(
-        &mut self,
-        until: Instant,
-    ) -> Result<Option<Arc<Presence>>, KeptError> {
+    /// Asks until the take is admitted; returns false if it is not by `until`.
+    pub(crate) async fn admitted(&mut self, until: Instant) -> Result<bool, KeptError> {
         while self.presence.is_none() {
             let left = until.saturating_duration_since(Instant::now());
             sleep(left.min(ASK_EVERY)).await;
@@ -158,7 +158,7 @@ impl ConsumerTake {
             }
             self.request().await?;
         }
-        Ok(self.presence.clone())
+        Ok(self.presence.is_some())
     }
 
     /// Checks in with the leader, and resolves if the take is no longer admitted. Cancel safe.
@@ -168,6 +168,13 @@ impl ConsumerTake {
             // While the keepers are away, the take goes on waiting for a job.
             let _ = self.request().await;
         }
+    }
+
+    /// Counts as a live worker, and checks in, for as long as a job of this take runs.
+    pub(crate) async fn attend(mut self) -> Infallible {
+        let _presence = self.presence.clone();
+        self.displaced().await;
+        pending().await
     }
 
     /// Tells the client why it got no message, and if its start had no effect.
