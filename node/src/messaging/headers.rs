@@ -4,31 +4,52 @@ use rolecast_protocol::{HeaderError, Headers};
 
 /// The headers of a message that is being built, or the first error in them.
 #[derive(Clone, Debug)]
-pub(crate) struct Draft(Result<Headers, Box<HeaderError>>);
+pub(crate) struct Draft {
+    headers: Result<Headers, Box<HeaderError>>,
+    /// Whether the payload is an encoded value, whose `content-type` another message's headers must not replace.
+    is_typed: bool,
+}
+
+pub(crate) const CONTENT_TYPE: &str = "content-type";
 
 impl Draft {
-    pub(crate) const EMPTY: Draft = Draft(Ok(Headers::new()));
+    pub(crate) const EMPTY: Draft = Draft {
+        headers: Ok(Headers::new()),
+        is_typed: false,
+    };
 
     pub(crate) fn set(&mut self, name: &str, value: &str) {
-        if let Ok(headers) = &mut self.0
+        if let Ok(headers) = &mut self.headers
             && let Err(error) = headers.insert(name, value)
         {
-            self.0 = Err(Box::new(error));
+            self.headers = Err(Box::new(error));
         }
     }
 
     pub(crate) fn set_all(&mut self, headers: &Headers) {
-        match &mut self.0 {
-            Ok(own) if own.is_empty() => own.clone_from(headers),
-            _ => headers
-                .iter()
-                .for_each(|(name, value)| self.set(name, value)),
+        if let Ok(own) = &mut self.headers
+            && own.is_empty()
+            && !self.is_typed
+        {
+            return own.clone_from(headers);
         }
+        for (name, value) in headers.iter() {
+            if !self.is_typed || name != CONTENT_TYPE {
+                self.set(name, value);
+            }
+        }
+    }
+
+    pub(crate) fn set_encoding(&mut self, headers: &Headers) {
+        self.set_all(headers);
+        self.is_typed = true;
     }
 
     #[inline]
     pub(crate) fn get(&self) -> Result<&Headers, HeaderError> {
-        self.0.as_ref().map_err(|error| HeaderError::clone(error))
+        self.headers
+            .as_ref()
+            .map_err(|error| HeaderError::clone(error))
     }
 }
 
@@ -46,9 +67,16 @@ macro_rules! header_setters {
             self
         }
 
-        /// Sets all of these headers, such as those of a received message.
+        /// Sets all of these headers, such as those of a received message. A typed message keeps its own `content-type`.
         pub fn headers(mut self, headers: &$crate::Headers) -> Self {
             self.$($field).+.set_all(headers);
+            self
+        }
+
+        /// Sets the headers that name the encoding of a typed message.
+        #[doc(hidden)]
+        pub fn encoded_as(mut self, headers: &$crate::Headers) -> Self {
+            self.$($field).+.set_encoding(headers);
             self
         }
     };

@@ -79,7 +79,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// # Errors
     /// As [`Channel::multicast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn multicast(&self, value: &T) -> Multicast<'_> {
-        Multicast::new(&self.channel, self.encode(value)).headers(self.encoding.headers())
+        Multicast::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers())
     }
 
     /// Sends a value to every holder, if there is any; see [`Channel::publish`].
@@ -97,7 +97,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// # Errors
     /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn anycast(&self, value: &T) -> Anycast<'_> {
-        Anycast::new(&self.channel, self.encode(value)).headers(self.encoding.headers())
+        Anycast::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers())
     }
 
     /// Sends a value to one given node; see [`Channel::unicast`].
@@ -137,7 +137,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// - [`TypedRequestError::Decode`](crate::TypedRequestError::Decode): the holder has acted, but its reply is not an `R`.
     pub fn request<R: DeserializeOwned>(&self, value: &T) -> TypedRequest<'_, R> {
         let request =
-            Request::new(&self.channel, self.encode(value)).headers(self.encoding.headers());
+            Request::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers());
         TypedRequest {
             request,
             encoding: self.encoding,
@@ -151,7 +151,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// As [`Channel::request_all`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn request_all<R: DeserializeOwned>(&self, value: &T) -> TypedRequestAll<'_, R> {
         let request =
-            RequestAll::new(&self.channel, self.encode(value)).headers(self.encoding.headers());
+            RequestAll::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers());
         TypedRequestAll {
             request,
             encoding: self.encoding,
@@ -181,7 +181,7 @@ impl<T: Serialize> TypedKeptChannel<T> {
     /// The value cannot be encoded.
     pub fn multicast(&self, value: &T) -> Result<KeptMulticast<'_>, NotSent> {
         let message = self.channel.multicast(self.encoding.encode(value)?);
-        Ok(message.headers(self.encoding.headers()))
+        Ok(message.encoded_as(self.encoding.headers()))
     }
 }
 

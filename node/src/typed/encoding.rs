@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::Headers;
 use crate::error::{NotSent, ReplyError};
+use crate::messaging::headers::CONTENT_TYPE;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encoding {
@@ -153,5 +154,3 @@ impl From<EncodeError> for ReplyError {
         }
     }
 }
-
-const CONTENT_TYPE: &str = "content-type";

@@ -131,7 +131,7 @@ impl<T> TypedMessage<T> {
     pub async fn reply<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
         let payload = self.encoding.encode(value)?;
         let replying = self.message.reply(payload);
-        replying.headers(self.encoding.headers()).await
+        replying.encoded_as(self.encoding.headers()).await
     }
 
     /// As [`Message::cancelled`].
@@ -156,7 +156,7 @@ impl Message {
     pub async fn reply_with<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
         let encoding = Encoding::named_in(self.headers());
         let payload = encoding.encode(value)?;
-        self.reply(payload).headers(encoding.headers()).await
+        self.reply(payload).encoded_as(encoding.headers()).await
     }
 }
 

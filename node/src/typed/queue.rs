@@ -36,7 +36,7 @@ impl<T: Serialize> TypedQueue<T> {
     pub fn submit<R: DeserializeOwned>(&self, job: &T) -> TypedSubmit<R> {
         let payload = self.encoding.encode(job).map_err(NotSent::from);
         TypedSubmit {
-            submit: payload.map(|job| self.queue.submit(job).headers(self.encoding.headers())),
+            submit: payload.map(|job| self.queue.submit(job).encoded_as(self.encoding.headers())),
             encoding: self.encoding,
             marker: PhantomData,
         }

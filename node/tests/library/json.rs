@@ -51,6 +51,26 @@ async fn an_inbox_reads_its_own_encoding_and_reports_any_other() {
 }
 
 #[tokio::test]
+async fn copied_headers_do_not_change_the_content_type_of_a_value() {
+    within(async {
+        let node = &mesh(1).await[0];
+        let mut inbox = node.register("orders").await.unwrap();
+        let mut received = rolecast::Headers::new();
+        received.insert("Content-Type", "text/plain").unwrap();
+        received.insert("trace", "7").unwrap();
+        let json = node.channel_of("orders").json();
+        let postcard = node.channel_of("orders");
+        for (channel, expected) in [(json, Some("application/json")), (postcard, None)] {
+            channel.multicast(&ORDER).headers(&received).await.unwrap();
+            let message = message(&mut inbox).await;
+            assert_eq!(message.header("content-type"), expected);
+            assert_eq!(message.header("trace"), Some("7"));
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn requests_and_replies_say_that_they_are_json() {
     within(async {
         let node = &mesh(1).await[0];
