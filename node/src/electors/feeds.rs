@@ -132,6 +132,8 @@ struct Held {
     early: VecDeque<Delivery>,
     /// Notified when the role's first position is known.
     begun: Option<oneshot::Sender<()>>,
+    /// How many other attempts to register the role share this entry with the latest one.
+    rivals: usize,
 }
 
 /// All roles that this node holds.
@@ -163,8 +165,10 @@ impl Feeds {
             let _ = begun.send(());
             return;
         }
+        let earlier = self.held.get(&role).filter(|held| held.feed.is_none());
         let held = Held {
             begun: Some(begun),
+            rivals: earlier.map_or(0, |held| held.rivals + 1),
             ..Held::default()
         };
         self.held.insert(role.clone(), held);
@@ -197,7 +201,9 @@ impl Feeds {
 
     /// Cancels a role whose registration has failed.
     pub(super) fn cancel(&mut self, receiver: &mut Receiver, role: &RoleName) {
-        if !self.is_fed(role) {
+        if let Some(held) = self.held.get_mut(role).filter(|held| held.rivals > 0) {
+            held.rivals -= 1;
+        } else if !self.is_fed(role) {
             self.end(receiver, role);
         }
     }

@@ -157,3 +157,25 @@ async fn nodes_with_certificates_of_their_own_can_be_electors() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_dropped_attempt_to_register_does_not_make_another_one_repeat_a_message() {
+    use futures_util::FutureExt as _;
+    let (node, _directory) = crate::kept::one_keeper().await;
+    let ledger = node.channel("ledger").total_order();
+    for round in 0..20 {
+        let mut dropped = Box::pin(node.register("ledger").into_future());
+        let mut kept = Box::pin(node.register("ledger").into_future());
+        assert!(dropped.as_mut().now_or_never().is_none());
+        assert!(kept.as_mut().now_or_never().is_none());
+        drop(dropped);
+        let mut inbox = kept.await.unwrap();
+        ledger.multicast(round.to_string()).await.unwrap();
+        let message = inbox
+            .next()
+            .await
+            .and_then(rolecast::InboxItem::into_message);
+        assert_eq!(*message.unwrap().payload(), round.to_string());
+        inbox.unregister().await.unwrap();
+    }
+}
