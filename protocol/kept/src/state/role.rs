@@ -277,6 +277,12 @@ impl Role {
         };
         let before = consumer.pending.count();
         consumer.first_position = consumer.first_position.min(position);
+        // An attempt is known by its time. With another one, no later leader adopts it and counts its ack.
+        for (_, progress) in consumer.progress.range_mut(position..) {
+            if progress.attempts > progress.failures && progress.due_ms > 1 {
+                progress.due_ms -= 1;
+            }
+        }
         consumer.revive(position, u64::MAX);
         for range in positions.ranges() {
             consumer.pending.insert_all(range);

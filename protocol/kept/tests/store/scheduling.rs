@@ -229,6 +229,27 @@ fn a_message_that_runs_during_a_rewind_runs_again_in_its_turn() {
 }
 
 #[test]
+fn a_message_that_runs_during_a_rewind_runs_again_under_the_next_leader() {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+    cluster.run_for(1_000);
+    cluster.store_all("jobs", &[job(0, None)]);
+    let running = cluster.delivered_within(1_000).remove(0);
+    cluster.report(&running, AttemptEvent::Assigned(CLIENT));
+    cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
+    let leader = cluster.await_leader();
+    cluster.kill(leader);
+    assert_eq!(positions(&cluster.delivered_within(1_000)), []);
+    let found = AttemptEvent::Found {
+        worker: CLIENT,
+        is_running: true,
+    };
+    cluster.report(&running, found);
+    cluster.report(&running, AttemptEvent::Ended(Outcome::Done("".into())));
+    let grace_ms = GRACE_PERIOD.as_millis() as u64;
+    assert_eq!(positions(&cluster.delivered_within(grace_ms)), [1]);
+}
+
+#[test]
 fn a_running_message_holds_up_its_group_after_it_has_expired() {
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
     let next = job(0, Some("a"));
