@@ -185,8 +185,12 @@ impl Batcher {
                 continue;
             }
             bytes += next.message.as_bytes().len() + next.role.as_str().len();
-            let is_apart =
-                |first: &Outgoing| bytes > BatchBuilder::BYTES_MAX || first.options != next.options;
+            // The leader names the running jobs of a batch by their positions alone.
+            let is_apart = |first: &Outgoing| {
+                bytes > BatchBuilder::BYTES_MAX
+                    || first.options != next.options
+                    || next.options.reschedules && first.role != next.role
+            };
             if batch.first().is_some_and(is_apart) {
                 self.waiting.push_front(next);
                 break;

@@ -14,8 +14,8 @@ use bytes::Bytes;
 #[cfg(feature = "simulation")]
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
-    AttemptEvent, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Keeper, KeeperStatus, Now,
-    OpenError, Order, Output, Query, QueryId, Reply, TICK, Trouble, is_scarcity,
+    ANCHOR_FILE, AttemptEvent, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Keeper, KeeperStatus,
+    Now, OpenError, Order, Output, Query, QueryId, Reply, TICK, Trouble, is_scarcity,
 };
 use rolecast_membership::{May, Right, RoleName};
 use rolecast_membership::{NodeId, Time};
@@ -36,9 +36,12 @@ const INPUT_BYTES: usize = 512;
 const TURN_BYTES: usize = 8 << 20;
 /// The pause before a store that lacked space, memory or descriptors is opened again.
 const REOPEN_AFTER: Duration = Duration::from_secs(2);
+/// How often the thread checks that its store was not deleted. An idle keeper does not notice that otherwise.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How long a sync takes on a simulated disk.
 #[cfg(feature = "simulation")]
 const SIMULATED_SYNC: Duration = Duration::from_millis(1);
+const DELETED: &str = "its store was deleted or moved: restart the node if the other keepers work, and otherwise try `rolecast kept backup` first";
 const UNSEATED: &str = "waiting for this node's elector to get its seat";
 
 /// A store that was opened and verified, before its node runs.
@@ -232,6 +235,7 @@ pub(super) fn spawn(
         queries: 0,
         is_seated: false,
         is_stopping: false,
+        is_deleted: false,
         failure: None,
         reopen_at: None,
         published_at: Time::ZERO,
@@ -272,6 +276,7 @@ struct KeeperThread {
     queries: u64,
     is_seated: bool,
     is_stopping: bool,
+    is_deleted: bool,
     /// Why there is no keeper.
     failure: Option<String>,
     reopen_at: Option<Time>,
@@ -282,7 +287,12 @@ struct KeeperThread {
 
 impl KeeperThread {
     fn run(mut self) {
+        let mut check_at = Time::ZERO;
         while !self.is_stopping {
+            if self.now().time >= check_at {
+                check_at = self.now().time + CHECK_EVERY;
+                self.check_presence();
+            }
             let first = match self.inputs.recv_timeout(self.idle_time()) {
                 Err(mpsc::RecvTimeoutError::Disconnected) => Some(Input::Stop),
                 first => first.ok(),
@@ -311,6 +321,14 @@ impl KeeperThread {
             }
             self.end_turn();
         }
+    }
+
+    /// The keeper goes on until it has to write, because its open files may be the last copy.
+    fn check_presence(&mut self) {
+        let keeper = self.store.keeper.as_ref();
+        let is_intact = keeper.is_some_and(|keeper| keeper.damage().is_none());
+        let exists = self.store.path.join(ANCHOR_FILE).try_exists();
+        self.is_deleted = is_intact && matches!(exists, Ok(false));
     }
 
     /// How long it may wait for an input.
@@ -383,6 +401,9 @@ impl KeeperThread {
                 }
             }
             Input::Query(from, query, responder) => match decode(&query) {
+                Some(Query::Status) if self.is_deleted => {
+                    send_reply(responder, &Reply::Status(self.status()));
+                }
                 Some(query) => {
                     self.queries += 1;
                     let id = QueryId(self.queries);
@@ -497,6 +518,10 @@ impl KeeperThread {
         } = self.store.config;
         let stopped = |reason: &str| Some(Trouble::Stopped(reason.to_owned()));
         match &self.store.keeper {
+            Some(keeper) if self.is_deleted => KeeperStatus {
+                trouble: stopped(DELETED),
+                ..keeper.status()
+            },
             Some(keeper) if self.is_seated => keeper.status(),
             Some(keeper) => KeeperStatus {
                 trouble: stopped(UNSEATED),

@@ -184,11 +184,16 @@ impl KeptTicket {
     }
 
     async fn outcome(&self) -> Result<Outcome, KeptError> {
+        self.outcome_as(true).await
+    }
+
+    /// The outcome as a job, or as a message at all consumers.
+    async fn outcome_as(&self, is_job: bool) -> Result<Outcome, KeptError> {
         let (role, position) = self.parse()?;
         let query = Query::Outcome {
             role,
             position,
-            is_job: true,
+            is_job,
             wait_ms: 0,
         };
         match client::read(&self.core, &query).await? {
@@ -199,14 +204,23 @@ impl KeptTicket {
 
     /// Removes the job and its result; returns whether the job was still stored, and not done. A worker that runs it is [notified](crate::Job::cancelled).
     ///
+    /// A job that is done stays, with its result, while another consumer has not finished it.
+    ///
     /// Dropped before it resolved, the job may or may not be removed.
     ///
     /// # Errors
     /// The id is malformed, or the keepers do not answer.
     pub async fn cancel(&self) -> Result<bool, KeptError> {
         let (role, position) = self.parse()?;
-        // A job that is done stays stored while another consumer lags.
         let is_done = matches!(self.outcome().await?, Outcome::Taken(_));
+        if is_done
+            && matches!(
+                self.outcome_as(false).await?,
+                Outcome::Waiting | Outcome::Dead { .. }
+            )
+        {
+            return Ok(false);
+        }
         let query = Query::Purge {
             role,
             positions: position..position.saturating_add(1),

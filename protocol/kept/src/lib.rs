@@ -56,4 +56,4 @@ pub use query::{
     Page, Query, Recovery, Reply, RoleStatus, Start, StoreOptions, Stored, Trouble,
 };
 pub use state::{ID_WINDOW, IDS_MAX};
-pub use store::{BYTES_MIN, OpenError};
+pub use store::{ANCHOR_FILE, BYTES_MIN, OpenError};

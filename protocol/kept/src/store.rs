@@ -27,6 +27,7 @@ use rolecast_quorum::{LogIndex, Term, Terms};
 use serde::{Deserialize, Serialize};
 
 use self::anchor::Anchor;
+pub use self::anchor::FILE as ANCHOR_FILE;
 use self::cleaning::Cleaner;
 pub(crate) use self::cleaning::INDEX_BYTES;
 use self::journal::{Journal, kind};

@@ -28,6 +28,57 @@ async fn replacements_keep_their_place_among_other_sends() {
 }
 
 #[tokio::test]
+async fn an_idle_keeper_reports_that_its_store_was_deleted() {
+    within(async {
+        let (node, directory) = one_keeper().await;
+        std::fs::remove_dir_all(directory.path()).unwrap();
+        let trouble = async || node.keepers().await.remove(0).trouble.unwrap_or_default();
+        until(async || trouble().await.contains("deleted or moved")).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_running_job_does_not_keep_one_of_another_queue_from_being_rescheduled() {
+    within(async {
+        let (node, _directory) = one_keeper().await;
+        let submit = |queue, text| node.queue(queue).submit(text).keep(DAY).id("reminder");
+        for queue in ["mail", "sms"] {
+            submit(queue, "old").later().await.unwrap();
+        }
+        let mut mail = node.worker("mail").await.unwrap();
+        let _running = next(&mut mail).await;
+        let moved = ["mail", "sms"].map(|queue| submit(queue, "new").reschedule().later());
+        let tickets = join_all(moved).await.into_iter();
+        let duplicates = tickets.map(|ticket| ticket.unwrap().is_duplicate());
+        assert_eq!(Vec::from_iter(duplicates), [true, false]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_late_cancellation_takes_no_job_from_another_consumer() {
+    within(async {
+        let (node, _directory) = one_keeper().await;
+        node.kept("pay").consumer("audit").await.unwrap();
+        let ticket = node
+            .queue("pay")
+            .submit("80")
+            .keep(DAY)
+            .later()
+            .await
+            .unwrap();
+        let mut worker = node.worker("pay").await.unwrap();
+        next(&mut worker).await.done("paid").await.unwrap();
+        ticket.result().await.unwrap();
+        assert_eq!(ticket.cancel().await, Ok(false));
+        assert_eq!(stored(&node, "pay").await, ["80"]);
+        assert_eq!(ticket.result().await.unwrap().payload, "paid");
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_full_role_fails_its_own_sends_without_a_hole_in_their_order() {
     within(async {
         let (node, _directory) = one_keeper().await;

@@ -12,7 +12,8 @@ use super::OpenError;
 use crate::command::Format;
 use crate::disk::{Disk, is_damage};
 
-pub(super) const FILE: &str = "store";
+/// The file that every complete store has.
+pub const FILE: &str = "store";
 /// Its name until a new store is complete.
 pub(super) const DRAFT: &str = "store.new";
 /// Its name until a backup is complete.
