@@ -58,6 +58,7 @@ class _Sigterm:
         # What the program had chosen for the signal when it was taken over.
         self._previous: Any = signal.SIG_DFL
         self._pipe: int | None = None
+        self._forking = threading.local()
 
     def add(self, worker: Drainable) -> None:
         with self._changed:
@@ -79,11 +80,23 @@ class _Sigterm:
             return 0.0
         return max(0.0, self._first_signal_at + _ECHO_WITHIN_S - time.monotonic())
 
+    def block_for_fork(self) -> None:
+        """Hold the signal back, or a child that is terminated at once runs its parent's handler."""
+        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        self._forking.was_blocked = signal.SIGTERM in blocked
+
+    def unblock_after_fork(self) -> None:
+        if not getattr(self._forking, "was_blocked", True):
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+
     def reset_after_fork(self) -> None:
         """Forget the parent's workers, so that a child neither drains them nor ignores the signal."""
         self._changed = threading.Condition()
         self._workers, self._signals, self._pipe = {}, 0, None
-        self._update()
+        try:
+            self._update()
+        finally:
+            self.unblock_after_fork()
 
     def _update(self) -> None:
         """Catch the signal in the way that suits the workers, or not at all."""
@@ -204,4 +217,8 @@ def _is_main_thread() -> bool:
 
 _sigterm = _Sigterm()
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_sigterm.reset_after_fork)
+    os.register_at_fork(
+        before=_sigterm.block_for_fork,
+        after_in_parent=_sigterm.unblock_after_fork,
+        after_in_child=_sigterm.reset_after_fork,
+    )

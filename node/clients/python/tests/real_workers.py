@@ -104,6 +104,19 @@ class Threads(RealCase):
         self.addCleanup(worker.kill)
         self.assertEqual(self.mesh.submit(self.name, "a", attempts=1, timeout=15).text, "ok")
 
+    def test_a_child_that_is_terminated_as_it_starts_ends(self):
+        # This hook runs before the client's, and so widens the window.
+        early = "import os, time; os.register_at_fork(after_in_child=lambda: time.sleep(0.5))\n"
+        main = """
+def fork(job):
+    child = os.fork() or time.sleep(3) or os._exit(0)
+    os.kill(child, signal.SIGTERM)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+rolecast.Mesh(url).work(queue, fork)"""
+        worker = self.lab.python(early + HEAD + main, self.node.url, self.name)
+        self.addCleanup(worker.kill)
+        self.assertEqual(self.mesh.submit(self.name, "a", attempts=1, timeout=15).text, "-15")
+
     def test_a_main_thread_that_does_something_else_ends_after_the_drain(self):
         main = "threading.Thread(target=work).start(); signal.pause(); threading.Event().wait()"
         worker = self.lab.python(HEAD + BLOCKING + main, self.node.url, self.name)
