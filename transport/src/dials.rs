@@ -137,7 +137,7 @@ impl FreshPorts {
 
     /// An endpoint on a port that has not dialled this address; `None` if none can be opened.
     ///
-    /// Dials to different addresses share one, because its receive buffer takes 13 MB.
+    /// Dials to different addresses share one, because its receive buffer takes 2 MB.
     pub(crate) fn for_dial(
         &self,
         addr: SocketAddr,

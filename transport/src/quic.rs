@@ -277,7 +277,7 @@ fn enlarge_buffers_to(bytes: usize, socket: &UdpSocket) -> io::Result<()> {
 /// The largest packet, in bytes of UDP payload: ten of them fill what one GSO send takes (65,507 bytes), and QUIC sends at most ten at once.
 ///
 /// Loopback carries it from the start; jumbo frames and, after discovery, whatever a network carries go up to it.
-const PACKET_BYTES_MAX: u16 = 6500;
+pub(crate) const PACKET_BYTES_MAX: u16 = 6500;
 /// The largest packet that every network carries (RFC 9000, section 14).
 pub(crate) const PACKET_BYTES_SAFE: u16 = 1200;
 /// One QUIC stream for each [`StreamKind`](crate::StreamKind).

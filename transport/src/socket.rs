@@ -27,6 +27,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::dials::Dials;
+use crate::quic::PACKET_BYTES_MAX;
 
 /// The most packets that one call reads while packets come one by one.
 const FEW: usize = 4;
@@ -198,7 +199,9 @@ impl AsyncUdpSocket for SystemSocket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.state.gro_segments()
+        // quinn reserves room for this many packets of the largest size, but the kernel joins no more than one datagram holds.
+        let in_one_datagram = u16::MAX.div_ceil(PACKET_BYTES_MAX);
+        self.state.gro_segments().min(in_one_datagram.into())
     }
 
     fn may_fragment(&self) -> bool {
@@ -277,6 +280,16 @@ mod tests {
             assert!(metas[..count].iter().all(|meta| meta.len == 1));
             left -= count;
         }
+    }
+
+    #[tokio::test]
+    async fn a_receive_buffer_holds_the_longest_datagram_and_little_more() {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let socket = SystemSocket::over(socket, Arc::default()).unwrap();
+        let segments = socket.max_receive_segments();
+        let bytes = segments * usize::from(PACKET_BYTES_MAX);
+        let is_without_offload = segments == 1;
+        assert!(is_without_offload || (65_535..80_000).contains(&bytes));
     }
 
     /// Bursts around the size of one read, sent before the reader looks, while it sleeps and while it reads.
