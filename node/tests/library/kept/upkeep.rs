@@ -28,12 +28,21 @@ async fn replacements_keep_their_place_among_other_sends() {
 }
 
 #[tokio::test]
-async fn an_idle_keeper_reports_that_its_store_was_deleted() {
+async fn an_idle_keeper_reports_that_its_store_is_gone() {
     within(async {
         let (node, directory) = one_keeper().await;
+        // A new keeper allocates its files at first, and would notice the deletion by that.
+        until(async || {
+            let before = node.own_keeper().unwrap().bytes;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            node.own_keeper().unwrap().bytes == before
+        })
+        .await;
         std::fs::remove_dir_all(directory.path()).unwrap();
-        let trouble = async || node.keepers().await.remove(0).trouble.unwrap_or_default();
-        until(async || trouble().await.contains("deleted or moved")).await;
+        let trouble = async || node.keepers().await.remove(0).trouble;
+        until(async || trouble().await.is_some()).await;
+        let trouble = trouble().await.unwrap();
+        assert!(trouble.contains("deleted"), "{trouble}");
     })
     .await;
 }

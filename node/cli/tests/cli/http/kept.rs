@@ -267,16 +267,19 @@ fn an_open_take_recreates_its_consumer_after_a_recovery() {
 }
 
 #[test]
-fn a_worker_in_a_long_job_recreates_its_consumer_after_a_recovery() {
+fn a_worker_in_a_long_job_recreates_its_consumer_in_another_store() {
     let place = Place::new();
-    let keeper = start(&place, &KEEPER);
+    let mut keeper = start(&place, &KEEPER);
     let served = start(&place, &["--seed", &keeper.addr()]);
     send_from(&keeper, "eu");
     take(&served, "a", "as=c&alive=60");
-    let forgotten = keeper.get("v1/kept/a/consumers/c", &["-X", "DELETE"]);
-    assert_eq!(forgotten.status, 204);
-    let recovered = place.visit(&keeper.addr(), &["kept", "recover", "--yes"]);
-    assert_eq!(recovered.code, Some(0), "{recovered:?}");
+    keeper.node.signal(Signal::SIGTERM);
+    keeper.node.wait();
+    let seed = served.addr();
+    let keeper = start(
+        &place,
+        &["--elector", "1/1", "--store", "empty", "--seed", &seed],
+    );
     eventually("the consumer is back", || {
         keeper.get("v1/kept/a", &[]).body.contains("\"c\"")
     });
