@@ -157,20 +157,19 @@ fn cancelled_registrations_leave_no_polls_behind() {
 }
 
 #[test]
-fn a_role_beyond_the_limit_of_ordered_roles_is_refused_by_name() {
+fn more_roles_are_ordered_than_the_electors_remember() {
     rolecast_sim::Check::new()
         .seeds(0..1)
         .run(|sim| async move {
             let node = sim.builder().elector(1, 1).start().await.unwrap();
             let send = async |number: usize| {
                 let channel = node.channel(format!("order:{number}")).total_order();
-                channel.multicast("").await.map(drop)
+                channel.multicast("").await.unwrap().position()
             };
-            for number in 0..16_384 {
-                send(number).await.unwrap();
+            let first = send(0).await;
+            for number in 1..=16_384 {
+                send(number).await;
             }
-            let refused = send(16_384).await.unwrap_err();
-            assert!(refused.to_string().contains("16,384 roles"), "{refused}");
-            send(0).await.unwrap();
+            assert!(send(0).await > first, "a position is used once");
         });
 }
