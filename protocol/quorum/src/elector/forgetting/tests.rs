@@ -86,7 +86,10 @@ impl Mesh {
             }
             self.carry();
             if let Some(client) = self.client
-                && let Some(leader) = self.electors.iter().position(|it| it.redirect().is_none())
+                && let Some(leader) = self
+                    .electors
+                    .iter()
+                    .position(|elector| elector.redirect().is_none())
             {
                 self.send(leader, Query::Renew(client));
             }
