@@ -227,7 +227,7 @@ class Cursor:
         """Record that the program has got the next event."""
         if self._untaken:
             self._taken_id = self._untaken.popleft()
-            self._is_taken_repeatable = self.confirms and arrival[1].get("kind") == "multicast"
+            self._is_taken_repeatable = self.confirms and _is_multicast(arrival)
 
     def confirm(self) -> Steps[None] | None:
         """Record that the program has handled its events; give the steps that say so, if that is due."""
@@ -447,6 +447,11 @@ def waits_if(slow: Slow, unique: bool) -> bool:
 def stream_broke(error: BaseException) -> RolecastError:
     """Make the error for a connection that broke in the middle of a stream."""
     return MayHaveArrived(f"the connection broke ({reason_of(error)})", type="cut-off")
+
+
+def _is_multicast(arrival: Arrival) -> bool:
+    name, data = arrival
+    return name == "large" or data.get("kind") == "multicast"
 
 
 def _read_piece(response: HTTPResponse) -> bytes:

@@ -24,6 +24,7 @@ from .clients import ClientCase
 from .mock_node import BreakOff, MockNode, Respond, Stream, event, problem
 
 READ = "GET /v1/roles/chat/messages"
+CONFIRM = "POST /v1/roles/chat/ack"
 
 
 class Parser(unittest.TestCase):
@@ -190,6 +191,30 @@ class HandingBack(ClientCase):
 
 
 class AioHandingBack(HandingBack):
+    is_aio = True
+
+
+class Confirming(ClientCase):
+    def listen(self, *events):
+        self.node = MockNode()
+        self.addCleanup(self.node.close)
+        self.node.on(READ, Stream([b"".join([event("holding", 1), *events])]))
+        self.node.on(CONFIRM, Respond(204))
+        return self.connect(self.node.url).listen("chat", slow="wait")
+
+    handed_back = HandingBack.handed_back
+
+    def test_a_large_message_comes_again_after_an_exception(self):
+        messages = self.listen(event("large", 2, payload="long", bytes=4))
+        next(messages)
+        if self.is_aio:
+            messages.__aexit__(KeyError)
+        else:
+            messages.__exit__(KeyError)
+        self.assertEqual(self.handed_back(), ["1"])
+
+
+class AioConfirming(Confirming):
     is_aio = True
 
 
