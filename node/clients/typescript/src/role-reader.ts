@@ -59,7 +59,8 @@ export class RoleReader implements Source {
   }
 
   get isHeldForEvent(): boolean {
-    return this.#confirms && this.#taken?.data.kind === "multicast";
+    const isMulticast = this.#taken?.name === "large" || this.#taken?.data.kind === "multicast";
+    return this.#confirms && isMulticast;
   }
 
   async open(signal?: AbortSignal): Promise<void> {

@@ -65,6 +65,18 @@ test("a loop that is left does not acknowledge its last message", async (t) => {
   assert.ok(calls.includes("DELETE /v1/roles/chat/messages?after=1"), calls.join("\n"));
 });
 
+test("a loop that is left does not acknowledge a large message either", async (t) => {
+  const calls = [];
+  const url = await mockNode(t, (request, response) => {
+    calls.push(`${request.method} ${request.url}`);
+    if (request.method !== "GET") return sendJson(response, {});
+    sendEvent(response, 1, "holding");
+    sendEvent(response, 2, "large", { payload: "long", bytes: 4 });
+  });
+  for await (const _ of await new Mesh(url).listen("chat", { slow: "wait" })) break;
+  assert.ok(calls.includes("DELETE /v1/roles/chat/messages?after=1"), calls.join("\n"));
+});
+
 test("a loop over jobs fails the job that it does not end", async (t) => {
   const calls = [];
   const mesh = new Mesh({ url: await mockNode(t, simpleNode({ jobs: 3, calls })), onWarning() {} });
