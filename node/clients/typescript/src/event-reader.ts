@@ -19,6 +19,8 @@ export interface Arrival {
 
 /** Where a stream gets its events. */
 export interface Source {
+  /** Whether a read acknowledges the event before it. */
+  readonly confirms: boolean;
   /** Whether `close` would confirm the last event, or release the role under which it came. */
   readonly isHeldForEvent: boolean;
   /** Waits until the node has opened the stream. */
@@ -36,6 +38,7 @@ const PAYLOAD_SILENCE_MS_MAX = 35_000;
 
 /** The events of one resource. It reads from the node only while the program waits for an event. */
 export class EventReader implements Source {
+  readonly confirms = false;
   readonly isHeldForEvent = false;
   readonly #caller: Caller;
   readonly #call: Call;

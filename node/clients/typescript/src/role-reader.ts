@@ -31,10 +31,10 @@ const HAND_BACK_WITHIN_MS = 1000;
 
 /** The events of a role or a pattern. */
 export class RoleReader implements Source {
+  readonly confirms: boolean;
   readonly #caller: Caller;
   readonly #path: string;
   readonly #reader: EventReader;
-  readonly #confirms: boolean;
   readonly #handsBack: boolean;
   #taken: Arrival | undefined;
   /** The last event after which the program has asked for another. */
@@ -54,13 +54,13 @@ export class RoleReader implements Source {
       query,
       caller.streamPatienceMs,
     );
-    this.#confirms = slow === "wait";
-    this.#handsBack = this.#confirms || !release;
+    this.confirms = slow === "wait";
+    this.#handsBack = this.confirms || !release;
   }
 
   get isHeldForEvent(): boolean {
     const isMulticast = this.#taken?.name === "large" || this.#taken?.data.kind === "multicast";
-    return this.#confirms && isMulticast;
+    return this.confirms && isMulticast;
   }
 
   async open(signal?: AbortSignal): Promise<void> {
@@ -71,7 +71,7 @@ export class RoleReader implements Source {
 
   async next(signal?: AbortSignal): Promise<Arrival | undefined> {
     this.#handledId = this.#taken?.id ?? "";
-    if (this.#confirms && !this.#isConfirming) void this.#confirm();
+    if (this.confirms && !this.#isConfirming) void this.#confirm();
     const arrival = await this.#reader.next(signal);
     // An event that is overtaken by `close` has been handed back, so the program must not get it.
     if (arrival === undefined || this.#reader.closed.aborted) return undefined;

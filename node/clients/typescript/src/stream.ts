@@ -29,6 +29,8 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
   readonly #changed = new Condition();
   #unsubscribe = () => {};
   #hasLoop = false;
+  /** The latest read, until it has ended. */
+  #reading: Abortable | undefined;
   #state: State = "idle";
   #endsAfterItem = false;
   #closing: Promise<void> | undefined;
@@ -66,25 +68,19 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
     return stream;
   }
 
-  /** Waits for the next item. Aborting this one read loses nothing, and leaves the stream open. */
-  async next(options: Abortable = {}): Promise<IteratorResult<T, undefined>> {
-    if (this.#endsAfterItem) void this.#end(true);
-    this.#enter("pausing");
-    for (let pause = duePause(); pause; pause = duePause()) await pause;
-    this.#enter("idle");
-    for (;;) {
-      const arrival = await this.#read(options.signal);
-      if (arrival === undefined) {
-        // A program that exits after its loop must not cut the hand-back short.
-        await this.return();
-        this.#signal?.throwIfAborted();
-        return { done: true, value: undefined };
-      }
-      const value = this.#convert(arrival);
-      if (value === undefined) continue;
-      if (this.#hasLoop) this.#enter("handling");
-      noteBusy();
-      return { done: false, value };
+  /**
+   * Waits for the next item. Aborting this one read loses nothing, and leaves the stream open.
+   *
+   * With `slow: "wait"`, it rejects with a `TypeError` while another read is waiting.
+   */
+  async next({ signal }: Abortable = {}): Promise<IteratorResult<T, undefined>> {
+    if (this.#reading && !this.#reading.signal?.aborted) this.#refuseSecondReader();
+    const reading = { signal };
+    this.#reading = reading;
+    try {
+      return await this.#take(signal);
+    } finally {
+      if (this.#reading === reading) this.#reading = undefined;
     }
   }
 
@@ -112,8 +108,9 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
     return { done: true, value: undefined };
   }
 
-  /** Returns the stream itself, which can be read only once. */
+  /** Returns the stream itself, which can be read only once. With `slow: "wait"`, a second loop throws. */
   [Symbol.asyncIterator](): this {
+    if (this.#hasLoop) this.#refuseSecondReader();
     this.#hasLoop = true;
     return this;
   }
@@ -121,6 +118,35 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
   /** Closes the stream as {@link Stream.return} does. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.#end(false);
+  }
+
+  #refuseSecondReader(): void {
+    if (!this.#source.confirms || this.#closing !== undefined) return;
+    throw new TypeError(
+      'a stream with slow: "wait" allows one loop and one read at a time: a read acknowledges the ' +
+        "previous message, which may be unfinished; to handle several at once, use work with atOnce",
+    );
+  }
+
+  async #take(signal: AbortSignal | undefined): Promise<IteratorResult<T, undefined>> {
+    if (this.#endsAfterItem) void this.#end(true);
+    this.#enter("pausing");
+    for (let pause = duePause(); pause; pause = duePause()) await pause;
+    this.#enter("idle");
+    for (;;) {
+      const arrival = await this.#read(signal);
+      if (arrival === undefined) {
+        // A program that exits after its loop must not cut the hand-back short.
+        await this.return();
+        this.#signal?.throwIfAborted();
+        return { done: true, value: undefined };
+      }
+      const value = this.#convert(arrival);
+      if (value === undefined) continue;
+      if (this.#hasLoop) this.#enter("handling");
+      noteBusy();
+      return { done: false, value };
+    }
   }
 
   async #read(signal: AbortSignal | undefined): Promise<Arrival | undefined> {

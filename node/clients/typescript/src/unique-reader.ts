@@ -14,6 +14,7 @@ import { sleep, unlessAborted } from "./time.js";
  * program may still be acting as the owner.
  */
 export class UniqueReader implements Source {
+  readonly confirms = false;
   readonly #caller: Caller;
   readonly #options: ListenOptions;
   #claim: Claim;

@@ -77,6 +77,37 @@ test("a loop that is left does not acknowledge a large message either", async (t
   assert.ok(calls.includes("DELETE /v1/roles/chat/messages?after=1"), calls.join("\n"));
 });
 
+const unfinished = { name: "TypeError", message: /unfinished/ };
+
+test("a second loop cannot acknowledge an unfinished message", async (t) => {
+  const calls = [];
+  const mesh = new Mesh(await mockNode(t, simpleNode({ calls, messages: 3 })));
+  const stream = await mesh.listen("chat", { slow: "wait" });
+  for await (const _ of stream) {
+    await assert.rejects(async () => {
+      for await (const _ of stream) break;
+    }, unfinished);
+    break;
+  }
+  assert.ok(calls.includes("DELETE /v1/roles/chat/messages?after=1"), calls.join("\n"));
+});
+
+test("an overlapping read cannot acknowledge an unfinished message", async (t) => {
+  const mesh = new Mesh(await mockNode(t, simpleNode({ messages: 3 })));
+  t.after(() => mesh.close());
+  const stream = await mesh.listen("chat", { slow: "wait" });
+  const giveUp = new AbortController();
+  const aborted = stream.next({ signal: giveUp.signal });
+  giveUp.abort();
+  const [first] = await Promise.all([
+    stream.next(),
+    assert.rejects(stream.next(), unfinished),
+    assert.rejects(aborted, { name: "AbortError" }),
+  ]);
+  assert.equal(first.value.text(), "hello");
+  assert.equal((await stream.next()).done, false);
+});
+
 test("a loop over jobs fails the job that it does not end", async (t) => {
   const calls = [];
   const mesh = new Mesh({ url: await mockNode(t, simpleNode({ jobs: 3, calls })), onWarning() {} });
