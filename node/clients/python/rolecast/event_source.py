@@ -42,6 +42,8 @@ _READ_BYTES = 256 * 1024
 _HAND_BACK_WITHIN_S = 1.0
 # How long a busy listener with `slow="wait"` collects confirmations. This is a guess.
 _CONFIRMED_EVERY_S = 0.02
+# How long a slow handler can hold back the collected ones. This is a guess.
+_CONFIRMED_WITHIN_S = 0.1
 # A run of events as the node writes them, which is decoded in one step.
 _USUAL = re.compile(rb"(?:id: [-0-9]+\nevent: [-a-z]+\ndata: \{.*\}\n\n)+")
 _decode = json.JSONDecoder().raw_decode
@@ -148,6 +150,8 @@ class Cursor:
         self.confirms = False
         self._handled_id = self._confirmed_id = ""
         self._confirmed_at = 0.0
+        self._timer_due_at = 0.0
+        self._timer_caller = Caller(endpoint)
         self._process = os.getpid()
         self._handing_back = threading.RLock()
 
@@ -234,8 +238,32 @@ class Cursor:
         if not self.confirms or not self._taken_id:
             return None
         self._handled_id = self._taken_id
-        is_due = not self._untaken or time.monotonic() >= self._confirmed_at + _CONFIRMED_EVERY_S
-        return self._confirm() if is_due and self._handled_id != self._confirmed_id else None
+        if self._handled_id == self._confirmed_id:
+            return None
+        now = time.monotonic()
+        if not self._untaken or now >= self._confirmed_at + _CONFIRMED_EVERY_S:
+            return self._confirm()
+        # A timer reads `_handled_id` only once it is due. Unlike a flag, a time needs no lock,
+        # and does not outlast a fork.
+        if now >= self._timer_due_at:
+            timer = threading.Thread(target=self._confirm_later, name="rolecast-ack", daemon=True)
+            try:
+                timer.start()
+            except RuntimeError:
+                # The interpreter is exiting, or the process can have no more threads.
+                return self._confirm()
+            self._timer_due_at = now + _CONFIRMED_WITHIN_S
+        return None
+
+    def _confirm_later(self) -> None:
+        """Send a deferred confirmation, also while a handler blocks its thread or its event loop.
+
+        The node ignores it if a later one overtakes it. If it fails, the next read repeats it.
+        """
+        time.sleep(_CONFIRMED_WITHIN_S)
+        if self._taken_id and self._handled_id != self._confirmed_id:
+            with contextlib.suppress(RolecastError):
+                self._timer_caller.run(self._confirm())
 
     def _confirm(self) -> Steps[None]:
         """Raise if the node may still wait for it. The greeting of the next connection repeats it."""
@@ -274,6 +302,7 @@ class Cursor:
                 if taken_id := self._taken_id:
                     self._taken_id = ""
                     self._end_reader(taken_id)
+            self._timer_caller.connections.close()
 
     def _end_reader(self, taken_id: str) -> None:
         within = _HAND_BACK_WITHIN_S

@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 import unittest
+from unittest import mock
 
 from rolecast import (
     Event,
@@ -212,6 +213,20 @@ class Confirming(ClientCase):
         else:
             messages.__exit__(KeyError)
         self.assertEqual(self.handed_back(), ["1"])
+
+    def test_finished_messages_are_confirmed_during_a_slow_one(self):
+        backlog = [event("message", n, kind="multicast", payload="x") for n in range(2, 7)]
+        # However slow the machine is, no read is late enough to confirm by itself.
+        with (
+            mock.patch("rolecast.event_source._CONFIRMED_EVERY_S", float("inf")),
+            self.listen(*backlog) as messages,
+        ):
+            for _ in range(4):
+                next(messages)
+            for count in itertools.count(1):
+                if (upto := int(self.node.wait_for(CONFIRM, count).query["upto"])) >= 4:
+                    break
+            self.assertEqual(upto, 4)
 
 
 class AioConfirming(Confirming):
