@@ -289,6 +289,38 @@ class ListeningWithAsyncio(NodeCase):
         handed_back = self.node.of("DELETE /v1/roles/chat/messages")
         self.assertEqual([request.query["after"] for request in handed_back], ["1", "2"])
 
+    def test_a_second_loop_cannot_confirm_an_unfinished_message(self):
+        async def handle(stream, has_begun):
+            async for _ in stream:
+                has_begun.set()
+                await asyncio.Event().wait()
+
+        async def main():
+            async with aio.Mesh(self.node.url) as mesh, mesh.listen("chat", slow="wait") as stream:
+                has_begun = asyncio.Event()
+                first = asyncio.create_task(handle(stream, has_begun))
+                await has_begun.wait()
+                with self.assertRaisesRegex(RuntimeError, "unfinished"):
+                    async for _ in stream:
+                        break
+                first.cancel()
+                await asyncio.wait([first])
+                # Loops may follow each other, in one task or in several.
+                for _ in range(2):
+                    async for _ in stream:
+                        break
+
+        self.serve(4)
+        asyncio.run(main())
+
+    def test_an_overlapping_read_cannot_confirm_an_unfinished_message(self):
+        async def main():
+            async with aio.Mesh(self.node.url) as mesh, mesh.listen("chat", slow="wait") as stream:
+                return await asyncio.gather(anext(stream), anext(stream), return_exceptions=True)
+
+        self.serve(3)
+        self.assertEqual([type(read) for read in asyncio.run(main())], [aio.Message, RuntimeError])
+
     def test_a_backlog_leaves_turns_to_the_event_loop(self):
         async def main(method):
             turns, seen = [], []

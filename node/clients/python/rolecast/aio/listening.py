@@ -28,6 +28,10 @@ S = TypeVar("S", bound="_Stream")
 # For how long a backlog may keep the event loop from its other work, such as writing the replies.
 # Those of one turn share a call. This is a guess.
 _TURN_EVERY_S = 0.005
+_ONE_READER = (
+    "only one task at a time may read a stream with slow='wait': a read acknowledges the "
+    "previous message, which may be unfinished; to handle several at once, use work(at_once=...)"
+)
 
 
 class Message(events.Message):
@@ -68,14 +72,36 @@ class EventSource:
         self._is_hand_back_due = False
         # Whether `async for` reads it, and so will show whether its body has finished.
         self.has_loop = False
+        # Weak, because the task may refer to the stream, whose finalizer refers to this object.
+        self._looping_task: weakref.ref[asyncio.Task[Any]] | None = None
+        self._is_reading = False
 
     async def open(self) -> None:
         """Connect, and wait for the greeting of a role, however long it takes."""
         while not self._is_closed and (self._connection is None or self._cursor.awaits_greeting):
             await self._advance()
 
+    def begin_loop(self) -> None:
+        """Record that `async for` reads it; raise if that could confirm another task's message."""
+        if self._cursor.confirms:
+            task = asyncio.current_task()
+            other = None if self._looping_task is None else self._looping_task()
+            if other is not None and other is not task and not other.done():
+                raise RuntimeError(_ONE_READER)
+            self._looping_task = None if task is None else weakref.ref(task)
+        self.has_loop = True
+
     async def next(self) -> Arrival | None:
         """Give the next event, or None after `close`. It may be cancelled."""
+        if self._is_reading and self._cursor.confirms:
+            raise RuntimeError(_ONE_READER)
+        self._is_reading = True
+        try:
+            return await self._take()
+        finally:
+            self._is_reading = False
+
+    async def _take(self) -> Arrival | None:
         if confirming := self._cursor.confirm():
             try:
                 await self._caller.run(confirming)
@@ -250,7 +276,7 @@ class _Stream:
 
     def __aiter__(self: S) -> S:
         if isinstance(self._source, EventSource):
-            self._source.has_loop = True
+            self._source.begin_loop()
         return self
 
     async def __aenter__(self: S) -> S:
