@@ -1,9 +1,10 @@
 """Queues: submitting jobs, and doing them."""
 
+import asyncio
 import itertools
 import threading
 
-from rolecast import NotSent
+from rolecast import NotSent, aio
 
 from .case import NodeCase
 from .mock_node import Respond, problem
@@ -97,3 +98,33 @@ class Jobs(NodeCase):
         jobs.close()
         names = [thread.name for thread in threading.enumerate()]
         self.assertLessEqual(names.count("rolecast-alive"), 1, "it ends with the worker")
+
+    def test_a_cancelled_asyncio_worker_tells_its_thread_before_the_node(self):
+        running, lost_when_told = [], []
+        has_begun, may_end = threading.Event(), threading.Event()
+        self.addCleanup(may_end.set)
+
+        class Told(Respond):
+            def send(self, handler):
+                lost_when_told.append(running[0].is_lost)
+                super().send(handler)
+
+        def resize(job):
+            running.append(job)
+            has_begun.set()
+            may_end.wait()
+
+        async def main():
+            async with aio.Mesh(self.node.url) as mesh:
+                worker = asyncio.create_task(mesh.work("resize", resize))
+                await asyncio.to_thread(has_begun.wait, 5)
+                worker.cancel()
+                await asyncio.wait([worker])
+
+        self.node.on(TAKE, job(1))
+        for how in ("alive", "back"):
+            self.node.on(f"POST /v1/jobs/1/{how}", Respond(204))
+        self.node.on("POST /v1/jobs/1/failed", Told(204))
+        with self.assertLogs("rolecast", "WARNING"):
+            asyncio.run(main())
+        self.assertEqual(lost_when_told, [True])

@@ -185,5 +185,7 @@ class Worker:
             if not is_failure(error):
                 self._error = self._error or error
                 self._poller.drain()
+            # A plain function goes on in its thread, while the node may pass its job on.
+            job.is_lost |= task.cancelled() and not job.has_ended
             is_own = is_failure(error) and not (self._is_leaving and task.cancelled())
             self._poller.end(job, job._fail(error) if is_own else job._abandon())
