@@ -150,6 +150,9 @@ export class Mesh implements AsyncDisposable {
     options: OwnOptions = {},
   ): Promise<unknown> {
     if (typeof lead === "function") return this.#owners.own(role, options, lead);
+    if (typeof options === "function") {
+      throw new TypeError("the function comes before the options: own(role, lead, options)");
+    }
     return this.#owners.own(role, lead);
   }
 
@@ -196,6 +199,9 @@ export class Mesh implements AsyncDisposable {
   ): Promise<void> | AsyncGenerator<Job, void> {
     if (typeof handler === "function") {
       return (async () => this.#run(new Worker(this.#caller, queue, options), handler))();
+    }
+    if (typeof options === "function") {
+      throw new TypeError("the function comes before the options: work(queue, handler, options)");
     }
     const worker = new Worker(this.#caller, queue, { ...handler, atOnce: 1 });
     return jobsOf(worker, (offer) => this.#run(worker, offer));

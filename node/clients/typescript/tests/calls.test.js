@@ -142,6 +142,14 @@ test("submit refuses an unknown option, and names the right one", async (t) => {
   }
 });
 
+test("own and work refuse a function after their options", async (t) => {
+  const mesh = new Mesh(await mockNode(t, simpleNode()));
+  t.after(() => mesh.close());
+  const order = { name: "TypeError", message: /\(\w+, \w+, options\)/ };
+  await assert.rejects(mesh.own("leader", { lease: "5s" }, assert.fail), order);
+  assert.throws(() => mesh.work("jobs", { atOnce: 2 }, assert.fail), order);
+});
+
 test("a free connection goes to the oldest call that has room", async () => {
   const quota = new Quota(1);
   const order = [];
