@@ -6,9 +6,10 @@ import { type Arrival, EventReader } from "./event-reader.js";
 import { type MeshEvent, type Message, messageOf, type RoleEvent, roleEventOf } from "./events.js";
 import type { Job } from "./job.js";
 import { type ApiObject, Kept } from "./kept.js";
+import { checkOptions } from "./options.js";
 import { Owners, type Ownership, type OwnOptions } from "./ownership.js";
 import { documentOf, type Payload } from "./payload.js";
-import { type ListenOptions, RoleReader } from "./role-reader.js";
+import { LISTEN_OPTIONS, type ListenOptions, RoleReader } from "./role-reader.js";
 import {
   type NoReply,
   type Outgoing,
@@ -30,7 +31,14 @@ import { type SubmitOptions, submit } from "./submitting.js";
 import { type Result, Ticket } from "./ticket.js";
 import { type Abortable, type Duration, toSeconds } from "./time.js";
 import { UniqueReader } from "./unique-reader.js";
-import { type Handler, jobsOf, Worker, type WorkOptions } from "./worker.js";
+import {
+  type Handler,
+  JOB_LOOP_OPTIONS,
+  jobsOf,
+  WORK_OPTIONS,
+  Worker,
+  type WorkOptions,
+} from "./worker.js";
 
 /** A short-lived token with which a browser may subscribe to certain names. */
 export interface VisitorToken {
@@ -118,12 +126,14 @@ export class Mesh implements AsyncDisposable {
    * The stream yields messages and requests. Losses go to `onWarning`; `events` yields them.
    * The option `signal` closes the stream, whose loop then throws the signal's reason.
    */
-  listen(role: string, options: ListenOptions = {}): Promise<Stream<Message>> {
+  async listen(role: string, options: ListenOptions = {}): Promise<Stream<Message>> {
+    checkOptions("listen", options, LISTEN_OPTIONS);
     return this.#openRole(role, options, (arrival) => messageOf(this.#caller, role, arrival));
   }
 
   /** Does what `listen` does, but also yields losses and changes of the owner among the messages. */
-  events(role: string, options: ListenOptions = {}): Promise<Stream<RoleEvent>> {
+  async events(role: string, options: ListenOptions = {}): Promise<Stream<RoleEvent>> {
+    checkOptions("events", options, LISTEN_OPTIONS);
     return this.#openRole(role, options, (arrival) => roleEventOf(this.#caller, arrival));
   }
 
@@ -197,13 +207,12 @@ export class Mesh implements AsyncDisposable {
     handler: Handler | WorkOptions = {},
     options: WorkOptions = {},
   ): Promise<void> | AsyncGenerator<Job, void> {
-    if (typeof handler === "function") {
-      return (async () => this.#run(new Worker(this.#caller, queue, options), handler))();
-    }
+    if (typeof handler === "function") return this.#workWith(queue, handler, options);
     if (typeof options === "function") {
       throw new TypeError("the function comes before the options: work(queue, handler, options)");
     }
-    const worker = new Worker(this.#caller, queue, { ...handler, atOnce: 1 });
+    checkOptions("work without a handler", handler, JOB_LOOP_OPTIONS);
+    const worker = new Worker(this.#caller, queue, handler);
     return jobsOf(worker, (offer) => this.#run(worker, offer));
   }
 
@@ -363,6 +372,11 @@ export class Mesh implements AsyncDisposable {
       ? new UniqueReader(this.#caller, role, options)
       : new RoleReader(this.#caller, role, options);
     return Stream.open(source, convert, this.#streams, options.signal);
+  }
+
+  async #workWith(queue: string, handler: Handler, options: WorkOptions): Promise<void> {
+    checkOptions("work", options, WORK_OPTIONS);
+    return this.#run(new Worker(this.#caller, queue, options), handler);
   }
 
   #run(worker: Worker, handler: Handler): Promise<void> {

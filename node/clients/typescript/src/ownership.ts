@@ -4,6 +4,7 @@ import type { Caller } from "./caller.js";
 import { CLAIM_AGAIN_AFTER_MS, Claim, type Grant } from "./claim.js";
 import { NotSent } from "./errors.js";
 import { type Message, messageOf } from "./events.js";
+import { checkOptions, type OptionNames } from "./options.js";
 import type { Closable } from "./stream.js";
 import { type Abortable, type Duration, now, onAbort, sleep, toMs } from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
@@ -24,6 +25,12 @@ interface Won {
   claim: Claim;
   grant: Grant;
 }
+
+const OPTIONS: OptionNames<OwnOptions> = {
+  lease: true,
+  timeout: true,
+  signal: true,
+};
 
 /** Even `timeout: 0` waits this long for the electors to say whether the role is free. */
 const VERDICT_WITHIN_MS = 5000;
@@ -114,6 +121,7 @@ export class Owners {
 
   /** Waits for a role. With a function, it returns that function's result instead of the owner. */
   async own(role: string, options: OwnOptions, lead?: Lead): Promise<unknown> {
+    checkOptions("own", options, OPTIONS);
     const stopping = new AbortController();
     const cleanups = [options.signal, this.#closed].map((signal) =>
       onAbort(signal, () => stopping.abort(signal?.reason)),

@@ -4,6 +4,7 @@ import type { Call, Caller } from "./caller.js";
 import { hasType } from "./errors.js";
 import { type Arrival, EventReader, type Source } from "./event-reader.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
+import type { OptionNames } from "./options.js";
 import { Retry } from "./retry.js";
 import { rolePath } from "./sending.js";
 import { type Abortable, type Duration, sleep } from "./time.js";
@@ -26,6 +27,17 @@ export interface ListenOptions extends Abortable {
   /** With `unique`: the length of the lease; 2 s by default. */
   lease?: Duration | undefined;
 }
+
+/** The names of the options of `listen` and `events`. */
+export const LISTEN_OPTIONS: OptionNames<ListenOptions> = {
+  where: true,
+  slow: true,
+  release: true,
+  observe: true,
+  unique: true,
+  lease: true,
+  signal: true,
+};
 
 const HAND_BACK_WITHIN_MS = 1000;
 

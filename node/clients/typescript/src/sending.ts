@@ -3,6 +3,7 @@
 import { ACCEPT_JSON, type Call, type Caller, type Query, segment } from "./caller.js";
 import { errorOfProblem, type Problem, type RolecastError } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
+import { checkOptions, type OptionNames } from "./options.js";
 import {
   bodyOf,
   contentOf,
@@ -161,6 +162,48 @@ interface WireSent extends Partial<Omit<Sent, "roles">> {
 /** What happens to a message to a role that has no receiver. */
 type IfNobody = "drop" | undefined;
 
+const ROLE_OPTIONS: OptionNames<RoleOptions> = {
+  timeout: true,
+  site: true,
+  host: true,
+  service: true,
+  instance: true,
+  signal: true,
+};
+const REQUEST_ALL_OPTIONS: OptionNames<RequestAllOptions> = {
+  ...ROLE_OPTIONS,
+  headers: true,
+};
+const REQUEST_OPTIONS: OptionNames<RequestOptions> = {
+  ...REQUEST_ALL_OPTIONS,
+  to: true,
+  preferSite: true,
+  sticky: true,
+};
+const PUBLISH_MANY_OPTIONS: OptionNames<PublishManyOptions> = {
+  ...ROLE_OPTIONS,
+  ack: true,
+};
+const PUBLISH_OPTIONS: OptionNames<PublishOptions> = {
+  ...PUBLISH_MANY_OPTIONS,
+  headers: true,
+};
+const SEND_MANY_OPTIONS: OptionNames<SendManyOptions> = {
+  ...PUBLISH_MANY_OPTIONS,
+  keep: true,
+  delay: true,
+  replace: true,
+  history: true,
+};
+const SEND_OPTIONS: OptionNames<SendOptions> = {
+  ...SEND_MANY_OPTIONS,
+  ...REQUEST_OPTIONS,
+  id: true,
+  key: true,
+  group: true,
+  order: true,
+};
+
 /** Sends one message. */
 export async function send(
   caller: Caller,
@@ -169,6 +212,8 @@ export async function send(
   options: SendOptions,
   ifNobody?: IfNobody,
 ): Promise<Sent> {
+  if (ifNobody === "drop") checkOptions("publish", options, PUBLISH_OPTIONS);
+  else checkOptions("send", options, SEND_OPTIONS);
   const { order, id, key, group } = options;
   const query = { ...sendQuery(options, ifNobody), order, id, key, group };
   const call = roleCall(caller, role, "messages", options, query);
@@ -183,6 +228,8 @@ export async function sendMany(
   options: SendManyOptions,
   ifNobody?: IfNobody,
 ): Promise<(Sent | RolecastError)[]> {
+  if (ifNobody === "drop") checkOptions("publishMany", options, PUBLISH_MANY_OPTIONS);
+  else checkOptions("sendMany", options, SEND_MANY_OPTIONS);
   if (typeof messages === "string") throw new TypeError("a batch is a list of messages");
   const call = roleCall(caller, role, "messages/batch", options, sendQuery(options, ifNobody));
   const body = documentOf({ messages: Array.from(messages, itemOf) });
@@ -197,6 +244,7 @@ export async function request(
   payload: Payload,
   options: RequestOptions,
 ): Promise<Reply> {
+  checkOptions("request", options, REQUEST_OPTIONS);
   if (options.to === "all") throw new TypeError("use requestAll to ask every holder");
   return new Reply(await caller.json(requestCall(caller, role, payload, options)));
 }
@@ -208,6 +256,7 @@ export async function requestAll(
   payload: Payload,
   options: RequestAllOptions,
 ): Promise<(Reply | NoReply)[]> {
+  checkOptions("requestAll", options, REQUEST_ALL_OPTIONS);
   const call = requestCall(caller, role, payload, { ...options, to: "all" });
   const { answers } = await caller.json<{ answers: WireReply[] }>(call);
   return answers.map((answer) => {

@@ -3,6 +3,7 @@
 import { type Answer, type Call, type Caller, parse, segment } from "./caller.js";
 import { hasType, MayHaveArrived, RolecastError } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
+import { checkOptions, type OptionNames } from "./options.js";
 import { type Body, bodyOf, type Payload } from "./payload.js";
 import { type KeepOptions, keepQuery } from "./sending.js";
 import { asUnknown, Result, Ticket, type WireTicket } from "./ticket.js";
@@ -45,8 +46,7 @@ const ATTEMPTS = 3;
 /** A node reads a longer part only as fast as the worker does. */
 const BUFFERED_PART_BYTES_MAX = 1 << 20;
 
-/** The type makes the compiler check that this lists every option. */
-const OPTIONS: Record<keyof SubmitOptions, true> = {
+const OPTIONS: OptionNames<SubmitOptions> = {
   wait: true,
   headers: true,
   priority: true,
@@ -79,7 +79,7 @@ export async function submit(
   payload: Payload,
   options: SubmitOptions,
 ): Promise<Result | Ticket> {
-  checkOptions(options);
+  checkOptions("submit", options, OPTIONS, INSTEAD);
   const body = bodyOf(payload, options);
   const waits = options.wait ?? true;
   if (waits && options.keep === undefined) {
@@ -96,15 +96,6 @@ export async function submit(
     return result;
   } catch (error) {
     throw error instanceof RolecastError ? ofStoredJob(error, ticket) : error;
-  }
-}
-
-/** Refuses unknown options, because a job that silently lacks its id or its limit does harm. */
-function checkOptions(options: SubmitOptions): void {
-  for (const [name, value] of Object.entries(options)) {
-    if (value === undefined || Object.hasOwn(OPTIONS, name)) continue;
-    const hint = INSTEAD.get(name) ?? `it takes ${Object.keys(OPTIONS).join(", ")}`;
-    throw new TypeError(`submit has no option "${name}": ${hint}`);
   }
 }
 

@@ -5,6 +5,7 @@ import { describe, foreign } from "./errors.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
 import { Attempt, type Job, type WireJob, type WorkerState } from "./job.js";
 import { BATCH_MAX, JobEnds } from "./job-ends.js";
+import type { OptionNames } from "./options.js";
 import type { Payload } from "./payload.js";
 import { Retry } from "./retry.js";
 import { type Drainable, drainOnSigterm } from "./sigterm.js";
@@ -56,6 +57,23 @@ export interface WorkOptions {
   /** Where a new consumer starts: at an age or at a time. */
   since?: Duration | Date | undefined;
 }
+
+/** The names of the options of `work` without a handler. */
+export const JOB_LOOP_OPTIONS: OptionNames<Omit<WorkOptions, "atOnce">> = {
+  alive: true,
+  timeLimit: true,
+  rate: true,
+  signal: true,
+  keptAs: true,
+  where: true,
+  attempts: true,
+  backOff: true,
+  inOrder: true,
+  from: true,
+  since: true,
+};
+/** The names of the options of `work` with a handler. */
+export const WORK_OPTIONS: OptionNames<WorkOptions> = { atOnce: true, ...JOB_LOOP_OPTIONS };
 
 /**
  * How long one poll waits for a job.

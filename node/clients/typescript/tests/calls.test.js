@@ -142,6 +142,34 @@ test("submit refuses an unknown option, and names the right one", async (t) => {
   }
 });
 
+test("sending, listening, own and work refuse an unknown option", async (t) => {
+  const calls = [];
+  const mesh = new Mesh(await mockNode(t, simpleNode({ calls })));
+  t.after(() => mesh.close());
+  const handler = () => mesh.drain();
+  const cases = [
+    ["send", ["x"], "jobId"],
+    ["publish", ["x"], "keep"],
+    ["sendMany", [["x"]], "group"],
+    ["publishMany", [["x"]], "headers"],
+    ["request", ["x"], "ack"],
+    ["requestAll", ["x"], "to"],
+    ["listen", [], "queue"],
+    ["events", [], "queue"],
+    ["own", [], "ttl"],
+    ["own", [handler], "ttl"],
+    ["work", [handler], "concurrency"],
+  ];
+  for (const [method, rest, name] of cases) {
+    const message = new RegExp(`^${method} has no option "${name}": it takes .*signal`);
+    await assert.rejects(mesh[method]("a", ...rest, { [name]: 1 }), { name: "TypeError", message });
+  }
+  assert.throws(() => mesh.work("a", { atOnce: 2 }), /work without a handler has no option/);
+  await assert.rejects(mesh.listen("a", handler), /the options of listen are an object/);
+  assert.deepEqual(calls, []);
+  await mesh.publish("a", "x", { keep: undefined });
+});
+
 test("own and work refuse a function after their options", async (t) => {
   const mesh = new Mesh(await mockNode(t, simpleNode()));
   t.after(() => mesh.close());
