@@ -11,7 +11,7 @@ import { type Abortable, type Duration, sleep } from "./time.js";
 
 /** The options of `listen` and `events`. */
 export interface ListenOptions extends Abortable {
-  /** Receives only the messages with these headers. A value may end in `*`. */
+  /** Receives only the multicasts with these headers, but any request. A value may end in `*`. */
   where?: MessageHeaders | undefined;
   /**
    * What happens when the program is too slow: it misses messages (`skip`, the default), or their
