@@ -13,7 +13,7 @@ import { type Body, textOf } from "./payload.js";
 import { type CallKind, type Quota, quotasOf } from "./pool.js";
 import { Retry } from "./retry.js";
 import { pollSockets, process } from "./runtime.js";
-import { CLOSE_WITHIN_MS, type Duration, now, sleep, toMs, toSeconds } from "./time.js";
+import { after, CLOSE_WITHIN_MS, type Duration, now, sleep, toMs, toSeconds } from "./time.js";
 import { type Token, TokenCache } from "./token.js";
 
 /** The settings of a client. */
@@ -90,6 +90,7 @@ export class Caller {
   readonly #quotas: Record<CallKind, Quota>;
   readonly #answers = new Set<Promise<unknown>>();
   readonly #sends = new Set<Promise<unknown>>();
+  #hasWarnedOfWait = false;
 
   constructor(options: MeshOptions) {
     const ownUrl = baseOf(process?.env.ROLECAST_URL || "http://127.0.0.1:7480");
@@ -197,7 +198,11 @@ export class Caller {
       call.destination ?? `${call.path} ${call.query?.to} ${call.query?.priority}`;
     const queuedMsMax = Math.min(timeoutMs, call.queuedMsMax ?? Infinity);
     signal?.throwIfAborted();
-    if (quota && !(await quota.acquire(destination, queuedMsMax, signal))) {
+    const warnAfterMs = quota && queuedMsMax > this.timeoutMs ? this.timeoutMs : Infinity;
+    const cancelWarning = after(warnAfterMs, () => this.#warnOfWait(call));
+    const hasConnection = !quota || (await quota.acquire(destination, queuedMsMax, signal));
+    cancelWarning();
+    if (!hasConnection) {
       const message = `not sent: other calls used all connections for ${queuedMsMax} ms`;
       throw new NotSent(`${message}; make fewer at once, or raise connections`, { type: "busy" });
     }
@@ -208,6 +213,16 @@ export class Caller {
     } finally {
       quota?.release(destination);
     }
+  }
+
+  /** The calls that hold the connections may depend on the one that waits, and then never end. */
+  #warnOfWait(call: Call): void {
+    if (this.#hasWarnedOfWait) return;
+    this.#hasWarnedOfWait = true;
+    this.warn(
+      `a call to ${call.path} has waited ${this.timeoutMs} ms for a connection; if jobs wait for ` +
+        "other jobs, this can be a deadlock: submit fewer at once, or raise connections",
+    );
   }
 
   async #answer(call: Call, what: string, persists: () => boolean): Promise<boolean> {

@@ -178,6 +178,24 @@ test("own and work refuse a function after their options", async (t) => {
   assert.throws(() => mesh.work("jobs", { atOnce: 2 }, assert.fail), order);
 });
 
+test("a submit that waits long for a connection warns once, and goes on", async (t) => {
+  const warnings = [];
+  const warned = new AbortController();
+  const mayRespond = Promise.race([
+    once(warned.signal, "abort"),
+    setTimeout(5000, 0, { ref: false }),
+  ]);
+  const url = await mockNode(t, (_, response) => mayRespond.then(() => sendJson(response, 17)));
+  const onWarning = (message) => {
+    warnings.push(message);
+    warned.abort();
+  };
+  const mesh = new Mesh({ url, connections: 4, timeout: 50, onWarning });
+  await Promise.all(Array.from({ length: 3 }, () => mesh.submit("crawl", "page")));
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0], /crawl.*raise connections/);
+});
+
 test("a free connection goes to the oldest call that has room", async () => {
   const quota = new Quota(1);
   const order = [];
