@@ -223,10 +223,14 @@ impl Membership {
     /// Whether this node rejoins because a peer says that it is down.
     fn accepts_refusal(&mut self, src: SwimId, datagram: &Packet<'_>) -> bool {
         if self.tombs.epoch(src.id()) == Some(src.epoch()) {
-            self.yields_to(src, datagram.side, datagram.weight())
-        } else {
-            !self.refuses_newcomer(src, datagram.side, datagram.weight())
+            return self.yields_to(src, datagram.side, datagram.weight());
         }
+        if self.refuses_newcomer(src, datagram.side, datagram.weight()) {
+            return false;
+        }
+        // This node was cut off, so its own verdicts must not spread once it is heard again.
+        self.pardon_all(src.id());
+        true
     }
 
     /// Handles what `foca` ignores in the messages of a probe.

@@ -339,7 +339,7 @@ impl Membership {
     /// Withdraws this node's declarations of failure, and asks a peer which of those nodes are alive.
     ///
     /// Returns whether that takes a new incarnation. It does not for a node that started on its side, and has lost nothing of the other.
-    fn pardon_all(&mut self, peer: NodeId) -> bool {
+    pub(crate) fn pardon_all(&mut self, peer: NodeId) -> bool {
         let has_lost_members = self.tombs.has_failed_member();
         let pardoned = self.tombs.pardon_all();
         for &(_, node) in &pardoned {

@@ -89,6 +89,31 @@ fn the_smaller_side_comes_back_in_other_incarnations() {
     assert!(took < SECOND * 15 && renewals == 1, "{took:?}, {renewals}");
 }
 
+#[test]
+fn a_node_that_returns_after_it_has_given_up_some_members_takes_none_of_them_down() {
+    let mut staged = 0;
+    for seed in 0..20 {
+        let mut net = Net::joined(Setup::new(seed, Profile::Lan), 3);
+        net.split(|index| u32::from(index == 2));
+        let knows = |net: &Net, index| net.view(index).members().count();
+        net.run_until(SECOND * 120, |net| knows(net, 2) < 2);
+        if [0, 1, 2].map(|index| knows(&net, index)) != [1; 3] {
+            continue;
+        }
+        staged += 1;
+        let since = net.now();
+        net.heal();
+        net.run(SECOND * 30);
+        assert!(net.all_know_all(), "seed {seed}");
+        let renewed = net.seen(since, |event| matches!(event, Event::Renewed(_)));
+        assert!(
+            renewed.iter().all(|(_, index)| *index == 2),
+            "seed {seed}: {renewed:?}"
+        );
+    }
+    assert!(staged >= 5, "{staged}");
+}
+
 /// A split of most of a day heals without any seed, and a longer one with a seed; all nodes learn the changes made meanwhile, and dead nodes stay dead.
 #[test]
 fn a_split_may_last_for_days() {
