@@ -13,7 +13,7 @@ use rolecast_queue::{
     AttemptId, JobInfo, JobPhase, JobStatus, ReportDetails, Suspects, WorkerReport,
 };
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use super::adoption::KeptAttempts;
 use super::detached::Detached;
@@ -344,7 +344,9 @@ impl WorkerState {
         let free_by = Instant::now() + ROLE_RELEASED_WITHIN;
         let inbox = loop {
             match core.hold(role.clone(), 0).await {
-                Err(RegisterError::Held { .. }) if Instant::now() < free_by => sleep(PAUSE).await,
+                Err(RegisterError::Held { .. }) if Instant::now() < free_by => {
+                    core.pause(PAUSE).await;
+                }
                 inbox => break inbox?,
             }
         };
@@ -364,7 +366,7 @@ impl WorkerState {
                 details: ReportDetails {
                     incarnation: core.unique_number(),
                     interval: config.interval,
-                    suspects: None,
+                    ..ReportDetails::default()
                 },
                 ..Inner::default()
             }),
@@ -722,6 +724,7 @@ impl WorkerState {
         };
         let details = ReportDetails {
             suspects: Some(suspects),
+            is_draining: inner.is_stopped || inner.is_gated,
             ..inner.details
         };
         (report, details)

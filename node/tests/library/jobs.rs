@@ -8,6 +8,23 @@ use rolecast::{HeaderError, Headers, JobError, NotSent};
 use crate::mesh::{mesh, within};
 
 #[tokio::test]
+async fn the_last_attempt_does_not_wait_for_a_worker_that_drains() {
+    within(async {
+        let mesh = mesh(2).await;
+        let queue = mesh[0].queue("resize");
+        let mut old = mesh[1].worker("resize").await.unwrap();
+        let _long = queue.submit("long").later().await.unwrap();
+        let _running = old.next().await.unwrap();
+        old.stop();
+        let mut new = mesh[0].worker("resize").await.unwrap();
+        let _short = queue.submit("short").attempts(2).later().await.unwrap();
+        new.next().await.unwrap().failed("a hiccup").await.unwrap();
+        assert_eq!(new.next().await.unwrap().attempt(), 2);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn the_most_urgent_job_is_next_and_then_the_oldest() {
     within(async {
         let mesh = mesh(3).await;

@@ -480,8 +480,9 @@ impl Dispatcher {
 
     /// Some of the workers that take jobs, free or not.
     fn alternatives(&self, now: Time) -> Vec<NodeId> {
-        let takes_jobs =
-            |worker: &WorkerEntry| worker.is_active() || now < worker.active_at + IDLE_MAX;
+        let takes_jobs = |worker: &WorkerEntry| {
+            !worker.details.is_draining && (worker.is_active() || now < worker.active_at + IDLE_MAX)
+        };
         let workers = self.workers.iter().filter(|(_, worker)| takes_jobs(worker));
         let workers = workers.map(|(node, _)| *node);
         workers.take(ALTERNATIVES_MAX).collect()

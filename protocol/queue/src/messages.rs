@@ -240,6 +240,9 @@ pub struct ReportDetails {
     /// `None` from a legacy worker, which cannot tell suspects from other jobs.
     #[serde(deserialize_with = "or_default")]
     pub suspects: Option<Suspects>,
+    /// Whether it takes no further jobs, even when those that it has are done.
+    #[serde(deserialize_with = "or_default")]
+    pub is_draining: bool,
 }
 
 /// A worker's counts of the jobs that are [suspects](crate::Restriction::is_suspect).
