@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use rolecast_kept::{CheckIn, ConsumerId, ConsumerSettings, Query, Reply};
+use rolecast_kept::{CheckIn, ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Query, Reply};
 use rolecast_membership::RoleName;
 
 use super::{KeptError, KeptStart, client};
@@ -33,6 +33,8 @@ pub struct Admission {
     /// The era in which it was last admitted.
     pub(super) era: Option<u64>,
     pub(super) is_waiting: bool,
+    /// Whether the last reply said that its consumer is gone.
+    pub(super) is_forgotten: bool,
 }
 
 impl Admission {
@@ -57,8 +59,13 @@ impl Admission {
             is_waiting: self.is_waiting,
             has_local_rival,
         });
-        let era = match client::change(&self.core, &query, self.timeout).await {
+        let reply = client::change(&self.core, &query, self.timeout).await;
+        if let Ok(reply) = &reply {
+            self.set_forgotten(*reply == Reply::NoConsumer);
+        }
+        let era = match reply {
             Ok(Reply::Admitted(era)) => Some(era),
+            Ok(Reply::NoConsumer) => self.era,
             Ok(Reply::Wait) => None,
             Ok(_) => return Err(KeptError::unexpected()),
             Err(KeptError::NeedsUpgrade) if self.era.is_some() => self.era,
@@ -71,6 +78,17 @@ impl Admission {
         self.is_waiting = era.is_none();
         self.era = era.or(self.era);
         Ok(!self.is_waiting)
+    }
+
+    /// Warns once when the consumer has gone. The next job would bring the default consumer back.
+    fn set_forgotten(&mut self, is_forgotten: bool) {
+        let ConsumerId { role, name } = &self.consumer;
+        if is_forgotten && !self.is_forgotten && name != DEFAULT_CONSUMER {
+            tracing::warn!(
+                "the consumer {name} of {role} was forgotten, so this worker gets no more messages; restart the worker to create the consumer again"
+            );
+        }
+        self.is_forgotten = is_forgotten;
     }
 
     /// Creates or changes the consumer, whatever its workers have asked for.

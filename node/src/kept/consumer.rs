@@ -156,6 +156,7 @@ impl Subscribe {
             timeout: self.timeout,
             era: None,
             is_waiting: false,
+            is_forgotten: false,
         })
     }
 

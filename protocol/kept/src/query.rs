@@ -95,7 +95,7 @@ pub enum Query {
     },
     /// As `Subscribe`, with the start of a consumer that it creates.
     SubscribeFrom(ConsumerId, ConsumerSettings, Start),
-    /// A worker starts, or is still there; the reply is [`Reply::Admitted`] or [`Reply::Wait`].
+    /// A worker starts, or is still there; the reply is [`Reply::Admitted`], [`Reply::Wait`], or [`Reply::NoConsumer`] if its consumer was forgotten.
     CheckIn(CheckIn),
     /// Makes stored messages wait for a consumer again; the reply is [`Reply::Count`] or [`Reply::NoConsumer`].
     Rewind(ConsumerId, Start),

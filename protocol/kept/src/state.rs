@@ -151,6 +151,7 @@ impl State {
 
     /// `address` is that of the body.
     fn execute(&mut self, command: Command, body: &[u8], address: u64) -> Effect {
+        let format = self.format;
         Effect::Count(match command {
             Command::Store { sender, number } => {
                 return self.store(sender, number, body, address, &self.mode(false, None));
@@ -190,9 +191,9 @@ impl State {
             }),
             Command::Settle(id, settled) => self.settle(&id, settled, body.len(), address),
             Command::Expire => return self.expire(),
-            Command::Purge(role, ranges) => self.change(&role, |role| purge(role, &ranges)),
+            Command::Purge(role, ranges) => self.change(&role, |role| purge(role, &ranges, format)),
             Command::GiveUp(role, positions) => {
-                self.change(&role, |role| give_up(role, &positions))
+                self.change(&role, |role| give_up(role, &positions, format))
             }
             Command::Revive {
                 role,
@@ -366,7 +367,8 @@ impl State {
             return Stored::At(positions);
         };
         if let Some(first) = first {
-            self.change(&item.role, |role| role.cancel(first).into());
+            let format = self.format;
+            self.change(&item.role, |role| role.cancel(first, format).into());
             self.repeats.forget_id(Repeats::owner_of(&item.role), &hash);
         }
         let id = KnownId {
@@ -465,7 +467,7 @@ impl State {
             let messages: Vec<u64> = role.messages.expired(now_ms).take(left).collect();
             left -= messages.len();
             if !messages.is_empty() {
-                for (consumer, count) in role.expire(&messages) {
+                for (consumer, count) in role.expire(&messages, self.format) {
                     let own = consumer
                         .as_ref()
                         .and_then(|name| role.consumers.get_mut(name));
@@ -572,7 +574,7 @@ impl State {
 }
 
 /// Removes the messages and results in these ranges; returns the number of messages.
-fn purge(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
+fn purge(role: &mut Role, ranges: &[Range<u64>], format: Format) -> u64 {
     let mut count = 0;
     for range in ranges {
         let within = |table| -> Vec<u64> {
@@ -582,7 +584,7 @@ fn purge(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
         let messages = within(Table::Messages);
         let results = within(Table::Results);
         for position in messages {
-            count += u64::from(role.cancel(position));
+            count += u64::from(role.cancel(position, format));
         }
         for position in results {
             role.results.remove(position);
@@ -591,10 +593,10 @@ fn purge(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
     count
 }
 
-fn give_up(role: &mut Role, positions: &[u64]) -> u64 {
+fn give_up(role: &mut Role, positions: &[u64], format: Format) -> u64 {
     let remove = |&position: &u64| {
         role.results.remove(position);
-        u64::from(role.evict(position, End::Lost))
+        u64::from(role.evict(position, End::Lost, format))
     };
     positions.iter().map(remove).sum()
 }

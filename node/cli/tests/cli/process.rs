@@ -251,9 +251,14 @@ impl Running {
     #[track_caller]
     pub(crate) fn await_log(&self, message: &str, node: &Value) {
         // The log has the first ten digits of an id.
-        let text = format!("{message} node={:.10}", node.as_str().unwrap());
+        self.await_stderr(&format!("{message} node={:.10}", node.as_str().unwrap()));
+    }
+
+    /// Waits for a line with this text on the standard error.
+    #[track_caller]
+    pub(crate) fn await_stderr(&self, text: &str) {
         self.stderr
-            .find(&text, |line| line.contains(&text).then_some(()));
+            .find(text, |line| line.contains(text).then_some(()));
     }
 
     /// The next line, whatever it is.

@@ -171,7 +171,7 @@ impl Leader<'_> {
         let is_new = query.is_waiting || query.era != Some(era);
         let current = self.current_filter(&query.consumer);
         if current.is_none() && !is_new {
-            return Ok(Some(Reply::Admitted(era)));
+            return Ok(Some(Reply::NoConsumer));
         }
         let wanted = query.settings.conditions.as_deref();
         let other_filter =

@@ -338,11 +338,12 @@ impl Leader<'_> {
         is_certain
     }
 
-    /// The positions of those jobs that a worker has.
+    /// The positions of those jobs that a worker has, and that are not cancelled.
     fn running_among(&self, batch: &[u8]) -> Vec<u64> {
         let running = self.jobs_among(batch).filter_map(|(consumer, position)| {
-            let stage = self.state.schedulers.get(&consumer)?.stage_of(position)?;
-            stage.is_running().then_some(position)
+            let scheduler = self.state.schedulers.get(&consumer)?;
+            let is_running = scheduler.stage_of(position)?.is_running();
+            (is_running && !scheduler.is_cancelled(position)).then_some(position)
         });
         running.collect()
     }

@@ -269,6 +269,12 @@ impl Scheduler {
         selected.is_some_and(|own| matches!(own.stage, Stage::Running(..)) && !own.is_cancelled)
     }
 
+    /// Whether the attempt of a message was cancelled, and has not ended.
+    pub(super) fn is_cancelled(&self, position: u64) -> bool {
+        let selected = self.selected.get(&position);
+        selected.is_some_and(|own| own.is_cancelled)
+    }
+
     pub(super) fn positions_where(&self, is_wanted: impl Fn(Stage) -> bool) -> Vec<u64> {
         let selected = self.selected.iter();
         let wanted = selected.filter(|(_, selected)| is_wanted(selected.stage));
@@ -565,12 +571,10 @@ impl Scheduler {
     }
 }
 
-/// A message that the filter leaves out counts as finished, unless an operator has requeued it, or it is a job that no consumer takes.
+/// A message that the filter leaves out counts as finished, unless an operator has requeued it, or it is a job and this consumer the one that runs jobs.
 fn end_of_excluded(turn: Turn<'_>, state: &State, position: u64, message: &Message) -> Next {
-    let (role, consumer) = state.consumer(turn.id).expect("the consumer exists");
-    let is_unwanted_job = turn.id.name == DEFAULT_CONSUMER
-        && message.job_options().is_some()
-        && !role.is_wanted(&message.headers());
+    let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
+    let is_unwanted_job = turn.id.name == DEFAULT_CONSUMER && message.job_options().is_some();
     if state.format == Format::V2 && (is_unwanted_job || consumer.is_revived(position)) {
         let reason = FILTERED_OUT.to_owned();
         Next::Dead { reason }

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use rolecast_membership::NodeId;
-use rolecast_protocol::Headers;
 use serde::{Deserialize, Serialize};
 
 use super::consumer::{Consumer, Dead, NO_REASON, Setback};
 use super::keys::{self, Keys};
 use super::ranges::Ranges;
 use super::slots::{Slot, Slots};
-use crate::command::{DEFAULT_CONSUMER, Next};
+use crate::command::{DEFAULT_CONSUMER, Format, Next};
 use crate::message::{Kind, Properties};
 use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome};
 
@@ -78,6 +77,10 @@ pub(crate) enum End {
     Purged,
     /// They were damaged, or a recovery has skipped their positions.
     Lost,
+    /// As `Expired`, for a job that was done but had not been finished by another consumer. Not in format 1.
+    DoneAndExpired,
+    /// The same for `Purged`.
+    DoneAndPurged,
 }
 
 /// The last messages that went before they were finished. Any other message that has gone was taken.
@@ -156,7 +159,7 @@ impl Role {
             self.consumer_or_new(DEFAULT_CONSUMER, 0)?;
         }
         for position in replaced {
-            self.evict(position, End::Purged);
+            self.evict(position, End::Purged, Format::V2);
         }
         let position = self.next_position;
         self.next_position = position.saturating_add(1);
@@ -169,8 +172,8 @@ impl Role {
             self.tags.insert(position, tags);
         }
         let mut is_pending = self.offer(position, properties);
-        if !is_pending && earlier != Earlier::Untracked && properties.job_options().is_some() {
-            is_pending = self.offer_unwanted_job(position);
+        if earlier != Earlier::Untracked && properties.job_options().is_some() {
+            is_pending |= self.offer_job(position);
         }
         if let Some(key) = key
             && let Some(superseded) = self.keys.set_newest(key.into(), position)
@@ -214,20 +217,14 @@ impl Role {
         is_pending
     }
 
-    /// Leaves a job that no filter passes to the default consumer, which makes it a dead letter: its client waits for an outcome.
-    fn offer_unwanted_job(&mut self, position: u64) -> bool {
+    /// Gives a job to the default consumer whatever its filter, if only to become a dead letter: its client waits for an outcome.
+    fn offer_job(&mut self, position: u64) -> bool {
         let default = self.consumers.get_mut(DEFAULT_CONSUMER);
         let Some(default) = default.filter(|own| position >= own.first_position) else {
             return false;
         };
         default.pending.insert(position);
         true
-    }
-
-    /// Whether a consumer's filter passes a message with these headers.
-    pub(crate) fn is_wanted(&self, headers: &Headers) -> bool {
-        let mut consumers = self.consumers.values();
-        consumers.any(|consumer| consumer.filter.accepts(headers))
     }
 
     /// Whether a consumer has a message to finish, or has to hear of one that has gone.
@@ -286,6 +283,13 @@ impl Role {
         consumer.revive(position, u64::MAX);
         for range in positions.ranges() {
             consumer.pending.insert_all(range);
+        }
+        if name == DEFAULT_CONSUMER {
+            // A job that runs again gets another result.
+            let results = self.results.from(position).map(|(at, _)| at);
+            for at in Vec::from_iter(results.filter(|at| positions.contains(*at))) {
+                self.results.remove(at);
+            }
         }
         consumer.pending.count() - before
     }
@@ -398,7 +402,13 @@ impl Role {
                     consumer.add_setback(position, Setback { reason, is_suspect });
                 }
             }
-            Next::Returned => progress.attempts = progress.attempts.saturating_sub(1),
+            Next::Returned => {
+                progress.attempts = progress.attempts.saturating_sub(1);
+                if progress.failures == 0 {
+                    // A requeued dead letter is known by this until an attempt reaches a program.
+                    progress.due_ms = 0;
+                }
+            }
         }
         if progress.attempts > 0 || progress.failures > 0 {
             consumer.progress.insert(position, progress);
@@ -444,8 +454,8 @@ impl Role {
     }
 
     /// Removes a message, and tells a worker that has it to stop; returns whether there was one.
-    pub(super) fn cancel(&mut self, position: u64) -> bool {
-        let was_stored = self.evict(position, End::Purged);
+    pub(super) fn cancel(&mut self, position: u64, format: Format) -> bool {
+        let was_stored = self.evict(position, End::Purged, format);
         if self.removed.all.contains(position) {
             self.removed.cancelled.insert(position);
         }
@@ -453,7 +463,7 @@ impl Role {
     }
 
     /// Removes a message, whatever holds it; returns whether there was one.
-    pub(super) fn evict(&mut self, position: u64, end: End) -> bool {
+    pub(super) fn evict(&mut self, position: u64, end: End, format: Format) -> bool {
         if self.messages.remove(position).is_none() {
             return false;
         }
@@ -468,6 +478,12 @@ impl Role {
             was_unfinished |= consumer.unbury(position).is_some();
         }
         if was_unfinished {
+            let is_done = format == Format::V2 && self.results.get(position).is_some();
+            let end = match end {
+                End::Expired if is_done => End::DoneAndExpired,
+                End::Purged if is_done => End::DoneAndPurged,
+                end => end,
+            };
             self.ends.add(position..position.saturating_add(1), end);
             self.removed.all.insert(position);
         }
@@ -477,7 +493,11 @@ impl Role {
     /// Removes messages whose time to live has ended; returns how many of them each consumer had not finished.
     ///
     /// Of those that no consumer gets, the ones count that were sent for a consumer: all but history and messages with a key.
-    pub(super) fn expire(&mut self, positions: &[u64]) -> Vec<(Option<String>, u64)> {
+    pub(super) fn expire(
+        &mut self,
+        positions: &[u64],
+        format: Format,
+    ) -> Vec<(Option<String>, u64)> {
         let count = |is_missed: &dyn Fn(u64) -> bool| {
             positions.iter().filter(|at| is_missed(**at)).count() as u64
         };
@@ -495,7 +515,7 @@ impl Role {
             count(&|at| at < first_claimed && is_plain(at) && !self.keys.has_key(at)),
         ));
         for &position in positions {
-            self.evict(position, End::Expired);
+            self.evict(position, End::Expired, format);
         }
         missed.retain(|(_, count)| *count > 0);
         missed
@@ -520,8 +540,9 @@ impl Role {
             let is_known = position < self.next_position;
             return match self.ends.of(position).filter(|_| is_known) {
                 _ if is_job && self.results.get(position).is_some() => Outcome::Taken(None),
-                Some(End::Expired) => Outcome::Expired,
-                Some(End::Purged) => Outcome::Purged,
+                Some(End::DoneAndExpired | End::DoneAndPurged) if is_job => Outcome::Taken(None),
+                Some(End::Expired | End::DoneAndExpired) => Outcome::Expired,
+                Some(End::Purged | End::DoneAndPurged) => Outcome::Purged,
                 None if is_known => Outcome::Taken(None),
                 Some(End::Lost) | None => Outcome::Unknown,
             };

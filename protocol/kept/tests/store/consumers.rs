@@ -224,7 +224,7 @@ fn an_operator_changes_the_filter_of_running_workers() {
 }
 
 #[test]
-fn a_requeued_dead_letter_and_a_job_that_no_filter_passes_are_not_dropped() {
+fn a_requeued_dead_letter_and_a_job_that_the_filter_leaves_out_are_not_dropped() {
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
     let set_filter = |cluster: &mut Cluster, id: &ConsumerId, region| {
         let settings = Worker::new(1, Some(region)).query.settings;
@@ -234,14 +234,16 @@ fn a_requeued_dead_letter_and_a_job_that_no_filter_passes_are_not_dropped() {
     cluster.store_regions(&["eu"]);
     let rejected = rolecast_queue::Outcome::Rejected("no".to_owned());
     cluster.work(&billing(), 1, &rejected);
-    set_filter(&mut cluster, &billing(), "us");
     cluster.ask(Query::Revive {
         role: role("a"),
         consumer: None,
         positions: 0..u64::MAX,
     });
+    cluster.work(&billing(), 1, &rolecast_queue::Outcome::Returned);
+    set_filter(&mut cluster, &billing(), "us");
     let jobs = consumer("jobs", "default");
     set_filter(&mut cluster, &jobs, "eu");
+    cluster.subscribe(&consumer("jobs", "audit"));
     let kind = Kind::Job(JobOptions::default());
     cluster.store_all("jobs", &[Message::new(&Properties { kind, ..PLAIN }, b"")]);
     for id in [billing(), jobs] {
@@ -348,7 +350,8 @@ fn a_running_worker_brings_its_consumer_back_after_a_restore_only() {
     assert!(cluster.payloads("a").is_empty());
 
     cluster.ask(Query::Forget(billing()));
-    assert!(worker.check_in(&mut cluster));
+    let check_in = Query::CheckIn(worker.query.clone());
+    assert_eq!(cluster.ask(check_in), Reply::NoConsumer);
     assert_eq!(cluster.roles()[0].consumers.len(), 1);
 }
 

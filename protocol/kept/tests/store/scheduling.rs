@@ -29,6 +29,39 @@ fn job(priority: u8, group: Option<&str>) -> Message {
     Message::new(&properties, b"job")
 }
 
+/// A job with an id.
+fn reminder() -> Properties<'static> {
+    Properties {
+        kind: Kind::Job(JobOptions::default()),
+        id: "reminder",
+        ..PLAIN
+    }
+}
+
+fn reschedule(jobs: &[Message]) -> Query {
+    let Query::Store { number, batch, .. } = store_query(99, "jobs", jobs) else {
+        unreachable!("it makes no other query");
+    };
+    Query::StoreWith {
+        sender: 99,
+        number,
+        batch,
+        options: StoreOptions {
+            replaces: false,
+            reschedules: true,
+        },
+    }
+}
+
+fn purge_all() -> Query {
+    Query::Purge {
+        role: role("jobs"),
+        positions: 0..u64::MAX,
+        older_ms: 0,
+        conditions: Vec::new(),
+    }
+}
+
 fn positions(deliveries: &[Delivery]) -> Vec<u64> {
     deliveries
         .iter()
@@ -288,32 +321,67 @@ fn a_queue_without_jobs_and_workers_is_not_served() {
 fn a_job_in_doubt_is_not_taken_for_running_by_a_reschedule() {
     let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
     cluster.run_for(1_000);
-    let properties = Properties {
-        kind: Kind::Job(JobOptions::default()),
-        id: "reminder",
-        ..PLAIN
-    };
-    let reminder = [Message::new(&properties, b"job")];
+    let reminder = [Message::new(&reminder(), b"job")];
     cluster.store_all("jobs", &reminder);
     assert_eq!(positions(&cluster.delivered_within(1_000)), [1]);
     let leader = cluster.await_leader();
     cluster.kill(leader);
     cluster.delivered_within(1_000);
-    let Query::Store { number, batch, .. } = store_query(99, "jobs", &reminder) else {
-        unreachable!("it makes no other query");
-    };
-    let reschedule = Query::StoreWith {
-        sender: 99,
-        number,
-        batch,
-        options: StoreOptions {
-            replaces: false,
-            reschedules: true,
-        },
-    };
     let leader = cluster.await_leader();
-    let reply = cluster.ask_node(leader, reschedule);
+    let reply = cluster.ask_node(leader, reschedule(&reminder));
     assert_eq!(reply, Some(Reply::Unavailable(Trouble::Busy)));
+}
+
+#[test]
+fn a_cancelled_job_can_be_rescheduled_while_its_worker_is_stopping() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let reminder = [Message::new(&reminder(), b"job")];
+    cluster.store_all("jobs", &reminder);
+    let running = cluster.delivered_within(1_000).remove(0);
+    cluster.report(&running, AttemptEvent::Assigned(CLIENT));
+    cluster.ask(purge_all());
+    cluster.ask(reschedule(&reminder));
+    assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);
+}
+
+#[test]
+fn a_done_job_stays_done_when_it_goes_before_another_consumer_has_finished_it() {
+    for is_purged in [false, true] {
+        let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+        cluster.subscribe(&consumer("jobs", "audit"));
+        let brief = Properties {
+            ttl_ms: 10_000,
+            ..reminder()
+        };
+        let reminder = [Message::new(&brief, b"job")];
+        cluster.store_all("jobs", &reminder);
+        cluster.finish(&jobs(), 1);
+        if is_purged {
+            cluster.ask(purge_all());
+        } else {
+            cluster.run_for(12_000);
+        }
+        let reply = cluster.ask(reschedule(&reminder));
+        assert_eq!(reply, Reply::Stored(vec![Stored::Duplicate(1)]));
+    }
+}
+
+#[test]
+fn a_job_that_is_rewound_gets_the_result_of_its_second_run() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let keyed = Properties {
+        key: "stays",
+        ..reminder()
+    };
+    cluster.store_all("jobs", &[Message::new(&keyed, b"job")]);
+    cluster.work(&jobs(), 1, &Outcome::Done("wrong".into()));
+    cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
+    cluster.work(&jobs(), 1, &Outcome::Done("right".into()));
+    let reply = cluster.ask(Query::Job(role("jobs"), 1));
+    let Reply::Outcome(rolecast_kept::Outcome::Taken(Some(result))) = reply else {
+        panic!("{reply:?}");
+    };
+    assert_eq!(result.payload(), "right");
 }
 
 #[test]

@@ -1,11 +1,13 @@
 //! Kept messages and jobs.
 
+use std::process::Stdio;
+
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::{Served, output};
 use crate::machine::Machine;
-use crate::process::{Place, eventually, eventually_some};
+use crate::process::{Place, Running, eventually, eventually_some};
 
 const KEEPER: [&str; 4] = ["--elector", "1/1", "--store", "store"];
 
@@ -244,6 +246,21 @@ fn a_take_with_another_filter_waits_until_the_first_worker_is_gone() {
         end(&served, &job, "done", "");
     }
     assert_eq!(take(&served, "a", "as=c&where=region=us")["payload"], "us");
+}
+
+#[test]
+fn the_worker_of_a_forgotten_consumer_warns() {
+    let place = Place::new();
+    let keeper = start(&place, &KEEPER);
+    let mut work = place.command(&["work", "a", "--kept", "--as", "c", "--with", "cat"]);
+    work.args(["--seed", &keeper.addr(), "--listen", "127.0.0.1:0"]);
+    work.args(["--secret-file", "mesh.secret", "--profile", "local"]);
+    let worker = Running::spawn_logging(work, Stdio::null());
+    eventually("the consumer was there, and is forgotten", || {
+        let forgotten = keeper.get("v1/kept/a/consumers/c", &["-X", "DELETE"]);
+        forgotten.status == 204
+    });
+    worker.await_stderr("the consumer c of a was forgotten");
 }
 
 /// The store forgets the consumer, as one does that is restored from an older backup.
