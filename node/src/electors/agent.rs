@@ -3,6 +3,7 @@
 //! [`Agent`] takes commands and sends queries. [`Claims`] is its record of the unique roles that the program wants or owns.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use rolecast_quorum::{
     Receiver, Request,
 };
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::elector_role;
 use super::feeds::{Feed, Feeds, register_role};
@@ -24,10 +25,10 @@ use crate::error::{LEASE_REFUSED, RegisterError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
-use crate::runtime::{decode, encode};
+use crate::runtime::{decode, encode, watch};
 use crate::{Filter, Inbox};
 
-/// How long a closing node waits for the electors to confirm its releases.
+/// How long a closing node keeps its roles for the requests in hand, and then waits for the electors to confirm its releases.
 const RELEASED_WITHIN: Duration = Duration::from_secs(1);
 /// How long the task sleeps when it has no deadline.
 const IDLE: Duration = Duration::from_secs(3_600);
@@ -97,6 +98,7 @@ pub(crate) struct Agent {
     queries: FutureSet<Replied>,
     /// Callers that wait until the electors confirm a release.
     releasing: Vec<oneshot::Sender<()>>,
+    is_stopping: bool,
 }
 
 impl Agent {
@@ -111,16 +113,47 @@ impl Agent {
             feeds: Feeds::default(),
             queries: FutureSet::new(),
             releasing: Vec::new(),
+            is_stopping: false,
         }
     }
 
     /// Runs until the node is closed.
     pub(crate) async fn run(mut self) {
-        // Taken in advance: a node that holds no role would close before this task sees it stop.
-        let _shutdown_guard = self.core.delay_shutdown();
         let mut closed = self.core.watch_closed();
-        let mut stopping = self.core.watch_stopping();
-        let mut electors = self.core.electors().watch_seats();
+        tokio::select! {
+            biased;
+            _ = closed.wait_for(|closed| *closed) => {}
+            _ = self.serve_and_stop() => {}
+        }
+    }
+
+    /// The next owners get the roles once the program has answered the requests that it took, or after [`RELEASED_WITHIN`].
+    async fn serve_and_stop(&mut self) -> Option<()> {
+        let core = self.core.clone();
+        // Taken in advance: a node that holds no role would close before this task sees it stop.
+        let shutdown_guard = core.delay_shutdown();
+        let mut stopping = core.watch_stopping();
+        let mut electors = core.electors().watch_seats();
+        let stops = async { drop(stopping.wait_for(|stopping| *stopping).await) };
+        self.serve_until(&mut electors, stops).await?;
+        self.is_stopping = true;
+        let within = RELEASED_WITHIN + core.electors().timing.slack;
+        let is_due = async { drop(timeout(within, requests_answered(&core)).await) };
+        self.serve_until(&mut electors, is_due).await?;
+        drop(timeout(within, self.release_all()).await);
+        drop(shutdown_guard);
+        // The program may send in total order for as long as it answers requests.
+        self.serve_until(&mut electors, requests_answered(&core))
+            .await
+    }
+
+    /// Returns `None` if no handle is left that could send a command.
+    async fn serve_until(
+        &mut self,
+        electors: &mut watch::Receiver<u8>,
+        end: impl Future<Output = ()>,
+    ) -> Option<()> {
+        let mut end = pin!(end);
         let mut commands = Vec::new();
         loop {
             let wakes = [self.claims.poll_timeout(), self.receiver.poll_timeout()];
@@ -130,8 +163,7 @@ impl Agent {
             };
             tokio::select! {
                 biased;
-                _ = closed.wait_for(|closed| *closed) => return,
-                _ = stopping.wait_for(|stopping| *stopping) => break,
+                () = &mut end => return Some(()),
                 replies = self.queries.next() => self.on_replies(replies),
                 registered = self.claims.registered() => {
                     let now = self.handle_timeouts();
@@ -148,7 +180,7 @@ impl Agent {
                 }
                 count = self.commands.recv_many(&mut commands, COMMANDS_MAX) => {
                     if count == 0 {
-                        return;
+                        return None;
                     }
                     let now = self.handle_timeouts();
                     commands.drain(..).for_each(|command| self.on_command(now, command));
@@ -160,7 +192,6 @@ impl Agent {
             }
             self.carry_out();
         }
-        self.stop().await;
     }
 
     /// Handles expired leases and timeouts before any other work.
@@ -191,6 +222,8 @@ impl Agent {
 
     fn on_command(&mut self, now: Time, command: AgentCommand) {
         match command {
+            // Its caller sees that the node is closed.
+            AgentCommand::Claim { .. } if self.is_stopping => {}
             AgentCommand::Claim {
                 role,
                 claim,
@@ -279,17 +312,8 @@ impl Agent {
         });
     }
 
-    /// Releases all roles as the node closes. The next owners get them once the program has answered the requests that it took.
-    async fn stop(mut self) {
-        let over = sleep(RELEASED_WITHIN + self.core.electors().timing.slack);
-        tokio::pin!(over);
-        while self.core.has_requests_to_answer() {
-            tokio::select! {
-                biased;
-                () = &mut over => break,
-                () = sleep(Duration::from_millis(5)) => {}
-            }
-        }
+    /// Releases all roles, and waits until the electors confirm that.
+    async fn release_all(&mut self) {
         let now = self.handle_timeouts();
         self.claims.release_all(now);
         self.carry_out();
@@ -300,7 +324,6 @@ impl Agent {
             });
             tokio::select! {
                 biased;
-                () = &mut over => return,
                 replies = self.queries.next() => self.on_replies(replies),
                 () = sleep_until(wake) => {
                     self.handle_timeouts();
@@ -308,6 +331,13 @@ impl Agent {
             }
             self.carry_out();
         }
+    }
+}
+
+/// Resolves when the program has answered all requests that it has taken.
+async fn requests_answered(core: &Core) {
+    while core.has_requests_to_answer() {
+        sleep(Duration::from_millis(5)).await;
     }
 }
 

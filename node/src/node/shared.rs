@@ -347,7 +347,8 @@ impl Shared {
     /// Why the node is closed, or is about to be.
     pub(crate) fn closed_reason(&self) -> ClosedReason {
         let reason = self.lifecycle.closing.get().copied();
-        reason.unwrap_or(ClosedReason::Transport)
+        let stopping = self.is_stopping().then_some(ClosedReason::Shutdown);
+        reason.or(stopping).unwrap_or(ClosedReason::Transport)
     }
 
     pub(crate) fn watch_closed(&self) -> watch::Receiver<bool> {

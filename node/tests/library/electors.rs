@@ -179,3 +179,35 @@ async fn a_dropped_attempt_to_register_does_not_make_another_one_repeat_a_messag
         inbox.unregister().await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_node_that_shuts_down_releases_its_lock_and_sends_in_order_while_it_has_a_request() {
+    crate::kept::within(async {
+        let secret = MeshSecret::generate();
+        let elector = builder(&secret).elector(1, 1).start().await.unwrap();
+        let node = builder(&secret).seeds([elector.addr()]);
+        let node = node.start().await.unwrap();
+        let mut inbox = node.register("service").await.unwrap();
+        inbox.announced().await.unwrap();
+        let mut lock = node.register_unique("boss").await.unwrap();
+        let owner = loop {
+            if let Some(Ownership::Owner(owner)) = lock.next().await {
+                break owner;
+            }
+        };
+        let service = elector.channel("service");
+        let handling = async {
+            let request = inbox.next().await.and_then(InboxItem::into_message);
+            let handler = async {
+                owner.lost().await;
+                let ledger = node.channel("ledger").total_order();
+                ledger.multicast("entry").await.unwrap();
+                request.unwrap().reply("done").await.unwrap();
+            };
+            tokio::join!(handler, node.shutdown());
+        };
+        let (reply, ()) = tokio::join!(service.request("work").into_future(), handling);
+        assert_eq!(reply.unwrap().payload, "done");
+    })
+    .await;
+}
