@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rolecast_membership::RoleName;
 use rolecast_quorum::{Query, QueryReply, Request, Status};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::Instant;
 
 use super::agent::ask;
 use crate::node::layer::Core;
@@ -78,7 +78,7 @@ pub(crate) async fn wait_for_owner(core: &Core, role: &RoleName, deadline: Insta
         if !is_claimed {
             return false;
         }
-        let holders = timeout_at(deadline, channel.callable()).await;
+        let holders = core.timeout_at(deadline, channel.callable()).await;
         let holders = holders.unwrap_or_default();
         if grant.is_some_and(|grant| holders.contains(&grant.client.node)) {
             return true;
@@ -86,7 +86,7 @@ pub(crate) async fn wait_for_owner(core: &Core, role: &RoleName, deadline: Insta
         if Instant::now() + PAUSE >= deadline {
             return false;
         }
-        sleep(PAUSE).await;
+        core.pause(PAUSE).await;
     }
 }
 

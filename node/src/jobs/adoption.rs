@@ -11,7 +11,7 @@ use bytes::Bytes;
 use rolecast_membership::RoleName;
 use rolecast_queue::{AttemptId, Fence, GRACE_PERIOD, Outcome};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::packet::{FoundAttempt, JobReply, pack, reply_of};
 use crate::Responder;
@@ -327,6 +327,6 @@ async fn grace_over(core: &Core, orphaned_at: Instant) {
         biased;
         _ = stopping.wait_for(|stopping| *stopping) => {}
         _ = closed.wait_for(|closed| *closed) => {}
-        () = sleep_until(orphaned_at + GRACE_PERIOD) => {}
+        () = core.pause(GRACE_PERIOD.saturating_sub(orphaned_at.elapsed())) => {}
     }
 }

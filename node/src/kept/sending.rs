@@ -294,7 +294,17 @@ impl IntoFuture for KeptSubmit {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.later().await?.result().await })
+        Box::pin(async move {
+            let ticket = self.later().await?;
+            ticket.result().await.map_err(|error| {
+                if error.may_be_stored() {
+                    return error;
+                }
+                // The job is stored, so the error must not invite a second submission.
+                let reason = format!("the wait for the job {} has ended: {error}", ticket.id());
+                KeptError::Unknown { reason }
+            })
+        })
     }
 }
 

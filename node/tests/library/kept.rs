@@ -58,6 +58,23 @@ async fn next(worker: &mut Worker) -> Job {
     worker.next().await.unwrap()
 }
 
+#[tokio::test]
+async fn a_job_whose_client_shuts_down_is_not_reported_as_not_stored() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let directory = tempfile::tempdir().unwrap();
+        let keeper = keepers(&secret, &[directory.path()]).await.remove(0);
+        let client = builder(&secret).seeds([keeper.addr()]);
+        let client = client.start().await.unwrap();
+        let queue = client.queue("pay");
+        let result = tokio::spawn(queue.submit("charge").keep(DAY).into_future());
+        let _running = next(&mut keeper.worker("pay").await.unwrap()).await;
+        client.shutdown().await;
+        assert!(result.await.unwrap().unwrap_err().may_be_stored());
+    })
+    .await;
+}
+
 async fn info(node: &Node, role: &str) -> KeptInfo {
     node.kept(role).info().await.unwrap().unwrap()
 }

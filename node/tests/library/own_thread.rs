@@ -99,6 +99,13 @@ fn a_node_of_its_own_thread_needs_no_runtime_and_leaves_when_it_is_dropped() {
 }
 
 #[test]
+fn a_second_worker_is_refused_without_a_runtime() {
+    let node = block_on(builder(&MeshSecret::generate()).own_thread().start()).unwrap();
+    let _first = block_on(node.worker("resize")).unwrap();
+    assert!(block_on(node.worker("resize")).is_err());
+}
+
+#[test]
 fn what_is_wrong_with_a_node_is_said_from_its_own_thread_too() {
     let open_to_all = Node::builder().listen("127.0.0.1:0").own_thread().start();
     let error = block_on(open_to_all).expect_err("it has no secret");
