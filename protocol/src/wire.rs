@@ -440,6 +440,13 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
 
 /// The highest valid sequence number.
 pub(crate) const SEQ_MAX: u64 = 1 << 62;
+/// The body of a [`DataHead::Finished`] whose payload a reader behind the sender's gateway has missed.
+pub(crate) const FINISHED_WITH_SKIP: Bytes = Bytes::from_static(&[1]);
+/// All chunks of a large payload.
+pub(crate) const WHOLE_PAYLOAD: Span = Span {
+    first: 1,
+    last: SEQ_MAX,
+};
 /// The most spans in [`Skips`].
 pub(crate) const SKIPS_MAX: usize = 256;
 /// The highest known tag of [`Control`].

@@ -201,6 +201,7 @@ impl Inbox {
     /// Waits until the members know that this node holds the role, so that their next multicasts reach this inbox.
     ///
     /// It is not needed before this node's own requests and multicasts: a node that gets one of them knows the role.
+    /// A node that has just started first waits up to two seconds to meet its mesh.
     /// A member that stops answering delays it until it is declared down, for a few seconds. Members of earlier releases are not waited for.
     /// Cancel safe: it only waits.
     ///
@@ -224,6 +225,9 @@ impl Inbox {
     pub fn announced(&self) -> impl Future<Output = Result<(), ClosedReason>> + Send + use<> {
         let shared = Arc::clone(&self.shared);
         async move {
+            if !shared.join_state.is_informed() {
+                shared.wait_until_informed(None).await;
+            }
             let (done, announced) = oneshot::channel();
             shared.submit(Command::Announce { done })?;
             announced.await.map_err(|_| shared.closed_reason())
@@ -263,13 +267,14 @@ impl Inbox {
 
     /// How many bytes of their senders' [windows](crate::Limits::flow_window_bytes) the unread multicasts use.
     ///
+    /// A large payload counts as a sixteenth of the default window, because that many hold a sender back.
     /// A program that pauses can watch this, and give the role up before it holds a sender back.
     pub fn unread_bytes(&mut self) -> usize {
         self.take_arrivals(&mut Context::from_waker(Waker::noop()));
         self.unread_bytes_from(0)
     }
 
-    /// Waits until [`Inbox::unread_bytes`] is above this limit.
+    /// Waits until [`Inbox::unread_bytes`] is above this limit, or nothing more will arrive.
     ///
     /// Cancel safe: it takes no item.
     pub async fn wait_for_unread(&mut self, bytes_max: usize) {
@@ -279,7 +284,8 @@ impl Inbox {
             self.take_arrivals(cx);
             bytes += self.unread_bytes_from(counted);
             counted = self.arrived.len();
-            if bytes > bytes_max {
+            let is_closed = matches!(self.arrived.back(), Some(Arrival::Closed(_)));
+            if bytes > bytes_max || is_closed || self.ended {
                 Poll::Ready(())
             } else {
                 Poll::Pending
@@ -292,6 +298,7 @@ impl Inbox {
         let arrived = self.arrived.range(first..);
         let batches = arrived.map(|arrival| match arrival.content() {
             Arrival::Delivery(Delivery::Messages { batch, .. }) => batch.cost_bytes(),
+            Arrival::Large(_) => UNREAD_LARGE_BYTES,
             _ => 0,
         });
         batches.sum()
@@ -611,23 +618,25 @@ impl Inbox {
         Some(InboxItem::Message(message))
     }
 
-    fn open_large(&self, announced: Announced) -> LargeMessage {
+    fn open_large(&mut self, announced: Announced) -> LargeMessage {
         let Announced {
             origin,
             flow,
             seq,
+            large,
             length,
             headers,
             download,
             ticket,
         } = announced;
-        self.shared.consume(ticket);
+        self.acknowledge(ticket);
         let addressing = Addressing::ToAll(flow);
         let source = self.source(origin, addressing, seq, alone(headers));
         let reader = PayloadReader::new(Arc::clone(&source), download);
         LargeMessage {
             source,
             seq: Some(seq),
+            payload_flow: large,
             length,
             reader,
         }
@@ -820,6 +829,8 @@ pub(crate) struct Announced {
     pub(crate) origin: Origin,
     pub(crate) flow: FlowId,
     pub(crate) seq: Seq,
+    /// The flow of the payload's chunks.
+    pub(crate) large: FlowId,
     pub(crate) length: Option<u64>,
     pub(crate) headers: Headers,
     pub(crate) download: Arc<Download>,
@@ -883,5 +894,7 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
     }
 }
 
+/// What a large payload counts for in [`Inbox::unread_bytes`].
+const UNREAD_LARGE_BYTES: usize = 256 << 10;
 /// In `next_many`, this many items cost one unit of the task's cooperative budget.
 const ITEMS_PER_BUDGET_UNIT: usize = 64;

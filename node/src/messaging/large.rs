@@ -91,6 +91,7 @@ impl From<PayloadError> for io::Error {
 pub struct LargeMessage {
     pub(crate) source: Arc<Source>,
     pub(crate) seq: Option<Seq>,
+    pub(crate) payload_flow: FlowId,
     pub(crate) length: Option<u64>,
     pub(crate) reader: PayloadReader,
 }
@@ -255,11 +256,24 @@ impl PayloadReader {
     }
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, PayloadError>>> {
-        self.is_read = true;
         if !self.rest.is_empty() {
             return Poll::Ready(Some(Ok(std::mem::take(&mut self.rest))));
         }
-        self.download.poll_chunk(cx, self.source.shared())
+        self.poll_untaken(cx).map_ok(|(chunk, ticket)| {
+            if let Some(ticket) = ticket {
+                self.source.shared().consume(ticket);
+            }
+            chunk
+        })
+    }
+
+    /// The next chunk, which counts as taken only when the caller hands its ticket in.
+    pub(crate) fn poll_untaken(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Chunk, PayloadError>>> {
+        self.is_read = true;
+        self.download.poll_chunk(cx)
     }
 }
 
@@ -347,10 +361,12 @@ pub(crate) struct Download {
     state: Mutex<DownloadState>,
 }
 
+/// A chunk with its ticket, unless the ticket has been returned.
+type Chunk = (Bytes, Option<Ticket>);
+
 #[derive(Default)]
 struct DownloadState {
-    /// Each chunk with its ticket, unless the ticket has been returned.
-    chunks: VecDeque<(Bytes, Option<Ticket>)>,
+    chunks: VecDeque<Chunk>,
     /// Whether a chunk counts as taken as soon as the next one arrives.
     gathers: bool,
     /// How the payload ended, once it has.
@@ -398,17 +414,9 @@ impl Download {
     }
 
     /// The next chunk; `None` after the last one of a complete payload.
-    pub(crate) fn poll_chunk(
-        &self,
-        cx: &mut Context<'_>,
-        shared: &Shared,
-    ) -> Poll<Option<Result<Bytes, PayloadError>>> {
+    fn poll_chunk(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Chunk, PayloadError>>> {
         let mut state = self.lock();
-        if let Some((chunk, ticket)) = state.chunks.pop_front() {
-            drop(state);
-            if let Some(ticket) = ticket {
-                shared.consume(ticket);
-            }
+        if let Some(chunk) = state.chunks.pop_front() {
             return Poll::Ready(Some(Ok(chunk)));
         }
         match &state.end {

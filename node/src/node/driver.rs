@@ -411,6 +411,9 @@ impl Driver {
             Event::Evicted { flow, node, .. } if flow.is_large() => {
                 self.uploads.evicted(flow, node);
             }
+            Event::Skipped { flow, node, .. } if flow.is_large() => {
+                self.uploads.skipped(flow, node);
+            }
             Event::Settled { flow, upto } => self.flows.settled(flow, upto),
             Event::Lost {
                 flow,

@@ -28,6 +28,21 @@ fn pattern(length: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
+async fn the_wait_for_unread_messages_ends_with_a_large_one_or_with_the_node() {
+    within(async {
+        let mesh = mesh(1).await;
+        let mut inbox = mesh[0].register("films").await.unwrap();
+        let films = mesh[0].channel("films");
+        films.multicast(pattern(100_000)).await.unwrap();
+        inbox.wait_for_unread(100_000).await;
+        large(&mut inbox).await.into_bytes().await.unwrap();
+        assert_eq!(inbox.unread_bytes(), 0);
+        tokio::join!(inbox.wait_for_unread(usize::MAX), mesh[0].shutdown());
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn every_holder_gets_it_whole_in_its_place() {
     within(async {
         let mesh = mesh(3).await;

@@ -24,6 +24,18 @@ fn user(node: &Node, number: usize) -> Channel {
 }
 
 #[tokio::test]
+async fn a_node_that_has_just_started_announces_its_role_to_the_mesh_that_it_joins() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let seed = builder(&secret).start().await.unwrap();
+        let node = builder(&secret).seeds([seed.addr()]).start().await.unwrap();
+        let _inbox = subscribe(&node, "news").await;
+        assert_eq!(seed.channel("news").holders().await.unwrap(), [node.id()]);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn order_and_receipts_outlast_the_end_of_a_flow() {
     within(async {
         let mesh = mesh(2).await;

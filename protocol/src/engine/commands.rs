@@ -17,6 +17,7 @@ use crate::link::session::Recipient;
 use crate::ordering::causal;
 use crate::sender::closing;
 use crate::wire::FlowKey;
+use crate::wire::WHOLE_PAYLOAD;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::digest::Span;
 
@@ -239,7 +240,17 @@ impl Engine {
     }
 
     /// Tells the origin of a delivered multicast that a program behind this node has not got it. It has an effect only before the delivery's ticket is handed in.
+    ///
+    /// The flow of a large payload is skipped as a whole, until the ticket of its last chunk is handed in.
     pub fn skip(&mut self, origin: Origin, flow: FlowId, Seq(seq): Seq) {
+        let span = if flow.is_large() {
+            WHOLE_PAYLOAD
+        } else {
+            Span {
+                first: seq,
+                last: seq,
+            }
+        };
         let Engine {
             cx,
             sender,
@@ -252,12 +263,8 @@ impl Engine {
                 epoch: origin.epoch,
                 flow,
             };
-            receiver.skip(key, seq);
+            receiver.skip(key, span);
         } else if origin.epoch == cx.me.epoch {
-            let span = Span {
-                first: seq,
-                last: seq,
-            };
             sender.on_skips(cx, origin.node, flow, &[span]);
         }
     }

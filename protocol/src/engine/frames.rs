@@ -26,8 +26,8 @@ use crate::wire::closed::ClosedFlows;
 use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
 use crate::wire::relay::RelayHead;
 use crate::wire::{
-    Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_before_stop, decode_control,
-    decode_with_headers,
+    Acks, Control, DataHead, Dep, FINISHED_WITH_SKIP, FlowAck, SEQ_MAX, WHOLE_PAYLOAD,
+    decode_before_stop, decode_control, decode_with_headers,
 };
 
 impl Engine {
@@ -365,7 +365,15 @@ impl Engine {
             DataHead::Calls { .. } | DataHead::Answers(_) => {
                 self.on_bundle(now, from, &head, &body.bytes)?;
             }
-            head => self.on_flow_control(now, from, head)?,
+            head => {
+                if let DataHead::Finished { flow, .. } = head
+                    && flow.is_large()
+                    && body.bytes == FINISHED_WITH_SKIP
+                {
+                    (self.sender).on_skips(&mut self.cx, from.node, flow, &[WHOLE_PAYLOAD]);
+                }
+                self.on_flow_control(now, from, head)?;
+            }
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::link::stream::Cargo;
 use crate::receiver::{FLOWS_IN_MAX, FlowIn, Ready, Receiver};
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet};
-use crate::wire::{DataHead, FlowKey};
+use crate::wire::{DataHead, FINISHED_WITH_SKIP, FlowKey};
 
 /// A large payload at a member.
 #[derive(Debug)]
@@ -512,7 +512,12 @@ impl Receiver {
             epoch: key.epoch,
         };
         let present = flow.own_epoch() == cx.me.epoch;
-        if present && cx.push(to, &head, Bytes::new(), Cargo::Plain).is_none() {
+        let body = if flow.has_skips() {
+            FINISHED_WITH_SKIP
+        } else {
+            Bytes::new()
+        };
+        if present && cx.push(to, &head, body, Cargo::Plain).is_none() {
             return;
         }
         let flow = self.flows.get_mut(&key);

@@ -1,6 +1,7 @@
 //! Skips: messages that this node acknowledges, although one of the programs behind it has not got them.
 //!
 //! They are reported right before the acknowledgement that covers them, on the same stream, so no receipt is complete without them.
+//! The `Finished` frame of a large payload may overtake that acknowledgement, so it reports the skip too.
 
 use crate::context::Context;
 use crate::receiver::{FlowIn, Receiver};
@@ -8,13 +9,13 @@ use crate::wire::digest::Span;
 use crate::wire::{Control, FlowKey, SKIPS_MAX, Skips};
 
 impl Receiver {
-    /// Records a skipped message, unless it was acknowledged already.
-    pub(crate) fn skip(&mut self, key: FlowKey, seq: u64) {
+    /// Records skipped messages, as far as they are not acknowledged yet.
+    pub(crate) fn skip(&mut self, key: FlowKey, span: Span) {
         let flow = self.flows.get_mut(&key);
-        let Some(flow) = flow.filter(|flow| seq > flow.marks.acked) else {
+        let Some(flow) = flow.filter(|flow| span.last > flow.marks.acked) else {
             return;
         };
-        flow.skips.insert(seq, seq);
+        flow.skips.insert(span.first, span.last);
         // The two oldest runs become one: a false report is better than a missing one.
         if let Some((first, _)) = flow.skips.pop_excess(SKIPS_MAX) {
             let (next, _) = flow.skips.runs().next().expect("there are many");
@@ -24,10 +25,14 @@ impl Receiver {
 }
 
 impl FlowIn {
+    pub(super) fn has_skips(&self) -> bool {
+        self.skips.runs().len() > 0
+    }
+
     /// Tells the origin of the skips among the acknowledged messages above `after`.
     #[inline]
     pub(super) fn report_skips(&self, cx: &mut Context, after: u64) {
-        if self.skips.runs().len() > 0 {
+        if self.has_skips() {
             self.send_skips(cx, after);
         }
     }

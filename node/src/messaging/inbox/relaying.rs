@@ -8,12 +8,14 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use bytes::Bytes;
 use rolecast_protocol::{Delivery, Refusal, Seq, Ticket};
 use tokio::sync::oneshot;
 
-use super::message::{Message, Source};
+use super::message::{Addressing, Message, Source};
 use super::{Arrival, Inbox, refuse};
 use crate::messaging::calls::responder::Responder;
+use crate::messaging::large::{LargeMessage, PayloadError};
 use crate::node::driver::command::Command;
 use crate::node::shared::{Shared, ShutdownGuard};
 
@@ -50,12 +52,7 @@ impl Inbox {
     #[inline]
     pub(super) fn acknowledge(&mut self, ticket: Ticket) {
         if self.defers_acks {
-            let shared = Arc::clone(&self.shared);
-            self.deferred = Some(DeferredAck {
-                shared,
-                ticket,
-                guard: None,
-            });
+            self.deferred = Some(DeferredAck::new(&self.shared, ticket));
         } else {
             self.shared.consume(ticket);
         }
@@ -110,6 +107,38 @@ impl Message {
     }
 }
 
+impl LargeMessage {
+    /// Can tell the sender of a skip until the whole payload is acknowledged.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn skip_report(&self) -> SkipReport {
+        let addressing = Addressing::ToAll(self.payload_flow);
+        let source = &self.source;
+        let source = Source::new(source.shared(), source.origin(), addressing, source.role());
+        SkipReport {
+            source: Arc::new(source),
+            seq: Seq(1),
+        }
+    }
+
+    /// As [`LargeMessage::into_bytes`], but defers the acknowledgement of a payload whose length is known.
+    #[doc(hidden)]
+    pub async fn into_unacknowledged(
+        mut self,
+    ) -> Result<(Bytes, Option<DeferredAck>), PayloadError> {
+        let mut payload = Vec::new();
+        let mut last = None;
+        while let Some(next) = poll_fn(|cx| self.reader.poll_untaken(cx)).await {
+            let (chunk, ticket) = next?;
+            payload.extend_from_slice(&chunk);
+            // The earlier chunks are acknowledged at once, or the sender's window could fill up.
+            let ack = ticket.map(|ticket| DeferredAck::new(self.source.shared(), ticket));
+            last = ack.filter(|_| self.length == Some(payload.len() as u64));
+        }
+        Ok((payload.into(), last))
+    }
+}
+
 impl SkipReport {
     /// Reports the skip.
     pub fn send(&self) {
@@ -139,6 +168,14 @@ impl Responder {
 }
 
 impl DeferredAck {
+    fn new(shared: &Arc<Shared>, ticket: Ticket) -> Self {
+        DeferredAck {
+            shared: Arc::clone(shared),
+            ticket,
+            guard: None,
+        }
+    }
+
     /// Makes a later shutdown of the node wait for it. One that has begun does not, since multicasts may keep arriving.
     pub fn delay_shutdown(&mut self) {
         self.guard = (!self.shared.is_stopping()).then(|| self.shared.delay_shutdown());

@@ -43,6 +43,7 @@ struct UploadState {
     lost: Vec<(NodeId, HolderOutcome)>,
     refused: Vec<NodeId>,
     evicted: Vec<NodeId>,
+    skipped: Vec<NodeId>,
     /// The permit that counts the payload against its channel's limit, until it is over.
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -50,7 +51,12 @@ struct UploadState {
 impl UploadState {
     /// The known outcomes, with the whole destination set.
     fn outcome(&self) -> UploadOutcome {
+        let is_otherwise_whole = |node: &&NodeId| {
+            let is_lost = self.lost.iter().any(|(lost, _)| lost == *node);
+            !is_lost && !self.refused.contains(node) && !self.evicted.contains(node)
+        };
         UploadOutcome {
+            skipped: Vec::from_iter(self.skipped.iter().filter(is_otherwise_whole).copied()),
             members: Arc::clone(&self.members),
             lost: self.lost.clone(),
             refused: self.refused.clone(),
@@ -77,6 +83,7 @@ pub(crate) struct UploadOutcome {
     pub(crate) lost: Vec<(NodeId, HolderOutcome)>,
     pub(crate) refused: Vec<NodeId>,
     pub(crate) evicted: Vec<NodeId>,
+    pub(crate) skipped: Vec<NodeId>,
 }
 
 impl UploadOutcome {
@@ -99,6 +106,7 @@ impl UploadOutcome {
             Some(&(_, how)) => how,
             None if self.refused.contains(&node) => HolderOutcome::TooLarge,
             None if self.evicted.contains(&node) => HolderOutcome::Evicted,
+            None if self.skipped.contains(&node) => HolderOutcome::Skipped,
             None => HolderOutcome::Acknowledged,
         }
     }
@@ -130,6 +138,7 @@ impl Upload {
                 lost: Vec::new(),
                 refused: Vec::new(),
                 evicted: Vec::new(),
+                skipped: Vec::new(),
                 _permit: Some(permit),
             }),
             changed: Notify::new(),
@@ -261,6 +270,16 @@ impl Upload {
 
     pub(crate) fn evicted(&self, node: NodeId) {
         self.lock().evicted.push(node);
+        self.changed.notify_waiters();
+    }
+
+    /// A holder may report its skip more than once.
+    pub(crate) fn skipped(&self, node: NodeId) {
+        let mut state = self.lock();
+        if !state.skipped.contains(&node) {
+            state.skipped.push(node);
+        }
+        drop(state);
         self.changed.notify_waiters();
     }
 

@@ -190,13 +190,17 @@ impl Receipt {
             let reason = why.unwrap_or_else(|| self.sequence.closed_reason());
             Unknown::Closed(reason)
         })?;
-        let missing = outcome.lost.len() + outcome.refused.len() + outcome.evicted.len();
+        let missing = outcome.lost.len()
+            + outcome.refused.len()
+            + outcome.evicted.len()
+            + outcome.skipped.len();
         let acknowledgers = outcome.outcomes();
         let acknowledgers = acknowledgers.filter(|&(_, how)| how == HolderOutcome::Acknowledged);
         Ok(Outcome {
             acknowledged: outcome.members.len().saturating_sub(missing),
             acknowledged_by: acknowledgers.map(|(node, _)| node).collect(),
             evicted: outcome.evicted,
+            skipped: outcome.skipped,
             too_large: outcome.refused,
             ..Outcome::of_lost(&outcome.lost)
         })

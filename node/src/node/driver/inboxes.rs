@@ -99,6 +99,7 @@ impl Driver {
                     origin,
                     flow,
                     seq,
+                    large,
                     length,
                     headers,
                     download,

@@ -43,6 +43,12 @@ impl Uploads {
         }
     }
 
+    pub(super) fn skipped(&self, flow: FlowId, node: NodeId) {
+        if let Some(upload) = self.0.get(&flow) {
+            upload.skipped(node);
+        }
+    }
+
     pub(super) fn over(&mut self, flow: FlowId) {
         if let Some(upload) = self.0.remove(&flow) {
             upload.over();
