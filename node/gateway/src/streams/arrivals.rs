@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast::{Inbox, InboxItem, LargeMessage, Message, RoleName};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::daemon::tenant::Tenant;
@@ -22,6 +23,8 @@ use crate::streams::requests::Requests;
 
 /// A longer payload, or one of unknown length, is not inlined: the reader fetches it.
 const LARGE_BYTES_MAX: u64 = 8 << 20;
+/// How long a large payload that is still arriving holds up the later messages. Its sender may be slow, or wait for another holder.
+const OVERTAKEN_AFTER: Duration = Duration::from_secs(2);
 /// The longest time for which requests are handed back after the last reader has left.
 const HAND_BACK_MAX: Duration = Duration::from_secs(1);
 /// How long a request may still be in flight after its sender has learnt that this node is not ready.
@@ -56,10 +59,15 @@ impl Arrivals {
     }
 
     /// Delivers the item that was last taken from this inbox, whose acknowledgements are deferred.
-    pub(crate) fn deliver(&self, inbox: &mut Inbox, hub: &Arc<Hub>, item: InboxItem) {
-        self.push(inbox, hub, item);
+    ///
+    /// Cancel safe: it waits only to keep the next item behind this one.
+    pub(crate) async fn deliver(&self, inbox: &mut Inbox, hub: &Arc<Hub>, item: InboxItem) {
+        let loading = self.push(inbox, hub, item);
         if let Some(ack) = inbox.take_ack() {
             hub.backlog().acknowledge(ack);
+        }
+        if let Some(loading) = loading {
+            drop(timeout(OVERTAKEN_AFTER, loading).await);
         }
     }
 
@@ -84,7 +92,9 @@ impl Arrivals {
     }
 
     /// Turns an item into an event. One that every reader's filter leaves out is dropped, and counts as taken.
-    fn push(&self, inbox: &Inbox, hub: &Arc<Hub>, item: InboxItem) {
+    ///
+    /// Returns the task that adds the event, if a payload has to arrive first.
+    fn push(&self, inbox: &Inbox, hub: &Arc<Hub>, item: InboxItem) -> Option<JoinHandle<()>> {
         let role = inbox.item_role();
         let now = unix_ms();
         let (is_one_way, filtered_by) = match &item {
@@ -94,14 +104,17 @@ impl Arrivals {
             _ => (false, None),
         };
         if filtered_by.is_some_and(|headers| !hub.backlog().accepts(role, headers)) {
-            return;
+            return None;
         }
         if is_one_way {
             self.set_unread(inbox.role(), true);
         }
         let notice = |kind: NoticeKind| named_event(&kind.at(role, now));
         let kind = match item {
-            InboxItem::Message(message) => return self.deliver_message(hub, message, now),
+            InboxItem::Message(message) => {
+                self.deliver_message(hub, message, now);
+                return None;
+            }
             InboxItem::Large(large) => return self.deliver_large(hub, large, inbox.role()),
             InboxItem::Gap(gap) => NoticeKind::from(&gap),
             InboxItem::Lagged(lagged) => lagged.into(),
@@ -112,11 +125,13 @@ impl Arrivals {
             },
             InboxItem::Closed(reason) => {
                 let reason = reason.to_string();
-                return hub.announce(notice(NoticeKind::Closed { reason }));
+                hub.announce(notice(NoticeKind::Closed { reason }));
+                return None;
             }
-            _ => return,
+            _ => return None,
         };
         hub.push(role, notice(kind), Recipient::All);
+        None
     }
 
     fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
@@ -143,11 +158,16 @@ impl Arrivals {
     }
 
     /// Reads a large payload in the background and emits it when it is complete. One that is too long to inline is kept for the readers to fetch.
-    fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage, held: &RoleName) {
+    fn deliver_large(
+        &self,
+        hub: &Arc<Hub>,
+        large: LargeMessage,
+        held: &RoleName,
+    ) -> Option<JoinHandle<()>> {
         let bytes = large.length();
         let role = large.role().clone();
         let describe = describer(&large);
-        let recipient = Recipient::Accepting(large.headers().clone(), None);
+        let recipient = Recipient::Accepting(large.headers().clone(), Some(large.skip_report()));
         let permit = self.budget.reserve(LARGE_BYTES_MAX as usize);
         let (true, Ok(permit)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), permit)
         else {
@@ -166,20 +186,28 @@ impl Arrivals {
             };
             hub.push(&role, describe(content), recipient);
             hub.backlog().await_fetch();
-            return hub.backlog().end_loading();
+            hub.backlog().end_loading();
+            return None;
         };
         hub.backlog().begin_loading();
         let hub = Arc::clone(hub);
-        tokio::spawn(async move {
+        Some(tokio::spawn(async move {
             let mut content = LargeContent::default();
-            match large.into_bytes().await {
-                Ok(payload) => content.payload = Payload::new(&payload),
+            let mut ack = None;
+            match large.into_unacknowledged().await {
+                Ok((payload, deferred)) => {
+                    content.payload = Payload::new(&payload);
+                    ack = deferred;
+                }
                 Err(problem) => content.problem = Some(problem.to_string()),
             }
             hub.push(&role, describe(content), recipient);
+            if let Some(ack) = ack {
+                hub.backlog().acknowledge(ack);
+            }
             hub.backlog().end_loading();
             drop(permit);
-        });
+        }))
     }
 
     /// Hands back the requests that no reader will get, and counts the events that readers have missed.

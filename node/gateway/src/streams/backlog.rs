@@ -249,7 +249,6 @@ impl Backlog {
         } else if self.unread_since(log).is_none() && !self.logs[&log].readers.is_empty() {
             self.logs[&log].end()
         } else {
-            self.relieve(log);
             self.first_unread(log)
         };
         let tag = (selection.observed.as_ref()).map_or(self.number, |_| next_id());
@@ -404,7 +403,7 @@ impl Backlog {
                 self.push(event, Recipient::One(request));
             }
         }
-        if self.connected_readers() > 0 {
+        if self.has_peer(reader) {
             // The others do not wait for a successor.
             self.retire(reader);
         }

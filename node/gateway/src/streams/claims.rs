@@ -341,7 +341,7 @@ impl Claims {
                 };
                 match item {
                     Some(InboxItem::Closed(_)) | None => pending().await,
-                    Some(item) => self.arrivals.deliver(&mut inbox, &claim.hub, item),
+                    Some(item) => self.arrivals.deliver(&mut inbox, &claim.hub, item).await,
                 }
             }
         };

@@ -311,7 +311,7 @@ impl Readers {
             tokio::select! {
                 biased;
                 next = hub.next_item(inbox, takes_ahead, || self.note_waiting(&role)) => match next {
-                    Next::Item(item) => self.arrivals.deliver(inbox, hub, item),
+                    Next::Item(item) => self.arrivals.deliver(inbox, hub, item).await,
                     Next::Deserted => self.arrivals.hand_back(inbox, hub).await,
                     Next::End => return true,
                     Next::Backpressure => return false,

@@ -40,27 +40,41 @@ fn lazy_reader(served: &Served, path: &str) -> impl Iterator<Item = Value> + use
 
 #[test]
 fn a_receipt_names_the_node_for_exactly_the_messages_that_a_reader_has_missed() {
+    check_receipts(60_000, "message");
+}
+
+#[test]
+fn a_receipt_names_the_node_for_a_large_message_that_a_reader_has_missed() {
+    check_receipts(120_000, "large");
+}
+
+/// Sends 36 MB of events with this name to a reader that does not read.
+fn check_receipts(payload_bytes: usize, name: &str) {
+    let count = 6_000_000 / payload_bytes;
     let place = Place::new();
     let (holder, other) = two_nodes(&place);
     let node = holder.json("v1/node")["node"].clone();
     // JSON writes each of these bytes as six.
-    place.write("payload", &"\u{1}".repeat(60_000));
+    place.write("payload", &"\u{1}".repeat(payload_bytes));
     let payload = format!("@{}", place.path("payload").display());
     let mut skipped_in_all = 0;
     for (role, sender) in [("far", &other), ("near", &holder)] {
         let mut slow = lazy_reader(&holder, &format!("{role}/messages"));
-        let path = format!("v1/roles/{role}/messages?ack=true&timeout=[31-130]");
+        let path = format!(
+            "v1/roles/{role}/messages?ack=true&timeout=[31-{}]",
+            30 + count
+        );
         let sending = sender.curl(&path, &["--data-binary", &payload]).spawn();
         let receipts = Vec::from_iter(output(sending.unwrap()).lines().map(parse));
-        assert_eq!(receipts.len(), 100);
+        assert_eq!(receipts.len(), count);
         let (taken, skipped): (Vec<_>, Vec<_>) = (1..)
             .zip(receipts)
             .partition(|(_, receipt)| receipt["acknowledged"] == 1);
-        assert!(taken.len() >= 46, "16 MiB fit");
+        assert!(taken.len() >= count * 46 / 100, "16 MiB fit");
         assert!(!skipped.is_empty(), "36 MB do not");
         for (seq, receipt) in taken {
             assert_eq!(receipt["skipped"], json!([]));
-            let message = slow.find(|event| event["event"] == "message").unwrap();
+            let message = slow.find(|event| event["event"] == name).unwrap();
             assert_eq!(message["seq"], seq);
         }
         assert!(
@@ -122,6 +136,43 @@ fn with_back_pressure_only_what_is_confirmed_is_acknowledged() {
     assert_eq!(receipt["acknowledged"], 0, "{receipt}");
     let gone = holder.get(&format!("v1/roles/news/ack?upto={greeting}"), &["-d", ""]);
     gone.is_problem(404, "gone", false);
+}
+
+#[test]
+fn with_back_pressure_a_large_message_acknowledges_neither_itself_nor_an_earlier_one() {
+    let place = Place::new();
+    let (holder, sender) = two_nodes(&place);
+    let reader = holder.stream("v1/roles/news/messages?slow=wait", None);
+    let (greeting, _) = reader.next("holding");
+    let send = |body: &str| {
+        let mut curl = sender.curl("v1/roles/news/messages?ack=true", &["-d", body]);
+        curl.spawn().unwrap()
+    };
+    let short = send("short");
+    reader.next("message");
+    let large = send(&"x".repeat(100_000));
+    reader.next("large");
+    // Longer than an acknowledgement is delayed.
+    std::thread::sleep(Duration::from_millis(100));
+    let leave = format!("v1/roles/news/messages?after={greeting}&release=true");
+    assert_eq!(holder.get(&leave, &["-X", "DELETE"]).status, 204);
+    for receipt in [short, large].map(output) {
+        assert_eq!(parse(&receipt)["acknowledged"], 0, "{receipt}");
+    }
+}
+
+#[test]
+fn a_short_message_does_not_overtake_a_large_one() {
+    let place = Place::new();
+    let (holder, sender) = two_nodes(&place);
+    let reader = holder.read("document", None);
+    let lines = format!("{}\npatch\n", "x".repeat(500_000)).repeat(5);
+    let sent = place.visit_with_input(&sender.addr(), &["send", "document"], &lines);
+    assert_eq!(sent.code, Some(0));
+    for seq in 1..=10 {
+        let name = if seq % 2 == 1 { "large" } else { "message" };
+        assert_eq!(reader.next(name).1["seq"], seq);
+    }
 }
 
 #[test]

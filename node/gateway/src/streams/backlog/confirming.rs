@@ -109,6 +109,17 @@ impl Backlog {
         confirming.map(|reader| self.position(*reader)).min()
     }
 
+    /// Whether a connected reader may be of the same program: it has the same filter, or confirms too.
+    pub(super) fn has_peer(&self, reader: u64) -> bool {
+        let selection = &self.log_read_by(reader).selection;
+        let others = self.readers.keys();
+        let mut connected = others.filter(|other| !self.away_since.contains_key(other));
+        connected.any(|other| {
+            self.log_read_by(*other).selection == *selection
+                || self.confirming.readers.contains_key(other)
+        })
+    }
+
     /// Stops waiting for a reader that has ended while others go on. A later one of its log that confirms is its successor, and has all that it leaves.
     pub(super) fn retire(&mut self, reader: u64) {
         let mut others = self.log_read_by(reader).readers.iter();
@@ -128,6 +139,12 @@ impl Backlog {
             let position = self.position(number);
             self.readers.get_mut(&number).expect("it is known").next = position;
             self.confirming.readers.remove(&number);
+            // A request that it has got may have run, so it is not repeated.
+            let unread = self.take_unread(number).into_iter();
+            for (event, _) in unread.filter(|(_, request)| request.is_none()).rev() {
+                self.unassigned_bytes += event.len();
+                self.unassigned.push_front((event, None));
+            }
         }
     }
 

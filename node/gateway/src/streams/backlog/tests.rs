@@ -339,6 +339,45 @@ fn a_successor_with_another_filter_relieves_a_reader_that_has_left() {
 }
 
 #[test]
+fn a_successor_gets_the_unconfirmed_messages_to_one_holder_but_no_request() {
+    let mut backlog = Backlog::new(7);
+    let crashes = join_confirming(&mut backlog);
+    push(&mut backlog, 0..3, Recipient::One(None));
+    push(&mut backlog, 3..4, Recipient::One(Some(1)));
+    read(&mut backlog, crashes);
+    backlog.confirm("7-1-1");
+    backlog.leave(Instant::now(), crashes);
+    push(&mut backlog, 4..5, Recipient::One(None));
+    let successor = join_confirming(&mut backlog);
+    assert_eq!(read(&mut backlog, successor).0, [1, 2, 4]);
+}
+
+#[test]
+fn a_reader_that_stops_beside_an_observer_waits_for_its_successor() {
+    let mut backlog = Backlog::new(7);
+    let stops = join_confirming(&mut backlog);
+    observer(&mut backlog, "news", None);
+    push(&mut backlog, 0..3, Recipient::All);
+    read(&mut backlog, stops);
+    assert!(backlog.hand_back(Instant::now(), "7-1-1", false, |_| true));
+    assert_eq!(backlog.take_skipped(), 0);
+    let successor = join_confirming(&mut backlog);
+    assert_eq!(read(&mut backlog, successor).0, [1, 2]);
+}
+
+#[test]
+fn a_reader_that_does_not_confirm_is_no_successor() {
+    let mut backlog = Backlog::new(7);
+    let crashes = join_confirming(&mut backlog);
+    push(&mut backlog, 0..3, Recipient::All);
+    backlog.leave(Instant::now(), crashes);
+    let (plain, _) = join(&mut backlog, None);
+    read(&mut backlog, plain);
+    let successor = join_confirming(&mut backlog);
+    assert_eq!(read(&mut backlog, successor).0, [0, 1, 2]);
+}
+
+#[test]
 fn an_earlier_reader_is_no_successor() {
     let mut backlog = Backlog::new(7);
     join_confirming(&mut backlog);
