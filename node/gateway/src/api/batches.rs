@@ -125,9 +125,14 @@ struct Checked {
 impl Api {
     pub(super) async fn send_many(&self, call: Call<'_>) -> Answer {
         let role = call.role_or_pattern()?;
-        // One `Idempotency-Key` cannot be the id of several messages.
-        let keep = unchecked_message_options(&call.query, &hyper::HeaderMap::new())?;
-        let (batch, _permit) = read::<OutgoingMessages>(call.body, &self.new_work_budget).await?;
+        let mut keep = unchecked_message_options(&call.query, &call.parts.headers)?;
+        let (mut batch, _permit) =
+            read::<OutgoingMessages>(call.body, &self.new_work_budget).await?;
+        if let Some(key) = keep.id.take() {
+            for (number, message) in (1..).zip(&mut batch.messages) {
+                message.id.get_or_insert_with(|| format!("{key}#{number}"));
+            }
+        }
         let common = keep.check(Spelling::Http);
         let messages = each_checked(batch.messages, |message| message.check(&keep, &common))?;
         let _caller = self.admit_caller()?;

@@ -119,6 +119,13 @@ fn kept_messages_are_stored_taken_and_ended_in_batches() {
     });
     let none = served.get("v1/queues/orders/take/batch?count=0", &["-d", ""]);
     none.is_problem(400, "malformed", false);
+
+    let upload = json!({ "messages": [{}, {}] }).to_string();
+    for _ in 0..2 {
+        let args = ["-d", &upload, "-H", "Idempotency-Key: upload"];
+        served.get("v1/roles/scans/messages/batch?keep=1h", &args);
+    }
+    assert_eq!(served.json("v1/kept/scans")["messages"], 2);
 }
 
 #[test]
