@@ -155,6 +155,12 @@ def test_a_refused_reload_forbids_a_restart_until_the_file_is_repaired(machine):
         write_tokens(machine, 1)
         machine.ok("reload")
         assert check() == {200}
+    # No reload has to see a file with which the node could not start.
+    for mistake in ("[broken", 'store = "store"\n' + config):
+        machine.configure(mistake)
+        assert check() == {503}
+    machine.configure(config)
+    assert check() == {200}
 
 
 def test_sighup_reloads_a_node_without_a_terminal(machine):

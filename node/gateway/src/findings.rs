@@ -9,7 +9,9 @@ mod seats;
 mod work;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -25,9 +27,12 @@ use crate::daemon::programs::Programs;
 use crate::describe::jobs::Queue;
 use crate::describe::kept::{Keeper, KeptRole};
 use crate::describe::mesh::{Elector, Member};
+use crate::describe::unix_ms;
 use crate::describe::values::Hex;
 use crate::history::{Attempts, History, Seats};
 
+/// The role that an elector holds while it waits for its programs and jobs, before it stops.
+pub(crate) const STOPPING_ROLE: &str = "rolecast:stopping";
 /// More findings of one kind become one, with their count.
 const PER_KIND_MAX: usize = 4;
 /// A keeper is behind if it does not reach, within this time, what the leader had before.
@@ -102,6 +107,16 @@ struct Answers {
     machine: Machine,
 }
 
+/// Says why the node could not start again with its configuration as it is now, if it could not.
+#[derive(Clone)]
+pub struct StartCheck(pub Arc<dyn Fn() -> Option<String> + Send + Sync>);
+
+impl fmt::Debug for StartCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StartCheck").finish_non_exhaustive()
+    }
+}
+
 /// Finds what is wrong, from one node's point of view.
 #[derive(Clone, Debug)]
 pub struct Examiner {
@@ -115,6 +130,7 @@ pub struct Examiner {
     started: Option<Instant>,
     /// Why the files of the HTTPS certificate, the tokens and the configuration are not used.
     refusals: Vec<watch::Receiver<Option<String>>>,
+    start_check: Option<StartCheck>,
     programs: Programs,
 }
 
@@ -129,6 +145,7 @@ impl Examiner {
             had_address: false,
             started: None,
             refusals: Vec::new(),
+            start_check: None,
             programs: Programs::default(),
         }
     }
@@ -139,6 +156,7 @@ impl Examiner {
         history: History,
         expects_others: bool,
         refusals: Vec<watch::Receiver<Option<String>>>,
+        start_check: Option<StartCheck>,
         programs: Programs,
     ) -> Self {
         Examiner {
@@ -148,6 +166,7 @@ impl Examiner {
             had_address: !machine::is_foreign(node.addr().ip()),
             started: Some(Instant::now()),
             refusals,
+            start_check,
             programs,
         }
     }
@@ -187,7 +206,6 @@ impl Examiner {
             .into_iter()
             .map(|credential| credential.name)
             .collect();
-        answers.now_ms = crate::describe::unix_ms();
         let is_counted = |member: &&Member| {
             member.daemon.is_none() && (self.started.is_some() || member.link != "self")
         };
@@ -207,7 +225,10 @@ impl Examiner {
 
     /// Why it is not safe to restart an elector or a keeper now, if it is not.
     pub(crate) async fn obstacle_to_restart(&self) -> Option<String> {
-        obstacle_in(&self.ask_seats().await)
+        let obstacle = obstacle_in(&self.ask_seats().await);
+        let stopping = self.node.channel(STOPPING_ROLE).holders().await;
+        let stopping = stopping.unwrap_or_default().pop();
+        obstacle.or(stopping.map(|node| format!("The elector at node {node} is about to stop.")))
     }
 
     /// Asks the electors and keepers, and adds what the node knows without asking.
@@ -228,6 +249,7 @@ impl Examiner {
         let members = node.members_with(|_, _| false).await;
         let members = Vec::from_iter(members.iter().map(Member::from));
         Answers {
+            now_ms: unix_ms(),
             electors: (electors.iter().map(|elector| Elector::new(elector, ""))).collect(),
             keepers: keepers.iter().map(Keeper::from).collect(),
             earlier_commit_index,
@@ -251,15 +273,14 @@ impl Examiner {
         let is_other_node = |member: &Member| member.link != "self" && members::is_node(member);
         let ip = self.node.addr().ip();
         let refusals = self.refusals.iter().filter_map(|why| why.borrow().clone());
+        let mut refusals = Vec::from_iter(self.node.trust_refusal().into_iter().chain(refusals));
+        if let Some(StartCheck(check)) = self.start_check.as_ref().filter(|_| refusals.is_empty()) {
+            refusals.extend(check());
+        }
         Machine {
             is_alone: self.expects_others && !members.iter().any(is_other_node),
             lost_address: (self.had_address && machine::is_foreign(ip)).then_some(ip),
-            refusals: self
-                .node
-                .trust_refusal()
-                .into_iter()
-                .chain(refusals)
-                .collect(),
+            refusals,
             programs: Vec::new(),
             has_dialled: self.started.is_some_and(|at| at.elapsed() > DIALS_WITHIN),
         }
@@ -272,6 +293,14 @@ fn obstacle_in(answers: &Answers) -> Option<String> {
         return Some(
             "This node has refused a changed file, which `rolecast doctor` names.".to_owned(),
         );
+    }
+    // Open links outlast their certificates, but new ones fail.
+    let has_expired = |member: &Member| {
+        let expires_ms = member.certificate_expires_unix_ms;
+        expires_ms.is_some_and(|expires_ms| expires_ms <= answers.now_ms)
+    };
+    if answers.members.iter().any(has_expired) {
+        return Some("The certificate of a node, or its CA, has expired.".to_owned());
     }
     let mut found = machine::alone(answers);
     found.extend(seats::absent_electors(answers));
@@ -303,6 +332,7 @@ fn findings_of(answers: &Answers) -> Vec<Finding> {
         members::rotation,
         members::versions,
         work::without_worker,
+        work::without_consumer,
         work::failing_jobs,
         work::backlogs,
         work::silent_dispatchers,

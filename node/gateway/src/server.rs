@@ -8,6 +8,8 @@ mod socket;
 mod tenants;
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -33,7 +35,7 @@ use crate::auth::guard::Guard;
 use crate::auth::tokens::Tokens;
 use crate::daemon::programs::{AskDaemon, LogRefusal, Programs};
 use crate::daemon::tenant::Host;
-use crate::findings::Examiner;
+use crate::findings::{Examiner, STOPPING_ROLE, StartCheck};
 use crate::history::History;
 use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
@@ -53,6 +55,8 @@ const CONNECTIONS_MAX: usize = CALLERS_MAX + ROLES_MAX;
 const RESERVED_FILES: usize = 128;
 /// The time allowed for writing the response to the last job's client.
 const FLUSH_DELAY: Duration = Duration::from_millis(200);
+/// A node that stops sooner than this does not announce it.
+const ANNOUNCES_STOP_AFTER: Duration = Duration::from_millis(100);
 /// When the daemon stops, its instances have this long to answer the requests that they have.
 const INSTANCE_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a refused client has to read the response.
@@ -130,6 +134,7 @@ pub struct Gateway {
     history: History,
     /// Whether the node has seeds that are not its own address.
     has_other_seeds: bool,
+    start_check: Option<StartCheck>,
 }
 
 /// One listening socket, with its TLS and authorization settings.
@@ -211,6 +216,11 @@ impl Gateway {
         self.has_other_seeds = true;
     }
 
+    /// Makes it a finding, and an obstacle to a restart, that the node could not start again.
+    pub fn check_start_with(&mut self, check: StartCheck) {
+        self.start_check = Some(check);
+    }
+
     /// What finds the faults that this gateway reports. It remembers what happens while the gateway [serves](Self::serve).
     #[must_use]
     pub fn examiner(&self, node: &Node) -> Examiner {
@@ -219,6 +229,7 @@ impl Gateway {
             self.history.clone(),
             self.has_other_seeds,
             self.keys.iter().flat_map(Keys::watch_refusals).collect(),
+            self.start_check.clone(),
             self.programs.clone(),
         )
     }
@@ -409,6 +420,18 @@ pub struct Drain {
 }
 
 impl Drain {
+    /// Fails the restart check of all other nodes if this one is an elector, until the future is dropped.
+    pub async fn announce(&self) -> Infallible {
+        let node = &self.api.node;
+        if node.own_elector().is_none() {
+            return pending().await;
+        }
+        sleep(ANNOUNCES_STOP_AFTER).await;
+        // A node that cannot hold the role stops all the same.
+        let _inbox = node.register(STOPPING_ROLE).await;
+        pending().await
+    }
+
     /// Stops accepting jobs; returns how many have a ticket or, without any, are held by workers.
     ///
     /// Workers get further jobs only while there are tickets, whose jobs would end with the node.

@@ -1,7 +1,9 @@
 //! `rolecast node`: a node of the mesh that runs until it is told to stop.
 
+use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use futures_util::StreamExt as _;
 use rolecast::{Filter, Inbox, MeshEvent, MeshEvents, Node, RoleName};
 use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
+use rolecast_gateway::findings::StartCheck;
 use rolecast_host::{Daemon, Event, create_public, raise_file_limit};
 use serde_json::json;
 use tokio::runtime::{Builder, Handle};
@@ -31,6 +34,7 @@ use crate::settings::daemon_config::DaemonConfig;
 use crate::settings::elector_number::{ElectorNumber, watch_seat};
 use crate::settings::http::{HttpOptions, open, repeated_admin_token};
 use crate::settings::node_options::{NodeOptions, Part, Settings};
+use crate::settings::secret_source::SecretSource;
 use crate::settings::store_options::StoreOptions;
 use crate::settings::trust::Trust;
 use crate::terminal::failure::Failure;
@@ -63,6 +67,7 @@ pub(crate) struct Plan {
     pub(crate) daemon: Option<DaemonConfig>,
     /// The directory of `rolecast dev`, if that is the command.
     pub(crate) development_dir: Option<PathBuf>,
+    pub(crate) start_check: Option<StartCheck>,
 }
 
 /// What the node says of itself when it starts.
@@ -79,20 +84,48 @@ struct Banner {
 
 /// Runs the node until Ctrl-C, and shows what happens in the mesh and what its roles receive.
 pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
-    let mut settings = args.node.settings(Part::Daemon, output)?;
-    settings.elector = args.elector.or(settings.elector);
-    settings.store = args.store.or(settings.store);
-    settings.store.check(settings.elector.is_some())?;
-    settings.http = args.http.or(settings.http);
-    if !args.roles.is_empty() {
-        settings.roles = args.roles;
-    }
+    let settings = args.settings(output)?;
     let plan = Plan {
         daemon: args.node.daemon(&settings)?,
+        start_check: args.into_start_check(&settings, output),
         settings,
         development_dir: None,
     };
     run_plan(plan, output)
+}
+
+impl NodeArgs {
+    fn settings(&self, output: &Output) -> Result<Settings, Failure> {
+        let mut settings = self.node.settings(Part::Daemon, output)?;
+        settings.elector = self.elector.or(settings.elector);
+        settings.store = self.store.clone().or(settings.store);
+        settings.store.check(settings.elector.is_some())?;
+        settings.http = self.http.clone().or(settings.http);
+        if !self.roles.is_empty() {
+            settings.roles.clone_from(&self.roles);
+        }
+        Ok(settings)
+    }
+
+    /// Repeats the checks of a start whenever the configuration differs from this one's. `None` if something comes from a pipe, which can be read only once.
+    fn into_start_check(self, first: &Settings, output: &Output) -> Option<StartCheck> {
+        if matches!(&first.trust, Trust::Secret(SecretSource::File(path)) if !path.is_file()) {
+            return None;
+        }
+        let path = self.node.config_path().filter(|path| path.is_file())?;
+        let path = path.to_owned();
+        let text = fs::read(&path).ok()?;
+        let output = output.without_warnings();
+        Some(StartCheck(Arc::new(move || {
+            // A lack of descriptors says nothing about the file.
+            if path.exists() && fs::read(&path).ok()? == text {
+                return None;
+            }
+            let settings = self.settings(&output);
+            let checked = settings.and_then(|settings| settings.http.settings(false));
+            checked.err().map(|why| why.to_string())
+        })))
+    }
 }
 
 /// Runs a node whose settings are complete.
@@ -144,6 +177,9 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         };
         if !banner.other_seeds(node).is_empty() {
             gateway.report_being_alone();
+        }
+        if let Some(check) = plan.start_check {
+            gateway.check_start_with(check);
         }
         let key_files = KeyFiles {
             http: http_options,
@@ -232,8 +268,7 @@ async fn serve(
 ) {
     let (serving, drain) = gateway.serve(node);
     let serving = runtime.spawn(serving);
-    let draining = async {
-        end.wait().await;
+    let waiting = async {
         // In a container, and for `rolecast dev`, it stops its programs first.
         if let Some(mut daemon) = daemon
             && timeout(STOPS_WITHIN, &mut daemon).await.is_err()
@@ -249,7 +284,14 @@ async fn serve(
             ));
         }
         drain.finished().await;
-        drop(unfinished);
+    };
+    let draining = async {
+        end.wait().await;
+        tokio::select! {
+            biased;
+            () = waiting => drop(unfinished),
+            never = drain.announce() => match never {},
+        }
     };
     // A panic has been printed.
     let _ = tokio::join!(serving, draining);

@@ -181,6 +181,10 @@ impl NodeOptions {
         Ok(Settings { seeds, ..settings })
     }
 
+    pub(crate) fn config_path(&self) -> Option<&Path> {
+        self.config.as_deref()
+    }
+
     /// The daemon that this node describes, if its configuration file has `attach` or a program.
     pub(crate) fn daemon(&self, settings: &Settings) -> Result<Option<DaemonConfig>, Failure> {
         let file = self.config.as_deref().filter(|_| settings.has_socket);

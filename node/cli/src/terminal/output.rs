@@ -22,6 +22,7 @@ pub(crate) struct Output {
     terminal: bool,
     /// Whether text that cannot be written is dropped.
     is_lossy: bool,
+    warns: bool,
 }
 
 impl Output {
@@ -31,12 +32,21 @@ impl Output {
             json,
             terminal: io::stdout().is_terminal(),
             is_lossy: false,
+            warns: true,
         }
     }
 
     /// With `is_lossy`, text that cannot be written is dropped, unless its reader is gone.
     pub(crate) fn lossy(self, is_lossy: bool) -> Self {
         Output { is_lossy, ..self }
+    }
+
+    /// The same without warnings, for checks that are repeated.
+    pub(crate) fn without_warnings(&self) -> Self {
+        Output {
+            warns: false,
+            ..self.clone()
+        }
     }
 
     /// Whether JSON is wanted.
@@ -132,8 +142,9 @@ impl Output {
 
     /// Tells the person at the terminal something that is no result.
     pub(crate) fn warn(&self, sentence: impl fmt::Display) {
-        let style = style::WARNING;
-        self.complain("warning", style, &sentence);
+        if self.warns {
+            self.complain("warning", style::WARNING, &sentence);
+        }
     }
 
     /// Says why the command failed, and with which code the process ends.

@@ -541,6 +541,23 @@ fn a_node_that_stops_lets_its_workers_end_their_jobs() {
 }
 
 #[test]
+fn an_elector_that_waits_for_a_job_before_it_stops_fails_the_restart_check_of_the_others() {
+    let place = Place::new();
+    let elector = Served::start(&place, &["--elector", "1/1"]);
+    let other = Served::start(&place, &["--seed", &elector.addr()]);
+    let check = || other.get("readyz?restart=true", &[]);
+    eventually("a restart is safe", || check().status == 200);
+    let mut client = other.curl("v1/queues/pay/jobs", &["-d", "an invoice"]);
+    let client = client.spawn().unwrap();
+    let job = elector.post("v1/queues/pay/take?wait=20", "");
+    let job = serde_json::from_str::<Value>(&job).unwrap()["job"].clone();
+    elector.node.signal(nix::sys::signal::Signal::SIGTERM);
+    eventually("it is not", || check().body.contains("is about to stop"));
+    elector.post(&format!("v1/jobs/{job}/done"), "paid");
+    assert_eq!(output(client), "paid");
+}
+
+#[test]
 fn waiting_jobs_leave_connections_for_workers() {
     use std::io::{Read as _, Write as _};
 

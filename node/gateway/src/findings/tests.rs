@@ -224,6 +224,21 @@ fn members() {
 fn queues_and_kept_messages() {
     check(
         |mesh| {
+            mesh.queues[0] = queue("orders", 0);
+            mesh.queues[0].workers.push(QueueWorker {
+                node: node(1),
+                running: 0,
+                done: 0,
+                failed: 0,
+                last_failure: None,
+            });
+        },
+        &[
+            "Warning: The workers of orders do not get its kept messages, because it has no consumer.",
+        ],
+    );
+    check(
+        |mesh| {
             mesh.queues
                 .extend((1..=6).map(|n| queue(&format!("rolecast:kept:c{n}:orders"), n)));
         },
@@ -271,6 +286,15 @@ fn a_full_keeper_forbids_a_restart_while_the_others_carry_the_store() {
     assert_eq!(obstacle, "The store of keeper 3 is full.");
     answers.keepers[1].room_bytes = 0;
     assert_eq!(obstacle_in(&answers), None);
+}
+
+#[test]
+fn an_expired_certificate_forbids_a_restart() {
+    let mut answers = healthy();
+    answers.members[1].certificate_expires_unix_ms = Some(NOW_MS + 1);
+    assert_eq!(obstacle_in(&answers), None);
+    answers.members[1].certificate_expires_unix_ms = Some(NOW_MS);
+    assert!(obstacle_in(&answers).unwrap().contains("has expired"));
 }
 
 #[test]

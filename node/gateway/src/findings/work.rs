@@ -28,6 +28,27 @@ pub(super) fn without_worker(answers: &Answers) -> Vec<Finding> {
     queues.into_iter().map(describe).collect()
 }
 
+/// A role without a consumer may be a log or a table, unless a worker of its name waits.
+pub(super) fn without_consumer(answers: &Answers) -> Vec<Finding> {
+    let is_overlooked = |role: &&KeptRole| {
+        let has_worker = |queue: &Queue| queue.queue == role.role && !queue.workers.is_empty();
+        role.waiting > 0 && role.consumers.is_empty() && answers.queues.iter().any(has_worker)
+    };
+    let describe = |KeptRole { role, .. }: &KeptRole| {
+        let problem = format!(
+            "The workers of {role} do not get its kept messages, because it has no consumer."
+        );
+        let remedy = "Start a worker with `--kept`, or with `kept_as` in a program.";
+        Finding::warning("no-consumer", problem, remedy).about(role)
+    };
+    answers
+        .kept
+        .iter()
+        .filter(is_overlooked)
+        .map(describe)
+        .collect()
+}
+
 pub(super) fn failing_jobs(answers: &Answers) -> Vec<Finding> {
     let mostly_fail = |failed: u64, done: u64| failed >= FAILURES_MIN && failed > done;
     // The counts cover the workers' whole lives, so they tell of the present only while jobs retry, or beside earlier counts.
