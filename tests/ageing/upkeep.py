@@ -12,6 +12,7 @@ from pathlib import Path
 
 from cluster import SEEDS, Cluster, Daemon, Reported, until
 from nodes import HOST, kill, stall
+from values import Failure
 
 WITH_SECRET = ("--secret-file", "mesh.secret", "--seed", SEEDS.split(",")[0])
 SHORTAGE_S = 2
@@ -77,12 +78,18 @@ class Operator:
         output = await self._cluster.command("secret", step, "--json", "--file", "mesh.secret")
         secrets = json.loads(output)["secrets"]
 
+        behind: list[object] = []
+
         async def has_spread() -> bool:
             members = await self._cluster.gateway.view("members")
-            held = [member["secrets"] for member in members if member.get("secrets")]
-            return bool(held) and all(ids == secrets for ids in held)
+            holders = [member for member in members if member.get("secrets")]
+            behind[:] = [member for member in holders if member["secrets"] != secrets]
+            return bool(holders) and not behind
 
-        await until(f"all members have the secrets {secrets}", has_spread)
+        try:
+            await until(f"all members have the secrets {secrets}", has_spread)
+        except Failure as failure:
+            raise Failure(f"{failure}; these have not: {behind}") from failure
 
     async def deploy(self, id: str) -> None:
         """Deploy a new version of a program."""

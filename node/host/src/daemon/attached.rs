@@ -98,11 +98,15 @@ impl Supervisor {
         let generation = self.admissions.generation();
         let has_changed = std::mem::replace(&mut self.trust_generation, generation) != generation;
         for attached in self.attached.values_mut() {
+            if has_changed {
+                // A renewal that fails, as for a lack of descriptors, stays due.
+                attached.admitted_at = SystemTime::UNIX_EPOCH;
+            }
             let age = attached
                 .admitted_at
                 .elapsed()
                 .unwrap_or_else(|set_back| set_back.duration());
-            if (has_changed || age > CERTIFICATE_AGE_MAX)
+            if age > CERTIFICATE_AGE_MAX
                 && let Ok(Admitted { admission, .. }) =
                     self.admissions
                         .admit(&attached.peer, attached.identity, &self.programs)
