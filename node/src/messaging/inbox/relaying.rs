@@ -122,6 +122,8 @@ impl LargeMessage {
     }
 
     /// As [`LargeMessage::into_bytes`], but defers the acknowledgement of a payload whose length is known.
+    ///
+    /// Dropped before it resolved, what had come is lost, and the message counts as taken.
     #[doc(hidden)]
     pub async fn into_unacknowledged(
         mut self,
