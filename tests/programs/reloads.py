@@ -159,6 +159,11 @@ def test_a_refused_reload_forbids_a_restart_until_the_file_is_repaired(machine):
     for mistake in ("[broken", 'store = "store"\n' + config):
         machine.configure(mistake)
         assert check() == {503}
+    unreadable = machine.path / "node.toml"
+    unreadable.unlink()
+    unreadable.mkdir()
+    assert check() == {503}
+    unreadable.rmdir()
     machine.configure(config)
     assert check() == {200}
 

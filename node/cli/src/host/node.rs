@@ -1,6 +1,7 @@
 //! `rolecast node`: a node of the mesh that runs until it is told to stop.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -117,8 +118,16 @@ impl NodeArgs {
         let text = fs::read(&path).ok()?;
         let output = output.without_warnings();
         Some(StartCheck(Arc::new(move || {
-            // A lack of descriptors says nothing about the file.
-            if path.exists() && fs::read(&path).ok()? == text {
+            use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
+            let has_changed = match fs::read(&path) {
+                Ok(current) => current != text,
+                // Any other error, such as a lack of descriptors, says nothing about the file.
+                Err(error) => matches!(
+                    error.kind(),
+                    NotFound | PermissionDenied | IsADirectory | NotADirectory
+                ),
+            };
+            if !has_changed {
                 return None;
             }
             let settings = self.settings(&output);
