@@ -402,9 +402,15 @@ fn it_speaks_https_with_a_certificate_of_its_own() {
     let authority = place.path("http.pem");
     let trusted = served.get("v1/members", &["--cacert", authority.to_str().unwrap()]);
     assert_eq!(trusted.status, 200);
-    let _idle = [(); 128].map(|()| std::net::TcpStream::connect(served.address()).unwrap());
-    let refused = served.get("v1/members", &["--cacert", authority.to_str().unwrap()]);
-    refused.is_problem(503, "busy", false);
+    let connect = || std::net::TcpStream::connect(served.address()).unwrap();
+    let mut idle = Vec::from([(); 127].map(|()| connect()));
+    // The previous request may give its slot back only after the idle connections have tried for it.
+    let mut responses = (0..50).map(|_| {
+        idle.push(connect());
+        served.get("v1/members", &["--cacert", authority.to_str().unwrap()])
+    });
+    let refused = responses.find(|response| response.status != 200);
+    refused.unwrap().is_problem(503, "busy", false);
     let nowhere = ["node", "--http", "nowhere", "--secret-file", "mesh.secret"];
     place
         .run(&nowhere)
