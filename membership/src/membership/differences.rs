@@ -113,7 +113,11 @@ impl Membership {
         let Difference {
             identity, version, ..
         } = piece.difference;
-        if !self.considers(from, identity, version) {
+        // A session delivers an incarnation's messages until its successor's record arrives, so the changes ahead of them count too.
+        let known = self.registry.stamp(identity.id);
+        let precedes_message = source == Source::Session
+            && known.is_some_and(|known| known.epoch == identity.epoch && known.version < version);
+        if !self.considers(from, identity, version) && !precedes_message {
             return self.assemblies.remove((from, source));
         }
         let Some(difference) = self.assemblies.add(self.now, (from, source), piece) else {

@@ -1,6 +1,6 @@
 //! Dissemination of records: by gossip, by fetching, and by anti-entropy, which finds whatever was missed.
 //!
-//! *Invariant: a record is kept only while SWIM considers that incarnation of its node alive.*
+//! *Invariant: a record is kept only while SWIM considers that incarnation of its node alive, or until the record of its successor arrives.*
 
 use bytes::Bytes;
 use rand::RngExt as _;
@@ -71,13 +71,14 @@ impl Membership {
             return self.on_disbelieved(from, Entry::of(&record), record.roles.keys(), source);
         }
         let identity = record.identity;
-        if self.live_epoch(identity.id) != Some(identity.epoch) {
+        let stored = self.registry.stamp(identity.id).map(|stamp| stamp.epoch);
+        if stored != Some(identity.epoch) && self.live_epoch(identity.id) != Some(identity.epoch) {
             // The record itself announces the member, so SWIM need not gossip it too.
             self.swim.admit(self.now, SwimId(identity));
             self.settle();
-        }
-        if self.live_epoch(identity.id) != Some(identity.epoch) {
-            return;
+            if self.live_epoch(identity.id) != Some(identity.epoch) {
+                return;
+            }
         }
         let event = match self.registry.put(record.clone(), encoded) {
             None => Event::Joined(record),
@@ -134,6 +135,10 @@ impl Membership {
             return;
         };
         let entry = Entry::of(record);
+        if self.live_epoch(id) != Some(entry.stamp.epoch) {
+            // Only the successor's record is worth spreading.
+            return self.tell(event);
+        }
         let is_process = record.daemon() == Some(self.registry.own().identity.id);
         self.has_watchers |= record.is_watching;
         let is_relayed = self.wants.on_record(entry) || source != Source::Link;
