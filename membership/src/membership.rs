@@ -461,7 +461,7 @@ impl Membership {
     pub(crate) fn begin_packet(&self, swim: &[u8]) -> PacketBuilder {
         let mut packet = PacketBuilder::new(self.registry.side(), &shorten(swim));
         if is_refusal(swim)
-            && let Some(weight) = self.registry.weight()
+            && let Some(weight) = self.weight()
         {
             packet.add(&News::Weight(weight).encode());
         }

@@ -532,6 +532,11 @@ impl Swim {
         self.suspicions.accuses(id)
     }
 
+    /// Since when this node suspects another one, if it does.
+    pub(crate) fn suspected_since(&self, id: NodeId) -> Option<Time> {
+        self.suspicions.since(id)
+    }
+
     /// A probe has failed: the member is declared down unless it refutes.
     pub(crate) fn suspect(&mut self, now: Time, node: SwimId, incarnation: Incarnation) {
         if self

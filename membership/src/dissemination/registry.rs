@@ -227,12 +227,7 @@ impl Registry {
         Side::new(self.members.len() + 1, lowest)
     }
 
-    /// The weight of this node's part of the mesh; `None` if an old node is in it.
-    pub(crate) fn weight(&self) -> Option<Weight> {
-        self.weight_without(|_| false)
-    }
-
-    /// The same without some members.
+    /// The weight of this node's part of the mesh without some members; `None` if an old node is in it.
     pub(crate) fn weight_without(&self, is_left_out: impl Fn(NodeId) -> bool) -> Option<Weight> {
         let mut machines = BTreeSet::new();
         let mut nodes = 0;

@@ -71,12 +71,11 @@ impl Membership {
         if !is_newcomer || self.newcomers.vouched_until <= self.now || self.guest.is_some() {
             return false;
         }
-        let ours = self.registry.weight_without(is_new);
+        let ours = (self.registry).weight_without(|id| is_new(id) || self.is_out_of_reach(id));
         let is_heavier = ours.zip(weight).is_some_and(|(ours, theirs)| ours > theirs);
         // It may have joined this side already, and take only some attached processes for down.
-        let knows_more = weight.is_some()
-            && self.registry.weight() == weight
-            && self.registry.side().live > side.live;
+        let knows_more =
+            weight.is_some() && self.weight() == weight && self.registry.side().live > side.live;
         let prevails = is_heavier || knows_more;
         if prevails {
             let swim = packet(self.swim.identity(), src, Message::TurnUndead, &[]);

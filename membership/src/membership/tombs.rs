@@ -281,6 +281,19 @@ impl Membership {
         }
     }
 
+    /// The weight of this node's side of a partition.
+    ///
+    /// A node that is cut off gives up its peers one by one, and would otherwise weigh as much as the side that it has lost.
+    pub(crate) fn weight(&self) -> Option<Weight> {
+        self.registry.weight_without(|id| self.is_out_of_reach(id))
+    }
+
+    /// Whether a suspect has had time to refute. A heal makes many healthy members suspect for a moment.
+    pub(crate) fn is_out_of_reach(&self, id: NodeId) -> bool {
+        let since = self.swim.suspected_since(id);
+        since.is_some_and(|since| self.now.since(since) > self.tempo.probe_period)
+    }
+
     /// Two sides of the mesh declared each other down: decides whether this node rejoins with a new epoch.
     ///
     /// If so, this node withdraws its own declarations, because the other side keeps its epochs.
@@ -292,7 +305,7 @@ impl Membership {
         let ours = self.registry.side();
         let own = self.swim.identity();
         // An old node on either side compares only the numbers of members, and all nodes have to come to the same answer.
-        let prevails = match self.registry.weight().zip(weight) {
+        let prevails = match self.weight().zip(weight) {
             Some((own_weight, weight)) if own_weight != weight => own_weight > weight,
             _ => ours.outweighs(&theirs) || (ours == theirs && own.id() < src.id()),
         };

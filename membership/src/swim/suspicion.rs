@@ -212,6 +212,11 @@ impl Suspicions {
         self.own.contains_key(&id)
     }
 
+    /// Since when this node suspects that node, if it does.
+    pub(crate) fn since(&self, id: NodeId) -> Option<Time> {
+        Some(self.own.get(&id)?.since)
+    }
+
     /// When the first suspicion expires.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.first_due

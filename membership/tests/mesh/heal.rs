@@ -92,26 +92,39 @@ fn the_smaller_side_comes_back_in_other_incarnations() {
 #[test]
 fn a_node_that_returns_after_it_has_given_up_some_members_takes_none_of_them_down() {
     let mut staged = 0;
-    for seed in 0..20 {
+    for seed in 0..40 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 3);
-        net.split(|index| u32::from(index == 2));
+        // The lowest id wins a tie.
+        let cut_off = seed as usize % 3;
+        net.split(|index| u32::from(index == cut_off));
         let knows = |net: &Net, index| net.view(index).members().count();
-        net.run_until(SECOND * 120, |net| knows(net, 2) < 2);
+        net.run_until(SECOND * 120, |net| knows(net, cut_off) < 2);
         if [0, 1, 2].map(|index| knows(&net, index)) != [1; 3] {
             continue;
         }
         staged += 1;
         let since = net.now();
         net.heal();
+        if seed >= 20 {
+            // It meets the member that it has given up before the one that it still lists.
+            let listed = net.view(cut_off).members().next().unwrap();
+            let listed = net.place_of(cut_off, listed.record.identity.id);
+            net.dead_link = Some((cut_off, listed.unwrap()));
+            net.run_until(SECOND * 10, |net| {
+                let is_renewal = |event: &Event| matches!(event, Event::Renewed(_));
+                !net.seen(since, is_renewal).is_empty()
+            });
+            net.dead_link = None;
+        }
         net.run(SECOND * 30);
         assert!(net.all_know_all(), "seed {seed}");
         let renewed = net.seen(since, |event| matches!(event, Event::Renewed(_)));
         assert!(
-            renewed.iter().all(|(_, index)| *index == 2),
+            renewed.iter().all(|(_, index)| *index == cut_off),
             "seed {seed}: {renewed:?}"
         );
     }
-    assert!(staged >= 5, "{staged}");
+    assert!(staged >= 10, "{staged}");
 }
 
 /// A split of most of a day heals without any seed, and a longer one with a seed; all nodes learn the changes made meanwhile, and dead nodes stay dead.

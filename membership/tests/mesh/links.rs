@@ -26,7 +26,7 @@ impl Net {
         let (Some(process_a), Some(process_b)) = (self.process(a), self.process(b)) else {
             return;
         };
-        if self.part[a] != self.part[b] || self.link(a, b).is_some() {
+        if self.are_apart(a, b) || self.link(a, b).is_some() {
             return;
         }
         self.linked += 1;
@@ -49,7 +49,7 @@ impl Net {
     }
 
     pub(crate) fn link_check(&mut self, a: usize, b: usize, link: Link) {
-        let works = self.link(a, b).is_some() && self.part[a] == self.part[b];
+        let works = self.link(a, b).is_some() && !self.are_apart(a, b);
         if self.links.get(&(a, b)) != Some(&link) || works {
             return;
         }
@@ -105,7 +105,7 @@ impl Net {
         let Some(link) = self.link(from, place) else {
             return;
         };
-        if self.part[from] != self.part[place] || self.drop_frames {
+        if self.are_apart(from, place) || self.drop_frames {
             return;
         }
         let mut after = self.latency();
@@ -141,7 +141,7 @@ impl Net {
     }
 
     pub(crate) fn lost(&mut self, from: usize, to: usize) -> bool {
-        self.part[from] != self.part[to] || self.rng.random_range(0..100) < self.setup.loss_percent
+        self.are_apart(from, to) || self.rng.random_range(0..100) < self.setup.loss_percent
     }
 
     /// Between one and two times the least latency.

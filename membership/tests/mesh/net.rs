@@ -95,7 +95,9 @@ pub(crate) struct Net {
     /// When the last frame arrives on each link and direction, which keeps them in order.
     pub(crate) last_frame: BTreeMap<(usize, usize), Time>,
     /// The part of the mesh each node is in; only within a part do packets arrive.
-    pub(crate) part: Vec<u32>,
+    part: Vec<u32>,
+    /// A pair of places that do not hear each other, although they are in one part.
+    pub(crate) dead_link: Option<(usize, usize)>,
     pub(crate) events: Vec<(Time, usize, Event)>,
     trace: SipHasher13,
     pub(crate) datagrams: u64,
@@ -144,6 +146,7 @@ impl Net {
             linked: 0,
             last_frame: BTreeMap::new(),
             part: vec![0; places + 1],
+            dead_link: None,
             events: Vec::new(),
             trace: SipHasher13::new(),
             datagrams: 0,
@@ -250,6 +253,10 @@ impl Net {
             self.schedule
                 .put_after(IDLE_TIMEOUT, Happening::LinkCheck { a, b, link });
         }
+    }
+
+    pub(crate) fn are_apart(&self, a: usize, b: usize) -> bool {
+        self.part[a] != self.part[b] || [Some((a, b)), Some((b, a))].contains(&self.dead_link)
     }
 
     pub(crate) fn heal(&mut self) {
