@@ -243,8 +243,7 @@ impl Backlog {
             self.log_by_selection.insert(selection.clone(), reader);
             reader
         });
-        let next = if let Some(next) = self.first_unconfirmed(log).filter(|_| confirms) {
-            self.relieve(log);
+        let next = if let Some(next) = confirms.then(|| self.succeed(log)).flatten() {
             next
         } else if self.unread_since(log).is_none() && !self.logs[&log].readers.is_empty() {
             self.logs[&log].end()

@@ -2,8 +2,9 @@
 //!
 //! While such a reader is behind, nothing is taken from the role's inbox, so its senders wait as they do for a program in Rust.
 //! A reader that is away still counts, until a successor takes over its events or its time to resume is over.
+//! Readers have no names, so a supposed successor may belong to another program. A reader that has left therefore remains as a *vacancy*, at which one later reader begins.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rolecast::DeferredAck;
 use tokio::sync::watch;
@@ -18,6 +19,8 @@ const UNCONFIRMED_BYTES_MAX: usize = 256 << 10;
 pub(super) struct Confirming {
     /// For each reader that confirms, the number of the first event that it has not.
     readers: BTreeMap<u64, u64>,
+    /// The absent readers that hold up no acknowledgement, and whose place no later reader has taken.
+    vacancies: BTreeSet<u64>,
     /// Acknowledgements, each with the serial of the last event that it covers.
     acks: VecDeque<(u64, DeferredAck)>,
     is_behind: watch::Sender<bool>,
@@ -79,6 +82,7 @@ impl Backlog {
     /// Records whether a reader that has just connected confirms its events.
     pub(super) fn set_confirming(&mut self, reader: u64, confirms: bool) {
         let next = self.readers[&reader].next;
+        self.confirming.vacancies.remove(&reader);
         if confirms {
             let unconfirmed = self.confirming.readers.entry(reader).or_insert(next);
             *unconfirmed = next.min(*unconfirmed);
@@ -103,10 +107,27 @@ impl Backlog {
     }
 
     /// The number of the first event of a log that a reader has yet to confirm.
-    pub(super) fn first_unconfirmed(&self, log: u64) -> Option<u64> {
+    fn first_unconfirmed(&self, log: u64) -> Option<u64> {
         let readers = self.logs[&log].readers.iter();
         let confirming = readers.filter(|reader| self.confirming.readers.contains_key(reader));
         confirming.map(|reader| self.position(*reader)).min()
+    }
+
+    /// Fills a vacancy of a log with a reader that confirms. Returns the first event that any of its possible predecessors has not handled.
+    pub(super) fn succeed(&mut self, log: u64) -> Option<u64> {
+        let unconfirmed = self.first_unconfirmed(log);
+        if unconfirmed.is_some() {
+            self.relieve(log);
+        }
+        let vacancies = (self.confirming.vacancies).intersection(&self.logs[&log].readers);
+        let mut vacancies = Vec::from_iter(vacancies.copied());
+        vacancies.sort_by_key(|reader| self.position(*reader));
+        let earliest = vacancies.first().map(|reader| self.position(*reader));
+        // The earlier positions remain for the programs that have yet to return.
+        if let Some(latest) = vacancies.last() {
+            self.confirming.vacancies.remove(latest);
+        }
+        unconfirmed.into_iter().chain(earliest).min()
     }
 
     /// Whether a connected reader may be of the same program: it has the same filter, or confirms too.
@@ -122,6 +143,7 @@ impl Backlog {
 
     /// Stops waiting for a reader that has ended while others go on. A later one of its log that confirms is its successor, and has all that it leaves.
     pub(super) fn retire(&mut self, reader: u64) {
+        let confirmed = self.confirming.readers.contains_key(&reader);
         let mut others = self.log_read_by(reader).readers.iter();
         if others.any(|other| *other > reader && self.confirming.readers.contains_key(other)) {
             self.confirming.readers.remove(&reader);
@@ -129,16 +151,21 @@ impl Backlog {
         } else {
             self.give_up_on(reader);
         }
+        if confirmed {
+            self.confirming.vacancies.insert(reader);
+        }
     }
 
     /// Leaves what the absent readers of a log have not confirmed to their successor.
-    pub(super) fn relieve(&mut self, log: u64) {
+    fn relieve(&mut self, log: u64) {
         let readers = self.logs[&log].readers.iter().copied();
         for number in Vec::from_iter(readers.filter(|reader| self.away_since.contains_key(reader)))
         {
             let position = self.position(number);
             self.readers.get_mut(&number).expect("it is known").next = position;
-            self.confirming.readers.remove(&number);
+            if self.confirming.readers.remove(&number).is_some() {
+                self.confirming.vacancies.insert(number);
+            }
             // A request that it has got may have run, so it is not repeated.
             let unread = self.take_unread(number).into_iter();
             for (event, _) in unread.filter(|(_, request)| request.is_none()).rev() {
@@ -177,6 +204,7 @@ impl Backlog {
 
     /// Stops waiting for a reader, and reports what it has not confirmed as skipped.
     pub(super) fn give_up_on(&mut self, reader: u64) {
+        self.confirming.vacancies.remove(&reader);
         let Some(unconfirmed) = self.confirming.readers.remove(&reader) else {
             return;
         };

@@ -378,6 +378,32 @@ fn a_reader_that_does_not_confirm_is_no_successor() {
 }
 
 #[test]
+fn two_programs_with_one_filter_each_get_what_they_left() {
+    for quick_one_restarts in [false, true] {
+        let mut backlog = Backlog::new(7);
+        let now = Instant::now();
+        let slow = join_confirming(&mut backlog);
+        let quick = join_confirming(&mut backlog);
+        push(&mut backlog, 0..3, Recipient::All);
+        read(&mut backlog, slow);
+        read(&mut backlog, quick);
+        assert!(backlog.confirm("7-2-3"));
+        assert!(backlog.hand_back(now, "7-1-1", false, |_| true));
+        if quick_one_restarts {
+            backlog.leave(now, quick);
+            let quick = join_confirming(&mut backlog);
+            read(&mut backlog, quick);
+            assert!(backlog.confirm("7-3-3"));
+        }
+        let slow = join_confirming(&mut backlog);
+        assert_eq!(read(&mut backlog, slow).0, [1, 2]);
+        assert!(backlog.confirm(&format!("7-{}-3", slow.reader)));
+        let third = join_confirming(&mut backlog);
+        assert_eq!(read(&mut backlog, third).0, [0; 0], "both have returned");
+    }
+}
+
+#[test]
 fn an_earlier_reader_is_no_successor() {
     let mut backlog = Backlog::new(7);
     join_confirming(&mut backlog);
