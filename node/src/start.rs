@@ -49,6 +49,15 @@ impl NodeBuilder {
     pub async fn start(self) -> Result<Node, StartError> {
         start(self).await
     }
+
+    /// Makes those checks of a start that need neither the disk nor the network.
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), StartError> {
+        elector_seat(self)?;
+        Seeds::parse(&self.seeds, self.surroundings.resolver.clone())?;
+        let any_addr = SocketAddr::from(([0; 4], 0));
+        Ok(record(self, NodeId::from_bytes([0; 32]), any_addr).check()?)
+    }
 }
 
 /// Starts what the builder describes.

@@ -156,9 +156,9 @@ def test_a_refused_reload_forbids_a_restart_until_the_file_is_repaired(machine):
         machine.ok("reload")
         assert check() == {200}
     # No reload has to see a file with which the node could not start.
-    for mistake in ("[broken", 'store = "store"\n' + config):
-        machine.configure(mistake)
-        assert check() == {503}
+    for mistake in ("[broken", 'store = "store"', 'elector = "4/3"', 'roles = ["a b"]'):
+        machine.configure(f"{mistake}\n{config}")
+        assert check() == {503}, mistake
     unreadable = machine.path / "node.toml"
     unreadable.unlink()
     unreadable.mkdir()

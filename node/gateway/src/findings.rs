@@ -311,7 +311,8 @@ fn obstacle_in(answers: &Answers) -> Option<String> {
     if 2 * full.len() < answers.keepers.len() {
         found.extend(full);
     }
-    found.into_iter().next().map(|finding| finding.problem)
+    let first = found.into_iter().next().map(|finding| finding.problem);
+    first.or_else(|| seats::cut_link(answers))
 }
 
 fn findings_of(answers: &Answers) -> Vec<Finding> {

@@ -83,6 +83,8 @@ pub struct MemberInfo {
     pub https_expires: Option<SystemTime>,
     /// A holder that has read none of this member's multicasts for some seconds, so that it cannot send more.
     pub waits_for: Option<StuckHolder>,
+    /// The members to which it has no direct link, although it has tried.
+    pub unreachable: Vec<NodeId>,
     /// Whether it answers.
     pub liveness: Liveness,
     /// How this node reaches it.
@@ -140,6 +142,7 @@ impl MemberInfo {
             certificate_expires: vitals.certificate_expires_unix_s.and_then(time),
             https_expires: vitals.https_expires_unix_s.and_then(time),
             waits_for: vitals.stuck.map(|(role, node)| StuckHolder { role, node }),
+            unreachable: record.unreachable.iter().copied().collect(),
             takes_service: record.roles.contains_key(&service),
             daemon: record.daemon(),
             credential: record.may().credential().cloned(),

@@ -130,8 +130,11 @@ impl NodeArgs {
             if !has_changed {
                 return None;
             }
-            let settings = self.settings(&output);
-            let checked = settings.and_then(|settings| settings.http.settings(false));
+            let checked = self.settings(&output).and_then(|settings| {
+                parse_roles(&settings.roles)?;
+                settings.http.clone().settings(false)?;
+                settings.check()
+            });
             checked.err().map(|why| why.to_string())
         })))
     }

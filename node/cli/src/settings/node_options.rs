@@ -412,15 +412,18 @@ impl Settings {
         })
     }
 
+    /// Makes those checks of [`Settings::start`] that need neither the disk nor the network.
+    pub(crate) fn check(self) -> Result<(), Failure> {
+        let builder = seated(self.builder, self.elector);
+        builder.check().map_err(|error| start_failure(&error))
+    }
+
     /// Starts the node; no other command takes its key as long as the second is kept.
     pub(crate) async fn start(self) -> Result<(Node, Option<OwnKey>), Failure> {
         let mut own = take(self.key.as_deref()).await?;
         // Threads that share a node's tasks wake each other for every packet.
-        let mut builder = self.builder.limits(self.limits).own_thread();
-        if let Some(ElectorNumber { seat, seats }) = self.elector {
-            builder = builder.elector(seat, seats);
-        }
-        let builder = self.store.apply(builder);
+        let builder = self.builder.limits(self.limits).own_thread();
+        let builder = self.store.apply(seated(builder, self.elector));
         let node = builder.start().await;
         let node = node.map_err(|error| start_failure(&error))?;
         if own.is_none() {
@@ -439,6 +442,13 @@ impl From<MeshProfile> for Profile {
             MeshProfile::Local => Profile::Local,
             MeshProfile::Fast => Profile::Fast,
         }
+    }
+}
+
+fn seated(builder: NodeBuilder, elector: Option<ElectorNumber>) -> NodeBuilder {
+    match elector {
+        Some(ElectorNumber { seat, seats }) => builder.elector(seat, seats),
+        None => builder,
     }
 }
 

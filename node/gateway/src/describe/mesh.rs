@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rolecast::{
-    CredentialInfo, ElectorInfo, LinkState, MemberInfo, OwnerInfo, Revocation, Right, RoleName,
-    VisitorToken,
+    CredentialInfo, ElectorInfo, LinkState, MemberInfo, NodeId, OwnerInfo, Revocation, Right,
+    RoleName, VisitorToken,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -68,6 +68,9 @@ pub(crate) struct Member {
     /// The holder for which its multicasts wait, if one has stopped reading.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) waits_for: Option<StuckHolder>,
+    /// The members to which it has no direct link.
+    #[serde(skip)]
+    pub(crate) unreachable: Vec<NodeId>,
     /// Whether it answers.
     #[schemars(extend("enum" = ["alive", "suspect"]))]
     pub(crate) state: &'static str,
@@ -340,6 +343,7 @@ impl From<&MemberInfo> for Member {
             version: member.version.clone(),
             certificate_expires_unix_ms: member.certificate_expires.map(since_1970_ms),
             https_expires_unix_ms: member.https_expires.map(since_1970_ms),
+            unreachable: member.unreachable.clone(),
             waits_for: member.waits_for.as_ref().map(|stuck| StuckHolder {
                 role: stuck.role.as_str().to_owned(),
                 node: Hex(stuck.node),

@@ -1,5 +1,8 @@
 //! The rules for electors and keepers.
 
+use rolecast::NodeId;
+
+use super::members::id;
 use super::{Answers, Finding, duration, number_of};
 use crate::describe::kept::Keeper;
 
@@ -50,6 +53,21 @@ pub(super) fn absent_electors(answers: &Answers) -> Vec<Finding> {
         );
     }
     found
+}
+
+/// Describes a link between two electors that is cut. The node that would be restarted may be their only relay.
+pub(super) fn cut_link(answers: &Answers) -> Option<String> {
+    let seat_of = |node: &NodeId| {
+        let mut electors = answers.electors.iter();
+        Some(electors.find(|elector| elector.node.0 == *node)?.seat)
+    };
+    answers.members.iter().find_map(|member| {
+        let from = seat_of(&id(member))?;
+        let to = member.unreachable.iter().find_map(seat_of)?;
+        Some(format!(
+            "Elector {from} has no direct link to elector {to}."
+        ))
+    })
 }
 
 pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {

@@ -37,6 +37,7 @@ fn member(seat: u8) -> Member {
         certificate_expires_unix_ms: Some(NOW_MS + 200 * HOUR_MS),
         https_expires_unix_ms: None,
         waits_for: None,
+        unreachable: Vec::new(),
         state: "alive",
         link: "direct",
         rtt_ms: None,
@@ -295,6 +296,16 @@ fn an_expired_certificate_forbids_a_restart() {
     assert_eq!(obstacle_in(&answers), None);
     answers.members[1].certificate_expires_unix_ms = Some(NOW_MS);
     assert!(obstacle_in(&answers).unwrap().contains("has expired"));
+}
+
+#[test]
+fn a_cut_link_between_two_seats_forbids_a_restart() {
+    let mut answers = healthy();
+    answers.members[0].unreachable.push(node(9).0);
+    assert_eq!(obstacle_in(&answers), None);
+    answers.members[1].unreachable.push(node(3).0);
+    let obstacle = obstacle_in(&answers).unwrap();
+    assert_eq!(obstacle, "Elector 2 has no direct link to elector 3.");
 }
 
 #[test]
