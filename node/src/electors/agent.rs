@@ -11,8 +11,8 @@ use std::time::Duration;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::InboxId;
 use rolecast_quorum::{
-    AppendOutcome, BatchId, Claimant, ClientEvent, Grant, LeaseLength, OutgoingQuery, QueryReply,
-    Receiver, Request,
+    AppendOutcome, BatchId, Claimant, ClientEvent, Grant, LeaseLength, Limit, OutgoingQuery,
+    QueryReply, Receiver, Request,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -36,6 +36,8 @@ const IDLE: Duration = Duration::from_secs(3_600);
 const COMMANDS_MAX: usize = 1_024;
 /// The longest wait of a new owner for its first position in the total order: the queried elector may have died with the previous owner.
 const FIRST_POSITION_WITHIN: Duration = Duration::from_millis(300);
+/// The shortest time between two log lines about a limit of the electors.
+const LIMIT_LOGGED_EVERY: Duration = Duration::from_secs(60);
 
 /// A command from a handle to the agent.
 pub(crate) enum AgentCommand {
@@ -99,6 +101,7 @@ pub(crate) struct Agent {
     /// Callers that wait until the electors confirm a release.
     releasing: Vec<oneshot::Sender<()>>,
     is_stopping: bool,
+    limit_unlogged_until: Time,
 }
 
 impl Agent {
@@ -114,6 +117,7 @@ impl Agent {
             queries: FutureSet::new(),
             releasing: Vec::new(),
             is_stopping: false,
+            limit_unlogged_until: Time::ZERO,
         }
     }
 
@@ -210,6 +214,9 @@ impl Agent {
             reply,
         } in replies
         {
+            if let Some(QueryReply::Full(limit)) = reply {
+                self.on_limit(now, requester, limit);
+            }
             match requester {
                 Requester::Claimant(lease) => self
                     .claims
@@ -217,6 +224,27 @@ impl Agent {
                     .handle_reply(now, id, reply),
                 Requester::Receiver => self.receiver.handle_reply(now, id, reply),
             }
+        }
+    }
+
+    /// Fails the sends that a limit of the electors concerns. Claims and holders keep asking, so the log says why they wait.
+    fn on_limit(&mut self, now: Time, requester: Requester, limit: Limit) {
+        if limit == Limit::Clients && matches!(requester, Requester::Claimant(LeaseLength::DEFAULT))
+        {
+            let free = self.orders.refuse_waiting();
+            self.core.electors().release_order(free);
+        }
+        if now < self.limit_unlogged_until {
+            return;
+        }
+        self.limit_unlogged_until = now + LIMIT_LOGGED_EVERY;
+        match limit {
+            Limit::Clients => tracing::error!(
+                "the electors serve 16,384 processes already: this one gets no lock and orders no message until another ends"
+            ),
+            Limit::Listened => tracing::error!(
+                "the nodes of this mesh hold more than 262,144 roles and patterns, which is the electors' limit: this node's messages in total order are late"
+            ),
         }
     }
 

@@ -112,6 +112,16 @@ impl OrderQueue {
         withdrawn
     }
 
+    /// Fails all waiting messages, because the electors have no room for this process. Returns their permits.
+    pub(super) fn refuse_waiting(&mut self) -> usize {
+        let refuse = |order: Order| {
+            // The caller may have gone.
+            let _ = order.done.send(Err(NotSent::ElectorsFull.into()));
+            order.cost as usize
+        };
+        self.waiting.drain(..).map(refuse).sum()
+    }
+
     /// Reports the outcome to the senders; returns the permits that are freed.
     pub(super) fn on_outcome(&mut self, batch_id: BatchId, outcome: AppendOutcome) -> usize {
         let Some(sent) = self.sent.take_if(|sent| sent.batch_id == batch_id) else {
@@ -127,5 +137,32 @@ impl OrderQueue {
             let _ = done.send(result);
         }
         sent.cost
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_messages_are_not_sent_and_free_their_permits() {
+        let mut orders = OrderQueue::default();
+        let mut outcomes = [3, 4].map(|cost| {
+            let (done, outcome) = oneshot::channel();
+            orders.push(Order {
+                channel: "news".parse().unwrap(),
+                payload: Bytes::new(),
+                headers: Headers::default(),
+                stage: None,
+                done,
+                cost,
+            });
+            outcome
+        });
+        assert_eq!(orders.refuse_waiting(), 7);
+        for outcome in &mut outcomes {
+            let refusal = Err(NotSent::ElectorsFull.into());
+            assert_eq!(outcome.try_recv(), Ok(refusal));
+        }
     }
 }

@@ -123,6 +123,11 @@ pub enum NotSent {
         "the electors have a total order for 16,384 roles, and forget idle ones only when all electors run 0.1.3 or later: start or upgrade the others"
     )]
     TooManyOrderedRoles,
+    /// The electors serve as many processes as they can.
+    #[error(
+        "the electors serve 16,384 processes that claim locks or send in total order, which is their limit: try again when some have ended"
+    )]
+    ElectorsFull,
     /// No node holds the role, because this node could not join its mesh, for the reason given.
     #[error("this node is alone: {0}")]
     NotJoined(Box<JoinError>),

@@ -25,7 +25,7 @@ use crate::feed::Feed;
 use crate::leases::{Leadership, LeaseLength, Leases};
 use crate::listeners::{Listen, Updates};
 use crate::machine::StateMachine as _;
-use crate::query::{OwnerEntry, Query, QueryReply, Request, or_default};
+use crate::query::{Limit, OwnerEntry, Query, QueryReply, Request, or_default};
 use crate::replica::Replica;
 use crate::seat::{Directory, Envelope, Rival, Seat};
 use crate::state::{
@@ -267,7 +267,7 @@ impl Elector {
             // A client turns to a follower when the leader is silent.
             self.seat.wake();
         }
-        match refusal {
+        match refusal.or_else(|| self.exceeded_limit(&query).map(QueryReply::Full)) {
             _ if !self.can_accept(&query) => self.reply(id, QueryReply::RetryLater),
             Some(QueryReply::NotLeader { leader }) if forward => self.forward(id, leader, query),
             Some(reply) => self.reply(id, reply),
@@ -647,6 +647,20 @@ impl Elector {
         }
     }
 
+    fn exceeded_limit(&self, query: &Query) -> Option<Limit> {
+        match query {
+            Query::Register { .. } => {
+                let clients = self.seat.replica()?.state().counts().clients;
+                (clients >= CLIENTS_MAX).then_some(Limit::Clients)
+            }
+            Query::Listen(listen) => {
+                let has_room = self.feed.listeners.has_room(listen.names().count());
+                (!has_room).then_some(Limit::Listened)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether a query is well-formed, and there is room for it to wait.
     fn can_accept(&self, query: &Query) -> bool {
         let waiting = self.pending_reads.len()
@@ -654,7 +668,6 @@ impl Elector {
             + self.status_queries.len()
             + self.feed.listeners.len();
         let is_acceptable = match query {
-            Query::Listen(listen) => self.feed.listeners.has_room(listen.names().count()),
             Query::Execute {
                 action: Action::Append { batch, .. },
                 ..

@@ -67,7 +67,7 @@ pub use leases::LeaseLength;
 pub use listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Pattern, Since, Updates};
 pub use machine::{Entry, StateMachine};
 pub use picker::OutgoingQuery;
-pub use query::{Health, OwnerEntry, Query, QueryReply, Request, Status};
+pub use query::{Health, Limit, OwnerEntry, Query, QueryReply, Request, Status};
 pub use receiver::{Delivery, Receiver};
 pub use replica::{LogIndex, LogSuffix, Message, Replica, Terms, VoterLog};
 pub use seat::{Directory, Envelope, Precedence, Rival, Seat};

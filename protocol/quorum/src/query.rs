@@ -155,6 +155,17 @@ pub enum QueryReply {
     Owners(Vec<OwnerEntry>),
     /// Whether the elector is recovering. It is not if it knows of a working majority.
     Recovering(bool),
+    /// The query exceeds a limit. Releases up to 0.1.2 cannot read this reply, and ask again.
+    Full(Limit),
+}
+
+/// A table of the electors that is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Limit {
+    /// The registered clients.
+    Clients,
+    /// The channels and patterns of all waiting listeners.
+    Listened,
 }
 
 /// An elector's view of itself and its group.

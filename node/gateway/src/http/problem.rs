@@ -264,6 +264,7 @@ impl From<NotSent> for Problem {
             | NotSent::Full
             | NotSent::StuckHolder { .. }
             | NotSent::NoLink
+            | NotSent::ElectorsFull
             | NotSent::TooManyCalls { .. } => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
             _ => (StatusCode::BAD_REQUEST, "malformed"),
         };

@@ -274,3 +274,36 @@ fn a_guest_that_is_far_behind_delays_only_its_own_channels() {
         assert_eq!(waits, expected, "{listen:?}, of a guest: {is_guest}");
     }
 }
+
+#[test]
+fn a_client_beyond_the_limit_is_told_so_until_others_have_gone() {
+    let (mut elector, client, mut now) = lone_elector();
+    let register = Query::Register {
+        node: client.node,
+        max_fence: 0,
+        lease: LeaseLength::DEFAULT,
+    };
+    let is_registered = |reply| matches!(reply, Some(QueryReply::Registered(_)));
+    for id in 2..=CLIENTS_MAX as u64 {
+        assert!(is_registered(ask(&mut elector, now, id, register.clone())));
+    }
+    let refused = ask(&mut elector, now, 20_000, register.clone());
+    assert_eq!(refused, Some(QueryReply::Full(Limit::Clients)));
+    let until = now + 2 * LeaseLength::DEFAULT.length();
+    while now < until {
+        now = now + Timing::NEAR.tick;
+        elector.handle_timeout(now);
+    }
+    assert!(is_registered(ask(&mut elector, now, 20_001, register)));
+}
+
+#[test]
+fn a_listener_beyond_the_limit_is_told_so() {
+    let (mut elector, client, now) = lone_elector();
+    let node = client.node;
+    let mut listen = Listen::new(ListenerId { node, slot: 0 }, 0);
+    let channel: RoleName = "a".parse().expect("it is a name");
+    listen.channels = vec![(channel, Since::Back(0)); 262_145];
+    let refused = ask(&mut elector, now, 2, Query::Listen(listen));
+    assert_eq!(refused, Some(QueryReply::Full(Limit::Listened)));
+}
