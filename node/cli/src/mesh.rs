@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 pub(crate) mod doctor;
+mod heap;
 pub(crate) mod members;
 pub(crate) mod mesh_log;
 pub(crate) mod obstacles;

@@ -32,6 +32,13 @@ fn three_values_in_a_field_have_names() {
 }
 
 #[test]
+fn only_the_trimming_of_the_heap_is_exempt_from_the_ban_on_unsafe() {
+    let found = lines_where(&CRATES, |line| line.contains(concat!("unsafe", "_code")));
+    let is_heap = |place: &String| place.contains("node/cli/src/mesh/heap.rs");
+    assert!(found.len() == 1 && is_heap(&found[0]), "{found:#?}");
+}
+
+#[test]
 fn the_compressed_forms_are_noticed() {
     assert!(is_parallel_binding("let (mut a, b) = (f(x), y);"));
     assert!(!is_parallel_binding("let (a, b) = (x + 1).split(y, z);"));

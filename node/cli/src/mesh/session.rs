@@ -56,6 +56,7 @@ pub(crate) fn with_node(
     in_runtime(async {
         let mut interrupt = Interrupt::install()?;
         tokio::spawn(orphans::collect());
+        tokio::spawn(super::heap::keep_trimmed());
         let (node, _own_key) = tokio::select! {
             biased;
             started = settings.start() => started?,
