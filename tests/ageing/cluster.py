@@ -21,6 +21,8 @@ from values import Failure
 HERE = Path(__file__).resolve().parent
 SEEDS = ",".join(f"{HOST}:{7400 + seat}" for seat in (1, 2, 3))
 PATIENCE_S = 90
+NODE_FLAGS = ("--expose-gc", "--max-semi-space-size=2")
+"""Garbage and V8's growing young generation would hide a leak, or look like one."""
 
 
 class Reported(Exception):
@@ -44,7 +46,7 @@ class Cluster:
         self.languages = {
             "rust": [talker],
             "python": [sys.executable, str(HERE / "programs/program.py")],
-            "typescript": ["node", str(HERE / "programs/program.mjs")],
+            "typescript": ["node", *NODE_FLAGS, str(HERE / "programs/program.mjs")],
         }
         self.keepers = [
             Daemon(self, "keeper-1", 1, ["rust"]),

@@ -7,8 +7,11 @@ import { Mesh, RolecastError } from "../../../node/clients/typescript/dist/index
 const PATIENCE_MS = 10_000;
 const TIME_TO_LIVE = "60s";
 const FEED_HOLDERS = 4;
+/** Often enough that garbage is collected while the mesh rests before a measurement. */
+const COLLECTED_EVERY_MS = 5_000;
 
 const mesh = new Mesh({ timeout: PATIENCE_MS });
+setInterval(globalThis.gc, COLLECTED_EVERY_MS).unref();
 
 /** A receipt or a peer has reported that a message may be lost. */
 class Unconfirmed extends Error {}
