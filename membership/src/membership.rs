@@ -257,6 +257,13 @@ impl Membership {
         output
     }
 
+    /// Whether [`Membership::poll_output`] has anything to return.
+    #[inline]
+    #[must_use]
+    pub fn has_output(&self) -> bool {
+        !self.outputs.is_empty()
+    }
+
     /// When to call `handle` with `Input::Timeout` at the latest.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Time> {

@@ -299,9 +299,18 @@ impl Engine {
         self.cx.link_layer().dial_due(now);
     }
 
-    /// Passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
+    /// Passes the notices on, and drains the membership layer's outputs. Most steps leave none.
+    #[inline]
     fn drain_parts(&mut self, now: Time) {
         self.route_notices(now);
+        if self.cx.group.membership.has_output() {
+            self.drain_membership(now);
+        }
+    }
+
+    /// Sends the membership layer's datagrams and frames, and applies its events.
+    #[inline(never)]
+    fn drain_membership(&mut self, now: Time) {
         while let Some(output) = self.cx.group.membership.poll_output() {
             match output {
                 MembershipOutput::Datagram { to, bytes } => {

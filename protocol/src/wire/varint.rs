@@ -22,13 +22,25 @@ pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
             *rest = tail;
             Some(u64::from(low & 0x7f) | u64::from(high) << 7)
         }
-        _ => {
-            let (value, tail) = postcard::take_from_bytes(rest).ok()?;
-            *rest = tail;
-            Some(value)
-        }
+        _ => take_long(rest),
     }
 }
+
+fn take_long(rest: &mut &[u8]) -> Option<u64> {
+    let mut value = 0;
+    for index in 0..=LAST_BYTE {
+        let byte = *rest.get(index)?;
+        value |= u64::from(byte & 0x7f) << (7 * index);
+        if byte < 0x80 {
+            *rest = &rest[index + 1..];
+            return (index < LAST_BYTE || byte <= 1).then_some(value);
+        }
+    }
+    None
+}
+
+/// The byte that has the 64th bit.
+const LAST_BYTE: usize = 9;
 
 #[cfg(test)]
 mod tests {
@@ -37,12 +49,21 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_number_above_64_bits_is_refused() {
+        let ending_in = |last: u8| [&[0xff; LAST_BYTE][..], &[last, 0]].concat();
+        assert_eq!(take(&mut &ending_in(1)[..]), Some(u64::MAX));
+        assert_eq!(take(&mut &ending_in(2)[..]), None);
+        assert_eq!(take(&mut &ending_in(0x81)[..]), None);
+    }
+
     proptest! {
         #[test]
         fn it_agrees_with_postcard(number: u64, shift in 0..64, bytes in vec(any::<u8>(), 0..12)) {
             let number = number >> shift;
             let mut written = Vec::new();
             write(number, |byte| written.push(byte));
+            prop_assert_eq!(take(&mut &written[..]), Some(number));
             prop_assert_eq!(written, postcard::to_stdvec(&number)?);
             let mut rest = &bytes[..];
             let taken = take(&mut rest).map(|number| (number, rest));
