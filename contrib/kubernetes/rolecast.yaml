@@ -107,7 +107,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: rolecast
-          image: rolecast:0.1.3
+          image: rolecast:0.1.4
           args:
             - node
             - --config=/etc/rolecast/config/node.toml
