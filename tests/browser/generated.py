@@ -20,14 +20,7 @@ import rolecast_api
 from rolecast_api import Client, models
 from rolecast_api.api.kept import dead_letters, kept_role, last_kept, send_again
 from rolecast_api.api.node import clients
-from rolecast_api.api.queues import (
-    cancel_ticket,
-    done,
-    follow_ticket,
-    reject,
-    submit,
-    take,
-)
+from rolecast_api.api.queues import cancel_ticket, done, follow_ticket, reject, submit, take
 from rolecast_api.api.roles import ask, release_claim, renew_claim, reply, send
 from rolecast_api.types import File
 
@@ -87,9 +80,7 @@ def check_roles(client: Client, stack: ExitStack, url: str) -> None:
     answer = send.sync(role, client=client, body=file(BINARY), ack=True)
     same(sent(models.SentToAll, answer).acknowledged, 1)
     answer = send.sync("orders:*", client=client, body=file(BINARY))
-    same(
-        sent(models.SentToAll, answer).roles, [models.SentToRole(role=role, holders=1)]
-    )
+    same(sent(models.SentToAll, answer).roles, [models.SentToRole(role=role, holders=1)])
     sent(models.SentToOne, send.sync(role, client=client, body=file(BINARY), to="one"))
     answer = send.sync("unheld", client=client, body=file(BINARY), order=total)
     expect(models.SentInOrder, answer)
@@ -105,13 +96,7 @@ def check_roles(client: Client, stack: ExitStack, url: str) -> None:
     answers = models.Answers.from_dict(json.loads(asked("all"))).answers
     same([answer.payload_hex for answer in answers], [BINARY.hex()])
     expect(models.Connections, clients.sync(client=client))
-    send.sync(
-        role,
-        client=client,
-        body=file(b"!"),
-        rolecast_headers="a=%C3%A9",
-        traceparent="1",
-    )
+    send.sync(role, client=client, body=file(b"!"), rolecast_headers="a=%C3%A9", traceparent="1")
     same(next_event(events, "message")["headers"], {"a": "é", "traceparent": "1"})
     passed("the client sends, asks and replies")
 
@@ -138,9 +123,7 @@ def check_jobs(client: Client) -> None:
         return job.job
 
     with ThreadPoolExecutor() as pool:
-        job = pool.submit(
-            submit.sync, "resize", client=client, body=file(BINARY), timeout=WAIT
-        )
+        job = pool.submit(submit.sync, "resize", client=client, body=file(BINARY), timeout=WAIT)
         same(done.sync(taken(), client=client, body=file(b"\xfe")), None)
         same(content(job.result()), b"\xfe")
 
@@ -151,9 +134,7 @@ def check_jobs(client: Client) -> None:
 
     ticket = submitted()
     same(reject.sync(taken(), client=client, body=file(b"no photo")), None)
-    failed = expect(
-        models.Problem, follow_ticket.sync(ticket, client=client, wait=WAIT)
-    )
+    failed = expect(models.Problem, follow_ticket.sync(ticket, client=client, wait=WAIT))
     same((failed.reason, failed.attempts), ("no photo", 1))
 
     part = submit.sync("merge", client=client, wait="0", key="k", parts=2, part="a")
@@ -183,9 +164,7 @@ def check_kept(client: Client) -> None:
 
     answer = submit.sync("print", client=client, keep="1d", wait="0")
     ticket = expect(models.Ticket, answer).ticket
-    same(
-        expect(models.Ticket, follow_ticket.sync(ticket, client=client)).ticket, ticket
-    )
+    same(expect(models.Ticket, follow_ticket.sync(ticket, client=client)).ticket, ticket)
     passed("the client keeps messages and jobs, and sends a dead letter again")
 
 

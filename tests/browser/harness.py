@@ -69,9 +69,7 @@ def output(command: list[str], code: int = 0) -> str:
         timeout=PATIENCE_S,
     )
     if done.returncode != code:
-        raise Failure(
-            f"{shlex.join(command)} ends with {done.returncode}: {done.stderr.strip()}"
-        )
+        raise Failure(f"{shlex.join(command)} ends with {done.returncode}: {done.stderr.strip()}")
     return done.stdout
 
 
@@ -142,9 +140,7 @@ class Mesh:
 
     def members(self) -> list[dict[str, Any]]:
         """Asks the command line who is there; it does not name itself."""
-        told = [
-            json.loads(line) for line in output(self.command("members")).splitlines()
-        ]
+        told = [json.loads(line) for line in output(self.command("members")).splitlines()]
         return [one for one in told if one["event"] == "member"]
 
 
@@ -161,9 +157,7 @@ def request(
     url = urllib.parse.urlsplit(root)
     connection = http.client.HTTPConnection(url.netloc, timeout=PATIENCE_S)
     stack.enter_context(closing(connection))
-    connection.request(
-        method, url.path + path, body, {"User-Agent": agent, **(fields or {})}
-    )
+    connection.request(method, url.path + path, body, {"User-Agent": agent, **(fields or {})})
     return connection
 
 
@@ -198,9 +192,7 @@ class Browser:
                 f"{' and '.join(missing)} not found: "
                 "install the browser with `apt-get install chromium chromium-driver`."
             )
-        driver = Process(
-            "chromedriver", [str(paths["chromedriver"]), "--port=0"], directory
-        )
+        driver = Process("chromedriver", [str(paths["chromedriver"]), "--port=0"], directory)
         stack.callback(driver.end)
         port = int(driver.find(r"successfully on port (\d+)"))
         self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
@@ -268,21 +260,19 @@ class Browser:
         return str(self.run(script, selector))
 
     def texts(self, selector: str) -> list[str]:
-        script = "return [...document.querySelectorAll(arguments[0])].map((found) => found.textContent)"
+        script = (
+            "return [...document.querySelectorAll(arguments[0])].map((found) => found.textContent)"
+        )
         return list(self.run(script, selector))
 
     def press(self, keys: str) -> None:
         """Presses keys on whichever element has the focus."""
-        strokes = [
-            {"type": way, "value": key} for key in keys for way in ("keyDown", "keyUp")
-        ]
+        strokes = [{"type": way, "value": key} for key in keys for way in ("keyDown", "keyUp")]
         keyboard = {"type": "key", "id": "keyboard", "actions": strokes}
         self.call("POST", "/actions", {"actions": [keyboard]})
 
     def devtools(self, command: str, parameters: dict[str, Any]) -> Any:
-        return self.call(
-            "POST", "/goog/cdp/execute", {"cmd": command, "params": parameters}
-        )
+        return self.call("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})
 
     def fetched(self, path: str) -> list[int]:
         """The sizes of the answers that the page has received from URLs with this path."""
@@ -322,9 +312,7 @@ def await_live(browser: Browser) -> None:
     soon("the page is live", lambda: browser.text("#status"), "Live".__eq__)
 
 
-def await_keeper(
-    stack: ExitStack, url: str, fields: dict[str, str] | None = None
-) -> None:
+def await_keeper(stack: ExitStack, url: str, fields: dict[str, str] | None = None) -> None:
     soon(
         "a keeper leads",
         lambda: body_of(request(stack, url, "GET v1/kept/keepers", fields=fields)),
@@ -358,12 +346,7 @@ def main(check: Callable[[str, str, Path, ExitStack], None], summary: str) -> in
     except Missing as error:
         print(error, file=sys.stderr)
         return 2
-    except (
-        Failure,
-        OSError,
-        http.client.HTTPException,
-        subprocess.SubprocessError,
-    ) as error:
+    except (Failure, OSError, http.client.HTTPException, subprocess.SubprocessError) as error:
         print(f"FAILED: {error}", file=sys.stderr)
         return 1
     return 0

@@ -98,9 +98,7 @@ def check_queues(browser: Browser) -> None:
     browser.write("#queue-filter", " ")
     browser.shows("#keeper-table", "leads")
     browser.write("#filter", " ")
-    browser.shows(
-        "#member-table", f"works on {QUEUES // 2:,} queues, elector 1, keeper"
-    )
+    browser.shows("#member-table", f"works on {QUEUES // 2:,} queues, elector 1, keeper")
     passed(f"the table shows 50 of {QUEUES:,} queues, and its filter finds any")
 
 
@@ -118,11 +116,7 @@ def check_cost(browser: Browser) -> None:
         return [paint, filledAt.member, filledAt.queue].map(Math.round);
     """)
     passed(f"bytes per refresh: {sizes}; {elements} elements; {longest_task(browser)}")
-    print(
-        "    first paint after {} ms, members after {} ms, queues after {} ms".format(
-            *times
-        )
-    )
+    print("    first paint after {} ms, members after {} ms, queues after {} ms".format(*times))
 
 
 def check_flood(browser: Browser, url: str) -> None:
@@ -157,11 +151,7 @@ def check_flood(browser: Browser, url: str) -> None:
     for _ in range(20):
         call(url, f"{send}?if_nobody=drop", b"\xff" * (7 << 20))
     browser.shows("#tail-state", "messages arrive faster than this tab can read")
-    soon(
-        "the subscribers",
-        lambda: call(url, "GET v1/roles/flood")["subscribers"],
-        [].__eq__,
-    )
+    soon("the subscribers", lambda: call(url, "GET v1/roles/flood")["subscribers"], [].__eq__)
     passed("a tab that has fallen behind stops watching")
 
 
@@ -181,9 +171,7 @@ def add_queues(stack: ExitStack, url: str) -> None:
             soon("the queues with a worker", with_worker, workers.__eq__)
 
 
-def check_large(
-    rolecast: str, browser_name: str, directory: Path, stack: ExitStack
-) -> None:
+def check_large(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
     # Each worker waits on a connection of its own.
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -194,9 +182,7 @@ def check_large(
     _, holder = mesh.start("holder", "node", "--config", str(config))
     store = ("--elector", "1/1", "--store", str(directory / "store"))
     url = mesh.start("keeper", "node", "--http", "127.0.0.1:0", *store)[1]["http"]
-    small, _ = mesh.start(
-        "small", "node", "--role", f"user:{ROLES - 2}", "--role", "vault"
-    )
+    small, _ = mesh.start("small", "node", "--role", f"user:{ROLES - 2}", "--role", "vault")
     browser = Browser(browser_name, directory, stack)
     await_keeper(stack, url)
     add_queues(stack, url)

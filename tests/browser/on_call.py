@@ -223,9 +223,7 @@ def check_limited_token(browser: Browser) -> None:
     passed("with a limited token, the page says what it may not see, and asks once")
 
 
-def check_on_call(
-    rolecast: str, browser_name: str, directory: Path, stack: ExitStack
-) -> None:
+def check_on_call(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
     mesh = Mesh(rolecast, directory, stack)
     (directory / "token").write_text(ADMIN)
     (directory / "tokens").write_text(f"[shop]\ntoken='{LIMITED}'\nhold=['shop']\n")

@@ -47,7 +47,9 @@ INTERNAL = "rolecast:"
 
 def shown_nodes(browser: Browser) -> list[str]:
     """The ids in the table of members."""
-    script = "return [...document.querySelectorAll('#member-table .name')].map((name) => name.title)"
+    script = (
+        "return [...document.querySelectorAll('#member-table .name')].map((name) => name.title)"
+    )
     return sorted(browser.run(script))
 
 
@@ -107,11 +109,7 @@ def check_ask(browser: Browser) -> None:
     browser.click("input[value=ask]")
     browser.write("#payload", "may I?")
     browser.click("#submit")
-    soon(
-        f"the page shows the reply {REPLY!r}",
-        lambda: browser.text("#answer pre"),
-        REPLY.__eq__,
-    )
+    soon(f"the page shows the reply {REPLY!r}", lambda: browser.text("#answer pre"), REPLY.__eq__)
     passed("a request from the form shows the reply")
 
 
@@ -121,9 +119,7 @@ def check_headers(browser: Browser, url: str) -> None:
     path = f"v1/roles/{urllib.parse.quote(MARKUP, safe='')}"
     with ExitStack() as stack:
         holder, subscriber = (
-            stack.enter_context(
-                request(stack, url, f"GET {path}:{end}/messages").getresponse()
-            )
+            stack.enter_context(request(stack, url, f"GET {path}:{end}/messages").getresponse())
             for end in ("new", "*")
         )
         browser.click("input[value=all]")
@@ -218,15 +214,8 @@ def check_clients(browser: Browser) -> None:
         rows = browser.rows("#client-table")
         return {row[0].split()[0]: (row[1], row[2].split()[0]) for row in rows}
 
-    clients = {
-        "scheduler": ("claims cron, reads news", "2"),
-        "worker": ("works on idle", "2"),
-    }
-    soon(
-        f"the clients include {clients}",
-        read,
-        lambda shown: clients.items() <= shown.items(),
-    )
+    clients = {"scheduler": ("claims cron, reads news", "2"), "worker": ("works on idle", "2")}
+    soon(f"the clients include {clients}", read, lambda shown: clients.items() <= shown.items())
     passed("the page groups connections by client, and says what each client does")
 
 
@@ -243,14 +232,10 @@ def check_chart(browser: Browser, stack: ExitStack, url: str) -> None:
         return [...row.querySelectorAll("path")].map((path) => path.getBBox().height);
     """
     soon("the chart has two curves", lambda: browser.run(script), all)
-    widths = (
-        "return ['queues', 'send'].map((id) => document.getElementById(id).offsetWidth)"
-    )
+    widths = "return ['queues', 'send'].map((id) => document.getElementById(id).offsetWidth)"
     soon("the queues are wide", lambda: browser.run(widths), lambda w: w[0] > w[1])
     soon(
-        "the trouble is over",
-        lambda: browser.text("#troubles").strip(),
-        "Nothing is wrong.".__eq__,
+        "the trouble is over", lambda: browser.text("#troubles").strip(), "Nothing is wrong.".__eq__
     )
     passed("a queue's chart shows the jobs that waited and those that were done")
 
@@ -288,11 +273,7 @@ def check_killed(browser: Browser, process: Process, node: str) -> None:
         raise Failure(f"the page does not show {node}, which is about to be killed")
     start = time.monotonic()
     process.end(signal.SIGKILL)
-    soon(
-        f"the page leaves out {node}",
-        lambda: shown_nodes(browser),
-        lambda ids: node not in ids,
-    )
+    soon(f"the page leaves out {node}", lambda: shown_nodes(browser), lambda ids: node not in ids)
     passed(f"a killed node disappears after {time.monotonic() - start:.1f} s")
     missing = "nobody holds db:backup, db:master"
     soon(
@@ -405,9 +386,7 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
     passed("the page lists kept messages, and shows dead letters and sends them again")
 
 
-def check_page(
-    rolecast: str, browser_name: str, directory: Path, stack: ExitStack
-) -> None:
+def check_page(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
     browser = Browser(browser_name, directory, stack)
     mesh = Mesh(rolecast, directory, stack)
     first = ["--site", "ams", "--host", "rack-1", "--elector", "1/1"]
@@ -416,8 +395,7 @@ def check_page(
         "node-2", "node", "--site", "fra", "--role", "db:master", "--role", "db:backup"
     )
     chat = [
-        mesh.start(f"listener-{number}", "listen", "chat", "--reply", REPLY)
-        for number in (1, 2)
+        mesh.start(f"listener-{number}", "listen", "chat", "--reply", REPLY) for number in (1, 2)
     ]
     fence = start_clients(stack, served["http"])
     for _ in range(3):

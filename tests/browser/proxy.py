@@ -178,9 +178,7 @@ def check_tokens(browser: Browser, origin: str) -> None:
     passed("the page keeps a token for each path, and is live again after Back")
 
 
-def check_proxy(
-    rolecast: str, browser_name: str, directory: Path, stack: ExitStack
-) -> None:
+def check_proxy(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
     if shutil.which("nginx") is None:
         raise Missing("nginx not found: install it with `apt-get install nginx-light`.")
     browser = Browser(browser_name, directory, stack)
@@ -191,9 +189,7 @@ def check_proxy(
     nodes: dict[str, Process] = {}
 
     def node(name: str, *arguments: str) -> str:
-        nodes[name], started = mesh.start(
-            name, "node", "--http", "127.0.0.1:0", *arguments
-        )
+        nodes[name], started = mesh.start(name, "node", "--http", "127.0.0.1:0", *arguments)
         return str(started["http"])
 
     listener, _ = mesh.start("listener", "node", "--role", "chat")
@@ -215,9 +211,7 @@ def check_proxy(
         """,
         # This stands for nginx's default of 60 s.
         "send_timeout 200ms;\n"
-        + RECOMMENDED.read_text().replace(
-            "http://127.0.0.1:7480;", f"{tuned.rstrip('/')};"
-        ),
+        + RECOMMENDED.read_text().replace("http://127.0.0.1:7480;", f"{tuned.rstrip('/')};"),
     ]
     start_nginx(dict(zip(ports, servers, strict=True)), directory, stack)
 

@@ -15,9 +15,7 @@ DURATION = re.compile(r"[0-9]{1,6}(\.[0-9]{1,3})?(ms|s|m|min|h|d)?")
 
 @schemathesis.hook
 def before_call(
-    context: schemathesis.HookContext,
-    case: schemathesis.Case[Any],
-    kwargs: dict[str, object],
+    context: schemathesis.HookContext, case: schemathesis.Case[Any], kwargs: dict[str, object]
 ) -> None:
     """Replaces valid and missing durations, and leaves invalid ones."""
     for parameter in case.operation.query:

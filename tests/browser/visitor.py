@@ -193,9 +193,7 @@ def check_expiry(app: Application, visit: Visit) -> None:
     expected.append(app.publish())
     expect("the messages", visit.numbers_up_to(expected[-1]), expected)
     expect("the losses that the page was told of", visit.read("losses"), [])
-    passed(
-        "the stream continues across the expiry of its token, without loss or repeats"
-    )
+    passed("the stream continues across the expiry of its token, without loss or repeats")
 
 
 def check_restart(app: Application, visit: Visit) -> None:
@@ -234,9 +232,7 @@ def check_other_origin(app: Application, browser: Browser) -> None:
     if not visit.outcome.startswith("failed"):
         raise Failure(f"the page of {origin} is {visit.outcome}")
     if not any("blocked by CORS policy" in line for line in browser.complaints()):
-        raise Failure(
-            f"the page of {origin} has {visit.outcome}, but not for its origin"
-        )
+        raise Failure(f"the page of {origin} has {visit.outcome}, but not for its origin")
     passed("a page of an origin that is not allowed cannot listen")
 
 

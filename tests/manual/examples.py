@@ -83,9 +83,7 @@ def blocks_of(page: str) -> list[Block]:
         elif (page, found["language"]) != (README, "console"):
             line = text.count("\n", 0, found.start()) + 1
             file = saved[1] if saved else None
-            blocks.append(
-                Block(page, line, heading, found["language"], found["code"], file)
-            )
+            blocks.append(Block(page, line, heading, found["language"], found["code"], file))
     return blocks
 
 
@@ -235,8 +233,7 @@ class Reader:
 def readme_shell(reader: Reader) -> None:
     reader.paste()
     eventually(
-        "the subscriber's message",
-        lambda: reader.terminal.matches(r"orders:new.* 17 shoes$"),
+        "the subscriber's message", lambda: reader.terminal.matches(r"orders:new.* 17 shoes$")
     )
     assert "warning:" not in reader.terminal.stderr.read_text(), "the example warns"
 
@@ -264,12 +261,8 @@ def request_reply(reader: Reader) -> None:
     reader.paste()
     reader.run_python()
     reader.terminal.run("kill $(jobs -p); wait")
-    eventually(
-        "the holder's exit", lambda: '"upper"' not in call("GET", "/v1/roles")[1]
-    )
-    reader.terminal.run(
-        "python3 example.py", ["no holder got the request, so a retry is safe"]
-    )
+    eventually("the holder's exit", lambda: '"upper"' not in call("GET", "/v1/roles")[1])
+    reader.terminal.run("python3 example.py", ["no holder got the request, so a retry is safe"])
 
 
 def leader_election(reader: Reader) -> None:
@@ -303,9 +296,7 @@ def leader_election(reader: Reader) -> None:
     assert len(set(reports())) == 1, "there are two leaders"
     first, first_fence = reports()[0]
     os.kill(first, signal.SIGKILL)
-    _, fence = eventually(
-        "the failover", lambda: [it for it in reports() if it[0] != first]
-    )[0]
+    _, fence = eventually("the failover", lambda: [it for it in reports() if it[0] != first])[0]
     assert fence > first_fence, "the fence has not risen"
 
 
@@ -377,9 +368,7 @@ def deploy(reader: Reader) -> None:
             eventually("the first reply", lambda: replies)
             reader.paste()
             eventually("a reply of the new version", lambda: new in replies)
-            reader.terminal.run(
-                "rolecast deploy greet /bin/false || echo exit $?", ["exit 1"]
-            )
+            reader.terminal.run("rolecast deploy greet /bin/false || echo exit $?", ["exit 1"])
             assert greet() == new, "a broken version has replaced the working one"
             reader.terminal.run("rolecast revert greet")
             assert greet() == old, "the revert has not restored the first version"
@@ -534,14 +523,7 @@ def run_isolated(name: str, binary: str, directory: Path) -> bool:
             for tool in filter(None, map(shutil.which, BROWSER_TOOLS)):
                 env["PATH"] += f":{Path(tool).parent}"
         subprocess.run(
-            [
-                *UNSHARE,
-                sys.executable,
-                os.path.abspath(__file__),
-                "--inside",
-                binary,
-                name,
-            ],
+            [*UNSHARE, sys.executable, os.path.abspath(__file__), "--inside", binary, name],
             env=env,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -552,9 +534,7 @@ def run_isolated(name: str, binary: str, directory: Path) -> bool:
         )
     except subprocess.SubprocessError as error:
         output = getattr(error, "output", None) or error
-        print(
-            f"{output}\nFAILED {name}: python3 {__file__} {binary} {name}", flush=True
-        )
+        print(f"{output}\nFAILED {name}: python3 {__file__} {binary} {name}", flush=True)
         return False
     print(f"ok {name}: {time.monotonic() - began:.0f} s", flush=True)
     return True
@@ -575,9 +555,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("rolecast", type=os.path.abspath, help="the command to test")
     parser.add_argument("only", nargs="?", default="", help="a part of a test's name")
-    parser.add_argument(
-        "--no-rust", action="store_true", help="do not run cargo or rustc"
-    )
+    parser.add_argument("--no-rust", action="store_true", help="do not run cargo or rustc")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.inside:
@@ -603,10 +581,7 @@ def main() -> int:
             return 1
         names.remove(live_notifications.__name__)
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(3) as pool:
-        runs = [
-            pool.submit(run_isolated, name, args.rolecast, Path(directory))
-            for name in names
-        ]
+        runs = [pool.submit(run_isolated, name, args.rolecast, Path(directory)) for name in names]
         return 0 if all(run.result() for run in runs) else 1
 
 

@@ -20,16 +20,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from machines import (
-    ALERTS,
-    Machine,
-    Step,
-    await_healthy,
-    eventually,
-    main,
-    shell,
-    start,
-)
+from machines import ALERTS, Machine, Step, await_healthy, eventually, main, shell, start
 
 SCRAPE_INTERVAL_S = 15
 SCRAPE_TIMEOUT_S = 10
@@ -64,10 +55,7 @@ def scrape(machines: list[Machine]) -> Scrape:
 def check_alerts(timeline: list[Scrape], expected: list[str]) -> None:
     """Checks which alerts fire at any time. A name is listed once for each set of labels."""
     inputs = [
-        {
-            "series": series,
-            "values": " ".join(scraped.get(series, "stale") for scraped in timeline),
-        }
+        {"series": series, "values": " ".join(scraped.get(series, "stale") for scraped in timeline)}
         for series in sorted(set().union(*timeline))
     ]
     samples = [
@@ -84,12 +72,7 @@ def check_alerts(timeline: list[Scrape], expected: list[str]) -> None:
     with tempfile.NamedTemporaryFile("w", dir=".", suffix=".yml") as file:
         # JSON is also YAML.
         json.dump(
-            {
-                "rule_files": [str(ALERTS)],
-                "evaluation_interval": interval,
-                "tests": [test],
-            },
-            file,
+            {"rule_files": [str(ALERTS)], "evaluation_interval": interval, "tests": [test]}, file
         )
         file.flush()
         shell(f"promtool test rules {Path(file.name).name}")
@@ -100,12 +83,8 @@ def check_findings(machine: Machine, expected: list[str]) -> bool:
     *lines, code = machine.run("set +e; rolecast doctor --json; echo $?").splitlines()
     printed = [event for event in map(json.loads, lines) if event["event"] == "finding"]
     for findings in (printed, json.loads(machine.get("v1/findings"))["findings"]):
-        found = sorted(
-            f"{finding['kind']} {finding['subject']}".strip() for finding in findings
-        )
-        assert found == sorted(expected), (
-            f"expected {expected}, found {found} in {findings}"
-        )
+        found = sorted(f"{finding['kind']} {finding['subject']}".strip() for finding in findings)
+        assert found == sorted(expected), f"expected {expected}, found {found} in {findings}"
     assert int(code) == (1 if expected else 0), f"the doctor's exit code is {code}"
     return True
 
@@ -130,9 +109,7 @@ class Incident:
         self.machines = machines
         self.before = scrape_healthy(machines)
 
-    def expect(
-        self, alerts: list[str], findings: list[str], minutes: int = 2
-    ) -> Scrape:
+    def expect(self, alerts: list[str], findings: list[str], minutes: int = 2) -> Scrape:
         """Waits until exactly these are reported, so many minutes after the last healthy scrape."""
         scrapes = minutes * 60 // SCRAPE_INTERVAL_S
 
@@ -199,9 +176,7 @@ def issue_credential(machine: Machine, name: str, valid_for: str) -> None:
 def serve_https(machines: list[Machine]) -> None:
     machine = machines[2]
     issue_certificate(machine, days=90)
-    keys = (
-        'http-cert = "/etc/rolecast/https.pem"\nhttp-key = "/etc/rolecast/https.key"\n'
-    )
+    keys = 'http-cert = "/etc/rolecast/https.pem"\nhttp-key = "/etc/rolecast/https.key"\n'
     machine.config.write_text(machine.config.read_text() + keys)
     machine.url = machine.url.replace("http:", "https:")
 
@@ -254,9 +229,7 @@ def traffic_raises_no_alert(machines: list[Machine]) -> None:
 
     timeline = [scrape_healthy(machines)]
     ticks = "while echo tick; do sleep 0.02; done"
-    with machines[1].running(
-        f"bash -c 'exec rolecast send ticks --keep 1h < <({ticks})'"
-    ):
+    with machines[1].running(f"bash -c 'exec rolecast send ticks --keep 1h < <({ticks})'"):
         for _ in range(TWO_MINUTES):
             timeline.append(eventually(later_scrape))
         lagging = eventually(scrape_with_a_lag)
@@ -268,11 +241,7 @@ def traffic_raises_no_alert(machines: list[Machine]) -> None:
 def holder_reads_nothing(machines: list[Machine]) -> None:
     incident = Incident(machines)
     with machines[2].running("rolecast listen feed --raw"):
-        eventually(
-            lambda: (
-                "busy" in post_until_refused(machines[1], "feed", "timeout=1", 60_000)
-            )
-        )
+        eventually(lambda: "busy" in post_until_refused(machines[1], "feed", "timeout=1", 60_000))
         incident.expect(alerts=["SlowReceiver"], findings=["stuck-holder feed"])
 
 
@@ -347,9 +316,7 @@ def role_is_at_its_limit(machines: list[Machine]) -> None:
     incident = Incident(machines)
     refusal = post_until_refused(machines[1], "logs", "keep=1h", 60_000)
     assert "full" in refusal, refusal
-    incident.expect(
-        alerts=["RoleAlmostFull", "KeptSendsFailing"], findings=["role-full logs"]
-    )
+    incident.expect(alerts=["RoleAlmostFull", "KeptSendsFailing"], findings=["role-full logs"])
     machines[1].run("rolecast kept limit logs none")
 
 
@@ -359,12 +326,9 @@ def one_disk_is_full(machines: list[Machine]) -> None:
     machines[2].run(f"! cat /dev/zero >{filler}")
     # The keeper first uses up the space that it has allocated.
     (machines[1].path / "payload").write_bytes(bytes(500_000))
-    machines[1].run(
-        "for _ in {1..6}; do rolecast send scans --file payload --keep 1h; done"
-    )
+    machines[1].run("for _ in {1..6}; do rolecast send scans --file payload --keep 1h; done")
     incident.expect(
-        alerts=["StoreAlmostFull", "KeeperDown"],
-        findings=["store-full 3", "keeper-down 3"],
+        alerts=["StoreAlmostFull", "KeeperDown"], findings=["store-full 3", "keeper-down 3"]
     )
     assert machines[0].status(STRICT) == 503
     machines[2].run(f"rm {filler}")
@@ -397,9 +361,7 @@ def restart_behind_a_firewall(machines: list[Machine], stop: str) -> None:
         victim.start()
         eventually(partial(victim.get, "healthz"))
         until = time.monotonic() + STAYS_UNREADY_S
-        eventually(
-            lambda: others[0].run("rolecast send orders missed --keep 1h; echo sent")
-        )
+        eventually(lambda: others[0].run("rolecast send orders missed --keep 1h; echo sent"))
         # The victim reports that there is no leader, which must not raise the critical alerts.
         incident.expect(
             alerts=["NodeCutOff", "ElectorDown", "KeeperDown"],
@@ -407,9 +369,7 @@ def restart_behind_a_firewall(machines: list[Machine], stop: str) -> None:
         )
         while True:
             is_over = time.monotonic() > until
-            assert victim.status("readyz") == 503, (
-                "the node is ready, and reaches nobody"
-            )
+            assert victim.status("readyz") == 503, "the node is ready, and reaches nobody"
             assert [other.status(STRICT) for other in others] == [503, 503]
             if is_over:
                 break
@@ -594,9 +554,7 @@ def nodes_crash(machines: list[Machine]) -> None:
 
     machines[1].run("systemctl kill -s KILL rolecast")
     # Without a majority, the remaining elector and keeper do not work either.
-    seats = [
-        f"{kind}-down {seat}" for kind in ("elector", "keeper") for seat in (1, 2, 3)
-    ]
+    seats = [f"{kind}-down {seat}" for kind in ("elector", "keeper") for seat in (1, 2, 3)]
     majority_down = incident.expect(
         alerts=[
             "NoElectorLeader",

@@ -29,13 +29,7 @@ from typing import Any
 
 from machines import PATIENCE_S, ROOT, eventually, shell
 
-PROGRAMS = (
-    "etcd",
-    "kube-apiserver",
-    "kube-controller-manager",
-    "kube-scheduler",
-    "kubectl",
-)
+PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
 CONTROLLERS = (
     "statefulset",
     "disruption",
@@ -59,13 +53,8 @@ Object = dict[str, Any]
 def call_api(method: str, path: str, body: Object | None = None) -> tuple[int, Object]:
     context = ssl.create_default_context(cafile="certificates/apiserver.crt")
     kind = "merge-patch+json" if method == "PATCH" else "json"
-    fields = {
-        "Authorization": f"Bearer {API_TOKEN}",
-        "Content-Type": f"application/{kind}",
-    }
-    connection = http.client.HTTPSConnection(
-        ROUTER, 6443, timeout=PATIENCE_S, context=context
-    )
+    fields = {"Authorization": f"Bearer {API_TOKEN}", "Content-Type": f"application/{kind}"}
+    connection = http.client.HTTPSConnection(ROUTER, 6443, timeout=PATIENCE_S, context=context)
     with closing(connection):
         connection.request(method, path, json.dumps(body) if body else None, fields)
         response = connection.getresponse()
@@ -108,9 +97,7 @@ def endpoints(service: str) -> list[str]:
 
 def start(name: str, command: list[str]) -> "subprocess.Popen[bytes]":
     with Path(f"{name}.log").open("ab") as log:
-        return subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-        )
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
 
 def start_control_plane() -> None:
@@ -194,8 +181,7 @@ class Container:
         unshare = ["unshare", "--mount", "--pid", "--fork"]
         self.parent = start(
             self.name,
-            ["nsenter", f"--net=/run/netns/{network}", *unshare]
-            + ["sh", "-ec", "\n".join(script)],
+            ["nsenter", f"--net=/run/netns/{network}", *unshare] + ["sh", "-ec", "\n".join(script)],
         )
         children = f"pgrep --parent {self.parent.pid}"
         self.pid = int(eventually(lambda: shell(children)))
@@ -250,9 +236,7 @@ class Container:
         namespace = "/api/v1/namespaces/rolecast"
         group = self.pod["spec"]["securityContext"].get("fsGroup")
         if claim := volume.get("persistentVolumeClaim"):
-            bound = api(
-                "GET", f"{namespace}/persistentvolumeclaims/{claim['claimName']}"
-            )
+            bound = api("GET", f"{namespace}/persistentvolumeclaims/{claim['claimName']}")
             path = Path("volumes", bound["spec"]["volumeName"])
             if group is not None:
                 os.chown(path, 0, group)
@@ -417,9 +401,7 @@ def await_healthy(kubelet: Kubelet, orders: Orders) -> None:
 
     def is_healthy() -> bool:
         assert sorted(kubelet.containers) == NAMES, "a pod is not running"
-        assert set(endpoints("rolecast-http")) == kubelet.addresses(), (
-            "not all are ready"
-        )
+        assert set(endpoints("rolecast-http")) == kubelet.addresses(), "not all are ready"
         container = kubelet.containers[NAMES[0]]
         states = sorted(it["state"] for it in container.events("electors", "elector"))
         assert states == ["leads", "votes", "votes"], states
@@ -446,11 +428,7 @@ def start_for_the_first_time(kubelet: Kubelet, orders: Orders) -> None:
 
 
 def evict(name: str, query: str = "") -> int:
-    eviction = {
-        "apiVersion": "policy/v1",
-        "kind": "Eviction",
-        "metadata": {"name": name},
-    }
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
     return call_api("POST", f"{PODS}/{name}/eviction{query}", eviction)[0]
 
 
@@ -516,9 +494,7 @@ def report_failure() -> None:
     for log in sorted(Path().glob("*.log")):
         length = 500 if log.stem in PROGRAMS else 3000
         print(f"-- {log}\n{log.read_text()[-length:]}")
-    print(
-        f"{traceback.format_exc()}FAILED: python3 {__file__} {sys.argv[2]}", flush=True
-    )
+    print(f"{traceback.format_exc()}FAILED: python3 {__file__} {sys.argv[2]}", flush=True)
 
 
 def follow_the_page(binary: str) -> None:
@@ -533,12 +509,7 @@ def follow_the_page(binary: str) -> None:
     shell("mount --bind hosts /etc/hosts")
     kubelet = Kubelet()
     orders = Orders("orders")
-    for step in (
-        start_for_the_first_time,
-        roll_out_under_load,
-        replace_all_pods,
-        drain_a_machine,
-    ):
+    for step in (start_for_the_first_time, roll_out_under_load, replace_all_pods, drain_a_machine):
         began = time.monotonic()
         step(kubelet, orders)
         print(f"ok {step.__name__}: {time.monotonic() - began:.1f} s", flush=True)

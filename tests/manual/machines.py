@@ -146,10 +146,7 @@ class Machine:
         limit = ("timeout", f"--kill-after={PATIENCE_S}", str(3 * PATIENCE_S))
         arguments = [*self.enter, *limit, *shlex.split(command)]
         with subprocess.Popen(
-            arguments,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
+            arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
         ) as process:
             try:
                 yield
@@ -168,9 +165,7 @@ class Machine:
         return self.run(f"{self.curl(path)} --fail-with-body")
 
     def status(self, path: str, options: str = "") -> int:
-        return int(
-            self.run(f"{self.curl(path)} {options} -o /dev/null -w %{{http_code}}")
-        )
+        return int(self.run(f"{self.curl(path)} {options} -o /dev/null -w %{{http_code}}"))
 
     def prometheus_token(self) -> str:
         return self.config.with_name("tokens.toml").read_text().split('"')[1]
@@ -202,9 +197,7 @@ def install(machines: list[Machine]) -> None:
         machine.run(files)
         text, line = machine.config.read_text(), '\nelector = "{}/3"\n'
         assert line.format(1) in text
-        machine.config.write_text(
-            text.replace(line.format(1), line.format(machine.seat))
-        )
+        machine.config.write_text(text.replace(line.format(1), line.format(machine.seat)))
     machines[0].run(secrets)
     for machine in machines[1:]:
         for name in SECRETS:
@@ -228,9 +221,7 @@ def run_steps(network: str, steps: Sequence[Step]) -> bool:
             step(machines)
         except Exception:  # noqa: BLE001
             logs = (machine.log for machine in machines if machine.log.exists())
-            tails = "".join(
-                f"-- {log.parent.name}\n{log.read_text()[-3000:]}\n" for log in logs
-            )
+            tails = "".join(f"-- {log.parent.name}\n{log.read_text()[-3000:]}\n" for log in logs)
             print(f"{tails}{traceback.format_exc()}failed {name}\n", end="", flush=True)
             return False
         print(f"ok {name}: {time.monotonic() - began:.1f} s\n", end="", flush=True)
@@ -264,15 +255,7 @@ def main(networks: dict[str, list[Step]]) -> int:
             sys.exit(f"this test needs {tool}")
     unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
     script, binary = map(os.path.abspath, sys.argv[:2])
-    command = [
-        *unshare,
-        sys.executable,
-        "-B",
-        script,
-        "--isolated",
-        binary,
-        *sys.argv[2:],
-    ]
+    command = [*unshare, sys.executable, "-B", script, "--isolated", binary, *sys.argv[2:]]
     with tempfile.TemporaryDirectory(prefix="rolecast-") as directory:
         # The caller's ROLECAST_* and proxy variables must not reach the machines.
         env = {"PATH": path, "HOME": directory, "TMPDIR": directory}

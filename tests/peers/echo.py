@@ -126,9 +126,7 @@ async def request_in_tasks(
     # The first request may wait for the route to the replier.
     await request()
     for deadline in measurement.deadlines():
-        await asyncio.gather(
-            *(repeat_until(deadline) for _ in range(measurement.at_once))
-        )
+        await asyncio.gather(*(repeat_until(deadline) for _ in range(measurement.at_once)))
 
 
 def request_in_threads(request: Callable[[], bytes], measurement: Measurement) -> None:

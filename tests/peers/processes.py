@@ -43,9 +43,7 @@ class Line:
 class Process:
     """A child in its own process group, whose output is read in the background."""
 
-    def __init__(
-        self, command: Sequence[str], folder: Path, env: dict[str, str]
-    ) -> None:
+    def __init__(self, command: Sequence[str], folder: Path, env: dict[str, str]) -> None:
         self.name = os.path.basename(command[0])
         self.lines: queue.Queue[Line] = queue.Queue()
         descriptor, log = tempfile.mkstemp(dir=folder, suffix=".log")
@@ -81,9 +79,7 @@ class Process:
             try:
                 line = self.lines.get(timeout=max(0, deadline - time.monotonic()))
             except queue.Empty:
-                raise self.failure(
-                    f"did not print {part!r} within {timeout_s} s"
-                ) from None
+                raise self.failure(f"did not print {part!r} within {timeout_s} s") from None
             if line.text is None:
                 raise self.failure("has ended")
             if part in line.text:
@@ -137,8 +133,7 @@ class Lab:
         self.env = {
             name: value
             for name, value in os.environ.items()
-            if not name.startswith(("ROLECAST", "ETCD"))
-            and not name.lower().endswith("_proxy")
+            if not name.startswith(("ROLECAST", "ETCD")) and not name.lower().endswith("_proxy")
         }
         # No command may attach to a daemon that runs on this machine.
         self.env["ROLECAST_ATTACH"] = str(self.folder / "absent.sock")
@@ -209,9 +204,7 @@ class Lab:
 
     def cpu_us(self) -> float:
         """Give the CPU time of all processes that are running."""
-        return sum(
-            process.cpu_us() for process in self._processes if process.is_running()
-        )
+        return sum(process.cpu_us() for process in self._processes if process.is_running())
 
 
 def find_program(*names: str) -> str:
@@ -225,9 +218,7 @@ def find_program(*names: str) -> str:
     raise Failed(f"{names[0]} is neither in PEERS nor on PATH")
 
 
-def wait_until(
-    probe: Callable[[], Result | None], what: str, timeout_s: float = 20
-) -> Result:
+def wait_until(probe: Callable[[], Result | None], what: str, timeout_s: float = 20) -> Result:
     """Call `probe` until it gives something other than None and raises no OSError."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:

@@ -49,14 +49,10 @@ class Table:
     def print_rows(self) -> None:
         for (case, name), by_system in self._values.items():
             base = by_system.get(self._first_system) or by_system.get("rolecast")
-            for system in sorted(
-                by_system, key=lambda system: self._ranks.get(system, 0)
-            ):
+            for system in sorted(by_system, key=lambda system: self._ranks.get(system, 0)):
                 values = by_system[system]
                 median = statistics.median(values)
-                ratio = (
-                    f"{statistics.median(base) / median:.3g}" if base and median else ""
-                )
+                ratio = f"{statistics.median(base) / median:.3g}" if base and median else ""
                 print_row(
                     self._scenario,
                     case,

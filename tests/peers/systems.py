@@ -93,12 +93,7 @@ class Nats:
     """
 
     def __init__(
-        self,
-        lab: Lab,
-        count: int,
-        *,
-        jetstream: str | None = None,
-        allows_tls: bool = True,
+        self, lab: Lab, count: int, *, jetstream: str | None = None, allows_tls: bool = True
     ) -> None:
         self._lab = lab
         self._jetstream = jetstream
@@ -113,9 +108,7 @@ class Nats:
     def start_client(self, part: str, server: int = 0, **settings: object) -> Process:
         """Start a part of `layers-load` that connects to the server with this index."""
         certs = "." if self._has_tls else ""
-        return start_client(
-            self._lab, self.ports[server], part, certs=certs, **settings
-        )
+        return start_client(self._lab, self.ports[server], part, certs=certs, **settings)
 
     def call_api(
         self,
@@ -150,12 +143,7 @@ class Nats:
             current = sum(replica["current"] for replica in cluster.get("replicas", []))
             return bool(cluster.get("leader")) and current == count - 1
 
-        config = {
-            "name": name,
-            "subjects": [name],
-            "storage": storage,
-            "num_replicas": count,
-        }
+        config = {"name": name, "subjects": [name], "storage": storage, "num_replicas": count}
         self.call_api(f"STREAM.CREATE.{name}", {**config, **settings})
         if count == 1:
             return 0
@@ -180,11 +168,7 @@ class Nats:
         lines = [f"server_name: n{index}", f'listen: "127.0.0.1:{port}"', tls]
         if len(self.ports) > 1:
             own = self._route_ports[index]
-            routes = [
-                f"nats://127.0.0.1:{route}"
-                for route in self._route_ports
-                if route != own
-            ]
+            routes = [f"nats://127.0.0.1:{route}" for route in self._route_ports if route != own]
             lines += [
                 "cluster {",
                 "name: peers",
@@ -209,11 +193,7 @@ class Etcd:
         self._ports = [lab.free_port() for _ in range(3)]
         self._client_urls = [f"http://127.0.0.1:{port}" for port in self._ports]
         self._peer_urls = [f"http://127.0.0.1:{lab.free_port()}" for _ in range(3)]
-        self._etcdctl = [
-            find_program("etcdctl"),
-            "--endpoints",
-            ",".join(self._client_urls),
-        ]
+        self._etcdctl = [find_program("etcdctl"), "--endpoints", ",".join(self._client_urls)]
         self.servers = [self._start_member(index) for index in range(3)]
 
     def start_command(self, *arguments: str) -> Process:
@@ -233,9 +213,7 @@ class Etcd:
         """Release a lock through one member, with a fresh request every 0.1 s."""
         body = {"key": base64.b64encode(key.encode()).decode()}
         port = self._ports[asked]
-        wait_until(
-            lambda: fetch(port, "/v3/lock/unlock", body, timeout_s=0.05), "etcd unlocks"
-        )
+        wait_until(lambda: fetch(port, "/v3/lock/unlock", body, timeout_s=0.05), "etcd unlocks")
 
     def _find_leader(self) -> int | None:
         arguments = ["endpoint", "status", "-w", "json", "--command-timeout", "1s"]

@@ -98,10 +98,7 @@ def test_a_restart_goes_back_from_a_broken_release_or_build(machine):
     def assert_goes_back():
         (machine.path / "ran").unlink()
         machine.fails("stays as it was", "restart", "app")
-        assert (
-            machine.status("app")["state"] == "ready"
-            and (machine.path / "ran").exists()
-        )
+        assert machine.status("app")["state"] == "ready" and (machine.path / "ran").exists()
 
     current.unlink()
     current.symlink_to("bad")
@@ -132,9 +129,7 @@ def test_data_is_copied_to_another_machine_and_few_versions_are_kept(machine):
 def test_a_full_disk_and_a_deleted_socket_double_no_instance(machine):
     state = machine.path / "state"
     state.mkdir()
-    subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", state], check=True
-    )
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", state], check=True)
     machine.mounts.append(state)
     machine.configure(SLEEPS)
     machine.start(before=["sh", "-c", 'exec "$@" >/dev/full', "sh"])
@@ -153,9 +148,7 @@ def test_a_full_disk_and_a_deleted_socket_double_no_instance(machine):
 def test_a_killed_keeper_drains_a_full_disk_that_also_has_its_state(machine):
     state = machine.path / "state"
     state.mkdir()
-    subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", state], check=True
-    )
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", state], check=True)
     machine.mounts.append(state)
     machine.configure('elector = "1/1"\nstore = "state/kept"\n')
     machine.start()
@@ -201,9 +194,7 @@ def test_idle_connections_leave_files_for_supervision(machine):
 
 
 def test_another_user_gets_its_files_and_its_log_and_no_more(machine):
-    lines = (
-        "echo first; echo $(ls /proc/$$/fd/7 2>&-)second >/dev/stderr; exec sleep 600"
-    )
+    lines = "echo first; echo $(ls /proc/$$/fd/7 2>&-)second >/dev/stderr; exec sleep 600"
     machine.script("app", lines)
     machine.script("next", lines)
     machine.script("private", "exec sleep 601", "700")
@@ -229,11 +220,7 @@ def test_a_user_that_is_removed_is_detached(machine):
     machine.start()
     listen = ["rolecast", "listen", "app", "--reply", "here"]
     with subprocess.Popen(
-        listen,
-        cwd=machine.path,
-        env=machine.env,
-        user="nobody",
-        stdout=subprocess.DEVNULL,
+        listen, cwd=machine.path, env=machine.env, user="nobody", stdout=subprocess.DEVNULL
     ) as listener:
         try:
             assert machine.ok(*ASK) == "here"
@@ -259,17 +246,12 @@ env = { PATH = "/opt/bin:$PATH" }
 
 def test_a_restriction_holds_when_the_daemon_has_one_file_left(machine):
     listen = "rolecast listen other --json >said 2>&1"
-    machine.script(
-        "app", f"until [ -e go ]; do sleep 0.1; done; {listen}; exec sleep 600"
-    )
+    machine.script("app", f"until [ -e go ]; do sleep 0.1; done; {listen}; exec sleep 600")
     machine.configure('[program.app]\ncommand = ["./app"]\nmay = ["allowed"]\n')
     machine.start()
     machine.ready("app")
     pid, said = machine.daemon.pid, machine.path / "said"
-    looks = [
-        time.sleep(0.05) or set(map(int, os.listdir(f"/proc/{pid}/fd")))
-        for _ in range(3)
-    ]
+    looks = [time.sleep(0.05) or set(map(int, os.listdir(f"/proc/{pid}/fd"))) for _ in range(3)]
     first_free = min(set(range(1_000)) - set.intersection(*looks))
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (first_free + 1, limits[1]))
@@ -279,9 +261,7 @@ def test_a_restriction_holds_when_the_daemon_has_one_file_left(machine):
 
 def test_a_cgroup_finds_what_a_killed_guardian_has_left(machine):
     mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
-    writable = [
-        mount[1] for mount in mounts if mount[2] == "cgroup2" and "rw" in mount[3][:2]
-    ]
+    writable = [mount[1] for mount in mounts if mount[2] == "cgroup2" and "rw" in mount[3][:2]]
     if not writable:
         raise SkipTest("no cgroup of version 2 can be made here")
     own = Path("/proc/self/cgroup").read_text().split("0::/")[1].strip()
@@ -290,9 +270,7 @@ def test_a_cgroup_finds_what_a_killed_guardian_has_left(machine):
     machine.script("app", "(env -i setsid sleep 601 &); exec sleep 600")
     machine.configure('[program.app]\ncommand = ["./app"]\n')
     try:
-        machine.start(
-            before=["sh", "-c", f'echo 0 >{cgroup}/cgroup.procs; exec "$@"', "sh"]
-        )
+        machine.start(before=["sh", "-c", f'echo 0 >{cgroup}/cgroup.procs; exec "$@"', "sh"])
         (main,) = machine.ready("app")
         (escaped,) = machine.processes("sleep\x00601")
         guardian = Path(f"/proc/{main}/stat").read_text().rsplit(")")[-1].split()[1]
@@ -326,9 +304,7 @@ def test_an_attached_process_is_back_after_two_days_of_suspend(machine):
     # A new link checks the certificate, which was for one day.
     direct = ["--secret-file", "mesh.secret", "--seed"]
     members = map(json.loads, machine.ok("members", "--json").splitlines())
-    address = next(
-        member["addr"] for member in members if "app" in member.get("roles", [])
-    )
+    address = next(member["addr"] for member in members if "app" in member.get("roles", []))
     assert machine.ok(*ASK, *direct, address) == "awake"
     assert machine.ready("app") == pids
 

@@ -153,6 +153,4 @@ class Machine:
 
     def report(self):
         logs = [self.path / "daemon.log", *self.path.glob("state/programs/*/*.log")]
-        return "".join(
-            f"-- {log.name}\n{log.read_text()[-3000:]}" for log in logs if log.exists()
-        )
+        return "".join(f"-- {log.name}\n{log.read_text()[-3000:]}" for log in logs if log.exists())

@@ -45,9 +45,7 @@ def write_certificate(machine, before=()):
     """Writes a certificate and its key, and returns the certificate."""
     command = """openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes
         -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -keyout key.pem -out cert.pem"""
-    subprocess.run(
-        [*before, *command.split()], cwd=machine.path, capture_output=True, check=True
-    )
+    subprocess.run([*before, *command.split()], cwd=machine.path, capture_output=True, check=True)
     return (machine.path / "cert.pem").read_text()
 
 
@@ -182,14 +180,7 @@ def test_sighup_reloads_a_node_without_a_terminal(machine):
 
     for config in ("node.toml", "plain.toml"):
         has_started = accepts("first")
-        command = [
-            "env",
-            "--default-signal=HUP",
-            "rolecast",
-            "node",
-            "--config",
-            config,
-        ]
+        command = ["env", "--default-signal=HUP", "rolecast", "node", "--config", config]
         with subprocess.Popen(
             command,
             cwd=machine.path,
@@ -213,9 +204,7 @@ def test_a_node_ends_with_its_terminal(machine):
     window, terminal = os.openpty()
     command = "env --default-signal=HUP setsid --ctty rolecast node --config node.toml"
     streams = dict.fromkeys(["stdin", "stdout", "stderr"], terminal)
-    with subprocess.Popen(
-        command.split(), cwd=machine.path, env=machine.env, **streams
-    ) as node:
+    with subprocess.Popen(command.split(), cwd=machine.path, env=machine.env, **streams) as node:
         try:
             os.close(terminal)
             eventually(lambda: machine.run("programs").returncode == 0)

@@ -28,9 +28,7 @@ def main():
                 print(f"SKIPPED {test.__name__}: {why}")
                 return "NO_SKIPS" not in os.environ
             except Exception:  # noqa: BLE001
-                print(
-                    f"FAILED {test.__name__}\n{traceback.format_exc()}{machine.report()}"
-                )
+                print(f"FAILED {test.__name__}\n{traceback.format_exc()}{machine.report()}")
                 return False
         print(f"ok {test.__name__}: {time.monotonic() - began:.0f} s", flush=True)
         return True

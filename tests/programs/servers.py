@@ -12,9 +12,7 @@ def test_redis_keeps_its_keys(machine):
     port = free_port()
 
     def ask(*words):
-        return subprocess.check_output(
-            ["redis-cli", "-p", str(port), *words], text=True
-        ).split()
+        return subprocess.check_output(["redis-cli", "-p", str(port), *words], text=True).split()
 
     # A wrapper without `exec`. Redis saves only when it is asked to end.
     serve = f"redis-server --port {port} --bind 127.0.0.1 --dir . --save 3600 1 --maxclients"

@@ -111,9 +111,7 @@ def replace_under_load(machine, why_broken):
 def test_a_worker_without_its_token_starts_on_demand_and_stops_when_idle(machine):
     address = f"127.0.0.1:{free_port()}"
     write_worker(machine, "one", f'"http://{address}"')
-    machine.configure(
-        f'http = "{address}"\n{PROGRAM}start = "on-demand"\nidle-stop = "1s"\n'
-    )
+    machine.configure(f'http = "{address}"\n{PROGRAM}start = "on-demand"\nidle-stop = "1s"\n')
     machine.start()
     assert machine.ok(*JOB) == "one"
     for _ in range(3):
@@ -134,9 +132,7 @@ from rolecast import Mesh
 Mesh().work("jobs", lambda _: open(f"has-{{os.getpid()}}", "w") and time.sleep(600), alive=600)
 """,
     )
-    machine.configure(
-        '[program.w]\ncommand = ["./one"]\nroles = ["jobs"]\ninstances = [1, 2]\n'
-    )
+    machine.configure('[program.w]\ncommand = ["./one"]\nroles = ["jobs"]\ninstances = [1, 2]\n')
     machine.start()
     with ThreadPoolExecutor(2) as pool:
         jobs = [pool.submit(machine.fails, "program has ended", *JOB) for _ in range(2)]
@@ -157,9 +153,7 @@ for message in Mesh().listen("news"):
     print("handled", message.text)
 """,
     )
-    machine.configure(
-        '[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "10m"\n'
-    )
+    machine.configure('[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "10m"\n')
     machine.start()
     machine.ready("w")
     for text in "ab":
@@ -182,9 +176,7 @@ for message in Mesh().listen("news", slow="wait"):
     print("handled", len(message.payload))
 """,
     )
-    machine.configure(
-        '[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "1m"\n'
-    )
+    machine.configure('[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "1m"\n')
     machine.start()
     machine.ready("w")
     machine.write("lines", ("x" * 20_000 + "\n") * 80, "644")
@@ -233,9 +225,7 @@ def test_a_token_allows_only_what_its_instance_may(machine):
     def status(path, token=token):
         curl = ["curl", "-s", "--noproxy", "*", "-o/dev/null", "-w%{http_code}", "-dx"]
         header = f"Authorization: Bearer {token}"
-        return subprocess.check_output(
-            [*curl, "-H", header, f"{url}/v1/{path}"], text=True
-        )
+        return subprocess.check_output([*curl, "-H", header, f"{url}/v1/{path}"], text=True)
 
     assert status("queues/allowed/take") == "204"
     assert status("roles/other/messages") == "403"
@@ -313,9 +303,7 @@ for message in Mesh().listen("orders:*"):
     machine.ready("audit")
     url = f"http://{address}/v1/roles/orders:new/messages"
     subprocess.run(
-        ["curl", "-sf", "--noproxy", "*", "-dx", url],
-        check=True,
-        stdout=subprocess.DEVNULL,
+        ["curl", "-sf", "--noproxy", "*", "-dx", url], check=True, stdout=subprocess.DEVNULL
     )
     eventually(lambda: "got orders:new" in machine.ok("logs", "audit"))
     assert "wider: not-allowed" in machine.ok("logs", "audit")

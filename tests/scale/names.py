@@ -34,14 +34,7 @@ def mesh(held: int) -> Iterator[list[int]]:
     Path("first.toml").write_text(f"roles = {json.dumps(roles)}\n")
     nodes = []
     for number in range(NODES):
-        command = [
-            ROLECAST,
-            "node",
-            "--secret-file",
-            "mesh.secret",
-            "--seed",
-            "127.0.0.1:7400",
-        ]
+        command = [ROLECAST, "node", "--secret-file", "mesh.secret", "--seed", "127.0.0.1:7400"]
         command += [
             "--listen",
             f"127.0.0.1:{7400 + number}",
@@ -94,9 +87,7 @@ def subscribe(role: str) -> socket.socket:
 
 def usage(pids: list[int]) -> tuple[float, int]:
     """Give the processor seconds of these processes, and the bytes on loopback."""
-    tasks = [
-        path for pid in pids for path in Path(f"/proc/{pid}/task").glob("*/schedstat")
-    ]
+    tasks = [path for pid in pids for path in Path(f"/proc/{pid}/task").glob("*/schedstat")]
     seconds = sum(int(path.read_text().split()[0]) for path in tasks) / 1e9
     loopback = next(
         line for line in Path("/proc/net/dev").read_text().splitlines() if "lo:" in line
@@ -135,9 +126,7 @@ def main() -> None:
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
     subprocess.run(
-        [ROLECAST, "secret", "new", "--out", "mesh.secret"],
-        check=True,
-        capture_output=True,
+        [ROLECAST, "secret", "new", "--out", "mesh.secret"], check=True, capture_output=True
     )
     for held in (10, 50_000):
         with mesh(held) as pids:
@@ -157,14 +146,7 @@ def main() -> None:
 if __name__ == "__main__":
     if os.getpid() != 1:
         # When the script ends, so do all processes of its namespace of ids.
-        namespaces = [
-            "unshare",
-            "--net",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-        ]
+        namespaces = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
         os.execvp("unshare", [*namespaces, sys.executable, *sys.argv])
     with tempfile.TemporaryDirectory() as directory:
         os.chdir(directory)

@@ -59,9 +59,7 @@ class RolecastElection:
         self.cluster = Mesh(lab, 3, has_electors=True, has_http=True)
 
     def start_candidate(self) -> Process:
-        return self.cluster.start_command(
-            self._lab.free_port(), "listen", "master", "--unique"
-        )
+        return self.cluster.start_command(self._lab.free_port(), "listen", "master", "--unique")
 
     def resign(self, owner: Owner, survivor: int) -> None:
         owner.process.child.terminate()
@@ -93,9 +91,7 @@ def systems(options: Options) -> Systems:
         "etcd-ttl-2s": lambda lab: measure(EtcdElection(lab)),
     }
     if options.has_tuned_etcd:
-        compared["etcd-ttl-1s-tuned"] = lambda lab: measure(
-            EtcdElection(lab, ETCD_TUNING)
-        )
+        compared["etcd-ttl-1s-tuned"] = lambda lab: measure(EtcdElection(lab, ETCD_TUNING))
     return compared
 
 

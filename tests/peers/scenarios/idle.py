@@ -49,9 +49,7 @@ def measure(lab: Lab) -> Iterator[Figure]:
     cpu_after_us = [group.cpu_us() for group in groups]
     duration_us = (time.monotonic() - began) * 1e6
 
-    for group, before_us, after_us in zip(
-        groups, cpu_before_us, cpu_after_us, strict=True
-    ):
+    for group, before_us, after_us in zip(groups, cpu_before_us, cpu_after_us, strict=True):
         for process in group.processes:
             if not process.is_running():
                 raise process.failure("has ended")
@@ -66,17 +64,13 @@ def start_groups(lab: Lab, case: str, count: int, has_consensus: bool) -> list[G
     mesh = Mesh(lab, count, has_electors=has_consensus)
     nats = Nats(lab, NATS_SERVERS, jetstream="" if has_consensus else None)
     clients = [
-        nats.start_client("idle", index % NATS_SERVERS)
-        for index in range(count - NATS_SERVERS)
+        nats.start_client("idle", index % NATS_SERVERS) for index in range(count - NATS_SERVERS)
     ]
     for client in clients:
         client.await_line("ready")
     mesh.await_members()
     nats_name = lab.options.nats_name("jetstream" if has_consensus else "nats")
-    groups = [
-        Group(case, "rolecast", mesh.servers),
-        Group(case, nats_name, nats.servers + clients),
-    ]
+    groups = [Group(case, "rolecast", mesh.servers), Group(case, nats_name, nats.servers + clients)]
     if clients:
         groups.append(Group(case, f"{nats_name}-servers-alone", nats.servers))
     return groups

@@ -33,9 +33,7 @@ def measure_rolecast(lab: Lab) -> Iterator[Figure]:
     for inflight, case in CASES.items():
         # A full run leaves the count to the benchmark.
         count = {"count": max(100, 10 * inflight)} if lab.options.is_quick else {}
-        result = run_bench(
-            lab, "kept", size=SIZE, inflight=inflight, dir=lab.folder, **count
-        )
+        result = run_bench(lab, "kept", size=SIZE, inflight=inflight, dir=lab.folder, **count)
         yield Figure(case, "per_s", result["confirmed_per_s"])
         yield Figure(case, "p50_us", result["p50_us"])
         yield Figure(case, "drained_per_s", result["drained_per_s"])
@@ -44,9 +42,7 @@ def measure_rolecast(lab: Lab) -> Iterator[Figure]:
 def measure_syncing_jetstream(lab: Lab) -> Iterator[Figure]:
     major, minor = nats_version(lab)
     if (major, minor) < (2, 10):
-        raise Failed(
-            f"sync_interval needs nats-server 2.10 or later, and this is {major}.{minor}"
-        )
+        raise Failed(f"sync_interval needs nats-server 2.10 or later, and this is {major}.{minor}")
     return measure_jetstream(lab, "sync_interval: always")
 
 

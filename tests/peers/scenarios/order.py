@@ -71,9 +71,7 @@ def run_phase(lab: Lab, nats: Nats, size: int, rate: int) -> Phase:
     nats.create_stream(stream, "memory")
     warm = lab.options.scaled(250 if rate else 3000)
     readers = [
-        nats.start_client(
-            "read", index, stream=stream, size=size, warm=SENDERS * warm, rate=rate
-        )
+        nats.start_client("read", index, stream=stream, size=size, warm=SENDERS * warm, rate=rate)
         for index in range(READERS)
     ]
     for reader in readers:

@@ -36,9 +36,7 @@ def measure_rolecast(lab: Lab, client: str, nodes: int) -> Iterator[Figure]:
     mesh = Mesh(lab, nodes, has_http=True, has_electors=is_bulk, has_stores=is_bulk)
     mesh.await_members()
     port = mesh.await_http(0)
-    yield from measure(
-        lab, client, request_port=port, reply_port=mesh.await_http(nodes - 1)
-    )
+    yield from measure(lab, client, request_port=port, reply_port=mesh.await_http(nodes - 1))
     if is_bulk:
         yield from measure_bulk(lab, client, port)
 
@@ -49,9 +47,7 @@ def measure_nats(lab: Lab) -> Iterator[Figure]:
     yield from measure_bulk(lab, "nats", port)
 
 
-def measure(
-    lab: Lab, client: str, request_port: int, reply_port: int
-) -> Iterator[Figure]:
+def measure(lab: Lab, client: str, request_port: int, reply_port: int) -> Iterator[Figure]:
     lab.env["PYTHONPATH"] = str(CLIENT)
     echo = [find_program("python3"), ECHO, client]
     lab.start(*echo, reply_port, "reply").await_line("ready")

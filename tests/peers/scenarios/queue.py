@@ -33,13 +33,7 @@ def systems(options: Options) -> Systems:
 def measure_rolecast(lab: Lab) -> Iterator[Figure]:
     count = 500 if lab.options.is_quick else 400_000
     result = run_bench(
-        lab,
-        "queue",
-        size=SIZE,
-        inflight=INFLIGHT,
-        workers=WORKERS,
-        at_once=AT_ONCE,
-        count=count,
+        lab, "queue", size=SIZE, inflight=INFLIGHT, workers=WORKERS, at_once=AT_ONCE, count=count
     )
     yield Figure(THROUGHPUT, "per_s", result["jobs_per_s"])
     yield Figure(THROUGHPUT, "cpu_us_each", result["cpu_us_per_job"])
