@@ -1,7 +1,6 @@
 """Lets one test run against both clients."""
 
 import asyncio
-import atexit
 import functools
 import inspect
 import itertools
@@ -12,7 +11,8 @@ from concurrent.futures import Future
 import rolecast
 import rolecast.aio
 
-from .processes import WITHIN_S, Lab
+from .harness import PATIENCE_S, Node
+from .lab import ClientLab
 
 NAMES = itertools.count()
 LOOP = asyncio.new_event_loop()
@@ -26,7 +26,7 @@ def on_loop(function, *arguments, **options):
         result = function(*arguments, **options)
         return await result if inspect.isawaitable(result) else result
 
-    result = asyncio.run_coroutine_threadsafe(call(), LOOP).result(WITHIN_S)
+    result = asyncio.run_coroutine_threadsafe(call(), LOOP).result(PATIENCE_S)
     is_async = type(result).__module__.startswith("rolecast.aio") or inspect.isasyncgen(result)
     return Blocking(result) if is_async else result
 
@@ -72,7 +72,7 @@ def in_thread(function, *arguments, **options):
             outcome.set_exception(error)
 
     threading.Thread(target=run, daemon=True).start()
-    return lambda: outcome.result(WITHIN_S)
+    return lambda: outcome.result(PATIENCE_S)
 
 
 def next_of(kind, events):
@@ -83,9 +83,8 @@ def next_of(kind, events):
 @functools.cache
 def shared_node():
     """Start one node for all tests, because an elector takes seconds to become ready."""
-    lab = Lab()
-    atexit.register(lab.close)
-    return lab, lab.node("--elector", "1/1", "--store", "store").start()
+    lab = ClientLab()
+    return lab, Node(lab, "--elector", "1/1", "--store", "store").start()
 
 
 class ClientCase(unittest.TestCase):

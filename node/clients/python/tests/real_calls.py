@@ -12,7 +12,7 @@ import rolecast.aio
 from rolecast import JobFailed, MayHaveArrived, Mesh, Message, NoReply, NotSent, Reply
 
 from .clients import RealCase, in_thread, next_of, on_loop
-from .processes import eventually, free_port
+from .harness import Node, eventually
 
 NGINX = """
 daemon off; master_process off; pid nginx.pid; error_log stderr;
@@ -108,8 +108,8 @@ class Calls(RealCase):
     def test_a_long_part_is_posted_again_when_its_job_starts_over(self):
         read = self.lab.folder / self.name
         command = f"tee {self.name} | wc -c"
-        mesh = ["--seed", self.node.address, "--listen", "127.0.0.1:0"]
-        self.addCleanup(self.lab.rolecast("work", self.name, "--with", command, *mesh).kill)
+        work = [self.lab.rolecast, "work", self.name, "--with", command]
+        self.addCleanup(self.lab.start(*work, *self.node.joining).kill)
         options = {"key": "day", "parts": 3}
         south = in_thread(self.mesh.submit, self.name, io.BytesIO(bytes(2 << 20)), **options)
         eventually(lambda: read.exists() and read.stat().st_size == 2 << 20)
@@ -124,14 +124,12 @@ class Calls(RealCase):
     def test_behind_nginx_with_tls_a_token_and_a_sub_path(self):
         nginx = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
         self.assertTrue(nginx, "this test needs nginx")
-        folder, port, token = self.lab.folder, free_port(), "t" * 32
-        (folder / "token").write_text(token)
-        (folder / "token").chmod(0o600)
-        node = self.lab.node("--http-token-file", "token", "--seed", self.node.address).start()
+        folder, port, token = self.lab.folder, self.lab.port(), "t" * 32
+        node = Node(self.lab, seed=self.node, token=token).start()
         self.addCleanup(node.process.kill)
         make = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=n"
         make += " -addext subjectAltName=IP:127.0.0.1 -keyout key.pem -out cert.pem"
-        self.assertEqual(self.lab.start(*make.split()).wait(), 0)
+        self.lab.run(*make.split())
         (folder / "nginx.conf").write_text(NGINX.format(port=port, url=node.url))
         self.lab.start(nginx, "-p", folder, "-c", "nginx.conf", "-e", "stderr")
         url, tls = (

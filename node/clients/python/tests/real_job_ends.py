@@ -12,7 +12,7 @@ import rolecast.aio
 from rolecast import JobFailed, MayHaveArrived, Mesh
 
 from .clients import Blocking, RealCase, in_thread, on_loop
-from .processes import WITHIN_S, eventually
+from .harness import PATIENCE_S, Node, eventually
 
 
 class JobCase(RealCase):
@@ -78,7 +78,7 @@ class Ends(JobCase):
 
         async def hang(job):
             try:
-                return job.text or await asyncio.sleep(WITHIN_S)
+                return job.text or await asyncio.sleep(PATIENCE_S)
             except asyncio.CancelledError:
                 was_lost.append(job.is_lost)
                 raise
@@ -122,7 +122,7 @@ class AioEnds(Ends):
 
         tickets = [self.submit(text, attempts=1, wait=False) for text in "abcd"]
         self.work(block, at_once=4, time_limit=1)
-        self.assertEqual([ticket.result(WITHIN_S).attempts for ticket in tickets], [1] * 4)
+        self.assertEqual([ticket.result(PATIENCE_S).attempts for ticket in tickets], [1] * 4)
         self.assertEqual(sorted(runs), list("abcd"))
 
     def test_a_job_that_blocks_the_loop_stops_the_heartbeats_of_no_job(self):
@@ -159,7 +159,7 @@ class AioEnds(Ends):
 
 class Restart(JobCase):
     def test_the_waits_of_both_clients_for_kept_jobs_survive_it(self):
-        node = self.lab.node("--seed", self.node.address).start()
+        node = Node(self.lab, seed=self.node).start()
         self.addCleanup(lambda: node.process.kill())
         meshes = [Mesh(node.url, patience=0), Blocking(rolecast.aio.Mesh(node.url, patience=0))]
         eventually(meshes[0].keepers)
@@ -283,7 +283,7 @@ class OtherLoops(RealCase):
         worker.expect("HI")
         worker.expect("refused")
         worker.tell()
-        self.assertEqual((worker.wait(), worker.lines), (0, ["HI", "refused"]))
+        self.assertEqual((worker.wait(), worker.output().splitlines()), (0, ["HI", "refused"]))
 
     def test_workers_in_greenlets_survive_blocking_calls_and_timeouts_and_drain(self):
         worker = self.lab.python(GEVENT, self.node.url, self.name, "greenlets")
@@ -291,7 +291,7 @@ class OtherLoops(RealCase):
             self.mesh.submit(self.name, "times out", attempts=1, timeout=15)
         ticket = self.mesh.submit(self.name, "blocks", wait=False)
         worker.expect("begun blocks")
-        worker.signal(signal.SIGTERM)
+        worker.send_signal(signal.SIGTERM)
         self.assertEqual((ticket.result(15).attempts, worker.wait()), (1, 0))
 
     def test_a_later_signal_requeues_the_job_under_gevent(self):
@@ -299,7 +299,7 @@ class OtherLoops(RealCase):
             worker = self.lab.python(GEVENT, self.node.url, self.name + where, where)
             ticket = self.mesh.submit(self.name + where, "hangs", attempts=1, wait=False)
             worker.expect("begun")
-            eventually(lambda worker=worker: worker.signal(signal.SIGTERM) or worker.popen.poll())
+            eventually(lambda worker=worker: worker.send_signal(signal.SIGTERM) or worker.code)
             self.assertEqual(worker.wait(), 143)
             eventually(lambda ticket=ticket: ticket.state() == "waiting", 5)
             ticket.cancel()

@@ -7,7 +7,7 @@ from urllib.request import urlopen
 from rolecast import Mesh
 
 from .clients import RealCase, in_thread
-from .processes import eventually
+from .harness import eventually
 
 ODD = "Zürich/<b>%41+&"
 

@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 from rolecast import Mesh, NotSent
 
 from .clients import RealCase, in_thread
-from .processes import eventually
+from .harness import eventually
 
 ODD = " Zürich/<b>%41+& "
 

@@ -4,7 +4,7 @@ import signal
 from urllib.request import urlopen
 
 from .clients import RealCase
-from .processes import eventually
+from .harness import Node, eventually
 
 HEAD = """
 import asyncio, os, signal, sys, threading, rolecast, rolecast.aio
@@ -42,7 +42,7 @@ class Workers(RealCase):
         worker = self.worker(f"{mine}work()\nprint(signal.getsignal(signal.SIGTERM) is handler)")
         ticket = self.slow_job(worker)
         waiting = self.mesh.submit(self.name, "next", wait=False)
-        worker.signal(signal.SIGTERM)
+        worker.send_signal(signal.SIGTERM)
         worker.expect("mine")
         worker.tell()
         self.assertEqual(ticket.result(10).text, "SLOW")
@@ -52,14 +52,14 @@ class Workers(RealCase):
     def test_an_idle_worker_stops_at_once(self):
         worker = self.worker("work()" + RESTORED)
         self.mesh.submit(self.name, "a")
-        worker.signal(signal.SIGTERM)
+        worker.send_signal(signal.SIGTERM)
         self.assertEqual(worker.wait(5), 0)
         worker.expect("default True")
 
     def test_workers_in_threads_drain(self):
         worker = self.worker(IN_THREADS)
         ticket = self.slow_job(worker)
-        worker.signal(signal.SIGTERM)
+        worker.send_signal(signal.SIGTERM)
         worker.tell()
         self.assertEqual(ticket.result(10).text, "SLOW")
         self.assertEqual(worker.wait(), 0)
@@ -74,11 +74,11 @@ class Workers(RealCase):
                 return f"/v1/roles/{self.name}/".encode() in clients.read()
 
         self.assertTrue(is_connected())
-        parent.signal(signal.SIGKILL)
+        parent.send_signal(signal.SIGKILL)
         eventually(lambda: not is_connected(), 5)
 
     def test_a_worker_and_a_listener_wait_for_their_node_from_the_start(self):
-        node = self.lab.node()
+        node = Node(self.lab)
         listen = "threading.Thread(target=lambda: [m.reply('here') for m in "
         listen += "rolecast.Mesh(url, patience=60).listen('ask')], daemon=True).start()\n"
         worker = self.worker(listen + "work()", node.url)
@@ -121,5 +121,5 @@ rolecast.Mesh(url).work(queue, fork)"""
         main = "threading.Thread(target=work).start(); signal.pause(); threading.Event().wait()"
         worker = self.lab.python(HEAD + BLOCKING + main, self.node.url, self.name)
         self.mesh.submit(self.name, "a")
-        worker.signal(signal.SIGTERM)
+        worker.send_signal(signal.SIGTERM)
         self.assertEqual(worker.wait(), -signal.SIGTERM)

@@ -16,8 +16,12 @@ import sys
 import time
 from collections import Counter
 from dataclasses import dataclass
+from pathlib import Path
 
-from processes import Lab, eventually
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from tests.harness import Node, eventually, exit_on_signals
+from tests.lab import ClientLab
 
 HEAD = """
 import asyncio, itertools, os, sys, time, rolecast, rolecast.aio
@@ -96,7 +100,7 @@ class Store:
 
     def owner_after(self, moment, but=None):
         """Wait for a scheduler that is the owner after this moment, and name it."""
-        eventually(lambda: (t := self.read()) and t.last > moment and t.scheduler != but, 60)
+        eventually(lambda: (t := self.read()) and t.last > moment and t.scheduler != but)
         return self.writer.scheduler
 
     def check(self):
@@ -115,25 +119,24 @@ class Scheduler:
     def __init__(self, lab, name, elector):
         self.name = name
         self._lab = lab
-        self._node = lab.node("--seed", elector.address).start()
+        self._node = Node(lab, seed=elector).start()
         self._start()
 
     def _start(self):
         self._program = self._lab.python(HEAD + SCHEDULERS[self.name], self._node.url, self.name)
 
     def disturb(self, whom, number):
-        assert self._program.popen.poll() is None, f"{self.name} ended: {self._program.lines[-9:]}"
+        assert self._program.code is None, f"{self.name} ended: {self._program.tail()}"
         if whom != "node":
-            self._program.signal(number)
+            self._program.send_signal(number)
         if whom != "program":
-            self._node.process.signal(number)
+            self._node.process.send_signal(number)
 
     def recover(self, whom, number):
         if number == signal.SIGSTOP:
             self.disturb(whom, signal.SIGCONT)
         elif whom == "node":
             self._node.process.wait()
-            self._node.process.kill()
             self._node.start()
         else:
             self._program.kill()
@@ -142,7 +145,7 @@ class Scheduler:
 
 def run(lab, file, rounds, seed):
     chance, store, faults = random.Random(seed), Store(file), Counter()
-    elector = lab.node("--elector", "1/1").start()
+    elector = Node(lab, "--elector", "1/1").start()
     schedulers = {name: Scheduler(lab, name, elector) for name in SCHEDULERS}
     # Every kind of fault comes once before any comes twice, and the first time it causes a takeover.
     for number, (whom, how) in zip(range(rounds), itertools.cycle(FAULTS), strict=False):
@@ -175,15 +178,12 @@ def main():
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    lab = Lab()
+    exit_on_signals()
     try:
-        with open(lab.folder / "writes", "w+") as file:
+        with ClientLab() as lab, open(lab.folder / "writes", "w+") as file:
             run(lab, file, options.rounds, options.seed)
     except AssertionError as error:
         sys.exit(f"{error}\nagain: {sys.argv[0]} --rounds {options.rounds} --seed {options.seed}")
-    finally:
-        lab.close()
 
 
 if __name__ == "__main__":

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from rolecast import Holding, Lost, Message, NotSent, Owner, Skipped
 
 from .clients import ClientCase, in_thread, next_of
+from .harness import eventually
 from .mock_node import BreakOff, MockNode, Respond, Stream, document, event, problem
-from .processes import eventually
 
 READ = "GET /v1/roles/cron/messages"
 RENEW = "POST /v1/claims/1/renew"
