@@ -7,23 +7,26 @@ import asyncio
 import inspect
 import itertools
 import signal
-import tempfile
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
-from pathlib import Path
+from contextlib import AsyncExitStack, suppress
+from http.client import HTTPException
 from typing import TypeVar
 
-from nodes import HOST, POLL_S, TOKENS, Mesh, Node, stall
-from programs import WITHIN_S, Call, Driver, Program, Transcript
+from harness import HOST, PATIENCE_S, Failure, Lab, Node, aio
+from nodes import TOKENS, Mesh, start
+from programs import Call, Driver, Program, Transcript
 from proxy import Proxy, Refusal, Trap
 from scenario import Scenario
-from values import Failure, Scope, Table, brief, mismatch
+from values import Scope, Table, brief, mismatch
 
 # The keys of a step that are for the runner, and are not arguments.
 _DIRECTIONS = {"do", "by", "on", "as", "gives", "fails", "start", "times", "eventually", "within"}
 # A client retries for this long unless the scenario says otherwise, so that speed does not matter.
-_PATIENCE_S = 40
+_CLIENT_PATIENCE_S = 40
+# A step fails after this long, which is less than the leases of 60 s that must not run out.
+_WITHIN_S = 45
+_POLL_S = 0.03
 # A scenario that waits this long does not count towards `--jobs` once its programs run.
 _IDLE_FROM_S = 2
 _ECHO_AFTER_S = 0.05
@@ -64,7 +67,7 @@ class Player:
         """Play all steps; `Failure` says which one failed."""
         where = "the setup"
         try:
-            async with asyncio.timeout(WITHIN_S):
+            async with asyncio.timeout(PATIENCE_S):
                 await self._set_up()
             if self.scenario.idle_s >= _IDLE_FROM_S:
                 await self._on_idle()
@@ -73,7 +76,7 @@ class Player:
                 await self._play_step(step)
         except TimeoutError:
             raise Failure(f"{where} did not finish in time") from None
-        except (Failure, OSError) as failure:
+        except (Failure, OSError, HTTPException) as failure:
             raise Failure(f"{where}: {failure}") from None
         for program in self._programs.values():
             if jobs := program.unexpected_jobs():
@@ -81,10 +84,9 @@ class Player:
 
     async def _set_up(self) -> None:
         if self.scenario.is_private:
-            folder = tempfile.TemporaryDirectory(dir=self._mesh.folder)
-            path = Path(self._cleanup.enter_context(folder))
-            self._mesh = await Mesh.create(self._mesh.binary, path, self._cleanup)
-            self._mesh.node_files = self.scenario.node_files
+            lab = Lab(self._mesh.lab.rolecast)
+            self._cleanup.push_async_callback(aio.call, lab.close)
+            self._mesh = Mesh(lab, self.scenario.node_files)
         await self._cleanup.enter_async_context(self._occupied)
         for name, settings in self._scope.expand(self.scenario.programs).items():
             await self._start_program(name, **settings)
@@ -96,11 +98,12 @@ class Player:
         proxy: bool = False,
         files: int | None = None,
         token: str | None = None,
-        patience: float = _PATIENCE_S,
+        patience: float = _CLIENT_PATIENCE_S,
     ) -> None:
         port = (await self._node(node)).port
         if proxy:
-            self._proxies[name] = Proxy(port, self._cleanup)
+            self._proxies[name] = Proxy(self._mesh.lab.port(), port)
+            self._cleanup.push_async_callback(self._proxies[name].close)
             self._proxies[name].open()
             port = self._proxies[name].port
         env = {"ROLECAST_URL": f"http://{HOST}:{port}"}
@@ -115,7 +118,7 @@ class Player:
         self._actor = self._actor_of(step)
         last_failure: Failure | None = None
         try:
-            async with asyncio.timeout(step.get("within", WITHIN_S) + step.get("seconds", 0)):
+            async with asyncio.timeout(step.get("within", _WITHIN_S) + step.get("seconds", 0)):
                 while True:
                     outcomes = await self._perform(step)
                     try:
@@ -125,7 +128,7 @@ class Player:
                         if not step.get("eventually"):
                             raise
                         last_failure = failure
-                    await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(_POLL_S)
         except TimeoutError as timeout:
             raise last_failure or timeout from None
 
@@ -193,7 +196,7 @@ class Player:
     async def _do_signal(self, name: str, twice: bool = False) -> None:
         process = self._programs[self._actor].process
         if name == "STOP":
-            await stall(process)
+            await aio.call(process.stall)
             return
         process.send_signal(signal.Signals[f"SIG{name}"])
         if twice:
@@ -206,7 +209,7 @@ class Player:
         return await self._do_exited()
 
     async def _do_exited(self) -> int:
-        return await self._programs[self._actor].process.wait()
+        return await self._programs[self._actor].exited()
 
     async def _do_elapse(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -216,36 +219,40 @@ class Player:
     async def _do_http(
         self, request: str, body: str = "", headers: Table | None = None, node: str = "main"
     ) -> Table:
-        return await (await self._node(node)).call(request, body, headers)
+        response = await aio.call((await self._node(node)).call, request, body, headers)
+        result: Table = {"status": response.status, "text": response.text}
+        with suppress(ValueError):
+            result["json"] = response.json()
+        return result
 
     async def _do_flood(self, role: str, count: int, digits: int = 0) -> Table:
         lines = "".join(f"{number:0{digits}}\n" for number in range(count))
-        outcome = await self._mesh.send_lines(role, lines.encode())
+        outcome = await self._mesh.send_lines(role, lines)
         self.transcript.add(f"runner: {brief(outcome)}")
         return outcome
 
     async def _do_stall(self, node: str = "main") -> None:
-        await stall((await self._own_node(node)).process)
+        await aio.call((await self._own_node(node)).process.stall)
 
     async def _do_resume(self, node: str = "main") -> None:
-        (await self._own_node(node)).process.send_signal(signal.SIGCONT)
+        (await self._own_node(node)).process.resume()
 
     async def _do_stop(self, node: str = "main", by_signal: str = "KILL") -> None:
         (await self._own_node(node)).process.send_signal(signal.Signals[f"SIG{by_signal}"])
         await self._do_stopped(node)
 
     async def _do_terminate(self, node: str = "main") -> None:
-        (await self._own_node(node)).process.terminate()
+        (await self._own_node(node)).process.send_signal(signal.SIGTERM)
 
     async def _do_stopped(self, node: str = "main") -> None:
         stopping = await self._own_node(node)
-        await stopping.process.wait()
+        await aio.call(stopping.process.wait)
         for proxy in self._proxies_of(stopping):
             await proxy.close()
 
     async def _do_start(self, node: str = "main") -> None:
         starting = await self._own_node(node)
-        await starting.start()
+        await start(starting)
         for proxy in self._proxies_of(starting):
             proxy.open()
 

@@ -5,19 +5,15 @@ import itertools
 import json
 import shlex
 import time
-from asyncio.subprocess import PIPE, Process
 from collections import defaultdict
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from subprocess import PIPE
 
-from nodes import kill, spawn
+from harness import PATIENCE_S, Failure, Lab, Process, aio
+from nodes import with_files
 from scenario import FEATURES
-from values import Failure, Table, shorten
-
-WITHIN_S = 45
-"""How long any step may take. Only a failing scenario waits that long."""
-
-_LINE_BYTES_MAX = 64 << 20
+from values import Table, shorten
 
 
 class Transcript:
@@ -54,7 +50,7 @@ class Driver:
         """Start the driver once, and read its greeting."""
         transcript = Transcript()
         try:
-            async with AsyncExitStack() as cleanup, asyncio.timeout(WITHIN_S):
+            async with AsyncExitStack() as cleanup, asyncio.timeout(PATIENCE_S):
                 program = await Program.start("driver", command, {}, None, transcript, cleanup)
                 hello = await program.next_event("hello")
         except (Failure, TimeoutError) as error:
@@ -85,10 +81,13 @@ class Call:
 class Program:
     """A running driver."""
 
-    def __init__(self, name: str, process: Process, transcript: Transcript) -> None:
+    def __init__(
+        self, name: str, process: Process, steps: asyncio.WriteTransport, transcript: Transcript
+    ) -> None:
         self.name = name
         self.process = process
         self.why_ended = ""
+        self._steps = steps
         self._transcript = transcript
         self._ids = itertools.count(1)
         self._pending: dict[int, asyncio.Future[Table | None]] = {}
@@ -107,10 +106,18 @@ class Program:
         cleanup: AsyncExitStack,
     ) -> "Program":
         """Start a driver, which `cleanup` kills."""
-        pipes = {"stdin": PIPE, "stdout": PIPE, "stderr": PIPE, "limit": _LINE_BYTES_MAX}
-        process = await spawn(shlex.split(command), files, env=env, **pipes)
-        cleanup.push_async_callback(kill, process)
-        return cls(name, process, transcript)
+        lab = Lab()
+        # Waiting for killed processes must not hold up other scenarios.
+        cleanup.push_async_callback(aio.call, lab.close)
+        words = [*with_files(files), *shlex.split(command)]
+        # The command may have paths that are relative to the runner's directory.
+        process = lab.start(*words, name=name, cwd=None, env=env, stdout=PIPE, stderr=PIPE)
+        steps = await aio.writer(process.child.stdin)
+        cleanup.callback(_drop, steps)
+        program = cls(name, process, steps, transcript)
+        for reader in program._readers:
+            cleanup.callback(reader.cancel)
+        return program
 
     def call(self, step: Table) -> Call:
         """Send a step."""
@@ -120,8 +127,7 @@ class Program:
         self._pending[call.id] = call.response
         line = json.dumps({"step": call.id, **step})
         self._transcript.add(f"{self.name} < {line}")
-        assert self.process.stdin is not None, "it is a pipe"
-        self.process.stdin.write(f"{line}\n".encode())
+        self._steps.write(f"{line}\n".encode())
         return call
 
     async def next_event(self, name: str) -> Table:
@@ -139,17 +145,20 @@ class Program:
 
     def close_input(self) -> None:
         """Tell the driver that there are no more steps."""
-        assert self.process.stdin is not None, "it is a pipe"
-        self.process.stdin.close()
+        self._steps.close()
+
+    async def exited(self) -> int:
+        """Wait for the exit, and return its code."""
+        return await aio.call(self.process.wait, None)
 
     async def _read(self) -> None:
-        assert self.process.stdout is not None, "it is a pipe"
+        stdout = await aio.reader(self.process.child.stdout)
         try:
-            while line := await self.process.stdout.readline():
+            while line := await stdout.readline():
                 self._transcript.add(f"{self.name} > {line.decode(errors='replace')}")
                 self._on_line(json.loads(line))
             await self._readers[1]
-            self.why_ended = f"{self.name} has exited with code {await self.process.wait()}"
+            self.why_ended = f"{self.name} has exited with code {await self.exited()}"
         except (KeyError, TypeError, ValueError):
             self.why_ended = f"{self.name} wrote a line that is neither a response nor an event"
         self._has_news.set()
@@ -164,6 +173,13 @@ class Program:
             self._has_news.set()
 
     async def _read_log(self) -> None:
-        assert self.process.stderr is not None, "it is a pipe"
-        while line := await self.process.stderr.readline():
+        stderr = await aio.reader(self.process.child.stderr)
+        while line := await stderr.readline():
             self._transcript.add(f"{self.name} ! {line.decode(errors='replace')}")
+
+
+def _drop(steps: asyncio.WriteTransport) -> None:
+    if steps.get_write_buffer_size():
+        steps.abort()
+    else:
+        steps.close()

@@ -8,11 +8,10 @@ import asyncio
 import json
 import re
 import socket
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 
-from nodes import HOST, reserve_port
-from values import Failure
+from harness import HOST, Failure
 
 POINTS = ("before-request", "in-request", "before-response", "in-response", "in-stream")
 
@@ -56,8 +55,8 @@ class Refusal:
 class Proxy:
     """Forwards connections to one node."""
 
-    def __init__(self, node_port: int, cleanup: AsyncExitStack) -> None:
-        self.port = reserve_port(cleanup)
+    def __init__(self, port: int, node_port: int) -> None:
+        self.port = port
         self.node_port = node_port
         self.trap: Trap | None = None
         self.refusal: Refusal | None = None
@@ -68,7 +67,6 @@ class Proxy:
         self.responses = bytearray()
         self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        cleanup.push_async_callback(self.close)
 
     def open(self) -> None:
         """Accept connections."""

@@ -8,7 +8,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from values import Failure, Table
+from harness import Failure
+from values import Table
 
 FEATURES = frozenset({"cancel", "interrupt", "signals", "threads"})
 """What a driver may declare, because not every language or idiom can express it."""

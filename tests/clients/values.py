@@ -5,15 +5,13 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from harness import Failure
+
 Table = dict[str, Any]
 
 _NAME = re.compile(r"(?<!\w)@(?=\w)")
 _VARIABLE = re.compile(r"\$([\w.]+)")
 _EMBEDDED = re.compile(r"\$\{([\w.]+)\}")
-
-
-class Failure(Exception):
-    """A scenario has failed, or cannot be played."""
 
 
 class Scope:
