@@ -6,21 +6,16 @@ A restart would hide a leak, so one keeper and one other daemon are never restar
 import asyncio
 import json
 import signal
-import subprocess
 import sys
-import time
 import urllib.request
-from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, BinaryIO
+from subprocess import DEVNULL
+from typing import Any
 
-from nodes import HOST, spawn
-from values import Failure
+from harness import HOST, Failure, Lab, Process, aio
 
 HERE = Path(__file__).resolve().parent
 SEEDS = ",".join(f"{HOST}:{7400 + seat}" for seat in (1, 2, 3))
-PATIENCE_S = 90
 NODE_FLAGS = ("--expose-gc", "--max-semi-space-size=2")
 """Garbage and V8's growing young generation would hide a leak, or look like one."""
 
@@ -29,20 +24,17 @@ class Reported(Exception):
     """The product has reported that an operation failed."""
 
 
-async def until(what: str, holds: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for something that the product must achieve by itself."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not await holds():
-        if time.monotonic() > deadline:
-            raise Failure(f"it did not happen within {PATIENCE_S} s that {what}")
-        await asyncio.sleep(0.1)
-
-
 class Cluster:
-    """Three keepers and two other daemons, in the current directory."""
+    """Three keepers and two other daemons, in the lab's folder, which is the current directory."""
 
-    def __init__(self, binary: str, talker: str) -> None:
-        self.binary = binary
+    def __init__(self, lab: Lab, talker: str) -> None:
+        self.lab = lab
+        lab.env |= {
+            "PYTHONPATH": str(HERE.parents[1] / "node/clients/python"),
+            "PYTHONPYCACHEPREFIX": str(lab.folder / "bytecode"),
+            "PYTHONDONTWRITEBYTECODE": "",
+            "PYTHONUNBUFFERED": "1",
+        }
         self.languages = {
             "rust": [talker],
             "python": [sys.executable, str(HERE / "programs/program.py")],
@@ -60,12 +52,12 @@ class Cluster:
 
     async def start(self) -> None:
         """Start the daemons, and wait until they and their programs are ready."""
-        await self.command("secret", "new", "--out", "mesh.secret")
+        self.lab.secret()
         for daemon in self.daemons:
             daemon.install()
         await asyncio.gather(*(daemon.start() for daemon in self.daemons))
         await asyncio.gather(*(daemon.await_programs() for daemon in self.daemons))
-        await until("the keepers are ready", self.has_all_keepers)
+        await aio.eventually(self.has_all_keepers, "the keepers to be ready")
 
     async def has_all_keepers(self) -> bool:
         """Say whether the store would survive the loss of one keeper."""
@@ -77,30 +69,22 @@ class Cluster:
         role = await self.gateway.get("/v1/kept/ledger")
         return int(json.loads(role)["expired"]) if role else 0
 
-    async def spawn(self, log: str, command: list[str], **options: Any) -> Process:
+    def spawn(self, log: str, command: list[str], **options: Any) -> Process:
         """Start a process, whose output goes to a log unless the options redirect it."""
-        env = {
-            "PYTHONPATH": str(HERE.parents[1] / "node/clients/python"),
-            "PYTHONPYCACHEPREFIX": str(Path("bytecode").resolve()),
-            "PYTHONDONTWRITEBYTECODE": "",
-            "PYTHONUNBUFFERED": "1",
-            **options.pop("env", {}),
-        }
-        with _open_log(log) as output:
-            streams: dict[str, Any] = {"stdin": DEVNULL, "stdout": output, "stderr": output}
-            return await spawn(command, env=env, **(streams | options))
+        options.setdefault("stdin", DEVNULL)
+        return self.lab.start(*command, name=log, log=self.lab.folder / f"{log}.log", **options)
 
     async def command(self, *arguments: str, at: "Daemon | None" = None) -> str:
         """Run `rolecast` on the machine of a daemon, and return its output."""
         env = {"ROLECAST_ATTACH": str((at or self.gateway).socket)}
-        command = [self.binary, *arguments]
-        process = await self.spawn("commands", command, env=env, stdout=PIPE, stderr=PIPE)
-        output, errors = await process.communicate()
-        if process.returncode not in range(10):
-            raise Failure(f"{command} crashed with {process.returncode}: {errors.decode()}")
-        if process.returncode:
-            raise Reported(" ".join(errors.decode().split()))
-        return output.decode()
+        command = [self.lab.rolecast, *arguments]
+        # The lane that has called this notices a hang.
+        ended = await aio.call(self.lab.run, *command, env=env, code=None, within=None)
+        if ended.returncode not in range(10):
+            raise Failure(f"{command} crashed with {ended.returncode}: {ended.stderr}")
+        if ended.returncode:
+            raise Reported(" ".join(ended.stderr.split()))
+        return ended.stdout
 
 
 class Daemon:
@@ -120,8 +104,7 @@ class Daemon:
 
     def install(self) -> None:
         """Mount the disk, and write the configuration."""
-        self.disk.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512m", "disk", self.disk], check=True)
+        self._cluster.lab.mount_tmpfs(self.name, size="512m")
         lines = [
             f'listen = "{HOST}:{7400 + self._number}"',
             f"seeds = {json.dumps(SEEDS.split(','))}",
@@ -148,20 +131,19 @@ class Daemon:
 
     async def start(self) -> None:
         """Start the process, and wait until it is in the mesh."""
-        command = [self._cluster.binary, "node", "--config", f"{self.name}.toml"]
-        self.process = await self._cluster.spawn(self.name, command)
+        command = [self._cluster.lab.rolecast, "node", "--config", f"{self.name}.toml"]
+        self.process = self._cluster.spawn(self.name, command)
 
         async def is_ready() -> bool:
             self.check_alive()
             return await self.get("/readyz") is not None
 
-        await until(f"{self.name} is ready", is_ready)
+        await aio.eventually(is_ready, f"{self.name} to be ready")
 
     async def restart(self, how: signal.Signals) -> None:
         """End the process with a signal, and start it again."""
         self.check_alive()
-        self.process.send_signal(how)
-        await self.process.wait()
+        await aio.call(self.process.stop, how)
         await self.start()
 
     async def await_programs(self) -> None:
@@ -171,12 +153,12 @@ class Daemon:
             states = [program["state"] for program in await self.view("programs")]
             return states == ["ready"] * len(self.programs)
 
-        await until(f"the programs of {self.name} are ready", are_ready)
+        await aio.eventually(are_ready, f"the programs of {self.name} to be ready")
 
     def check_alive(self) -> None:
         """Fail if the process has ended by itself."""
-        if self.process.returncode is not None:
-            raise Failure(f"{self.name} ended with code {self.process.returncode}")
+        if self.process.code is not None:
+            raise Failure(f"{self.name} ended with code {self.process.code}")
 
     async def get(self, path: str) -> bytes | None:
         """Return a resource, or None if the node does not serve it now."""
@@ -195,7 +177,3 @@ class Daemon:
         """Return a list under /v1, which is empty if the node does not serve it now."""
         response = json.loads(await self.get(f"/v1/{resource}") or "{}")
         return list(response.get(resource.rpartition("/")[2], []))
-
-
-def _open_log(name: str) -> BinaryIO:
-    return Path(f"{name}.log").open("ab")

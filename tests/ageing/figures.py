@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster import PATIENCE_S, Daemon
+from cluster import Daemon
+from harness import PATIENCE_S, Failure
 from turnover import Lane
-from values import Failure
 
 
 class Figure(NamedTuple):

@@ -10,7 +10,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 
-from values import Failure
+from harness import Failure
 
 AT_LEAST_ONCE = {"queues", "consumers", "ids"}
 ARRIVAL_WITHIN_S = 70

@@ -11,11 +11,11 @@ It runs them concurrently, and writes these lines:
 """
 
 import asyncio
-from asyncio.subprocess import PIPE, Process
+from subprocess import PIPE
 
 from cluster import SEEDS, Cluster, Reported
+from harness import Failure, Process, aio
 from ledger import Ledger
-from values import Failure
 
 RUST = ("attached", "full")
 RECEIVERS = (*RUST, "python", "typescript")
@@ -27,6 +27,8 @@ class Resident:
     """One such program."""
 
     process: Process
+    _orders: asyncio.WriteTransport
+    _lines: asyncio.StreamReader
 
     def __init__(self, name: str, ledger: Ledger) -> None:
         self.name = name
@@ -44,22 +46,21 @@ class Resident:
         env = {"ROLECAST_URL": node.url, "ROLECAST_ATTACH": str(node.socket)}
         if self.name != "attached":
             env["ROLECAST_SEED"] = SEEDS
-        self.process = await cluster.spawn(self.name, command, env=env, stdin=PIPE, stdout=PIPE)
-        assert self.process.stdout
-        if await self.process.stdout.readline() != b"ready\n":
+        self.process = cluster.spawn(self.name, command, env=env, stdin=PIPE, stdout=PIPE)
+        self._orders = await aio.writer(self.process.child.stdin)
+        self._lines = await aio.reader(self.process.child.stdout)
+        if await self._lines.readline() != b"ready\n":
             raise Failure(f"the program {self.name} did not start")
 
     async def execute(self, kind: str, id: str, peer: str) -> None:
         """Give an order, and wait for its outcome."""
-        assert self.process.stdin
         outcome = self._outcomes[id] = asyncio.get_running_loop().create_future()
-        self.process.stdin.write(f"{kind} {id} {peer}\n".encode())
+        self._orders.write(f"{kind} {id} {peer}\n".encode())
         await asyncio.shield(outcome)
 
     async def follow(self) -> None:
         """Read the program's output for ever."""
-        assert self.process.stdout
-        async for line in self.process.stdout:
+        async for line in self._lines:
             match line.decode().rstrip("\n").split(" ", 2):
                 case ["got", id]:
                     self._ledger.receive(id, self.name)
@@ -71,4 +72,4 @@ class Resident:
                     self._outcomes.pop(id).set_exception(Reported(reason))
                 case _:
                     raise Failure(f"the program {self.name} wrote {line!r}")
-        raise Failure(f"the program {self.name} ended with code {await self.process.wait()}")
+        raise self.process.failure(f"ended with code {await aio.call(self.process.wait)}")

@@ -11,10 +11,10 @@ from functools import partial
 from itertools import cycle
 
 from cluster import Reported
+from harness import Failure
 from ledger import Ledger
 from residents import NURSERY, RECEIVERS, RUST, Resident
 from upkeep import Operator
-from values import Failure
 
 PER_HOUR = {
     "names": 1_000_000,

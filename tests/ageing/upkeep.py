@@ -10,9 +10,8 @@ from contextlib import ExitStack, nullcontext, suppress
 from itertools import cycle
 from pathlib import Path
 
-from cluster import SEEDS, Cluster, Daemon, Reported, until
-from nodes import HOST, kill, stall
-from values import Failure
+from cluster import SEEDS, Cluster, Daemon, Reported
+from harness import HOST, Failure, aio
 
 WITH_SECRET = ("--secret-file", "mesh.secret", "--seed", SEEDS.split(",")[0])
 SHORTAGE_S = 2
@@ -49,17 +48,22 @@ class Operator:
     async def crash_member(self, id: str) -> None:
         """Kill a process that has joined or attached."""
         gateway = self._cluster.gateway
-        command = [self._cluster.binary, "listen", id, *(WITH_SECRET if _number(id) % 2 else ())]
+        command = [
+            self._cluster.lab.rolecast,
+            "listen",
+            id,
+            *(WITH_SECRET if _number(id) % 2 else ()),
+        ]
         env = {"ROLECAST_ATTACH": str(gateway.socket)}
-        process = await self._cluster.spawn("crashed", command, env=env)
+        process = self._cluster.spawn("crashed", command, env=env)
 
         async def has_joined() -> bool:
-            if process.returncode is not None:
-                raise Reported(f"`rolecast listen` ended with code {process.returncode}")
+            if process.code is not None:
+                raise Reported(f"`rolecast listen` ended with code {process.code}")
             return b'"holders":["' in (await gateway.get(f"/v1/roles/{id}") or b"")
 
-        await until(f"{id} joins", has_joined)
-        await kill(process)
+        await aio.eventually(has_joined, f"{id} to join")
+        await aio.call(process.kill)
 
     async def use_credential(self, id: str, peer: str) -> None:
         """Issue a credential, send a message with it, and revoke it."""
@@ -87,7 +91,7 @@ class Operator:
             return bool(holders) and not behind
 
         try:
-            await until(f"all members have the secrets {secrets}", has_spread)
+            await aio.eventually(has_spread, f"all members to have the secrets {secrets}")
         except Failure as failure:
             raise Failure(f"{failure}; these have not: {behind}") from failure
 
@@ -120,7 +124,7 @@ class Operator:
         """Restart a keeper, as soon as the others can do without it."""
         async with self._keeper_trouble:
             await next(self._restarted_keepers).restart(_signal_for(id))
-            await until("the restarted keeper is back", self._cluster.has_all_keepers)
+            await aio.eventually(self._cluster.has_all_keepers, "the restarted keeper to be back")
 
     async def restart_daemon(self, id: str) -> None:
         """Restart the daemon that is no keeper."""
@@ -132,7 +136,9 @@ class Operator:
         """Cause the next kind of shortage, from which the nodes must recover by themselves."""
         async with self._keeper_trouble:
             await next(self._shortages)()
-            await until("the keepers recover from a shortage", self._cluster.has_all_keepers)
+            await aio.eventually(
+                self._cluster.has_all_keepers, "the keepers to recover from a shortage"
+            )
 
     async def _burst(self) -> None:
         with ExitStack() as connections:
@@ -169,9 +175,9 @@ class Operator:
         seconds = SHORTAGE_S if daemon in self._cluster.lasting else self._long_stall_s
         async with self._edge_trouble if daemon is self._cluster.edge else nullcontext():
             daemon.check_alive()
-            await stall(daemon.process)
+            await aio.call(daemon.process.stall)
             await asyncio.sleep(seconds)
-            daemon.process.send_signal(signal.SIGCONT)
+            daemon.process.resume()
 
 
 def _fill(path: Path) -> None:
