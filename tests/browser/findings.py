@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from harness import Browser, expect, passed
+from checks import expect, passed
+from harness.browser import Browser
 
 Json = dict[str, Any]
 

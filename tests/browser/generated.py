@@ -24,7 +24,8 @@ from rolecast_api.api.queues import cancel_ticket, done, follow_ticket, reject, 
 from rolecast_api.api.roles import ask, release_claim, renew_claim, reply, send
 from rolecast_api.types import File
 
-from harness import PATIENCE_S, Failure, body_of, next_event, passed, request, soon
+from checks import body_of, next_event, passed, request
+from harness import PATIENCE_S, Failure, eventually
 
 T = TypeVar("T")
 
@@ -154,10 +155,9 @@ def check_kept(client: Client) -> None:
     job = expect(models.Job, take.sync(role, client=client, as_="billing", wait=WAIT))
     same(job.position, position)
     same(reject.sync(job.job, client=client, body=file(b"no stock")), None)
-    letters = soon(
-        "it is a dead letter",
+    letters = eventually(
         lambda: expect(models.DeadLetters, dead_letters.sync(role, client=client)).dead,
-        bool,
+        "it is a dead letter",
     )
     same(letters[0].reason, "no stock")
     same(expect(models.SentAgain, send_again.sync(role, client=client)).again, 1)

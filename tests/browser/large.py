@@ -12,28 +12,25 @@ from __future__ import annotations
 
 import json
 import os
-import resource
-import signal
 import sys
 import time
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
-from harness import (
-    Browser,
-    Failure,
+from checks import (
     Mesh,
     await_keeper,
     await_live,
     body_of,
     check_console,
     expect,
+    keep_polling,
     main,
     passed,
     request,
-    soon,
 )
+from harness import Failure, Lab, eventually, raise_file_limit
+from harness.browser import Browser
 
 IS_THOROUGH = "ROLECAST_THOROUGH" in os.environ
 ROLES = 50_000 if IS_THOROUGH else 5_000
@@ -78,10 +75,10 @@ def check_roles(browser: Browser, holder: str) -> None:
     prefix = LAST_ROLE[:-1]
     browser.write("#filter", prefix)
     found = [prefix, *(f"{prefix}{digit}" for digit in range(10))]
-    soon("the roles that match", lambda: browser.texts(names), found.__eq__)
+    eventually(lambda: browser.texts(names), "the roles that match", until=found.__eq__)
     browser.click("#role-table tbody:last-child button")
     members = "#member-table .name"
-    soon("its holders", lambda: browser.texts(members), [holder[:10]].__eq__)
+    eventually(lambda: browser.texts(members), "its holders", until=[holder[:10]].__eq__)
     browser.write("#role", LAST_ROLE)
     browser.shows("#holders", "1 holder")
     browser.write("#role", "user:*")
@@ -130,10 +127,10 @@ def check_flood(browser: Browser, url: str) -> None:
         time.sleep(max(0, start + number / 10 - time.monotonic()))
         call(url, f"{send}/batch?if_nobody=drop", batch)
     rate = 250_000 / (time.monotonic() - start)
-    soon(
-        "the page has read all messages, or has given up",
+    eventually(
         lambda: browser.text("#tail-state") + " " + browser.text("#tail-count"),
-        lambda text: "250,000" in text or "faster than this tab" in text,
+        "the page has read all messages, or has given up",
+        until=lambda text: "250,000" in text or "faster than this tab" in text,
     )
     state = f"{browser.text('#tail-state')} {browser.text('#tail-count')}"
     passed(f"{rate:,.0f} messages a second: {longest_task(browser)}; {state}")
@@ -151,11 +148,13 @@ def check_flood(browser: Browser, url: str) -> None:
     for _ in range(20):
         call(url, f"{send}?if_nobody=drop", b"\xff" * (7 << 20))
     browser.shows("#tail-state", "messages arrive faster than this tab can read")
-    soon("the subscribers", lambda: call(url, "GET v1/roles/flood")["subscribers"], [].__eq__)
+    eventually(
+        lambda: call(url, "GET v1/roles/flood")["subscribers"], "the subscribers", until=[].__eq__
+    )
     passed("a tab that has fallen behind stops watching")
 
 
-def add_queues(stack: ExitStack, url: str) -> None:
+def add_queues(url: str) -> None:
     """Every other queue has a worker, and the rest have a scheduled job."""
 
     def with_worker() -> int:
@@ -166,33 +165,32 @@ def add_queues(stack: ExitStack, url: str) -> None:
         job = f"POST v1/queues/queue-{number}/jobs?keep=1h&delay=30m&wait=0"
         call(url, job, status=202)
     for workers, number in enumerate(range(0, QUEUES, 2), 1):
-        request(stack, url, f"POST v1/queues/queue-{number}/take?wait=60")
+        keep_polling(url, f"queue-{number}")
         if workers % 250 == 0 or workers == QUEUES // 2:
-            soon("the queues with a worker", with_worker, workers.__eq__)
+            eventually(with_worker, "the queues with a worker", until=workers.__eq__)
 
 
-def check_large(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
+def check_large(lab: Lab, browser_name: str) -> None:
     # Each worker waits on a connection of its own.
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    mesh = Mesh(rolecast, directory, stack)
-    config = directory / "roles.toml"
+    raise_file_limit()
+    mesh = Mesh(lab)
+    config = lab.folder / "roles.toml"
     config.write_text(f"roles = {json.dumps([f'user:{n}' for n in range(ROLES)])}")
     # A node takes up its roles much faster while it is alone.
     _, holder = mesh.start("holder", "node", "--config", str(config))
-    store = ("--elector", "1/1", "--store", str(directory / "store"))
+    store = ("--elector", "1/1", "--store", str(lab.folder / "store"))
     url = mesh.start("keeper", "node", "--http", "127.0.0.1:0", *store)[1]["http"]
     small, _ = mesh.start("small", "node", "--role", f"user:{ROLES - 2}", "--role", "vault")
-    browser = Browser(browser_name, directory, stack)
-    await_keeper(stack, url)
-    add_queues(stack, url)
-    soon("the roles", lambda: call(url, f"GET v1/roles/{LAST_ROLE}")["holders"], len)
+    browser = Browser(lab, browser_name)
+    await_keeper(lab, url)
+    add_queues(url)
+    eventually(lambda: call(url, f"GET v1/roles/{LAST_ROLE}")["holders"], "the roles")
 
     browser.devtools("Page.addScriptToEvaluateOnNewDocument", {"source": RECORDER})
     browser.open(url)
     await_live(browser)
     browser.shows("#lists", "Members 3")
-    small.end(signal.SIGKILL)
+    small.kill()
     check_roles(browser, holder["node"])
     check_queues(browser)
     # Its other role has a holder that the page does not see in its list of members.

@@ -10,23 +10,10 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 import sys
-from contextlib import ExitStack
-from pathlib import Path
 
-from harness import (
-    PATIENCE_S,
-    Failure,
-    Mesh,
-    Missing,
-    await_keeper,
-    body_of,
-    main,
-    passed,
-    request,
-    soon,
-)
+from checks import Mesh, await_keeper, body_of, main, passed, request
+from harness import Failure, Lab, eventually
 
 # A family of metrics appears only when the node has what it measures.
 FAMILIES = (
@@ -39,43 +26,34 @@ FAMILIES = (
 )
 
 
-def check_metrics(rolecast: str, _: str, directory: Path, stack: ExitStack) -> None:
+def check_metrics(lab: Lab, _: str) -> None:
     if shutil.which("promtool") is None:
-        raise Missing("promtool not found: it is in the Debian package prometheus.")
+        raise Failure("promtool not found: it is in the Debian package prometheus.")
     # The program ends by itself, since programs outlive their daemon.
-    config = directory / "node.toml"
+    config = lab.folder / "node.toml"
     config.write_text(
         "attach = 'host.sock'\nstate-dir = 'state'\nelector = '1/1'\nstore = 'store'\n"
         "[program.broken]\ncommand = ['false']\n"
     )
-    mesh = Mesh(rolecast, directory, stack)
+    mesh = Mesh(lab)
     http = ("--http", "127.0.0.1:0")
     url = mesh.start("daemon", "node", "--config", str(config), *http)[1]["http"]
 
-    submit = request(stack, url, "POST v1/queues/resize/jobs")
-    job = json.loads(body_of(request(stack, url, "POST v1/queues/resize/take?wait=9")))
-    body_of(request(stack, url, f"POST v1/jobs/{job['job']}/done"), 204)
+    submit = request(lab, url, "POST v1/queues/resize/jobs")
+    job = json.loads(body_of(request(lab, url, "POST v1/queues/resize/take?wait=60")))
+    body_of(request(lab, url, f"POST v1/jobs/{job['job']}/done"), 204)
     body_of(submit)
 
-    await_keeper(stack, url)
-    body_of(request(stack, url, "POST v1/roles/orders/messages?keep=1h"))
-    body_of(request(stack, url, "POST v1/queues/orders/take?as=billing&wait=9"))
+    await_keeper(lab, url)
+    body_of(request(lab, url, "POST v1/roles/orders/messages?keep=1h"))
+    body_of(request(lab, url, "POST v1/queues/orders/take?as=billing&wait=60"))
 
-    metrics = soon(
+    metrics = eventually(
+        lambda: body_of(request(lab, url, "GET metrics")).decode(),
         f"the metrics include {FAMILIES}",
-        lambda: body_of(request(stack, url, "GET metrics")).decode(),
-        lambda text: all(f"\n{family}" in text for family in FAMILIES),
+        until=lambda text: all(f"\n{family}" in text for family in FAMILIES),
     )
-    checked = subprocess.run(
-        ["promtool", "check", "metrics"],
-        check=False,
-        input=metrics,
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE_S,
-    )
-    if checked.returncode != 0:
-        raise Failure(f"promtool says:\n{checked.stdout}{checked.stderr}")
+    lab.run("promtool", "check", "metrics", input=metrics)
     passed(f"promtool accepts {metrics.count('# TYPE')} metrics")
 
 

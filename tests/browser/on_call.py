@@ -12,13 +12,10 @@ import json
 import sys
 import time
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
-from findings import check_findings
-from harness import (
+from checks import (
     MARKUP,
-    Browser,
     Mesh,
     await_keeper,
     await_live,
@@ -27,11 +24,12 @@ from harness import (
     enter_token,
     expect,
     main,
-    output,
     passed,
     request,
-    soon,
 )
+from findings import check_findings
+from harness import Lab, eventually
+from harness.browser import Browser
 
 ADMIN = "sixteen-letters-or-more"
 LIMITED = "another-sixteen-letters"
@@ -53,7 +51,7 @@ class Api:
             return json.loads(body_of(connection, status) or "null")
 
     def fail_next(self, queue: str, end: str) -> None:
-        job = self.call(f"POST v1/queues/{queue}/take?wait=10")["job"]
+        job = self.call(f"POST v1/queues/{queue}/take?wait=60")["job"]
         self.call(f"POST v1/jobs/{job}/{end}", MARKUP.encode(), 204)
 
     def subscribers(self, role: str) -> list[str]:
@@ -77,7 +75,7 @@ def check_live_view(browser: Browser, api: Api) -> None:
     api.call("POST v1/roles/orders:newer/messages", b"another role")
     api.call(send, MARKUP.encode())
     api.call(send, b"\xff\x00")
-    soon("the messages", lambda: payloads(browser), ["ff 00", MARKUP].__eq__)
+    eventually(lambda: payloads(browser), "the messages", until=["ff 00", MARKUP].__eq__)
 
     browser.click("#tail-pause")
     api.call(send, b"during the pause")
@@ -85,9 +83,9 @@ def check_live_view(browser: Browser, api: Api) -> None:
     browser.click("#tail-pause")
     api.call(send, b"after the pause")
     shown = ["after the pause", "ff 00", MARKUP]
-    soon("the messages", lambda: payloads(browser), shown.__eq__)
+    eventually(lambda: payloads(browser), "the messages", until=shown.__eq__)
     browser.click("#tail-stop")
-    soon("the subscribers", lambda: api.subscribers("orders:new"), [].__eq__)
+    eventually(lambda: api.subscribers("orders:new"), "the subscribers", until=[].__eq__)
     passed("the live view shows a role without holding it, pauses and stops")
 
 
@@ -97,7 +95,7 @@ def check_live_limits(browser: Browser, api: Api) -> None:
     batch = [{"payload": str(number)} for number in range(500)]
     api.call(f"{send}/batch", json.dumps({"messages": batch}).encode())
     newest = [str(number) for number in range(499, 399, -1)]
-    soon("the newest messages", lambda: payloads(browser), newest.__eq__)
+    eventually(lambda: payloads(browser), "the newest messages", until=newest.__eq__)
     api.call(send, b"x" * (1 << 20))
     browser.shows("#tail-list", "1.0 MiB, shortened")
     expect("the length of the text", len(payloads(browser)[0]), 2_000)
@@ -107,7 +105,7 @@ def check_live_limits(browser: Browser, api: Api) -> None:
     passed("the live view keeps 100 messages, shortens them, and fetches no payload")
 
     browser.open("about:blank")
-    soon("the subscribers", lambda: api.subscribers("orders:new"), [].__eq__)
+    eventually(lambda: api.subscribers("orders:new"), "the subscribers", until=[].__eq__)
     passed("leaving the page ends the live view")
 
 
@@ -119,18 +117,18 @@ def cause_trouble(api: Api, mesh: Mesh) -> None:
     api.call(f"{mail}&id=welcome&back_off=10m..10m", status=202)
     api.fail_next("mail", "failed")
     api.call(f"{mail}&id=receipt", status=202)
-    api.call("POST v1/queues/mail/take?wait=10")
+    api.call("POST v1/queues/mail/take?wait=60")
     api.call(f"{mail}&id=reminder&delay=30m", status=202)
     api.call("POST v1/queues/invoices/jobs?keep=1h&wait=0", status=202)
     api.call("POST v1/queues/invoices/jobs?wait=0", status=202)
     api.call("POST v1/queues/later/jobs?keep=1h&wait=0&delay=30m", status=202)
     api.call("POST v1/roles/orders/messages?keep=1h")
-    api.call("POST v1/queues/orders/take?as=billing&wait=10")
+    api.call("POST v1/queues/orders/take?as=billing&wait=60")
 
-    credential = str(mesh.directory / "shop.credential")
-    issue = [mesh.rolecast, "credential", "new", "--name", "shop", "--for", "3d"]
-    secret = ["--secret-file", str(mesh.secret)]
-    output([*issue, "--hold", "shop", "--out", credential, *secret])
+    credential = str(mesh.lab.folder / "shop.credential")
+    issue = [mesh.lab.rolecast, "credential", "new", "--name", "shop", "--for", "3d"]
+    secret = ["--secret-file", str(mesh.lab.secret())]
+    mesh.lab.run(*issue, "--hold", "shop", "--out", credential, *secret)
     mesh.start("shop", "listen", "shop", "--credential", credential)
 
 
@@ -141,7 +139,7 @@ def check_alerts(browser: Browser) -> None:
         "The role mail has 1 dead letter.",
     ]
     texts = "#trouble-list p > :first-child"
-    soon("the findings", lambda: browser.texts(texts), wrong.__eq__)
+    eventually(lambda: browser.texts(texts), "the findings", until=wrong.__eq__)
     expect("the summary", browser.text("#trouble-summary"), "3 problems.")
     expect("the title", browser.run("return document.title")[:4], "(3) ")
     passed("the top of the page names what is wrong, and nothing else")
@@ -159,7 +157,7 @@ def check_queues(browser: Browser) -> None:
         ["mail", "0", "1", "1", "1"],
         ["orders as billing", "0", "1", "0", "0"],
     ]
-    soon("the queues", rows, queues.__eq__)
+    eventually(rows, "the queues", until=queues.__eq__)
     browser.click("#trouble-list li:first-child button")
     browser.shows("#queue-table .chosen", "No job is running, retrying or scheduled")
     browser.press(ARROW_DOWN + ARROW_DOWN + ENTER)
@@ -168,7 +166,7 @@ def check_queues(browser: Browser) -> None:
         *("retrying", "welcome mail@2", MARKUP),
         *("scheduled", "reminder mail@4", ""),
     ]
-    soon("the jobs", lambda: browser.texts(".jobs :is(b, .id, pre)"), jobs.__eq__)
+    eventually(lambda: browser.texts(".jobs :is(b, .id, pre)"), "the jobs", until=jobs.__eq__)
     expect("the images", browser.texts("img"), [])
     passed("each queue has one row, which opens by keyboard to its jobs and errors")
 
@@ -180,7 +178,7 @@ def check_phone(browser: Browser) -> None:
         const parts = document.querySelectorAll("html, section, .scroll, .queue td, .details td");
         return [...parts].filter((part) => part.scrollWidth > part.clientWidth).map((part) => part.outerHTML.slice(0, 80));
     """
-    soon("what is too wide", lambda: browser.run(script), [].__eq__)
+    eventually(lambda: browser.run(script), "what is too wide", until=[].__eq__)
     browser.devtools("Emulation.clearDeviceMetricsOverride", {})
     passed("nothing is cut off at the width of a phone")
 
@@ -223,19 +221,19 @@ def check_limited_token(browser: Browser) -> None:
     passed("with a limited token, the page says what it may not see, and asks once")
 
 
-def check_on_call(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
-    mesh = Mesh(rolecast, directory, stack)
-    (directory / "token").write_text(ADMIN)
-    (directory / "tokens").write_text(f"[shop]\ntoken='{LIMITED}'\nhold=['shop']\n")
+def check_on_call(lab: Lab, browser_name: str) -> None:
+    mesh = Mesh(lab)
+    (lab.folder / "token").write_text(ADMIN)
+    (lab.folder / "tokens").write_text(f"[shop]\ntoken='{LIMITED}'\nhold=['shop']\n")
     _, started = mesh.start(
         *("keeper", "node", "--http", "127.0.0.1:0"),
-        *("--elector", "1/1", "--store", str(directory / "store")),
-        *("--http-token-file", str(directory / "token")),
-        *("--http-tokens", str(directory / "tokens")),
+        *("--elector", "1/1", "--store", str(lab.folder / "store")),
+        *("--http-token-file", str(lab.folder / "token")),
+        *("--http-tokens", str(lab.folder / "tokens")),
     )
-    api = Api(stack, started["http"])
-    browser = Browser(browser_name, directory, stack)
-    await_keeper(stack, api.url, api.fields)
+    api = Api(lab, started["http"])
+    browser = Browser(lab, browser_name)
+    await_keeper(lab, api.url, api.fields)
     browser.open(api.url)
     enter_token(browser, ADMIN)
     browser.shows("#trouble-summary", "Nothing is wrong.")
@@ -253,10 +251,9 @@ def check_on_call(rolecast: str, browser_name: str, directory: Path, stack: Exit
     check_alerts(browser)
     check_queues(browser)
     check_phone(browser)
-    soon(
-        "the node has sampled the burst",
+    eventually(
         lambda: api.call(f"GET v1/rates?since={sent_ms:.0f}")["samples"],
-        len,
+        "the node has sampled the burst",
     )
     browser.call("POST", "/refresh", {})
     check_rates(browser, api)

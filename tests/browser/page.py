@@ -13,33 +13,29 @@ import functools
 import json
 import re
 import shlex
-import signal
 import sys
 import time
 import urllib.parse
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import Any
 
-from harness import (
+from checks import (
     MARKUP,
-    Browser,
-    Failure,
     Mesh,
-    Process,
     await_keeper,
     await_live,
     body_of,
     check_console,
     enter_token,
+    keep_polling,
     main,
     next_event,
-    output,
     passed,
     request,
-    soon,
 )
+from harness import Failure, Lab, Process, eventually
+from harness.browser import Browser
 
 REPLY = f"not today {MARKUP}"
 INTERNAL = "rolecast:"
@@ -71,13 +67,13 @@ def check_members(browser: Browser, mesh: Mesh) -> None:
     members = mesh.members()
     nodes = sorted(member["node"] for member in members)
     # The command that asked was a member as well, for a moment.
-    soon(f"the page's members are {nodes}", lambda: shown_nodes(browser), nodes.__eq__)
+    eventually(lambda: shown_nodes(browser), f"the page's members are {nodes}", until=nodes.__eq__)
     for member in members:
         told = {key: member[key] for key in ("node", "site", "addr")}
         told["host"] = member["host"] or "127.0.0.1"
         told["roles"] = [role for role in member["roles"] if INTERNAL not in role]
         browser.click(f"#member-table .name[title='{member['node']}']")
-        soon(f"the page shows {told}", lambda: chosen_member(browser), told.__eq__)
+        eventually(lambda: chosen_member(browser), f"the page shows {told}", until=told.__eq__)
         browser.click("#member-table .chosen .name")
     passed(f"the table shows the {len(members)} members that `rolecast members` names")
 
@@ -87,9 +83,9 @@ def check_roles(browser: Browser, role: str, holders: list[str]) -> None:
     browser.click("#lists [value=roles]")
     browser.write("#filter", role)
     names = "#role-table td:first-child button"
-    soon("the filter leaves one role", lambda: browser.texts(names), [role].__eq__)
+    eventually(lambda: browser.texts(names), "the filter leaves one role", until=[role].__eq__)
     browser.click(names)
-    soon(f"the holders of {role}", lambda: shown_nodes(browser), sorted(holders).__eq__)
+    eventually(lambda: shown_nodes(browser), f"the holders of {role}", until=sorted(holders).__eq__)
     browser.write("#filter", " ")
     passed(f"the list of roles leads to the {len(holders)} holders of {role}")
 
@@ -99,9 +95,9 @@ def check_send(browser: Browser, listeners: list[Process]) -> None:
     browser.write("#payload", "hello from the page")
     browser.click("#submit")
     for listener in listeners:
-        listener.find(r'"kind":"multicast".*"payload":"(hello from the page)"')
+        listener.expect(re.compile('"kind":"multicast".*"payload":"hello from the page"').search)
     answer = f"Sent to {len(listeners)} holders."
-    soon(f"the page says {answer!r}", lambda: browser.text("#answer"), answer.__eq__)
+    eventually(lambda: browser.text("#answer"), f"the page says {answer!r}", until=answer.__eq__)
     passed(f"a message from the form arrives at {len(listeners)} processes")
 
 
@@ -109,7 +105,11 @@ def check_ask(browser: Browser) -> None:
     browser.click("input[value=ask]")
     browser.write("#payload", "may I?")
     browser.click("#submit")
-    soon(f"the page shows the reply {REPLY!r}", lambda: browser.text("#answer pre"), REPLY.__eq__)
+    eventually(
+        lambda: browser.text("#answer pre"),
+        f"the page shows the reply {REPLY!r}",
+        until=REPLY.__eq__,
+    )
     passed("a request from the form shows the reply")
 
 
@@ -137,7 +137,7 @@ def check_headers(browser: Browser, url: str) -> None:
         browser.shows("#answer", "Sent to")
 
         browser.click("input[value=ask]")
-        soon("a request", lambda: browser.text("#holders"), "1 holder".__eq__)
+        eventually(lambda: browser.text("#holders"), "a request", until="1 holder".__eq__)
         browser.click("#submit")
         line = f"POST v1/requests/{next_event(holder, 'message')['request']}/reply"
         fields = {"Rolecast-Headers": urllib.parse.urlencode(headers)}
@@ -158,10 +158,10 @@ def check_markup(browser: Browser, mesh: Mesh, node: str, title: str) -> None:
     browser.click(f"#member-table .name[title='{node}']")
     # Markup sorts before letters.
     queue = "#queue-table tbody button"
-    soon("the page shows the queue", lambda: browser.text(queue), MARKUP.__eq__)
+    eventually(lambda: browser.text(queue), "the page shows the queue", until=MARKUP.__eq__)
     browser.click(queue)
     # The job fails, as it should, and so does the command.
-    output(mesh.command("submit", MARKUP, "--attempts", "1"), code=1)
+    mesh.lab.run(*mesh.command("submit", MARKUP, "--attempts", "1"), code=1)
     for place in (
         "#member-table .chosen .member",
         "#member-table .details",
@@ -194,17 +194,17 @@ def start_clients(stack: ExitStack, url: str) -> int:
         connection = request(stack, url, f"GET v1/roles/{path}", agent=agent)
         streams.append(stack.enter_context(connection.getresponse()))
     for _ in range(2):
-        request(stack, url, "POST v1/queues/idle/take?wait=60", agent="worker")
+        keep_polling(url, "idle", agent="worker")
     next_event(streams[2], "owner")
     return int(next_event(streams[0], "owner")["fence"])
 
 
 def check_owners(browser: Browser, node: str, fence: int) -> None:
     owner = ["cron", f"{node[:10]} on rack-1", str(fence)]
-    soon(
-        f"the unique roles include {owner}",
+    eventually(
         lambda: [row[:3] for row in browser.rows("#owner-table")],
-        lambda rows: owner in rows,
+        f"the unique roles include {owner}",
+        until=lambda rows: owner in rows,
     )
     passed("the page names the owner of a unique role, its host and its fence")
 
@@ -215,7 +215,9 @@ def check_clients(browser: Browser) -> None:
         return {row[0].split()[0]: (row[1], row[2].split()[0]) for row in rows}
 
     clients = {"scheduler": ("claims cron, reads news", "2"), "worker": ("works on idle", "2")}
-    soon(f"the clients include {clients}", read, lambda shown: clients.items() <= shown.items())
+    eventually(
+        read, f"the clients include {clients}", until=lambda shown: clients.items() <= shown.items()
+    )
     passed("the page groups connections by client, and says what each client does")
 
 
@@ -223,7 +225,7 @@ def check_chart(browser: Browser, stack: ExitStack, url: str) -> None:
     """Three jobs have waited since the page opened; the chart remembers that when they are done."""
     browser.shows("#queue-table", "up to 3 waiting")
     for _ in range(3):
-        take = request(stack, url, "POST v1/queues/resize/take?wait=5")
+        take = request(stack, url, "POST v1/queues/resize/take?wait=60")
         job = json.loads(body_of(take))["job"]
         body_of(request(stack, url, f"POST v1/jobs/{job}/done"), 204)
     browser.shows("#queue-table", "up to 3 waiting3 done, up to")
@@ -231,11 +233,13 @@ def check_chart(browser: Browser, stack: ExitStack, url: str) -> None:
         const row = [...document.querySelectorAll("#queue-table .queue")].find((row) => row.querySelector(".name").textContent === "resize");
         return [...row.querySelectorAll("path")].map((path) => path.getBBox().height);
     """
-    soon("the chart has two curves", lambda: browser.run(script), all)
+    eventually(lambda: browser.run(script), "the chart has two curves", until=all)
     widths = "return ['queues', 'send'].map((id) => document.getElementById(id).offsetWidth)"
-    soon("the queues are wide", lambda: browser.run(widths), lambda w: w[0] > w[1])
-    soon(
-        "the trouble is over", lambda: browser.text("#troubles").strip(), "Nothing is wrong.".__eq__
+    eventually(lambda: browser.run(widths), "the queues are wide", until=lambda w: w[0] > w[1])
+    eventually(
+        lambda: browser.text("#troubles").strip(),
+        "the trouble is over",
+        until="Nothing is wrong.".__eq__,
     )
     passed("a queue's chart shows the jobs that waited and those that were done")
 
@@ -258,13 +262,13 @@ def check_address(browser: Browser, node: str) -> None:
     """A user who opens the page's address sees the member that was chosen, and internal roles."""
     browser.click(f"#member-table .name[title='{node}']")
     read = functools.partial(browser.run, "return location.href")
-    address = soon("the address names the node", read, lambda url: node in url)
+    address = eventually(read, "the address names the node", until=lambda url: node in url)
     browser.open("about:blank")
     browser.open(address)
     script = "return document.querySelector('#member-table .chosen .name')?.title"
-    soon("the address leads there", lambda: browser.run(script), node.__eq__)
+    eventually(lambda: browser.run(script), "the address leads there", until=node.__eq__)
     browser.shows("#member-table", INTERNAL)
-    soon("the page follows events", lambda: browser.text("#event-list"), len)
+    eventually(lambda: browser.text("#event-list"), "the page follows events")
     passed("the page's address restores the chosen member and the internal roles")
 
 
@@ -272,14 +276,18 @@ def check_killed(browser: Browser, process: Process, node: str) -> None:
     if node not in shown_nodes(browser):
         raise Failure(f"the page does not show {node}, which is about to be killed")
     start = time.monotonic()
-    process.end(signal.SIGKILL)
-    soon(f"the page leaves out {node}", lambda: shown_nodes(browser), lambda ids: node not in ids)
+    process.kill()
+    eventually(
+        lambda: shown_nodes(browser),
+        f"the page leaves out {node}",
+        until=lambda ids: node not in ids,
+    )
     passed(f"a killed node disappears after {time.monotonic() - start:.1f} s")
     missing = "nobody holds db:backup, db:master"
-    soon(
-        f"the page says that {missing}",
+    eventually(
         lambda: browser.text("#troubles"),
-        lambda text: missing in text,
+        f"the page says that {missing}",
+        until=lambda text: missing in text,
     )
     passed("the page names the roles that a killed node has left without a holder")
 
@@ -300,14 +308,14 @@ def stopped_node(browser: Browser, mesh: Mesh) -> Iterator[None]:
             new MutationObserver(note).observe(line, { childList: true });
         """)
     passed("a mesh without electors has no unique roles, which is no error")
-    node.child.send_signal(signal.SIGSTOP)
+    node.stall()
     yield
     with browser.window(window):
         browser.shows("#status", "What you see is from before")
         first = browser.run("return document.getElementById('status').dataset.first")
         if not first.startswith("Nothing has come from this node"):
             raise Failure(f"the page has not noticed the silence of events: {first}")
-        node.child.send_signal(signal.SIGCONT)
+        node.resume()
         await_live(browser)
         browser.open("about:blank")
     passed("the page is not live while its node is stopped, and is live again after it")
@@ -315,10 +323,10 @@ def stopped_node(browser: Browser, mesh: Mesh) -> Iterator[None]:
 
 def check_programs(browser: Browser, mesh: Mesh) -> None:
     token = "sixteen-letters-or-more"
-    (mesh.directory / "token").write_text(token)
+    (mesh.lab.folder / "token").write_text(token)
     # The program ends by itself, since programs outlive their daemon.
     failing = json.dumps(["sh", "-c", f"echo {shlex.quote(MARKUP)}; exit 1"])
-    config = mesh.directory / "node.toml"
+    config = mesh.lab.folder / "node.toml"
     config.write_text(
         "attach = 'host.sock'\nstate-dir = 'state'\nhttp-token-file = 'token'\n"
         f"[program.broken]\ncommand = {failing}\n"
@@ -329,7 +337,7 @@ def check_programs(browser: Browser, mesh: Mesh) -> None:
     enter_token(browser, token)
 
     def shows(what: str, text: str) -> None:
-        soon(what, lambda: browser.text("#program-table"), lambda all: text in all)
+        eventually(lambda: browser.text("#program-table"), what, until=lambda all: text in all)
 
     shows("a program's last line is there as text", MARKUP)
     browser.click("[aria-label='Stop broken']")
@@ -341,7 +349,7 @@ def check_programs(browser: Browser, mesh: Mesh) -> None:
 
 
 def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
-    store = ("--elector", "1/1", "--store", str(mesh.directory / "store"))
+    store = ("--elector", "1/1", "--store", str(mesh.lab.folder / "store"))
     url = mesh.start("keeper", "node", "--http", "127.0.0.1:0", *store)[1]["http"]
     await_keeper(stack, url)
     odd = urllib.parse.quote(MARKUP, safe="")
@@ -358,10 +366,10 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
         reject = f"POST v1/jobs/{job['job']}/reject"
         body_of(request(stack, url, reject, MARKUP.encode()), 204)
     browser.open(url)
-    soon(
-        "the role has two dead letters",
+    eventually(
         lambda: [(row[0], row[4]) for row in browser.rows("#kept-table")],
-        lambda rows: rows == [(MARKUP, "2")],
+        "the role has two dead letters",
+        until=lambda rows: rows == [(MARKUP, "2")],
     )
     browser.shows("#queue-table", f"{MARKUP} as billingkept2 dead")
     browser.shows("#keeper-table", "leads")
@@ -371,10 +379,10 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
     browser.shows("#kept-table", f"{MARKUP} limit 1.0 GiB")
     browser.shows("#queue-table", "2 dead1 expired")
     browser.click("#queue-table button.bad")
-    soon(
-        "each letter has its reason, id, key, header and payload as text",
+    eventually(
         lambda: browser.text("#dead-list"),
-        lambda text: text.count(MARKUP) == 10,
+        "each letter has its reason, id, key, header and payload as text",
+        until=lambda text: text.count(MARKUP) == 10,
     )
     browser.click("#dead-list li:last-child button")
     browser.shows("#dead-outcome", "Sent 1 message again")
@@ -386,9 +394,9 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
     passed("the page lists kept messages, and shows dead letters and sends them again")
 
 
-def check_page(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
-    browser = Browser(browser_name, directory, stack)
-    mesh = Mesh(rolecast, directory, stack)
+def check_page(lab: Lab, browser_name: str) -> None:
+    browser = Browser(lab, browser_name)
+    mesh = Mesh(lab)
     first = ["--site", "ams", "--host", "rack-1", "--elector", "1/1"]
     _, served = mesh.start("node-1", "node", "--http", "127.0.0.1:0", *first)
     database, started = mesh.start(
@@ -397,12 +405,12 @@ def check_page(rolecast: str, browser_name: str, directory: Path, stack: ExitSta
     chat = [
         mesh.start(f"listener-{number}", "listen", "chat", "--reply", REPLY) for number in (1, 2)
     ]
-    fence = start_clients(stack, served["http"])
+    fence = start_clients(lab, served["http"])
     for _ in range(3):
-        request(stack, served["http"], "POST v1/queues/resize/jobs")
+        request(lab, served["http"], "POST v1/queues/resize/jobs")
     browser.open(served["http"])
     await_live(browser)
-    soon("the page follows events", lambda: browser.text("#event-list"), len)
+    eventually(lambda: browser.text("#event-list"), "the page follows events")
     title = f"{served['node'][:10]} - Rolecast"
 
     # These come while the page is open, so that it tells of them as events as well.
@@ -411,7 +419,7 @@ def check_page(rolecast: str, browser_name: str, directory: Path, stack: ExitSta
     failing = f"echo {shlex.quote(MARKUP)} >&2; exit 1"
     mesh.start("worker", "work", MARKUP, "--with", failing)
     # What appears above the members moves their rows, so it comes before any is clicked.
-    soon("three queues", lambda: browser.rows("#queue-table"), lambda q: len(q) == 3)
+    eventually(lambda: browser.rows("#queue-table"), "three queues", until=lambda q: len(q) == 3)
     browser.shows("#troubles", "resize has 3 jobs and no worker")
 
     check_members(browser, mesh)
@@ -422,16 +430,12 @@ def check_page(rolecast: str, browser_name: str, directory: Path, stack: ExitSta
     check_owners(browser, served["node"], fence)
     check_clients(browser)
     check_headers(browser, served["http"])
-    apart = directory / "apart"
-    apart.mkdir()
-    with stopped_node(browser, Mesh(rolecast, apart, stack)):
-        check_chart(browser, stack, served["http"])
+    with stopped_node(browser, mesh.apart()):
+        check_chart(browser, lab, served["http"])
         check_internal(browser)
         check_address(browser, started["node"])
         check_killed(browser, database, started["node"])
-    kept = directory / "kept"
-    kept.mkdir()
-    check_kept(browser, Mesh(rolecast, kept, stack), stack)
+    check_kept(browser, mesh.apart(), lab)
     check_console(browser)
     check_programs(browser, mesh)
 

@@ -12,21 +12,14 @@ from __future__ import annotations
 import http.client
 import json
 import shutil
-import signal
-import socket
 import sys
 import time
 import urllib.parse
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from harness import (
-    PATIENCE_S,
-    Browser,
-    Failure,
+from checks import (
     Mesh,
-    Missing,
-    Process,
     await_live,
     body_of,
     enter_token,
@@ -34,8 +27,9 @@ from harness import (
     next_event,
     passed,
     request,
-    soon,
 )
+from harness import PATIENCE_S, Failure, Lab, Process, eventually
+from harness.browser import Browser
 
 PAUSED_COUNT = 40
 RECOMMENDED = Path(__file__).parents[2] / "contrib" / "nginx.conf"
@@ -44,30 +38,20 @@ AT_ONCE_S = 3.5
 TOKEN = "sixteen-letters-or-more"
 
 
-def reserve_port(stack: ExitStack) -> int:
-    """A port that is given to no other socket, but on which nginx can listen."""
-    holder = stack.enter_context(socket.socket())
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind(("127.0.0.1", 0))
-    return int(holder.getsockname()[1])
-
-
-def start_nginx(servers: dict[int, str], directory: Path, stack: ExitStack) -> None:
+def start_nginx(lab: Lab, servers: dict[int, str]) -> None:
     """Starts nginx with the locations of each port."""
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    lines = [f"{kind}_temp_path {directory / kind};" for kind in kinds]
+    lines = [f"{kind}_temp_path {lab.folder / kind};" for kind in kinds]
     for port, locations in servers.items():
         lines.append(f"server {{ listen 127.0.0.1:{port};\n{locations}\n}}")
-    config = directory / "nginx.conf"
+    config = lab.folder / "nginx.conf"
     config.write_text(
-        f"daemon off; master_process off; pid {directory / 'nginx.pid'};\n"
+        f"daemon off; master_process off; pid {lab.folder / 'nginx.pid'};\n"
         "error_log stderr notice; events {}\n"
         "http { access_log off;\n" + "\n".join(lines) + "\n}\n"
     )
-    nginx = Process("nginx", ["nginx", "-e", "stderr", "-c", str(config)], directory)
-    stack.callback(nginx.end)
     # It logs this when its sockets listen.
-    nginx.find("(getrlimit)")
+    lab.start("nginx", "-e", "stderr", "-c", config).expect("getrlimit")
 
 
 def check_events(stack: ExitStack, url: str, where: str) -> None:
@@ -98,7 +82,7 @@ def send_from_page(browser: Browser, url: str, text: str) -> None:
 def check_form(browser: Browser, listener: Process, url: str, where: str) -> None:
     send_from_page(browser, url, url)
     browser.shows("#answer", "Sent to 1 holder.")
-    soon("the message arrives", listener.text, lambda text: f'"{url}"' in text)
+    eventually(listener.output, "the message arrives", until=lambda text: f'"{url}"' in text)
     passed(f"the page is live, and its form sends, {where}")
 
 
@@ -158,7 +142,7 @@ def check_long_headers(stack: ExitStack, url: str) -> None:
     fields = {f"Rolecast-Header-h{number:02}": "x" * 253 for number in range(32)}
     body_of(request(stack, url, "POST v1/queues/mail/jobs?wait=0", fields=fields), 202)
     accept = {"Accept": "application/octet-stream"}
-    take = request(stack, url, "POST v1/queues/mail/take?wait=10", fields=accept)
+    take = request(stack, url, "POST v1/queues/mail/take?wait=60", fields=accept)
     job = take.getresponse()
     if any(job.getheader(name) != value for name, value in fields.items()):
         raise Failure(f"the job comes with status {job.status}, without its headers")
@@ -178,12 +162,12 @@ def check_tokens(browser: Browser, origin: str) -> None:
     passed("the page keeps a token for each path, and is live again after Back")
 
 
-def check_proxy(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
+def check_proxy(lab: Lab, browser_name: str) -> None:
     if shutil.which("nginx") is None:
-        raise Missing("nginx not found: install it with `apt-get install nginx-light`.")
-    browser = Browser(browser_name, directory, stack)
-    mesh = Mesh(rolecast, directory, stack)
-    ports = [reserve_port(stack) for _ in range(3)]
+        raise Failure("nginx not found: install it with `apt-get install nginx-light`.")
+    browser = Browser(lab, browser_name)
+    mesh = Mesh(lab)
+    ports = [lab.port() for _ in range(3)]
     root, below, recommended = (f"http://127.0.0.1:{port}" for port in ports)
 
     nodes: dict[str, Process] = {}
@@ -193,12 +177,12 @@ def check_proxy(rolecast: str, browser_name: str, directory: Path, stack: ExitSt
         return str(started["http"])
 
     listener, _ = mesh.start("listener", "node", "--role", "chat")
-    (directory / "token").write_text(TOKEN)
+    (lab.folder / "token").write_text(TOKEN)
     at_root = node("root", "--http-public-url", root)
     at_path = node("path", "--http-public-url", f"{below}/mesh/")
     tuned = node("tuned", "--http-public-url", f"{recommended}/mesh/")
     plain = node("plain")
-    locked = node("locked", "--http-token-file", str(directory / "token"))
+    locked = node("locked", "--http-token-file", str(lab.folder / "token"))
     servers = [
         f"location / {{ proxy_pass {at_root.rstrip('/')}; }}",
         f"""
@@ -213,7 +197,7 @@ def check_proxy(rolecast: str, browser_name: str, directory: Path, stack: ExitSt
         "send_timeout 200ms;\n"
         + RECOMMENDED.read_text().replace("http://127.0.0.1:7480;", f"{tuned.rstrip('/')};"),
     ]
-    start_nginx(dict(zip(ports, servers, strict=True)), directory, stack)
+    start_nginx(lab, dict(zip(ports, servers, strict=True)))
 
     # This page takes a few seconds to notice, while the other checks run.
     window = browser.add_window()
@@ -225,13 +209,13 @@ def check_proxy(rolecast: str, browser_name: str, directory: Path, stack: ExitSt
         (f"{below}/mesh/", "under a sub-path"),
         (f"{recommended}/mesh/", "with contrib/nginx.conf"),
     ):
-        check_events(stack, url, where)
+        check_events(lab, url, where)
         check_form(browser, listener, url, where)
     check_form(browser, listener, f"{below}/no-slash", "at a path without its slash")
-    check_streamed_body(stack, f"{recommended}/mesh/")
-    check_long_headers(stack, f"{recommended}/mesh/")
-    check_slash_in_name(stack, f"{recommended}/mesh/")
-    check_paused_reader(stack, f"{recommended}/mesh/")
+    check_streamed_body(lab, f"{recommended}/mesh/")
+    check_long_headers(lab, f"{recommended}/mesh/")
+    check_slash_in_name(lab, f"{recommended}/mesh/")
+    check_paused_reader(lab, f"{recommended}/mesh/")
     check_tokens(browser, below)
 
     send_from_page(browser, f"{below}/plain/", "refused")
@@ -242,7 +226,7 @@ def check_proxy(rolecast: str, browser_name: str, directory: Path, stack: ExitSt
         browser.shows("#status", "no events arrive. A proxy may be buffering them")
     passed("behind a proxy that buffers, the page says so and is not live")
 
-    nodes["plain"].end(signal.SIGKILL)
+    nodes["plain"].kill()
     browser.shows("#status", "A proxy answers with status 502")
     passed("the page says when the proxy answers in place of the node")
 

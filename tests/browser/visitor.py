@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import http.server
 import json
-import signal
 import sys
 import threading
 import urllib.parse
@@ -19,19 +18,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from harness import (
-    PATIENCE_S,
-    Browser,
-    Failure,
-    Mesh,
-    Missing,
-    Process,
-    expect,
-    main,
-    passed,
-    request,
-    soon,
-)
+from checks import Mesh, expect, main, passed, request
+from harness import PATIENCE_S, Failure, Lab, Process, eventually
+from harness.browser import Browser
 
 DIST = Path(__file__).resolve().parents[2] / "node/clients/typescript/dist"
 ADMIN_TOKEN = "the-token-of-the-web-server"
@@ -91,9 +80,9 @@ class Site:
 class Application:
     """The two nodes, and what the web server does with the first of them."""
 
-    def __init__(self, rolecast: str, directory: Path, stack: ExitStack) -> None:
-        self.mesh = Mesh(rolecast, directory, stack)
-        self.site = Site(stack, self.issue)
+    def __init__(self, lab: Lab) -> None:
+        self.mesh = Mesh(lab)
+        self.site = Site(lab, self.issue)
         self.valid_for = "2s"
         # While this is clear, the page waits for its next token.
         self.may_issue = threading.Event()
@@ -101,15 +90,14 @@ class Application:
         self.is_page_waiting = False
         self.tokens_asked = 0
         self.published = 0
-        self.token_file = directory / "admin.token"
-        self.token_file.write_text(ADMIN_TOKEN)
+        self.token_file = lab.write("admin.token", ADMIN_TOKEN)
         _, self.back_url = self.start_node("back", "127.0.0.1:0")
-        self.front, self.front_url = self.start_front("127.0.0.1:0")
+        self.front, self.front_url = self.start_front(f"127.0.0.1:{lab.port()}")
 
     def start_node(self, name: str, address: str, *flags: str) -> tuple[Process, str]:
         http = ["--http", address, "--http-token-file", str(self.token_file)]
-        process, _ = self.mesh.start(name, "node", *http, *flags)
-        return process, process.find(r'"(http://127\.0\.0\.1:\d+/)')
+        process, started = self.mesh.start(name, "node", *http, *flags)
+        return process, started["http"]
 
     def start_front(self, address: str) -> tuple[Process, str]:
         flags = ["--http-allow-origin", self.site.origin]
@@ -147,20 +135,20 @@ class Visit:
         self.browser = browser
         query = urllib.parse.urlencode({"node": node, "name": name})
         browser.open(f"{origin}/?{query}")
-        self.outcome = soon(
-            f"the page has tried to listen to {name}",
+        self.outcome = eventually(
             lambda: self.read("state"),
-            lambda state: state not in (None, "loaded"),
+            f"the page has tried to listen to {name}",
+            until=lambda state: state not in (None, "loaded"),
         )
 
     def read(self, field: str) -> Any:
         return self.browser.run("return window.page?.[arguments[0]]", field)
 
     def numbers_up_to(self, last: int) -> list[int]:
-        numbers: list[int] = soon(
-            f"the page has message {last}",
+        numbers: list[int] = eventually(
             lambda: self.read("numbers"),
-            lambda numbers: last in numbers,
+            f"the page has message {last}",
+            until=lambda numbers: last in numbers,
         )
         return numbers
 
@@ -183,7 +171,7 @@ def check_expiry(app: Application, visit: Visit) -> None:
         expected.extend(app.publish() for _ in range(5))
         return app.is_page_waiting
 
-    soon("the page asks for another token", publish_and_look, bool)
+    eventually(publish_and_look, "the page asks for another token")
     expected.extend(app.publish() for _ in range(20))
     if expected[-1] in visit.read("numbers"):
         raise Failure("the page gets messages although its token has expired")
@@ -199,14 +187,14 @@ def check_expiry(app: Application, visit: Visit) -> None:
 def check_restart(app: Application, visit: Visit) -> None:
     before = list(visit.read("numbers"))
     tokens_asked = app.tokens_asked
-    app.front.end(signal.SIGKILL)
+    app.front.kill()
     app.front, _ = app.start_front(urllib.parse.urlsplit(app.front_url).netloc)
 
     def publish_and_read() -> list[int]:
         app.publish()
         return list(visit.read("numbers")[len(before) :])
 
-    first = soon("the page gets a message after the restart", publish_and_read, bool)[0]
+    first = eventually(publish_and_read, "the page gets a message after the restart")[0]
     last = [app.publish() for _ in range(20)][-1]
     expected = [*before, *range(first, last + 1)]
     expect("the messages", visit.numbers_up_to(last), expected)
@@ -236,11 +224,11 @@ def check_other_origin(app: Application, browser: Browser) -> None:
     passed("a page of an origin that is not allowed cannot listen")
 
 
-def check(rolecast: str, browser_name: str, directory: Path, stack: ExitStack) -> None:
+def check(lab: Lab, browser_name: str) -> None:
     if not (DIST / "index.js").exists():
-        raise Missing("the client is not built: run `.ci/typescript --build`.")
-    app = Application(rolecast, directory, stack)
-    browser = Browser(browser_name, directory, stack)
+        raise Failure("the client is not built: run `.ci/typescript --build`.")
+    app = Application(lab)
+    browser = Browser(lab, browser_name)
     visit = Visit(browser, app.site.origin, app.front_url, OWN_NAMES)
     check_messages(app, visit)
     check_expiry(app, visit)

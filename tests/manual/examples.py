@@ -19,33 +19,36 @@ import signal
 import subprocess
 import sys
 import tarfile
-import tempfile
 import threading
 import time
-import traceback
 import tty
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "browser"))
-
-from harness import Browser
+from harness import (
+    PATIENCE_S,
+    Lab,
+    Process,
+    Skip,
+    eventually,
+    is_isolated,
+    isolated,
+    run,
+    run_tests,
+)
+from harness.browser import Browser
 
 ROOT = Path(__file__).resolve().parents[2]
 TYPESCRIPT = ROOT / "node/clients/typescript"
 BROWSER_TOOLS = ("node", "npm", "chromium", "chromedriver")
 README = "README.md"
 RECIPES = "docs/recipes.md"
-UNSHARE = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
 BIN = Path("/run/bin")
 HOME = Path("/run/home")
-PATIENCE_S = 60
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -91,15 +94,6 @@ def section(page: str, heading: str) -> list[Block]:
     return [block for block in blocks_of(page) if block.heading == heading]
 
 
-def eventually(what: str, read: Callable[[], T | None]) -> T:
-    """Repeats `read` until it returns a true value."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not (value := read()):
-        assert time.monotonic() < deadline, f"waited {PATIENCE_S} s for {what}"
-        time.sleep(0.05)
-    return value
-
-
 def call(method: str, path: str, body: str | None = None) -> tuple[int, str]:
     """Calls the HTTP API once. A client would retry, and so hide a failure."""
     connection = http.client.HTTPConnection("127.0.0.1", 7480, timeout=PATIENCE_S)
@@ -113,30 +107,20 @@ def call(method: str, path: str, body: str | None = None) -> tuple[int, str]:
 
 def rolecast(*arguments: str) -> list[Any]:
     """Runs a command, and returns its JSON events."""
-    command = ["rolecast", "--json", *arguments]
-    output = subprocess.check_output(command, timeout=PATIENCE_S)
+    output = run("rolecast", "--json", *arguments).stdout
     return [json.loads(line) for line in output.splitlines()]
 
 
 class Terminal:
     """A shell whose stdout is a terminal. It exits when a command fails."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, lab: Lab, name: str) -> None:
         self.screen = HOME / f"{name}.stdout"
-        self.stderr = HOME / f"{name}.stderr"
         self.status = HOME / f"{name}.status"
         self.screen.touch()
         master, slave = pty.openpty()
         tty.setraw(slave)
-        with self.stderr.open("ab") as stderr:
-            self.shell = subprocess.Popen(
-                ["bash", "-euo", "pipefail"],
-                stdin=subprocess.PIPE,
-                stdout=slave,
-                stderr=stderr,
-                text=True,
-                start_new_session=True,
-            )
+        self.shell = lab.start("bash", "-euo", "pipefail", name=name, cwd=None, stdout=slave)
         threading.Thread(target=self.record, args=(master,), daemon=True).start()
 
     def record(self, master: int) -> None:
@@ -149,14 +133,12 @@ class Terminal:
 
     def start(self, script: str) -> None:
         """Types a script, without waiting for its end."""
-        assert self.shell.stdin
         self.status.unlink(missing_ok=True)
         # Without the redirection, a command could read the rest of the script.
-        self.shell.stdin.write(f"{{\n{script}\n}} </dev/null; : >{self.status}\n")
-        self.shell.stdin.flush()
+        self.shell.tell(f"{{\n{script}\n}} </dev/null; : >{self.status}")
 
     def is_idle(self) -> bool:
-        code = self.shell.poll()
+        code = self.shell.code
         assert code is None, f"a command failed with exit code {code}"
         return self.status.exists()
 
@@ -169,8 +151,8 @@ class Terminal:
             return all(expected in lines for expected in prints or [])
 
         self.start(script)
-        eventually(f"the end of {script!r}", self.is_idle)
-        eventually(f"the lines {prints}", has_printed)
+        eventually(self.is_idle, f"the end of {script!r}")
+        eventually(has_printed, f"the lines {prints}")
 
     def matches(self, pattern: str) -> list[Any]:
         return re.findall(pattern, "\n".join(self.lines()), re.MULTILINE)
@@ -179,31 +161,31 @@ class Terminal:
 class Reader:
     """Follows one section, with `rolecast dev` in one terminal and a shell in another."""
 
-    def __init__(self, blocks: list[Block]) -> None:
+    def __init__(self, lab: Lab, blocks: list[Block]) -> None:
+        self.lab = lab
         self.unread = blocks
-        self.terminal = Terminal("shell")
+        self.terminal = Terminal(lab, "shell")
         self.starts = 0
         self.start_dev()
 
     def start_dev(self, block: Block | None = None) -> None:
         """Runs the block, by default the one at the top of the recipes."""
         self.starts += 1
-        self.dev = Terminal(f"dev-{self.starts}")
+        self.dev = Terminal(self.lab, f"dev-{self.starts}")
         self.dev.start((block or section(RECIPES, "Recipes")[0]).code)
 
         def is_running() -> bool:
             assert not self.dev.is_idle(), "`rolecast dev` has exited"
             return bool(self.dev.matches(r"http://127\.0\.0\.1:7480/"))
 
-        eventually("the address of the live page", is_running)
+        eventually(is_running, "the address of the live page")
 
     def stop_dev(self, how: signal.Signals) -> None:
-        shell = self.dev.shell.pid
-        children = subprocess.check_output(["pgrep", "--parent", str(shell)])
+        children = run("pgrep", "--parent", self.dev.shell.pid).stdout
         os.kill(int(children), how)
         eventually(
+            lambda: self.dev.shell.code is not None or self.dev.status.exists(),
             "the exit of `rolecast dev`",
-            lambda: self.dev.shell.poll() is not None or self.dev.status.exists(),
         )
 
     def take(self, language: str) -> Block:
@@ -233,9 +215,9 @@ class Reader:
 def readme_shell(reader: Reader) -> None:
     reader.paste()
     eventually(
-        "the subscriber's message", lambda: reader.terminal.matches(r"orders:new.* 17 shoes$")
+        lambda: reader.terminal.matches(r"orders:new.* 17 shoes$"), "the subscriber's message"
     )
-    assert "warning:" not in reader.terminal.stderr.read_text(), "the example warns"
+    assert "warning:" not in reader.terminal.shell.output(), "the example warns"
 
 
 def readme_python(reader: Reader) -> None:
@@ -252,8 +234,8 @@ def publish_subscribe(reader: Reader) -> None:
     reader.paste()
     reader.run_python()
     eventually(
-        "both orders at the shell's subscriber",
         lambda: {"3 hats", "5 socks"} <= set(reader.terminal.lines()),
+        "both orders at the shell's subscriber",
     )
 
 
@@ -261,7 +243,7 @@ def request_reply(reader: Reader) -> None:
     reader.paste()
     reader.run_python()
     reader.terminal.run("kill $(jobs -p); wait")
-    eventually("the holder's exit", lambda: '"upper"' not in call("GET", "/v1/roles")[1])
+    eventually(lambda: '"upper"' not in call("GET", "/v1/roles")[1], "the holder's exit")
     reader.terminal.run("python3 example.py", ["no holder got the request, so a retry is safe"])
 
 
@@ -274,7 +256,7 @@ def leader_election(reader: Reader) -> None:
         assert "B leads" not in terminal.lines(), "there are two leaders"
         return any(owner["waiting"] for owner in rolecast("owners"))
 
-    eventually("a standby", has_standby)
+    eventually(has_standby, "a standby")
     reader.paste()
     # Only the command of B may be running.
     terminal.run("test $(pgrep --count --exact sleep) -le 1")
@@ -289,14 +271,14 @@ def leader_election(reader: Reader) -> None:
 
     file = reader.save("python")
     terminal.run(f"python3 {file} & python3 {file} &")
-    eventually("two candidates in Python", lambda: len(candidates()) == 2)
+    eventually(lambda: len(candidates()) == 2, "two candidates in Python")
     # A second leader would have reported by the time that the first has reported twice more.
     seen = len(reports())
-    eventually("a leader in Python", lambda: len(reports()) >= seen + 2)
+    eventually(lambda: len(reports()) >= seen + 2, "a leader in Python")
     assert len(set(reports())) == 1, "there are two leaders"
     first, first_fence = reports()[0]
     os.kill(first, signal.SIGKILL)
-    _, fence = eventually("the failover", lambda: [it for it in reports() if it[0] != first])[0]
+    _, fence = eventually(lambda: [it for it in reports() if it[0] != first], "the failover")[0]
     assert fence > first_fence, "the fence has not risen"
 
 
@@ -312,17 +294,13 @@ def cron_job(reader: Reader) -> None:
     reader.paste()
 
     crontab = reader.take("crontab").code
-    subprocess.run(["mount", "--bind", BIN, "/usr/local/bin"], check=True)
+    run("mount", "--bind", BIN, "/usr/local/bin")
     # Two machines start together, and a third after the job has finished.
     for machines in (2, 1):
-        for job in [start_as_cron(crontab, another_day) for _ in range(machines)]:
-            mail = job.communicate(timeout=PATIENCE_S)[0]
-            assert (job.returncode, mail) == (0, b""), f"cron would mail {mail!r}"
-        eventually("the job's end", lambda: not waiting_jobs("report"))
-    dates = [
-        subprocess.check_output(["date", "+%F"], env={"TZ": zone}, text=True).strip()
-        for zone in (today, another_day)
-    ]
+        for job in [start_as_cron(reader.lab, crontab, another_day) for _ in range(machines)]:
+            assert (job.wait(), job.output()) == (0, ""), f"cron would mail {job.output()!r}"
+        eventually(lambda: not waiting_jobs("report"), "the job's end")
+    dates = [run("date", "+%F", env={"TZ": zone}).stdout.strip() for zone in (today, another_day)]
     runs = Path("report.log").read_text().splitlines()
     assert runs == [f"report for {date}" for date in dates], runs
 
@@ -361,13 +339,13 @@ def deploy(reader: Reader) -> None:
         while not done.is_set():
             replies.add(greet())
 
-    eventually("the first version", lambda: greet() == old)
+    eventually(lambda: greet() == old, "the first version")
     with ThreadPoolExecutor() as pool:
         clients = [pool.submit(keep_asking) for _ in range(2)]
         try:
-            eventually("the first reply", lambda: replies)
+            eventually(lambda: replies, "the first reply")
             reader.paste()
-            eventually("a reply of the new version", lambda: new in replies)
+            eventually(lambda: new in replies, "a reply of the new version")
             reader.terminal.run("rolecast deploy greet /bin/false || echo exit $?", ["exit 1"])
             assert greet() == new, "a broken version has replaced the working one"
             reader.terminal.run("rolecast revert greet")
@@ -394,22 +372,21 @@ def live_notifications(reader: Reader) -> None:
     reader.paste()
     order = reader.unread[0].code
 
-    with ExitStack() as stack:
-        browser = Browser("chromium", HOME, stack)
-        browser.open("http://localhost:3000/")
-        browser.shows("p", "Listening")
-        reader.paste()
-        shown = ["Listening", "Your order has shipped"]
-        eventually("the notification", lambda: browser.texts("p") == shown)
+    browser = Browser(reader.lab)
+    browser.open("http://localhost:3000/")
+    browser.shows("p", "Listening")
+    reader.paste()
+    shown = ["Listening", "Your order has shipped"]
+    eventually(lambda: browser.texts("p") == shown, "the notification")
 
-        terminal.run("kill -9 $node; wait $node || true")
-        terminal.run(start_node)
+    terminal.run("kill -9 $node; wait $node || true")
+    terminal.run(start_node)
 
-        def is_notified_again() -> bool:
-            terminal.run(order)
-            return browser.texts("p")[:3] == [*shown, shown[1]]
+    def is_notified_again() -> bool:
+        terminal.run(order)
+        return browser.texts("p")[:3] == [*shown, shown[1]]
 
-        eventually("a notification after the restart", is_notified_again)
+    eventually(is_notified_again, "a notification after the restart")
 
 
 def waiting_jobs(queue: str) -> int:
@@ -418,7 +395,7 @@ def waiting_jobs(queue: str) -> int:
     return sum(event["waiting"] for event in events if event["event"] == "kept")
 
 
-def start_as_cron(crontab: str, zone: str) -> "subprocess.Popen[bytes]":
+def start_as_cron(lab: Lab, crontab: str, zone: str) -> Process:
     """Starts the one job of a crontab as crontab(5) describes it."""
     *variables, job = crontab.splitlines()
     env = {"HOME": str(HOME), "PATH": "/usr/bin:/bin", "TZ": zone}
@@ -426,13 +403,9 @@ def start_as_cron(crontab: str, zone: str) -> "subprocess.Popen[bytes]":
         name, value = variable.split("=", 1)
         env[name] = value
     command = re.split(r"(?<!\\)%", job.split(maxsplit=5)[5])[0].replace(r"\%", "%")
-    return subprocess.Popen(
-        ["/bin/sh", "-c", command],
-        cwd=HOME,
-        env=env,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+    only_these = ["env", "-i", *(f"{name}={value}" for name, value in env.items())]
+    return lab.start(
+        *only_these, "/bin/sh", "-c", command, name="cron", cwd=HOME, stdin=subprocess.DEVNULL
     )
 
 
@@ -468,7 +441,7 @@ def compile_rust(directory: Path) -> Path:
     cargo = ["cargo", "test", "--workspace", "--no-run", "-q", "--message-format=json"]
     rlibs = {
         message["target"]["name"]: Path(file)
-        for line in subprocess.check_output(cargo, cwd=ROOT).splitlines()
+        for line in run(*cargo, cwd=ROOT, within=None).stdout.splitlines()
         for message in [json.loads(line)]
         for file in message.get("filenames", [])
         if file.endswith(".rlib")
@@ -479,33 +452,34 @@ def compile_rust(directory: Path) -> Path:
     for crate in crates:
         rustc += ["--extern", f"{crate}={rlibs[crate]}"]
         rustc += ["-L", f"dependency={rlibs[crate].parent}"]
-    subprocess.run(rustc, cwd=ROOT, check=True)
+    run(*rustc, cwd=ROOT, within=None)
     return binary
 
 
-def run_inside(name: str, binary: str) -> int:
-    """Runs one test, as process 1 of its namespaces."""
-    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+def run_inside(name: str, binary: str) -> None:
+    """Runs one test in its namespaces."""
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")
     BIN.mkdir()
     (BIN / "rolecast").symlink_to(binary)
     (HOME / "examples").mkdir(parents=True)
     os.chdir(HOME / "examples")
     test = next(test for test in TESTS if test.__name__ == name)
-    try:
-        reader = Reader(section(*TESTS[test]))
-        test(reader)
-        assert not reader.unread, f"no test runs {reader.unread[0]}"
-    except Exception:  # noqa: BLE001
-        print(traceback.format_exc())
-        for log in sorted(HOME.glob("*.std*")):
-            print(f"-- {log.name}\n{log.read_text(errors='replace')[-2000:]}")
-        return 1
-    return 0
+    with Lab() as lab:
+        # The examples use the default socket.
+        del lab.env["ROLECAST_ATTACH"]
+        try:
+            reader = Reader(lab, section(*TESTS[test]))
+            test(reader)
+            assert not reader.unread, f"no test runs {reader.unread[0]}"
+        except Exception as error:
+            for screen in sorted(HOME.glob("*.stdout")):
+                error.add_note(f"-- {screen.name}\n{screen.read_text(errors='replace')[-2000:]}")
+            raise
 
 
-def run_isolated(name: str, binary: str, directory: Path) -> bool:
-    began = time.monotonic()
+def run_isolated(name: str, binary: str) -> None:
+    if why := why_not_here():
+        raise Skip(why)
     # The caller's ROLECAST_*, XDG_* and proxy variables must not reach the examples.
     env = {
         "PATH": f"{BIN}:{Path(sys.executable).parent}:/usr/bin:/bin:/usr/sbin:/sbin",
@@ -514,30 +488,27 @@ def run_isolated(name: str, binary: str, directory: Path) -> bool:
         "PYTHONPATH": str(ROOT / "node/clients/python"),
         "PYTHONDONTWRITEBYTECODE": "1",
     }
-    try:
+    with Lab() as lab:
         if name == readme_rust.__name__:
-            env["RUST_EXAMPLE"] = str(compile_rust(directory))
+            env["RUST_EXAMPLE"] = str(compile_rust(lab.folder))
         if name == live_notifications.__name__:
-            build = [str(ROOT / ".ci/typescript"), "--build"]
-            subprocess.run(build, stdout=subprocess.PIPE, text=True, check=True)
-            for tool in filter(None, map(shutil.which, BROWSER_TOOLS)):
-                env["PATH"] += f":{Path(tool).parent}"
-        subprocess.run(
-            [*UNSHARE, sys.executable, os.path.abspath(__file__), "--inside", binary, name],
-            env=env,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=5 * PATIENCE_S,
-            check=True,
-        )
-    except subprocess.SubprocessError as error:
-        output = getattr(error, "output", None) or error
-        print(f"{output}\nFAILED {name}: python3 {__file__} {binary} {name}", flush=True)
-        return False
-    print(f"ok {name}: {time.monotonic() - began:.0f} s", flush=True)
-    return True
+            for tool in BROWSER_TOOLS:
+                if (path := shutil.which(tool)) is None:
+                    raise Skip(f"it needs {tool}")
+                env["PATH"] += f":{Path(path).parent}"
+            build_typescript_client()
+        lab.env = env
+        inside = isolated(sys.executable, os.path.abspath(__file__), binary, name)
+        test = lab.start(*inside, name=name)
+        assert test.wait(within=5 * PATIENCE_S) == 0, test.output()
+
+
+def build_typescript_client() -> None:
+    """Builds only what is out of date, because other suites may be reading the result."""
+    built = TYPESCRIPT / "dist/index.js"
+    changed_at = max(source.stat().st_mtime for source in TYPESCRIPT.glob("src/*"))
+    if not built.exists() or built.stat().st_mtime < changed_at:
+        run(ROOT / ".ci/typescript", "--build", within=None)
 
 
 def why_not_here() -> str | None:
@@ -546,7 +517,7 @@ def why_not_here() -> str | None:
     for tool in ("unshare", "ip", "pgrep"):
         if not shutil.which(tool, path="/usr/bin:/bin:/usr/sbin:/sbin"):
             return f"it needs {tool}"
-    if subprocess.run([*UNSHARE, "true"], check=False).returncode != 0:
+    if run(*isolated("true"), code=None).returncode != 0:
         return "it needs permission to create namespaces"
     return None
 
@@ -556,33 +527,19 @@ def main() -> int:
     parser.add_argument("rolecast", type=os.path.abspath, help="the command to test")
     parser.add_argument("only", nargs="?", default="", help="a part of a test's name")
     parser.add_argument("--no-rust", action="store_true", help="do not run cargo or rustc")
-    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.inside:
-        assert os.getpid() == 1, "--inside needs namespaces of its own"
-        return run_inside(args.only, args.rolecast)
+    if is_isolated():
+        run_inside(args.only, args.rolecast)
+        return 0
 
     if untested := blocks_without_a_test():
         sys.exit(f"FAILED: no test runs {', '.join(map(str, untested))}")
-    if why := why_not_here():
-        print(f"SKIPPED {Path(__file__).name}: {why}")
-        return int("NO_SKIPS" in os.environ)
-    names = [
-        test.__name__
+    tests = {
+        test.__name__: partial(run_isolated, test.__name__, args.rolecast)
         for test in TESTS
         if args.only in test.__name__ and not (args.no_rust and test is readme_rust)
-    ]
-    if not names:
-        parser.error("no test is selected")
-    missing = [tool for tool in BROWSER_TOOLS if not shutil.which(tool)]
-    if missing and live_notifications.__name__ in names:
-        print(f"SKIPPED live_notifications: it needs {' and '.join(missing)}")
-        if "NO_SKIPS" in os.environ:
-            return 1
-        names.remove(live_notifications.__name__)
-    with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(3) as pool:
-        runs = [pool.submit(run_isolated, name, args.rolecast, Path(directory)) for name in names]
-        return 0 if all(run.result() for run in runs) else 1
+    }
+    return run_tests(tests, at_once=3, again=[sys.argv[0], args.rolecast])
 
 
 if __name__ == "__main__":

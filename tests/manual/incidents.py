@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from machines import ALERTS, Machine, Step, await_healthy, eventually, main, shell, start
+from machines import ALERTS, Machine, Step, await_healthy, main, retry, shell, start
 
 SCRAPE_INTERVAL_S = 15
 SCRAPE_TIMEOUT_S = 10
@@ -99,7 +99,7 @@ def scrape_healthy(machines: list[Machine]) -> Scrape:
         check_alerts([scraped] * (1 + TWO_MINUTES), [])
         return scraped
 
-    return eventually(attempt)
+    return retry(attempt)
 
 
 class Incident:
@@ -119,7 +119,7 @@ class Incident:
             check_alerts([self.before] * 2 + [during] * scrapes, alerts)
             return during
 
-        return eventually(attempt)
+        return retry(attempt)
 
 
 def post_until_refused(machine: Machine, role: str, query: str, size: int) -> str:
@@ -202,7 +202,7 @@ def locks_are_not_logged(machines: list[Machine]) -> None:
             assert not added, f"node {machine.seat} has logged:\n{added}"
         return True
 
-    eventually(attempt)
+    retry(attempt)
 
 
 def traffic_raises_no_alert(machines: list[Machine]) -> None:
@@ -231,8 +231,8 @@ def traffic_raises_no_alert(machines: list[Machine]) -> None:
     ticks = "while echo tick; do sleep 0.02; done"
     with machines[1].running(f"bash -c 'exec rolecast send ticks --keep 1h < <({ticks})'"):
         for _ in range(TWO_MINUTES):
-            timeline.append(eventually(later_scrape))
-        lagging = eventually(scrape_with_a_lag)
+            timeline.append(retry(later_scrape))
+        lagging = retry(scrape_with_a_lag)
     check_alerts(timeline, [])
     # The same lag raises an alert if it lasts.
     check_alerts([lagging] * (1 + TWO_MINUTES), ["KeeperBehind"] * behind(lagging))
@@ -241,7 +241,7 @@ def traffic_raises_no_alert(machines: list[Machine]) -> None:
 def holder_reads_nothing(machines: list[Machine]) -> None:
     incident = Incident(machines)
     with machines[2].running("rolecast listen feed --raw"):
-        eventually(lambda: "busy" in post_until_refused(machines[1], "feed", "timeout=1", 60_000))
+        retry(lambda: "busy" in post_until_refused(machines[1], "feed", "timeout=1", 60_000))
         incident.expect(alerts=["SlowReceiver"], findings=["stuck-holder feed"])
 
 
@@ -289,7 +289,7 @@ def message_becomes_a_dead_letter(machines: list[Machine]) -> None:
 
 def message_expires_unread(machines: list[Machine]) -> None:
     with machines[1].running("rolecast listen offers --kept"):
-        eventually(lambda: 'role="offers",consumer=' in machines[0].get("metrics"))
+        retry(lambda: 'role="offers",consumer=' in machines[0].get("metrics"))
     incident = Incident(machines)
     machines[1].run("rolecast send offers today --keep 1s")
     # The doctor reports only the present state.
@@ -305,7 +305,7 @@ def program_keeps_failing(machines: list[Machine]) -> None:
     incident = Incident(machines)
     machine.run("touch /run/broken")
     incident.expect(alerts=["ProgramFailing"], findings=["program-failing web"])
-    eventually(lambda: "web on 10.0.0.1" in machines[1].run("! rolecast doctor"))
+    retry(lambda: "web on 10.0.0.1" in machines[1].run("! rolecast doctor"))
     limited = machine.curl("v1/findings", machine.prometheus_token())
     assert json.loads(machine.run(limited)) == {"findings": []}
     machine.run("rolecast stop web")
@@ -359,9 +359,9 @@ def restart_behind_a_firewall(machines: list[Machine], stop: str) -> None:
     victim.run(stop)
     with cut_off(victim):
         victim.start()
-        eventually(partial(victim.get, "healthz"))
+        retry(partial(victim.get, "healthz"))
         until = time.monotonic() + STAYS_UNREADY_S
-        eventually(lambda: others[0].run("rolecast send orders missed --keep 1h; echo sent"))
+        retry(lambda: others[0].run("rolecast send orders missed --keep 1h; echo sent"))
         # The victim reports that there is no leader, which must not raise the critical alerts.
         incident.expect(
             alerts=["NodeCutOff", "ElectorDown", "KeeperDown"],
@@ -377,7 +377,7 @@ def restart_behind_a_firewall(machines: list[Machine], stop: str) -> None:
         assert [other.status("readyz") for other in others] == [200, 200]
         assert "reaches no other node" in victim.run("! rolecast doctor")
     for machine in machines:
-        eventually(partial(machine.get, STRICT))
+        retry(partial(machine.get, STRICT))
 
 
 def power_is_cut(machines: list[Machine]) -> None:
@@ -389,7 +389,7 @@ def power_is_cut(machines: list[Machine]) -> None:
         mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
     """)
     machines[0].start()
-    eventually(partial(machines[0].get, "readyz"))
+    retry(partial(machines[0].get, "readyz"))
 
 
 def link_is_cut(machines: list[Machine]) -> None:
@@ -401,7 +401,7 @@ def link_is_cut(machines: list[Machine]) -> None:
 def address_changes(machines: list[Machine]) -> None:
     machine = machines[0]
     machine.run("ip address flush eth0; ip address add 10.0.0.23/24 dev eth0")
-    eventually(lambda: "address 10.0.0.1, which" in machine.run("! rolecast doctor"))
+    retry(lambda: "address 10.0.0.1, which" in machine.run("! rolecast doctor"))
 
 
 def secret_file_is_damaged(machines: list[Machine]) -> None:
@@ -420,7 +420,7 @@ def credential_expires_in_use(machines: list[Machine]) -> None:
     with machines[1].running(
         "rolecast listen prices --credential till.credential --seed 10.0.0.1:7400"
     ):
-        eventually(lambda: "is shut out" in machines[0].get("v1/findings"))
+        retry(lambda: "is shut out" in machines[0].get("v1/findings"))
         incident.expect(alerts=["ExpiresSoon"], findings=["expiry credential till"])
     machines[1].run("rolecast credential revoke till.credential")
 
@@ -442,12 +442,12 @@ def all_seats_are_gone(machines: list[Machine]) -> None:
         sed -i -E '/^(elector|store)/d' /etc/rolecast/node.toml
     """)
     survivor.start()
-    eventually(lambda: survivor.get("v1/electors").count('"seat"') == 2)
-    eventually(lambda: survivor.get("v1/members").count("rolecast:keeper:") == 2)
+    retry(lambda: survivor.get("v1/electors").count('"seat"') == 2)
+    retry(lambda: survivor.get("v1/members").count("rolecast:keeper:") == 2)
     for machine in others:
         machine.run("systemctl stop rolecast")
     findings = ["alone", "no-elector-leader", "no-keeper-leader"]
-    eventually(partial(check_findings, survivor, findings))
+    retry(partial(check_findings, survivor, findings))
     alerts = ["NoElectorLeader", "NoKeeperLeader"]
     check_alerts([scrape([survivor])] * (1 + TWO_MINUTES), alerts)
 
@@ -467,7 +467,7 @@ def all_copies_are_damaged(machines: list[Machine]) -> None:
         return False
 
     for machine in machines:
-        eventually(partial(damage, machine))
+        retry(partial(damage, machine))
     with machines[0].running("rolecast kept read contracts"):
         incident.expect(
             alerts=["KeeperMissesMessages"] * 3,
@@ -497,13 +497,13 @@ def receiver_misses_messages(machines: list[Machine]) -> None:
     send = f"{sender.curl('v1/roles/news/messages')} --fail -d x"
     listen = "v1/roles/news/messages"
     with victim.running(victim.curl(listen)), other.running(other.curl(listen)):
-        eventually(lambda: len(json.loads(sender.get("v1/roles/news"))["holders"]) == 2)
+        retry(lambda: len(json.loads(sender.get("v1/roles/news"))["holders"]) == 2)
         sender.run(send)
         incident = Incident(machines)
         with cut_off(victim):
-            eventually(lambda: victim_id not in sender.get("v1/members"))
+            retry(lambda: victim_id not in sender.get("v1/members"))
             sender.run(send)
-        eventually(lambda: victim_id in sender.get("v1/roles/news"))
+        retry(lambda: victim_id in sender.get("v1/roles/news"))
         sender.run(send)
         incident.expect(alerts=["MessagesLost"], findings=[])
 
@@ -534,10 +534,10 @@ def revocation_misses_a_node(machines: list[Machine]) -> None:
     issue_credential(operator, "missed", "30d")
     with cut_off(victim):
         assert revoke("missed") == [victim_id]
-        eventually(lambda: victim_id not in operator.get("v1/members"))
+        retry(lambda: victim_id not in operator.get("v1/members"))
         assert revoke("missed") == [victim_id]
     await_healthy(machines)
-    eventually(lambda: revoke("missed") == [])
+    retry(lambda: revoke("missed") == [])
 
 
 def nodes_crash(machines: list[Machine]) -> None:
@@ -550,7 +550,7 @@ def nodes_crash(machines: list[Machine]) -> None:
     )
     issue_credential(machines[0], "late", "30d")
     revoke = "rolecast credential revoke late.credential 2>&1"
-    eventually(lambda: "elector 3 is missing" in machines[0].run(revoke))
+    retry(lambda: "elector 3 is missing" in machines[0].run(revoke))
 
     machines[1].run("systemctl kill -s KILL rolecast")
     # Without a majority, the remaining elector and keeper do not work either.

@@ -17,7 +17,6 @@ import signal
 import ssl
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 import traceback
@@ -27,7 +26,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from machines import PATIENCE_S, ROOT, eventually, shell
+from harness import PATIENCE_S, Lab, Process, run_tests, step
+from machines import ROOT, isolated_lab, retry, shell
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
 CONTROLLERS = (
@@ -95,41 +95,40 @@ def endpoints(service: str) -> list[str]:
     ]
 
 
-def start(name: str, command: list[str]) -> "subprocess.Popen[bytes]":
-    with Path(f"{name}.log").open("ab") as log:
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+def start(lab: Lab, name: str, command: list[str]) -> Process:
+    """Starts a process whose log continues that of its predecessors with this name."""
+    return lab.start(*command, name=name, log=lab.folder / f"{name}.log", stdin=subprocess.DEVNULL)
 
 
-def start_control_plane() -> None:
+def start_control_plane(lab: Lab) -> None:
     """Starts a cluster of three machines, with a volume for each."""
     shell(f"""
-        ip link set lo up
         ip link add switch type bridge
         ip address add {ROUTER}/24 dev switch
         ip link set switch up
         openssl genrsa -out accounts.key 2048
         echo {API_TOKEN},admin,admin,system:masters > tokens.csv
     """)
-    start("etcd", ["etcd", "--data-dir=etcd"])
+    start(lab, "etcd", ["etcd", "--data-dir=etcd"])
     apiserver = f"""kube-apiserver --etcd-servers=http://127.0.0.1:2379
         --advertise-address={ROUTER} --cert-dir=certificates --token-auth-file=tokens.csv
         --service-cluster-ip-range=10.2.0.0/24 --service-account-issuer=test
         --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key
         --disable-admission-plugins=TaintNodesByCondition"""
-    start("kube-apiserver", apiserver.split())
-    eventually(Path("certificates/apiserver.crt").exists)
+    start(lab, "kube-apiserver", apiserver.split())
+    retry(Path("certificates/apiserver.crt").exists)
     shell(f"""
         kubectl config set-cluster test --server=https://{ROUTER}:6443 --certificate-authority=certificates/apiserver.crt
         kubectl config set-credentials admin --token={API_TOKEN}
         kubectl config set-context test --cluster=test --user=admin
         kubectl config use-context test
     """)
-    eventually(lambda: shell("kubectl get --raw /readyz"))
+    retry(lambda: shell("kubectl get --raw /readyz"))
     flags = ["--kubeconfig=.kube/config", "--leader-elect=false", "--secure-port=0"]
     controllers = ",".join(f"{name}-controller" for name in CONTROLLERS)
     manager = ["kube-controller-manager", f"--controllers={controllers}"]
-    start("kube-controller-manager", [*manager, *flags])
-    start("kube-scheduler", ["kube-scheduler", *flags])
+    start(lab, "kube-controller-manager", [*manager, *flags])
+    start(lab, "kube-scheduler", ["kube-scheduler", *flags])
     for name in ("machine-a", "machine-b", "machine-c"):
         metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
         status = {"capacity": {"cpu": "2", "memory": "4Gi", "pods": "10"}}
@@ -147,7 +146,7 @@ def start_control_plane() -> None:
 class Container:
     """The one container of a pod, with a network, mounts and process ids of its own."""
 
-    def __init__(self, pod: Object, number: int) -> None:
+    def __init__(self, lab: Lab, pod: Object, number: int) -> None:
         self.pod = pod
         self.name: str = pod["metadata"]["name"]
         self.address = f"10.1.0.{number}"
@@ -180,11 +179,12 @@ class Container:
         script = [*self.mounts(), f"exec chroot {self.path}/root {shlex.join(command)}"]
         unshare = ["unshare", "--mount", "--pid", "--fork"]
         self.parent = start(
+            lab,
             self.name,
             ["nsenter", f"--net=/run/netns/{network}", *unshare] + ["sh", "-ec", "\n".join(script)],
         )
         children = f"pgrep --parent {self.parent.pid}"
-        self.pid = int(eventually(lambda: shell(children)))
+        self.pid = int(retry(lambda: shell(children)))
 
     def value_of(self, variable: Object) -> str:
         if "value" in variable:
@@ -300,7 +300,7 @@ class Container:
             grace_s = self.pod["spec"]["terminationGracePeriodSeconds"]
             self.kill_at = time.monotonic() + grace_s
             os.kill(self.pid, signal.SIGTERM)
-        code = self.parent.poll()
+        code = self.parent.code
         if code is None:
             assert time.monotonic() < self.kill_at, f"{self.name} ignores SIGTERM"
             return False
@@ -319,24 +319,31 @@ class Container:
 class Kubelet:
     """Runs the pods that the scheduler has placed. No address is used twice."""
 
-    def __init__(self) -> None:
+    def __init__(self, lab: Lab) -> None:
+        self.lab = lab
         self.containers: dict[str, Container] = {}
         self.numbers = iter(range(2, 255))
         # The pods that are not started, as if their images could not be pulled.
         self.held: set[str] = set()
         self.resolved_at = 0.0
         self.seed_addresses: list[str] = []
-        threading.Thread(target=self.run, daemon=True).start()
+        self.is_over = threading.Event()
+        self.thread = threading.Thread(target=self.run, daemon=True)
+        self.thread.start()
+
+    def close(self) -> None:
+        """Ends the kubelet, which would take the end of its containers for a failure."""
+        self.is_over.set()
+        self.thread.join()
 
     def run(self) -> None:
         try:
-            while True:
+            while not self.is_over.wait(0.2):
                 for pod in api("GET", PODS)["items"]:
                     self.synchronise(pod)
                 self.publish_names()
-                time.sleep(0.2)
         except Exception:  # noqa: BLE001
-            report_failure()
+            print(f"{self.lab.report()}\n{traceback.format_exc()}FAILED: the kubelet", flush=True)
             os._exit(1)
 
     def synchronise(self, pod: Object) -> None:
@@ -349,10 +356,10 @@ class Kubelet:
                 options = {"gracePeriodSeconds": 0, "preconditions": only_this}
                 call_api("DELETE", f"{PODS}/{name}", options)
         elif container is not None:
-            assert container.parent.poll() is None, f"{name} has exited"
+            assert container.parent.code is None, f"{name} has exited"
             container.probe()
         elif "nodeName" in pod["spec"] and name not in self.held:
-            self.containers[name] = Container(pod, next(self.numbers))
+            self.containers[name] = Container(self.lab, pod, next(self.numbers))
 
     def publish_names(self) -> None:
         if time.monotonic() < self.resolved_at + DNS_LAG_S:
@@ -391,7 +398,7 @@ class Orders:
             return call_pod(f"{self.address}:7480", path, order, fields, 3) == 200
 
         began = time.monotonic()
-        eventually(is_stored)
+        retry(is_stored)
         self.pause_s_max = max(self.pause_s_max, time.monotonic() - began)
         self.stored.append(order)
 
@@ -407,7 +414,7 @@ def await_healthy(kubelet: Kubelet, orders: Orders) -> None:
         assert states == ["leads", "votes", "votes"], states
         return True
 
-    eventually(is_healthy)
+    retry(is_healthy)
     orders.send()
     kept = kubelet.containers[NAMES[2]].events("kept read orders", "message")
     assert [it["payload"] for it in kept] == orders.stored, kept
@@ -435,16 +442,15 @@ def evict(name: str, query: str = "") -> int:
 def drain_a_machine(kubelet: Kubelet, orders: Orders) -> None:
     """While one pod is away, the store works, and nothing stops a second pod."""
     kubelet.held.add(NAMES[0])
-    eventually(lambda: evict(NAMES[0]) == 201)
-    eventually(lambda: NAMES[0] not in kubelet.containers)
+    retry(lambda: evict(NAMES[0]) == 201)
+    retry(lambda: NAMES[0] not in kubelet.containers)
     assert evict(NAMES[1], "?dryRun=All") == 429, "a second pod may be evicted"
     orders.send()
 
-    rollout = ["contrib/kubernetes/rollout.sh"]
-    with subprocess.Popen(rollout, stdout=subprocess.PIPE, text=True) as script:
-        assert script.stdout
-        line = script.stdout.readline()
-        script.terminate()
+    # Only its standard output is of interest.
+    rollout = kubelet.lab.start("contrib/kubernetes/rollout.sh", stderr=None)
+    line = rollout.expect("")
+    rollout.kill()
     assert line.startswith("waiting for"), f"the rollout does not wait: {line}"
     kubelet.held.clear()
     await_healthy(kubelet, orders)
@@ -459,12 +465,12 @@ def roll_out_under_load(kubelet: Kubelet, orders: Orders) -> None:
     done.touch()
     work = """rolecast work load --kept --with 'echo "$(cat)" >> done'"""
     joining = "--seed rolecast.rolecast:7400 --secret-file mesh.secret"
-    worker = start("worker", shlex.split(f"{work} {joining}"))
+    worker = start(kubelet.lab, "worker", shlex.split(f"{work} {joining}"))
 
     def has_done_all() -> bool:
         return set(done.read_text().split()) == set(load.stored)
 
-    eventually(has_done_all)
+    retry(has_done_all)
     shell("kubectl -n rolecast set env statefulset/rolecast REVISION=2")
     with ThreadPoolExecutor() as pool:
         rollout = pool.submit(shell, "contrib/kubernetes/rollout.sh >rollout.log")
@@ -475,8 +481,8 @@ def roll_out_under_load(kubelet: Kubelet, orders: Orders) -> None:
     await_healthy(kubelet, orders)
     assert not before & kubelet.addresses(), "a pod was not replaced"
     assert all(it.env["REVISION"] == "2" for it in kubelet.containers.values())
-    eventually(has_done_all)
-    worker.terminate()
+    retry(has_done_all)
+    worker.stop()
     print(f"{len(load.stored)} orders; the slowest took {load.pause_s_max:.1f} s")
     assert load.pause_s_max < PAUSE_S_MAX, "the rollout has stopped the store"
 
@@ -490,62 +496,35 @@ def replace_all_pods(kubelet: Kubelet, orders: Orders) -> None:
     assert not before & kubelet.addresses(), "a pod was not replaced"
 
 
-def report_failure() -> None:
-    for log in sorted(Path().glob("*.log")):
-        length = 500 if log.stem in PROGRAMS else 3000
-        print(f"-- {log}\n{log.read_text()[-length:]}")
-    print(f"{traceback.format_exc()}FAILED: python3 {__file__} {sys.argv[2]}", flush=True)
-
-
-def follow_the_page(binary: str) -> None:
+def follow_the_page(lab: Lab) -> None:
     shutil.copytree(ROOT / "contrib", "contrib")
     shell(f"""
         mount -t tmpfs tmpfs /run
         mkdir bin
         touch bin/rolecast hosts
-        mount --bind {shlex.quote(binary)} bin/rolecast
+        mount --bind {shlex.quote(lab.rolecast)} bin/rolecast
     """)
-    start_control_plane()
+    start_control_plane(lab)
     shell("mount --bind hosts /etc/hosts")
-    kubelet = Kubelet()
     orders = Orders("orders")
-    for step in (start_for_the_first_time, roll_out_under_load, replace_all_pods, drain_a_machine):
-        began = time.monotonic()
-        step(kubelet, orders)
-        print(f"ok {step.__name__}: {time.monotonic() - began:.1f} s", flush=True)
-
-
-def run_isolated(binary: str, directory: str) -> int:
-    # In memory, so that a busy disk does not slow the keepers down.
-    shell(f"mount -t tmpfs tmpfs {shlex.quote(directory)}")
-    os.chdir(directory)
-    os.umask(0o022)
-    try:
-        follow_the_page(binary)
-    except Exception:  # noqa: BLE001
-        report_failure()
-        return 1
-    return 0
+    steps = (start_for_the_first_time, roll_out_under_load, replace_all_pods, drain_a_machine)
+    with closing(Kubelet(lab)) as kubelet:
+        for function in steps:
+            with step(function.__name__):
+                function(kubelet, orders)
 
 
 def main() -> int:
-    if sys.argv[1:2] == ["--isolated"] and os.getpid() == 1:
-        return run_isolated(*sys.argv[2:])
     if len(sys.argv) != 2 or os.geteuid() != 0:
         sys.exit(__doc__)
     path = f"{os.environ['PATH']}:/usr/sbin:{ROOT}/target/kubernetes/bin"
-    tools = ("unshare", "nsenter", "setpriv", "ip", "pgrep", "openssl")
-    for tool in (*tools, *PROGRAMS):
-        if not shutil.which(tool, path=path):
-            sys.exit(f"this test needs {tool}")
-    unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    binary = os.path.abspath(sys.argv[1])
-    with tempfile.TemporaryDirectory(prefix="rolecast-") as directory:
-        script = os.path.abspath(__file__)
-        command = [*unshare, sys.executable, script, "--isolated", binary, directory]
-        # The caller's own cluster, mesh and proxy must not be reached.
-        env = {"PATH": f"{directory}/bin:{path}", "HOME": directory}
-        return subprocess.run(command, env=env, check=False).returncode
+    tools = ("unshare", "nsenter", "setpriv", "ip", "pgrep", "openssl", *PROGRAMS)
+    with isolated_lab(path, tools) as lab:
+        os.environ["PATH"] = lab.env["PATH"] = f"{lab.folder}/bin:{path}"
+        os.umask(0o022)
+        if code := run_tests({"kubernetes": lambda: follow_the_page(lab)}):
+            print(lab.report())
+        return code
 
 
 if __name__ == "__main__":

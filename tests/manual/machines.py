@@ -10,22 +10,21 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
-import tempfile
-import time
-import traceback
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
+
+from harness import Lab, Process, eventually, isolate, run, run_tests, step
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/production.md").read_text()
 ALERTS = ROOT / "contrib/alerts.yml"
 SECRETS = ("mesh.secret", "admin.token", "tokens.toml")
-PATIENCE_S = 60
 
 # The node inherits a file lock, so `stop` can wait for its exit by taking that lock.
 SYSTEMCTL = """#!/bin/bash
@@ -50,18 +49,9 @@ esac
 T = TypeVar("T")
 
 
-def eventually(holds: Callable[[], T]) -> T:
-    """Repeats a check until it returns a true value without a failed assertion."""
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            value = holds()
-            assert value, "it did not happen within a minute"
-            return value
-        except AssertionError:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(0.1)
+def retry(check: Callable[[], T]) -> T:
+    """Repeats a check until it returns a true value without a failed assertion or command."""
+    return eventually(check, despite=AssertionError)
 
 
 def blocks(heading: str) -> list[str]:
@@ -71,22 +61,14 @@ def blocks(heading: str) -> list[str]:
 
 
 def shell(script: str, before: tuple[str, ...] = ()) -> str:
-    ended = subprocess.run(
-        [*before, "bash", "-euo", "pipefail", "-c", script],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE_S,
-        check=False,
-    )
-    assert ended.returncode == 0, f"{script}\n{ended.stdout}{ended.stderr}"
-    return ended.stdout
+    return run(*before, "bash", "-euo", "pipefail", "-c", script).stdout
 
 
 class Machine:
     """Has the address 10.0.0.SEAT, and its own /etc, /run, /var/lib and /usr/local/bin."""
 
-    def __init__(self, network: str, seat: int) -> None:
+    def __init__(self, lab: Lab, network: str, seat: int) -> None:
+        self.lab = lab
         self.seat = seat
         self.url = f"http://10.0.0.{seat}:7480"
         self.path = Path(f"{network}{seat}").resolve()
@@ -103,14 +85,10 @@ class Machine:
         self.script("target/release/rolecast", f'#!/bin/sh\nexec {binary} "$@"\n')
 
         # This process keeps the namespaces alive.
-        self.holder = subprocess.Popen(
-            ["unshare", "--net", "--mount", "sh", "-c", "echo; exec cat"],
-            cwd=self.path,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        )
-        assert self.holder.stdout and self.holder.stdout.readline()
-        pid = self.holder.pid
+        keep = ["unshare", "--net", "--mount", "sh", "-c", "echo unshared; exec cat"]
+        holder = lab.start(*keep, name=self.path.name, cwd=self.path)
+        holder.expect("unshared")
+        pid = holder.pid
         self.enter = ("nsenter", f"--target={pid}", "--net", "--mount", "--wd")
         shell(f"""
             ip link add {network}{seat} type veth peer name eth0 netns {pid}
@@ -140,18 +118,20 @@ class Machine:
     def start(self) -> None:
         self.run(blocks("Install")[2])
 
+    def spawn(self, command: str, **options: Any) -> Process:
+        """Starts a command in the background."""
+        words = shlex.split(command)
+        return self.lab.start(*self.enter, *words, name=f"{self.path.name}-{words[0]}", **options)
+
     @contextmanager
     def running(self, command: str) -> Iterator[None]:
-        """Runs a command in the background. Its output goes to a pipe that is never read."""
-        limit = ("timeout", f"--kill-after={PATIENCE_S}", str(3 * PATIENCE_S))
-        arguments = [*self.enter, *limit, *shlex.split(command)]
-        with subprocess.Popen(
-            arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-        ) as process:
-            try:
-                yield
-            finally:
-                process.terminate()
+        """Runs a command during a block. Its output goes to a pipe that is never read."""
+        process = self.spawn(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        yield
+        process.send_signal(signal.SIGTERM)
+        assert process.child.stdout
+        process.child.stdout.close()
+        process.wait()
 
     def curl(self, path: str, token: str | None = None) -> str:
         """The command for a request to this machine's node, by default with the admin token."""
@@ -188,7 +168,7 @@ def await_healthy(machines: list[Machine]) -> None:
         is_ready = machine.get("readyz") == "ready\n"
         return is_ready and len(working.findall(machine.get("metrics"))) == 6
 
-    eventually(lambda: all(map(is_healthy, machines)))
+    retry(lambda: all(map(is_healthy, machines)))
 
 
 def install(machines: list[Machine]) -> None:
@@ -210,55 +190,54 @@ def start(machines: list[Machine]) -> None:
     await_healthy(machines)
 
 
-def run_steps(network: str, steps: Sequence[Step]) -> bool:
-    """Runs the steps on three machines of their own, and returns whether all have passed."""
+def run_steps(network: str, steps: Sequence[Step]) -> None:
+    """Runs the steps on three machines of their own."""
     shell(f"ip link add {network} type bridge && ip link set {network} up")
-    machines = [Machine(network, seat) for seat in (1, 2, 3)]
-    for step in (install, *steps):
-        name = f"{network}: {step.__name__}"
-        began = time.monotonic()
+    with Lab() as lab:
+        # Each machine has a daemon at the default socket.
+        del lab.env["ROLECAST_ATTACH"]
+        machines = [Machine(lab, network, seat) for seat in (1, 2, 3)]
         try:
-            step(machines)
-        except Exception:  # noqa: BLE001
-            logs = (machine.log for machine in machines if machine.log.exists())
-            tails = "".join(f"-- {log.parent.name}\n{log.read_text()[-3000:]}\n" for log in logs)
-            print(f"{tails}{traceback.format_exc()}failed {name}\n", end="", flush=True)
-            return False
-        print(f"ok {name}: {time.monotonic() - began:.1f} s\n", end="", flush=True)
-    return True
+            for function in (install, *steps):
+                with step(f"{network}: {function.__name__}"):
+                    function(machines)
+        except Exception as error:
+            for log in (machine.log for machine in machines if machine.log.exists()):
+                error.add_note(f"-- {log.parent.name}\n{log.read_text()[-3000:]}")
+            raise
+        finally:
+            # Its nodes would take processor time from the other networks.
+            for machine in machines:
+                run(*machine.enter, "systemctl", "kill", "-s", "KILL", "rolecast", code=None)
 
 
-def run_isolated(networks: dict[str, list[Step]], binary: str) -> int:
-    directory = os.environ["HOME"]
-    # In memory, so that a busy disk does not slow the keepers down.
-    shell(f"mount -t tmpfs tmpfs {shlex.quote(directory)}")
-    os.chdir(directory)
-    shell(f"touch rolecast && mount --bind {shlex.quote(binary)} rolecast")
-    with ThreadPoolExecutor(len(networks)) as pool:
-        results = dict(zip(networks, pool.map(run_steps, networks, networks.values())))
-    failed = [network for network, has_passed in results.items() if not has_passed]
-    if failed:
-        print(f"FAILED: python3 {sys.argv[0]} {binary} {' '.join(failed)}")
-    return 1 if failed else 0
+@contextmanager
+def isolated_lab(path: str, tools: Sequence[str]) -> Iterator[Lab]:
+    """Starts the script again in namespaces, and makes a lab its home and current directory."""
+    for tool in tools:
+        if not shutil.which(tool, path=path):
+            sys.exit(f"this test needs {tool}")
+    # The caller's own cluster, mesh and proxy must not be reached.
+    kept = {name: os.environ[name] for name in ["ROLECAST_THOROUGH"] if name in os.environ}
+    isolate({"PATH": path, **kept})
+    with Lab(os.path.abspath(sys.argv[1])) as lab:
+        # In memory, so that a busy disk does not slow the keepers down.
+        os.chdir(lab.mount_tmpfs())
+        home = {"HOME": str(lab.folder), "TMPDIR": str(lab.folder)}
+        os.environ.update(home)
+        lab.env |= home
+        yield lab
 
 
 def main(networks: dict[str, list[Step]]) -> int:
     """Runs the steps of each network, or of those that the arguments name, side by side."""
-    if sys.argv[1:2] == ["--isolated"] and os.getpid() == 1:
-        names = sys.argv[3:] or networks
-        return run_isolated({name: networks[name] for name in names}, sys.argv[2])
     if len(sys.argv) < 2 or set(sys.argv[2:]) - set(networks) or os.geteuid() != 0:
         sys.exit(f"usage, as root: {sys.argv[0]} ROLECAST [{' | '.join(networks)}]...")
     path = f"/usr/local/bin:{os.environ['PATH']}:/usr/sbin:{ROOT}/target/tools/bin"
-    for tool in ("unshare", "nsenter", "ip", "nft", "curl", "openssl", "promtool"):
-        if not shutil.which(tool, path=path):
-            sys.exit(f"this test needs {tool}")
-    unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    script, binary = map(os.path.abspath, sys.argv[:2])
-    command = [*unshare, sys.executable, "-B", script, "--isolated", binary, *sys.argv[2:]]
-    with tempfile.TemporaryDirectory(prefix="rolecast-") as directory:
-        # The caller's ROLECAST_* and proxy variables must not reach the machines.
-        env = {"PATH": path, "HOME": directory, "TMPDIR": directory}
-        if "ROLECAST_THOROUGH" in os.environ:
-            env["ROLECAST_THOROUGH"] = "1"
-        return subprocess.run(command, env=env, check=False).returncode
+    tools = ("unshare", "nsenter", "ip", "nft", "curl", "openssl", "promtool")
+    with isolated_lab(path, tools) as lab:
+        shell(f"touch rolecast && mount --bind {shlex.quote(lab.rolecast)} rolecast")
+        tests = {
+            name: partial(run_steps, name, networks[name]) for name in sys.argv[2:] or networks
+        }
+        return run_tests(tests, at_once=len(tests), again=sys.argv[:2])

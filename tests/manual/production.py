@@ -7,7 +7,6 @@ import json
 import re
 import shlex
 import shutil
-import subprocess
 import sys
 from functools import partial
 from pathlib import Path
@@ -16,14 +15,13 @@ import incidents
 from machines import (
     ALERTS,
     PAGE,
-    PATIENCE_S,
     ROOT,
     Machine,
     Step,
     await_healthy,
     blocks,
-    eventually,
     main,
+    retry,
     shell,
     start,
 )
@@ -82,7 +80,7 @@ def scrape_the_metrics(machines: list[Machine]) -> None:
         assert not missing, f"these metrics are not served: {missing}"
         return True
 
-    eventually(all_are_served)
+    retry(all_are_served)
     refused = machines[0].run(curl("v1/roles/orders/messages") + " -d forged")
     assert json.loads(refused)["status"] == 403, refused
     machine.run("rolecast stop --all")
@@ -106,34 +104,28 @@ def lose_one_machine(machines: list[Machine]) -> None:
         electors = machines[0].events("electors", "elector")
         return [it["seat"] for it in electors if it["state"] == "leads"]
 
-    victim = machines[eventually(leaders)[0] - 1]
+    victim = machines[retry(leaders)[0] - 1]
     owner, rival = (machine for machine in machines if machine is not victim)
     # The command holds the lock until its input ends.
     command = "rolecast lock cron --lease 20s -- sh -c 'echo $ROLECAST_FENCE; cat'"
-    lock = subprocess.Popen(
-        [*owner.enter, "timeout", str(3 * PATIENCE_S), *shlex.split(command)],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-    )
-    assert lock.stdout
-    fence = int(lock.stdout.readline())
+    lock = owner.spawn(command)
+    fence = int(lock.expect(str.isdigit))
     victim.run("rolecast send orders second --keep 1h")
     victim.run("ip link set eth0 down; systemctl kill -s KILL rolecast")
 
-    assert eventually(rival.orders) == ["first", "second"]
-    owners = eventually(lambda: rival.events("owners", "owner"))
+    assert retry(rival.orders) == ["first", "second"]
+    owners = retry(lambda: rival.events("owners", "owner"))
     assert {it["role"]: it["fence"] for it in owners}["cron"] == fence, owners
     assert rival.run("rolecast lock cron --no-wait -- true || echo $?") == "75\n"
-    _, complaints = lock.communicate(timeout=PATIENCE_S)
-    assert lock.returncode == 0, complaints
+    lock.close_input()
+    assert lock.wait() == 0, lock.tail()
     assert int(rival.run("rolecast lock cron -- printenv ROLECAST_FENCE")) > fence
 
     victim.erase()
     victim.run("ip link set eth0 up")
     victim.start()
     # A keeper is ready only when it has copied every message.
-    eventually(lambda: victim.get("readyz"))
+    retry(lambda: victim.get("readyz"))
 
 
 def lose_all_machines(machines: list[Machine]) -> None:
@@ -148,12 +140,12 @@ def lose_all_machines(machines: list[Machine]) -> None:
         machine.start()
     dry_run = recover.splitlines()[0]
     assert "--dry-run" in dry_run
-    eventually(lambda: restored.run(dry_run))
+    retry(lambda: restored.run(dry_run))
     restored.run(recover)
     for machine in machines:
-        eventually(partial(machine.get, "readyz"))
+        retry(partial(machine.get, "readyz"))
     # The second message is newer than the backup.
-    assert eventually(machines[0].orders) == ["first"]
+    assert retry(machines[0].orders) == ["first"]
 
 
 STEPS: list[Step] = [
