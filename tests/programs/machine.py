@@ -1,156 +1,105 @@
 """A directory with a daemon's configuration and its programs."""
 
 import contextlib
-import itertools
 import json
 import os
-import shutil
 import signal
-import socket
 import subprocess
-import tempfile
-import time
+from collections.abc import Sequence
 from pathlib import Path
 
-BINARY = os.environ["ROLECAST_BINARY"]
+from harness import Json, Lab, Process, eventually
+
 CLIENT = Path(__file__).parents[2] / "node/clients/python"
 NODE = """listen = "127.0.0.1:0"
 secret-file = "{0}/mesh.secret"
 state-dir = "{0}/state"
 attach = "{0}/host.sock"
 """
-# Below the ports that the system hands out by itself.
-PORTS = itertools.count(21_000)
 
 
-def free_port():
-    for port in PORTS:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
+class Machine(Lab):
+    """A lab whose commands find `rolecast` on their PATH, and its daemon."""
 
+    daemon: Process
 
-def eventually(holds):
-    deadline = time.monotonic() + 60
-    while not (value := holds()):
-        assert time.monotonic() < deadline, "it did not happen within a minute"
-        time.sleep(0.1)
-    return value
-
-
-class Machine:
-    def __enter__(self):
-        self.path = Path(tempfile.mkdtemp(prefix="rolecast-"))
-        self.path.chmod(0o755)
-        # Other users may not be allowed into the build directory.
-        (self.path / "bin").mkdir()
-        shutil.copy(BINARY, self.path / "rolecast.copy")
-        self.install("rolecast.copy", "bin/rolecast")
+    def __init__(self, rolecast: Path) -> None:
+        super().__init__(rolecast)
+        self.folder.chmod(0o755)
         self.env = {
-            "PATH": f"{self.path}/bin:{os.environ['PATH']}:/usr/sbin",
+            "PATH": f"{self.folder}/bin:{rolecast.parent}:{os.environ['PATH']}:/usr/sbin",
             "PYTHONPATH": str(CLIENT),
             "PYTHONDONTWRITEBYTECODE": "1",
-            "ROLECAST_ATTACH": str(self.path / "host.sock"),
+            "ROLECAST_ATTACH": str(self.folder / "host.sock"),
         }
-        self.daemon = None
-        self.mounts = []
-        self.ok("secret", "new", "--out", "mesh.secret")
-        return self
+        self.callback(self.kill_all)
+        self.secret()
 
-    def kill_all(self):
-        if self.daemon:
-            self.daemon.kill()
-            self.daemon.wait()
-        for pid in self.processes():
+    def kill_all(self) -> None:
+        """Also kills the programs, which outlive their daemon."""
+        for process in self.processes:
+            process.kill()
+        for pid in self.pids():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    def __exit__(self, *_):
-        self.kill_all()
-        for mount in self.mounts:
-            subprocess.run(["umount", "--lazy", mount], check=True)
-        shutil.rmtree(self.path, ignore_errors=True)
-
-    def processes(self, part=""):
+    def pids(self, part: str = "") -> list[int]:
         """The processes that run in this directory, and have `part` in their command line."""
         found = []
         for entry in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                is_here = (entry / "cwd").readlink().is_relative_to(self.path)
+                is_here = (entry / "cwd").readlink().is_relative_to(self.folder)
                 if is_here and part.encode() in (entry / "cmdline").read_bytes():
                     found.append(int(entry.name))
         return found
 
-    def install(self, source, name, mode="755"):
+    def install(self, name: str, text: str, mode: str = "755") -> None:
+        """Replaces a file, which may be a program."""
         # A file that this process writes could be open in a child of another thread, and be busy.
-        command = ["install", "-D", "-m", mode, source, name]
-        subprocess.run(command, cwd=self.path, check=True)
-        (self.path / source).unlink()
+        self.run("install", "-D", "-m", mode, self.write("text", text), name)
 
-    def write(self, name, text, mode="755"):
-        (self.path / "text").write_text(text)
-        self.install("text", name, mode)
+    def script(self, name: str, lines: str, mode: str = "755") -> None:
+        self.install(name, f"#!/bin/sh\n{lines}\n", mode)
 
-    def script(self, name, lines, mode="755"):
-        self.write(name, f"#!/bin/sh\n{lines}\n", mode)
+    def configure(self, text: str, name: str = "node.toml") -> None:
+        self.install(name, NODE.format(self.folder) + text)
 
-    def configure(self, text, name="node.toml"):
-        self.write(name, NODE.format(self.path) + text)
+    def start_daemon(self, config: str = "node.toml", before: Sequence[str] = ()) -> None:
+        self.daemon = self.start(*before, "rolecast", "node", "--config", config, name="daemon")
+        eventually(lambda: self.attempt("programs").returncode == 0, "the daemon to answer")
 
-    def start(self, config="node.toml", before=()):
-        with open(self.path / "daemon.log", "a") as log:
-            self.daemon = subprocess.Popen(
-                [*before, "rolecast", "node", "--config", config],
-                cwd=self.path,
-                env=self.env,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
-        eventually(lambda: self.run("programs").returncode == 0)
+    def restart_daemon(self, how: int = signal.SIGTERM, before: Sequence[str] = ()) -> None:
+        self.daemon.stop(how)
+        self.start_daemon(before=before)
 
-    def restart_daemon(self, how=signal.SIGTERM, **options):
-        self.daemon.send_signal(how)
-        self.daemon.wait(60)
-        self.start(**options)
+    def attempt(self, *args: str) -> subprocess.CompletedProcess[str]:
+        return self.run("rolecast", *args, code=None)
 
-    def run(self, *args):
-        return subprocess.run(
-            ["rolecast", *args],
-            cwd=self.path,
-            env=self.env,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
+    def ok(self, *args: str) -> str:
+        return self.run("rolecast", *args).stdout.strip()
 
-    def ok(self, *args):
-        ended = self.run(*args)
-        assert ended.returncode == 0, ended
-        return ended.stdout.strip()
+    def fails(self, why: str, *args: str) -> None:
+        ended = self.run("rolecast", *args, code=1)
+        assert why in ended.stderr, ended
 
-    def fails(self, why, *args):
-        ended = self.run(*args)
-        assert ended.returncode == 1 and why in ended.stderr, ended
-
-    def status(self, name):
-        programs = map(json.loads, self.run("programs", "--json").stdout.splitlines())
+    def status(self, name: str) -> Json:
+        programs = map(json.loads, self.attempt("programs", "--json").stdout.splitlines())
         return next((program for program in programs if program["program"] == name), {})
 
-    def ready(self, name):
+    def ready(self, name: str) -> list[int]:
         """Waits until a program is ready, and returns the ids of its instances."""
+        status = eventually(
+            lambda: self.status(name),
+            f"{name} to be ready",
+            until=lambda status: status.get("state") == "ready",
+        )
+        return [process["pid"] for process in status["processes"]]
 
-        def ready_status():
-            status = self.status(name)
-            return status.get("state") == "ready" and status
+    def failure(self, name: str) -> str:
+        last_exit: Json = eventually(lambda: self.status(name).get("last_exit"), f"{name} to fail")
+        return str(last_exit["reason"])
 
-        return [process["pid"] for process in eventually(ready_status)["processes"]]
-
-    def failure(self, name):
-        return eventually(lambda: self.status(name).get("last_exit"))["reason"]
-
-    def report(self):
-        logs = [self.path / "daemon.log", *self.path.glob("state/programs/*/*.log")]
-        return "".join(f"-- {log.name}\n{log.read_text()[-3000:]}" for log in logs if log.exists())
+    def report(self) -> str:
+        logs = self.folder.glob("state/programs/*/*.log")
+        tails = (f"-- {log.name}\n{log.read_text()[-3000:]}" for log in logs)
+        return "\n".join([super().report(), *tails])

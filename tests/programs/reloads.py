@@ -5,11 +5,12 @@ import json
 import os
 import signal
 import ssl
-import subprocess
 import sys
+from collections.abc import Callable, Sequence
 from functools import partial
 
-from machine import eventually, free_port
+from harness import eventually
+from machine import Machine
 
 CONSUMER = f"""#!{sys.executable}
 from pathlib import Path
@@ -25,41 +26,43 @@ http-key = "key.pem"
 """
 
 
-def test_a_durable_consumer_becomes_ready(machine):
-    machine.write("billing", CONSUMER)
+def test_a_durable_consumer_becomes_ready(machine: Machine) -> None:
+    machine.install("billing", CONSUMER)
     machine.configure("""elector = "1/1"
 store = "kept"
 [program.billing]
 command = ["./billing"]
 roles = ["orders"]
 """)
-    machine.start()
+    machine.start_daemon()
     machine.ready("billing")
     assert not machine.status("billing").get("last_exit")
     machine.ok("send", "orders", "17 shoes", "--keep", "1h", "--wait", "60s")
-    billed = machine.path / "billed"
+    billed = machine.folder / "billed"
     eventually(lambda: billed.exists() and billed.read_text() == "17 shoes")
 
 
-def write_certificate(machine, before=()):
+def write_certificate(machine: Machine, before: Sequence[str] = ()) -> str:
     """Writes a certificate and its key, and returns the certificate."""
     command = """openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes
         -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -keyout key.pem -out cert.pem"""
-    subprocess.run([*before, *command.split()], cwd=machine.path, capture_output=True, check=True)
-    return (machine.path / "cert.pem").read_text()
+    machine.run(*before, *command.split())
+    return (machine.folder / "cert.pem").read_text()
 
 
-def write_tokens(machine, generation):
+def write_tokens(machine: Machine, generation: object) -> list[str]:
     """Writes the operator's token and a limited one, and returns both."""
     admin = f"admin-{generation}-" * 4
     shop = f"shop-{generation}-" * 4
-    machine.write("admin.token", admin, "600")
-    machine.write("tokens.toml", f'[shop]\ntoken = "{shop}"\nsend = ["a"]\n', "600")
+    machine.install("admin.token", admin, "600")
+    machine.install("tokens.toml", f'[shop]\ntoken = "{shop}"\nsend = ["a"]\n', "600")
     return [admin, shop]
 
 
-def statuses_at(port, certificate, tokens, path="/v1/node"):
-    def status(token):
+def statuses_at(
+    port: int, certificate: str, tokens: list[str], path: str = "/v1/node"
+) -> set[int | str]:
+    def status(token: str) -> int | str:
         context = ssl.create_default_context(cadata=certificate)
         link = http.client.HTTPSConnection("127.0.0.1", port, context=context)
         try:
@@ -75,43 +78,42 @@ def statuses_at(port, certificate, tokens, path="/v1/node"):
     return set(map(status, tokens))
 
 
-def test_a_reload_applies_tokens_and_certificates_and_names_other_keys(machine):
-    port = free_port()
+def test_a_reload_applies_tokens_and_certificates_and_names_other_keys(machine: Machine) -> None:
+    port = machine.port()
     statuses = partial(statuses_at, port)
     first = write_certificate(machine)
     old = write_tokens(machine, "old")
     machine.configure(HTTPS.format(port=port))
-    machine.start()
+    machine.start_daemon()
     assert statuses(first, old) == {200}
 
     second = write_certificate(machine)
     new = write_tokens(machine, "new")
-    ended = machine.run("reload")
+    ended = machine.attempt("reload")
     assert ended.returncode == 0, ended
     assert statuses(second, new) == {200} and statuses(second, old) == {401}
     assert "restart" not in ended.stderr, ended
     assert "has applied the tokens and the certificate" in ended.stdout, ended
-    log = machine.path / "daemon.log"
-    eventually(lambda: "has applied the tokens and the certificate" in log.read_text())
+    machine.daemon.expect("has applied the tokens and the certificate")
     applied = {"event": "reloaded", "applied": ["tokens", "certificate"]}
     assert json.loads(machine.ok("reload", "--json")) == applied
 
     for name in ("admin.token", "tokens.toml"):
         refused = write_tokens(machine, "refused")
-        machine.write(name, "broken", "600")
+        machine.install(name, "broken", "600")
         machine.fails(name, "reload")
         assert statuses(second, new) == {200} and statuses(second, refused) == {401}
 
     # No other broken file keeps a token in use.
     for name in ("cert.pem", "key.pem", "node.toml"):
-        good = (machine.path / name).read_text()
+        good = (machine.folder / name).read_text()
         old, new = new, write_tokens(machine, name)
-        machine.write(name, "broken", "600")
+        machine.install(name, "broken", "600")
         machine.fails("applied all the same: the tokens", "reload")
         assert statuses(second, new) == {200} and statuses(second, old) == {401}
-        machine.write(name, good, "600")
+        machine.install(name, good, "600")
 
-    machine.write("tokens.toml", f'[shop]\ntoken = "{new[0]}"\n', "600")
+    machine.install("tokens.toml", f'[shop]\ntoken = "{new[0]}"\n', "600")
     machine.fails("shop has the token of `http-token-file`", "reload")
     assert statuses(second, new[:1], "/v1/clients") == {200}
     machine.restart_daemon()
@@ -122,31 +124,31 @@ def test_a_reload_applies_tokens_and_certificates_and_names_other_keys(machine):
         write_certificate(machine, before=["faketime", when])
         machine.fails(problem, "reload")
         assert statuses(second, new) == {200}
-    eventually(lambda: "has expired" in machine.run("doctor").stdout)
+    eventually(lambda: "has expired" in machine.attempt("doctor").stdout)
     assert statuses(second, new, "/readyz?restart=true") == {503}
 
     third = write_certificate(machine)
     eventually(lambda: statuses(third, new) == {200})
     machine.ok("doctor")
 
-    machine.configure(HTTPS.format(port=free_port()) + "http-control = true\n")
-    ended = machine.run("reload")
+    machine.configure(HTTPS.format(port=machine.port()) + "http-control = true\n")
+    ended = machine.attempt("reload")
     assert ended.returncode == 0, ended
     assert "need a restart of the daemon: http, http-control\n" in ended.stderr, ended
     assert statuses(third, new) == {200}
 
 
-def test_a_refused_reload_forbids_a_restart_until_the_file_is_repaired(machine):
-    port = free_port()
+def test_a_refused_reload_forbids_a_restart_until_the_file_is_repaired(machine: Machine) -> None:
+    port = machine.port()
     config = HTTPS.format(port=port) + '[program.app]\ncommand = ["sleep", "600"]\n'
     certificate = write_certificate(machine)
     admin, _ = write_tokens(machine, 1)
     machine.configure(config)
-    machine.start()
+    machine.start_daemon()
     check = partial(statuses_at, port, certificate, [admin], "/readyz?restart=true")
     eventually(lambda: check() == {200})
     for name in ("node.toml", "tokens.toml"):
-        machine.write(name, "[broken", "600")
+        machine.install(name, "[broken", "600")
         machine.fails(name, "reload")
         assert check() == {503}
         machine.configure(config)
@@ -157,7 +159,7 @@ def test_a_refused_reload_forbids_a_restart_until_the_file_is_repaired(machine):
     for mistake in ("[broken", 'store = "store"', 'elector = "4/3"', 'roles = ["a b"]'):
         machine.configure(f"{mistake}\n{config}")
         assert check() == {503}, mistake
-    unreadable = machine.path / "node.toml"
+    unreadable = machine.folder / "node.toml"
     unreadable.unlink()
     unreadable.mkdir()
     assert check() == {503}
@@ -166,49 +168,35 @@ def test_a_refused_reload_forbids_a_restart_until_the_file_is_repaired(machine):
     assert check() == {200}
 
 
-def test_sighup_reloads_a_node_without_a_terminal(machine):
-    port = free_port()
+def test_sighup_reloads_a_node_without_a_terminal(machine: Machine) -> None:
+    port = machine.port()
     certificate = write_certificate(machine)
     machine.configure(HTTPS.format(port=port))
     # Without `attach`, a node is no daemon.
-    plain = (machine.path / "node.toml").read_text().replace("attach =", "# attach =")
-    machine.write("plain.toml", plain, "600")
+    plain = (machine.folder / "node.toml").read_text().replace("attach =", "# attach =")
+    machine.install("plain.toml", plain, "600")
 
-    def accepts(generation):
+    def accepts(generation: str) -> Callable[[], bool]:
         tokens = write_tokens(machine, generation)
         return lambda: statuses_at(port, certificate, tokens) == {200}
 
     for config in ("node.toml", "plain.toml"):
         has_started = accepts("first")
-        command = ["env", "--default-signal=HUP", "rolecast", "node", "--config", config]
-        with subprocess.Popen(
-            command,
-            cwd=machine.path,
-            env=machine.env,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            start_new_session=True,
-        ) as node:
-            try:
-                eventually(has_started)
-                has_reloaded = accepts("second")
-                node.send_signal(signal.SIGHUP)
-                eventually(has_reloaded)
-                assert node.poll() is None
-            finally:
-                node.terminate()
+        node = machine.start("env", "--default-signal=HUP", "rolecast", "node", "--config", config)
+        eventually(has_started)
+        has_reloaded = accepts("second")
+        node.send_signal(signal.SIGHUP)
+        eventually(has_reloaded)
+        assert node.code is None
+        node.stop()
 
 
-def test_a_node_ends_with_its_terminal(machine):
+def test_a_node_ends_with_its_terminal(machine: Machine) -> None:
     machine.configure("")
     window, terminal = os.openpty()
-    command = "env --default-signal=HUP setsid --ctty rolecast node --config node.toml"
-    streams = dict.fromkeys(["stdin", "stdout", "stderr"], terminal)
-    with subprocess.Popen(command.split(), cwd=machine.path, env=machine.env, **streams) as node:
-        try:
-            os.close(terminal)
-            eventually(lambda: machine.run("programs").returncode == 0)
-            os.close(window)
-            node.wait(60)
-        finally:
-            node.terminate()
+    command = "env --default-signal=HUP setsid --wait --ctty rolecast node --config node.toml"
+    node = machine.start(*command.split(), stdin=terminal, stdout=terminal, stderr=terminal)
+    os.close(terminal)
+    eventually(lambda: machine.attempt("programs").returncode == 0)
+    os.close(window)
+    node.wait()

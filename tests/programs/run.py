@@ -1,47 +1,49 @@
 """Runs the daemon with real programs: `run.py ROLECAST [PART_OF_A_NAME]`, as root."""
 
-import os
+import shutil
 import sys
-import time
-import traceback
-from concurrent.futures import ThreadPoolExecutor
-from unittest import SkipTest
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 
-sys.dont_write_bytecode = True
+import faults
+import limits
+import reloads
+import servers
+import workers
+from harness import Lab, run_tests
+from machine import Machine
+
+# These mostly wait for a timer, so they begin first.
+SLOWEST = (
+    workers.test_an_owner_whose_machine_vanishes_loses_its_role_within_30_s,
+    servers.test_nginx_leaves_no_worker_behind,
+)
 
 
-def main():
-    os.environ["ROLECAST_BINARY"] = os.path.abspath(sys.argv[1])
-    import faults
-    import limits
-    import reloads
-    import servers
-    import workers
-    from machine import Machine
+def on_a_machine(test: Callable[[Machine], None], rolecast: Path) -> None:
+    with Machine(rolecast) as machine:
+        test(machine)
 
-    def run(test):
-        began = time.monotonic()
-        with Machine() as machine:
-            try:
-                test(machine)
-            except SkipTest as why:
-                print(f"SKIPPED {test.__name__}: {why}")
-                return "NO_SKIPS" not in os.environ
-            except Exception:  # noqa: BLE001
-                print(f"FAILED {test.__name__}\n{traceback.format_exc()}{machine.report()}")
-                return False
-        print(f"ok {test.__name__}: {time.monotonic() - began:.0f} s", flush=True)
-        return True
 
-    tests = [
+def main() -> int:
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
+    selected = [
         test
         for module in (servers, workers, faults, limits, reloads)
         for name, test in vars(module).items()
         if name.startswith("test_") and "".join(sys.argv[2:]) in name
     ]
-    with ThreadPoolExecutor(4) as pool:
-        outcomes = list(pool.map(run, tests))
-    return 0 if outcomes and all(outcomes) else 1
+    selected.sort(key=lambda test: test not in SLOWEST)
+    with Lab() as lab:
+        # Other users may not be allowed into the build directory.
+        lab.folder.chmod(0o755)
+        rolecast = lab.folder / "rolecast"
+        shutil.copyfile(sys.argv[1], rolecast)
+        rolecast.chmod(0o755)
+        tests = {test.__name__: partial(on_a_machine, test, rolecast) for test in selected}
+        return run_tests(tests, at_once=6, again=sys.argv[:2])
 
 
 if __name__ == "__main__":

@@ -2,17 +2,17 @@
 
 import os
 import signal
-import subprocess
 import urllib.request
 
-from machine import eventually, free_port
+from harness import PATIENCE_S, eventually
+from machine import Machine
 
 
-def test_redis_keeps_its_keys(machine):
-    port = free_port()
+def test_redis_keeps_its_keys(machine: Machine) -> None:
+    port = machine.port()
 
-    def ask(*words):
-        return subprocess.check_output(["redis-cli", "-p", str(port), *words], text=True).split()
+    def ask(*words: str) -> list[str]:
+        return machine.run("redis-cli", "-p", port, *words).stdout.split()
 
     # A wrapper without `exec`. Redis saves only when it is asked to end.
     serve = f"redis-server --port {port} --bind 127.0.0.1 --dir . --save 3600 1 --maxclients"
@@ -23,7 +23,7 @@ def test_redis_keeps_its_keys(machine):
 command = ["./redis"]
 check = {{ command = ["redis-cli", "-p", "{port}", "ping"] }}
 """)
-    machine.start()
+    machine.start_daemon()
     machine.ready("redis")
     ask("set", "key", "kept")
     machine.ok("deploy", "redis", "good")
@@ -37,33 +37,33 @@ check = {{ command = ["redis-cli", "-p", "{port}", "ping"] }}
     assert machine.ready("redis") == pids
     ask("append", "key", "!")
     machine.ok("stop", "redis")
-    assert not machine.processes("redis-server")
+    assert not machine.pids("redis-server")
     machine.ok("start", "redis")
     assert ask("get", "key") == ["kept!"]
 
 
-def test_nginx_leaves_no_worker_behind(machine):
-    url = f"http://127.0.0.1:{free_port()}/"
+def test_nginx_leaves_no_worker_behind(machine: Machine) -> None:
+    url = f"http://127.0.0.1:{machine.port()}/"
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
-    def page():
-        with opener.open(url, timeout=30) as response:
-            return response.read().decode()
+    def page() -> str:
+        with opener.open(url, timeout=PATIENCE_S) as response:
+            return str(response.read().decode())
 
     for name, status in [("one", 200), ("two", 200), ("broken", 500)]:
-        machine.write(
+        machine.install(
             f"{name}.conf",
             f"""daemon off; worker_processes 2; pid nginx.pid; error_log /dev/stderr; events {{}}
 http {{ access_log off; server {{ listen {url[7:-1]}; return {status} {name}; }} }}""",
         )
-        machine.script(name, f"exec nginx -e stderr -p {machine.path} -c {name}.conf")
+        machine.script(name, f"exec nginx -e stderr -p {machine.folder} -c {name}.conf")
     machine.configure(f"""[program.web]
 command = ["./one"]
 check = {{ http = "{url}" }}
 stop-signal = "QUIT"
 ready-within = "8s"
 """)
-    machine.start()
+    machine.start_daemon()
     machine.ready("web")
     assert page() == "one"
     machine.ok("deploy", "web", "two")
@@ -75,11 +75,11 @@ ready-within = "8s"
     machine.restart_daemon(signal.SIGKILL)
     assert machine.ready("web") == pids
     assert page() == "one"
-    workers = set(machine.processes("nginx: worker"))
+    workers = set(machine.pids("nginx: worker"))
     assert len(workers) == 2
     os.kill(pids[0], signal.SIGKILL)
     eventually(lambda: machine.ready("web") != pids)
-    assert not workers & set(machine.processes("nginx: worker"))
+    assert not workers & set(machine.pids("nginx: worker"))
     assert page() == "one"
     machine.ok("stop", "--all")
-    assert not machine.processes("nginx: ")
+    assert not machine.pids("nginx: ")

@@ -3,15 +3,15 @@
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from unittest import SkipTest
 
-from machine import eventually, free_port
+from harness import Skip, eventually
+from machine import Machine
 
 WORKER = """#!{python}
 import threading, time
@@ -52,39 +52,43 @@ JOB = ("submit", "jobs", "--text", "x", "--attempts", "1", "--timeout", "60s")
 REQUEST = ("request", "answer", "x", "--timeout", "60s")
 
 
-def write_worker(machine, name, url=""):
-    machine.write(name, WORKER.format(python=sys.executable, name=name, url=url))
+def write_worker(machine: Machine, name: str, url: str = "") -> None:
+    machine.install(name, WORKER.format(python=sys.executable, name=name, url=url))
 
 
-def test_a_python_worker_is_replaced_under_load_without_loss(machine):
+def await_log(machine: Machine, program: str, text: str) -> None:
+    eventually(lambda: machine.ok("logs", program), repr(text), until=lambda log: text in log)
+
+
+def test_a_python_worker_is_replaced_under_load_without_loss(machine: Machine) -> None:
     write_worker(machine, "one")
     write_worker(machine, "two")
-    machine.write("broken", f"#!{sys.executable}\nimport no_such_module\n")
+    machine.install("broken", f"#!{sys.executable}\nimport no_such_module\n")
     replace_under_load(machine, "no_such_module")
 
 
-def test_a_nodejs_worker_is_replaced_under_load_without_loss(machine):
+def test_a_nodejs_worker_is_replaced_under_load_without_loss(machine: Machine) -> None:
     node = shutil.which("node")
     if node is None or not (NODE_CLIENT / "dist").is_dir():
-        raise SkipTest("it needs Node.js and the client: .ci/typescript --build")
-    (machine.path / "node_modules").mkdir()
-    (machine.path / "node_modules/rolecast").symlink_to(NODE_CLIENT)
-    machine.write("package.json", '{"type": "module"}')
+        raise Skip("it needs Node.js and the client: .ci/typescript --build")
+    (machine.folder / "node_modules").mkdir()
+    (machine.folder / "node_modules/rolecast").symlink_to(NODE_CLIENT)
+    machine.install("package.json", '{"type": "module"}')
     for name in ("one", "two"):
-        machine.write(name, NODE_WORKER.format(node=node, name=name))
-    machine.write("broken", f'#!{node}\nimport "no_such_module";\n')
+        machine.install(name, NODE_WORKER.format(node=node, name=name))
+    machine.install("broken", f'#!{node}\nimport "no_such_module";\n')
     replace_under_load(machine, "ended with code 1")
 
 
-def replace_under_load(machine, why_broken):
+def replace_under_load(machine: Machine, why_broken: str) -> None:
     """Deploys `two`, fails to deploy `broken`, and reverts to `one`."""
     machine.configure(PROGRAM + 'check = { request = "ping", within = "20s" }\n')
-    machine.start()
+    machine.start_daemon()
     machine.ready("worker")
     assert "started" in machine.ok("logs", "worker")
     is_over = threading.Event()
 
-    def load(call):
+    def load(call: Sequence[str]) -> set[str]:
         seen = set()
         while not is_over.is_set():
             seen.add(machine.ok(*call))
@@ -105,26 +109,26 @@ def replace_under_load(machine, why_broken):
     assert machine.ready("worker") == pids
     assert machine.ok(*JOB) == machine.ok(*REQUEST) == "one"
     machine.ok("stop", "worker")
-    assert not machine.processes("./one")
+    assert not machine.pids("./one")
 
 
-def test_a_worker_without_its_token_starts_on_demand_and_stops_when_idle(machine):
-    address = f"127.0.0.1:{free_port()}"
+def test_a_worker_without_its_token_starts_on_demand_and_stops_when_idle(machine: Machine) -> None:
+    address = f"127.0.0.1:{machine.port()}"
     write_worker(machine, "one", f'"http://{address}"')
     machine.configure(f'http = "{address}"\n{PROGRAM}start = "on-demand"\nidle-stop = "1s"\n')
-    machine.start()
+    machine.start_daemon()
     assert machine.ok(*JOB) == "one"
     for _ in range(3):
         eventually(lambda: machine.status("worker")["state"] in ("stopping", "idle"))
         assert machine.ok(*REQUEST) == "one"
     eventually(lambda: machine.status("worker")["state"] in ("stopping", "idle"))
     machine.ok("send", "answer", "news")
-    eventually(lambda: "got news" in machine.ok("logs", "worker"))
+    await_log(machine, "worker", "got news")
     assert machine.status("worker")["restarts"] == 0
 
 
-def test_instances_are_added_and_a_dead_one_fails_its_job_at_once(machine):
-    machine.write(
+def test_instances_are_added_and_a_dead_one_fails_its_job_at_once(machine: Machine) -> None:
+    machine.install(
         "one",
         f"""#!{sys.executable}
 import os, time
@@ -133,17 +137,17 @@ Mesh().work("jobs", lambda _: open(f"has-{{os.getpid()}}", "w") and time.sleep(6
 """,
     )
     machine.configure('[program.w]\ncommand = ["./one"]\nroles = ["jobs"]\ninstances = [1, 2]\n')
-    machine.start()
+    machine.start_daemon()
     with ThreadPoolExecutor(2) as pool:
         jobs = [pool.submit(machine.fails, "program has ended", *JOB) for _ in range(2)]
-        eventually(lambda: len(list(machine.path.glob("has-*"))) == 2)
-        for file in machine.path.glob("has-*"):
+        eventually(lambda: len(list(machine.folder.glob("has-*"))) == 2)
+        for file in machine.folder.glob("has-*"):
             os.kill(int(file.name[4:]), signal.SIGKILL)
     assert [job.result() for job in jobs] == [None, None]
 
 
-def test_a_listener_works_through_its_messages_before_it_is_stopped(machine):
-    machine.write(
+def test_a_listener_works_through_its_messages_before_it_is_stopped(machine: Machine) -> None:
+    machine.install(
         "one",
         f"""#!{sys.executable}
 import time
@@ -154,7 +158,7 @@ for message in Mesh().listen("news"):
 """,
     )
     machine.configure('[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "10m"\n')
-    machine.start()
+    machine.start_daemon()
     machine.ready("w")
     for text in "ab":
         machine.ok("send", "news", text)
@@ -162,8 +166,8 @@ for message in Mesh().listen("news"):
     assert machine.ok("logs", "w").count("handled") == 2
 
 
-def test_a_waiting_listener_gets_its_backlog_before_it_is_replaced(machine):
-    machine.write(
+def test_a_waiting_listener_gets_its_backlog_before_it_is_replaced(machine: Machine) -> None:
+    machine.install(
         "one",
         f"""#!{sys.executable}
 import os, time
@@ -177,37 +181,38 @@ for message in Mesh().listen("news", slow="wait"):
 """,
     )
     machine.configure('[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "1m"\n')
-    machine.start()
+    machine.start_daemon()
     machine.ready("w")
-    machine.write("lines", ("x" * 20_000 + "\n") * 80, "644")
+    machine.install("lines", ("x" * 20_000 + "\n") * 80, "644")
     command = "exec rolecast send news --timeout 60s <lines >/dev/null 2>&1"
-    with subprocess.Popen(command, shell=True, cwd=machine.path, env=machine.env):
-        eventually(lambda: "has one" in machine.ok("logs", "w"))
-        time.sleep(1)
-        threading.Timer(3, (machine.path / "go").touch).start()
-        machine.ok("restart", "w")
+    sender = machine.start("sh", "-c", command)
+    await_log(machine, "w", "has one")
+    time.sleep(1)
+    threading.Timer(3, (machine.folder / "go").touch).start()
+    machine.ok("restart", "w")
+    sender.wait()
     assert machine.ok("logs", "w", "-n", "1000").count("handled") == 80
 
 
-def test_a_named_consumer_starts_its_program_on_demand(machine):
+def test_a_named_consumer_starts_its_program_on_demand(machine: Machine) -> None:
     command = '["rolecast", "listen", "orders", "--kept", "--as", "billing"]'
     machine.configure(
         f'elector = "1/1"\nstore = "kept"\n[program.w]\ncommand = {command}\n'
         'roles = ["orders"]\nstart = "on-demand"\nidle-stop = "1s"\n'
     )
-    machine.start()
+    machine.start_daemon()
     for order in ("shoes", "boots"):
         eventually(lambda: machine.status("w")["state"] == "idle")
         machine.ok("send", "orders", order, "--keep", "1h", "--wait", "60s")
-        eventually(lambda order=order: order in machine.ok("logs", "w"))
+        await_log(machine, "w", order)
 
 
-def test_a_new_worker_waits_for_a_daemon_that_is_away(machine):
+def test_a_new_worker_waits_for_a_daemon_that_is_away(machine: Machine) -> None:
     write_worker(machine, "one")
     machine.configure(PROGRAM)
-    machine.start()
+    machine.start_daemon()
     pids = machine.ready("worker")
-    machine.daemon.kill()
+    machine.daemon.stop(signal.SIGKILL)
     # Longer than the client's patience with an address that has never answered.
     time.sleep(3)
     machine.restart_daemon()
@@ -215,17 +220,17 @@ def test_a_new_worker_waits_for_a_daemon_that_is_away(machine):
     assert machine.ok(*JOB) == "one"
 
 
-def test_a_token_allows_only_what_its_instance_may(machine):
+def test_a_token_allows_only_what_its_instance_may(machine: Machine) -> None:
     machine.script("one", 'echo "$ROLECAST_URL $ROLECAST_TOKEN" >token; exec sleep 600')
     machine.configure('[program.w]\ncommand = ["./one"]\nmay = ["allowed"]\n')
-    machine.start()
+    machine.start_daemon()
     machine.ready("w")
-    url, token = (machine.path / "token").read_text().split()
+    url, token = (machine.folder / "token").read_text().split()
 
-    def status(path, token=token):
+    def status(path: str, token: str = token) -> str:
         curl = ["curl", "-s", "--noproxy", "*", "-o/dev/null", "-w%{http_code}", "-dx"]
         header = f"Authorization: Bearer {token}"
-        return subprocess.check_output([*curl, "-H", header, f"{url}/v1/{path}"], text=True)
+        return machine.run(*curl, "-H", header, f"{url}/v1/{path}").stdout
 
     assert status("queues/allowed/take") == "204"
     assert status("roles/other/messages") == "403"
@@ -235,7 +240,7 @@ def test_a_token_allows_only_what_its_instance_may(machine):
     assert status("queues/allowed/take") == "401"
 
 
-def test_a_ticket_outlives_the_instance_that_asked_for_it(machine):
+def test_a_ticket_outlives_the_instance_that_asked_for_it(machine: Machine) -> None:
     machine.script(
         "one",
         """call() { curl -s --noproxy '*' -H "Authorization: Bearer $ROLECAST_TOKEN" "$@"; }
@@ -247,26 +252,24 @@ fi
 exec sleep 600""",
     )
     machine.configure('[program.web]\ncommand = ["./one"]\nreplace = "stop-first"\n')
-    machine.start()
-    ticket, result = machine.path / "ticket", machine.path / "result"
+    machine.start_daemon()
+    ticket, result = machine.folder / "ticket", machine.folder / "result"
     eventually(lambda: ticket.exists() and ticket.read_text())
     machine.ok("restart", "web")
-    command = ["rolecast", "work", "later", "--with", "tr a-z A-Z"]
-    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    subprocess.Popen(command, cwd=machine.path, env=machine.env, **quiet)
+    machine.start("rolecast", "work", "later", "--with", "tr a-z A-Z")
     assert eventually(lambda: result.exists() and result.read_text()) == "HELLO"
 
 
-def test_an_owner_whose_machine_vanishes_loses_its_role_within_30_s(machine):
+def test_an_owner_whose_machine_vanishes_loses_its_role_within_30_s(machine: Machine) -> None:
     machine.configure('http = "127.0.0.1:7480"\nelector = "1/1"\n' + SLEEPS)
-    machine.start(before=["unshare", "-n", "sh", "-c", 'ip l set lo up; exec "$@"', ""])
+    machine.start_daemon(before=["unshare", "-n", "sh", "-c", 'ip l set lo up; exec "$@"', ""])
     inside = ["nsenter", "-n", "-t", str(machine.daemon.pid)]
 
-    def claim(port):
+    def claim(port: str) -> Callable[[str], bool]:
         url = "http://127.0.0.1:7480/v1/roles/cron/messages?unique=true"
         curl = ["curl", "-sN", "--noproxy", "*", "--local-port", port, "-o", port, url]
-        subprocess.Popen([*inside, *curl], cwd=machine.path)
-        events = machine.path / port
+        machine.start(*inside, *curl)
+        events = machine.folder / port
         return lambda name: events.exists() and f"event: {name}" in events.read_text()
 
     first_has = claim("5001")
@@ -274,15 +277,17 @@ def test_an_owner_whose_machine_vanishes_loses_its_role_within_30_s(machine):
     second_has = claim("5002")
     eventually(lambda: second_has("taken"))
     drop = "table ip t { chain c { type filter hook input priority 0; tcp dport 5001 drop; }; }"
-    subprocess.run([*inside, "nft", drop], check=True)
+    machine.run(*inside, "nft", drop)
     vanished_at = time.monotonic()
     eventually(lambda: second_has("owner"))
     # 30 s until it is noticed, and 3 s for a reconnect.
     assert time.monotonic() - vanished_at < 33
 
 
-def test_a_python_subscriber_is_ready_with_its_pattern_and_keeps_to_its_may(machine):
-    machine.write(
+def test_a_python_subscriber_is_ready_with_its_pattern_and_keeps_to_its_may(
+    machine: Machine,
+) -> None:
+    machine.install(
         "one",
         f"""#!{sys.executable}
 from rolecast import Mesh, NotSent
@@ -294,18 +299,16 @@ for message in Mesh().listen("orders:*"):
     print("got", message.role, flush=True)
 """,
     )
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{machine.port()}"
     machine.configure(
         f'http = "{address}"\n'
         '[program.audit]\ncommand = ["./one"]\nroles = ["orders:*"]\nmay = ["orders:*"]\n'
     )
-    machine.start()
+    machine.start_daemon()
     machine.ready("audit")
     url = f"http://{address}/v1/roles/orders:new/messages"
-    subprocess.run(
-        ["curl", "-sf", "--noproxy", "*", "-dx", url], check=True, stdout=subprocess.DEVNULL
-    )
-    eventually(lambda: "got orders:new" in machine.ok("logs", "audit"))
+    machine.run("curl", "-sf", "--noproxy", "*", "-dx", url)
+    await_log(machine, "audit", "got orders:new")
     assert "wider: not-allowed" in machine.ok("logs", "audit")
     machine.ok("stop", "audit")
-    assert not machine.processes("./one")
+    assert not machine.pids("./one")
