@@ -10,64 +10,33 @@ The script makes a network namespace of its own, and so needs root.
 
 import json
 import os
-import resource
 import socket
-import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+
+from harness import HOST, Lab, Node, eventually, isolate, raise_file_limit
 
 ROLECAST = os.path.realpath(os.environ.get("ROLECAST", "target/release/rolecast"))
 NODES = 6
-HTTP_PORT = 7480
 VISITORS = 2_000
 SUBSCRIPTIONS = 10_000
 
 
-@contextmanager
-def mesh(held: int) -> Iterator[list[int]]:
-    """Run the nodes until the last one knows the first one's roles, and give their process ids."""
+def start_mesh(lab: Lab, held: int) -> list[Node]:
+    """Start the nodes, and wait until the last one knows the first one's roles."""
     roles = [f"user:{number}" + ":*" * (number % 10 == 9) for number in range(held)]
-    Path("first.toml").write_text(f"roles = {json.dumps(roles)}\n")
-    nodes = []
-    for number in range(NODES):
-        command = [ROLECAST, "node", "--secret-file", "mesh.secret", "--seed", "127.0.0.1:7400"]
-        command += [
-            "--listen",
-            f"127.0.0.1:{7400 + number}",
-            "--http",
-            f"127.0.0.1:{HTTP_PORT + number}",
-        ]
-        command += ["--config", "first.toml"] * (number == 0)
-        command += ["--elector", "1/1"] * (number == 1 and "--elector" in sys.argv)
-        nodes.append(subprocess.Popen(command, stdout=subprocess.DEVNULL))
-    try:
-        while b'"holders":["' not in get(NODES - 1, f"/v1/roles/user:{held - 2}"):
-            time.sleep(0.5)
-        time.sleep(5)
-        yield [node.pid for node in nodes]
-    finally:
-        for node in nodes:
-            node.kill()
-            node.wait()
-
-
-def ask(node: int, method: str, target: str) -> socket.socket:
-    connection = socket.create_connection(("127.0.0.1", HTTP_PORT + node))
-    head = f"{method} {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
-    connection.sendall(head.encode())
-    return connection
-
-
-def get(node: int, target: str, method: str = "GET") -> bytes:
-    try:
-        with ask(node, method, target) as connection:
-            return connection.makefile("rb").read()
-    except ConnectionError:
-        return b""
+    first = Node(lab, "--config", lab.write("first.toml", f"roles = {json.dumps(roles)}\n"))
+    elector = ["--elector", "1/1"] if "--elector" in sys.argv else []
+    nodes = [first, Node(lab, *elector, seed=first)]
+    nodes += [Node(lab, seed=first) for _ in range(NODES - 2)]
+    for node in nodes:
+        node.start()
+    eventually(lambda: '"holders":["' in nodes[-1].call(f"GET /v1/roles/user:{held - 2}").text)
+    time.sleep(5)
+    return nodes
 
 
 def await_event(connection: socket.socket, name: str) -> None:
@@ -79,8 +48,11 @@ def await_event(connection: socket.socket, name: str) -> None:
         read += piece
 
 
-def subscribe(role: str) -> socket.socket:
-    connection = ask(0, "GET", f"/v1/roles/{role}/messages?release=true")
+def subscribe(node: Node, role: str) -> socket.socket:
+    connection = socket.create_connection((HOST, node.port))
+    target = f"/v1/roles/{role}/messages?release=true"
+    head = f"GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+    connection.sendall(head.encode())
     await_event(connection, "holding")
     return connection
 
@@ -105,16 +77,16 @@ def measure(pids: list[int], work: Callable[[], None]) -> tuple[float, float, in
     return took, seconds_after - seconds, sent_after - sent
 
 
-def visit() -> None:
+def visit(node: Node) -> None:
     for number in range(VISITORS):
-        subscribe(f"visitor:{number}").close()
+        subscribe(node, f"visitor:{number}").close()
 
 
-def serve_many() -> None:
+def serve_many(nodes: list[Node]) -> None:
     began = time.monotonic()
-    readers = [subscribe(f"session:{number}") for number in range(SUBSCRIPTIONS)]
+    readers = [subscribe(nodes[0], f"session:{number}") for number in range(SUBSCRIPTIONS)]
     for number, reader in enumerate(readers):
-        get(NODES - 1, f"/v1/roles/session:{number}/messages", "POST")
+        nodes[-1].call(f"POST /v1/roles/session:{number}/messages")
         await_event(reader, "message")
     print(
         f"{SUBSCRIPTIONS} open subscriptions got one message each in {time.monotonic() - began:.1f} s"
@@ -122,16 +94,14 @@ def serve_many() -> None:
 
 
 def main() -> None:
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    subprocess.run(
-        [ROLECAST, "secret", "new", "--out", "mesh.secret"], check=True, capture_output=True
-    )
+    isolate()
+    raise_file_limit()
     for held in (10, 50_000):
-        with mesh(held) as pids:
+        with Lab(ROLECAST) as lab:
+            nodes = start_mesh(lab, held)
+            pids = [node.process.pid for node in nodes]
             idle, idle_seconds, idle_sent = measure(pids, lambda: time.sleep(5))
-            took, seconds, sent = measure(pids, visit)
+            took, seconds, sent = measure(pids, partial(visit, nodes[0]))
             changes = 2 * VISITORS
             each_ms = 1e3 * (seconds - idle_seconds * took / idle) / changes
             each_bytes = (sent - idle_sent * took / idle) / changes
@@ -140,14 +110,8 @@ def main() -> None:
                 f"{changes / took:.0f} changes a second; idle, {idle_seconds / idle:.1%} of a core"
             )
             if held > SUBSCRIPTIONS:
-                serve_many()
+                serve_many(nodes)
 
 
 if __name__ == "__main__":
-    if os.getpid() != 1:
-        # When the script ends, so do all processes of its namespace of ids.
-        namespaces = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        os.execvp("unshare", [*namespaces, sys.executable, *sys.argv])
-    with tempfile.TemporaryDirectory() as directory:
-        os.chdir(directory)
-        main()
+    main()
