@@ -12,7 +12,6 @@ class Options:
     # Whether NATS uses TLS. Rolecast always does.
     has_tls: bool
     has_tuned_etcd: bool
-    first_port: int
 
     def scaled(self, amount: int) -> int:
         """Give the count or duration for a full run, or a tenth of it for a quick one."""

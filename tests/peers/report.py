@@ -6,8 +6,9 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
+from harness import Failure
 from options import Options
-from processes import Failed, Lab, find_program
+from trial import Trial, find_program
 
 COLUMNS = "scenario case figure better system median ratio min max runs"
 PYTHON_VERSIONS = """
@@ -28,7 +29,7 @@ class Figure:
 
 
 # The systems of a scenario by name, Rolecast first. Each function performs one run.
-Systems = dict[str, Callable[[Lab], Iterator[Figure]]]
+Systems = dict[str, Callable[[Trial], Iterator[Figure]]]
 
 
 class Table:
@@ -69,8 +70,8 @@ class Table:
 
 def print_header(options: Options) -> None:
     """Print the versions and the machine as a comment, and the names of the columns."""
-    with Lab(options) as lab:
-        file_system = lab.run("stat", "-f", "-c", "%T", ".").strip()
+    with Trial(options) as lab:
+        file_system = lab.run("stat", "-f", "-c", "%T", ".").stdout.strip()
         facts = [
             version(lab, [options.rolecast], "--version"),
             version(lab, ["nats-server"], "--version"),
@@ -91,10 +92,10 @@ def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def version(lab: Lab, names: list[str], *arguments: str) -> str:
+def version(lab: Trial, names: list[str], *arguments: str) -> str:
     try:
-        output = lab.run(find_program(*names), *arguments)
-    except Failed:
+        output = lab.run(find_program(*names), *arguments).stdout
+    except Failure:
         return f"no {os.path.basename(names[0])}"
     # Valkey adds the details of its build.
     return output.partition("\n")[0].partition(" sha=")[0]

@@ -6,7 +6,8 @@ import re
 import urllib.request
 from collections.abc import Callable, Sequence
 
-from processes import Failed, Json, Lab, Process, find_program, wait_until
+from harness import Failure, Json, Process, eventually
+from trial import Trial, find_program
 
 
 class Mesh:
@@ -14,7 +15,7 @@ class Mesh:
 
     def __init__(
         self,
-        lab: Lab,
+        lab: Trial,
         count: int,
         *,
         has_electors: bool = False,
@@ -24,16 +25,16 @@ class Mesh:
         self._lab = lab
         self._has_stores = has_stores
         self._has_electors = has_electors
-        self._ports = [lab.free_port() for _ in range(count)]
-        self.http_ports = [lab.free_port() for _ in range(count)] if has_http else []
+        self._ports = [lab.port() for _ in range(count)]
+        self.http_ports = [lab.port() for _ in range(count)] if has_http else []
         self._secret = f"{self._ports[0]}.secret"
-        lab.run(lab.options.rolecast, "secret", "new", "--out", self._secret)
+        lab.run(lab.rolecast, "secret", "new", "--out", self._secret)
         self.servers = [self._start_node(index) for index in range(count)]
         self._ids = [await_node_id(node) for node in self.servers]
 
     def start_command(self, port: int, *arguments: str) -> Process:
         """Start a `rolecast` command that joins the mesh from `port`."""
-        command = [self._lab.options.rolecast, *arguments, "--json"]
+        command = [self._lab.rolecast, *arguments, "--json"]
         command += ["--listen", f"127.0.0.1:{port}"]
         command += ["--secret-file", self._secret]
         command += ["--state-dir", f"state-{port}"]
@@ -58,24 +59,24 @@ class Mesh:
                 return None
             return self._ids.index(electors[states.index("leads")]["node"])
 
-        return wait_until(find_leader, "three electors agree")
+        return await_index(find_leader, "three electors to agree")
 
     def await_members(self) -> None:
         """Wait until every node has seen all others join."""
         for node in self.servers:
             for _ in range(len(self.servers) - 1):
-                node.await_line('"joined"')
+                node.event("joined")
 
     def await_http(self, index: int) -> int:
         """Give the HTTP port of a node once it responds."""
         port = self.http_ports[index]
-        wait_until(lambda: fetch(port, "/v1/node"), "the node serves HTTP")
+        eventually(lambda: fetch(port, "/v1/node"), "the node to serve HTTP", despite=OSError)
         return port
 
     def _start_node(self, index: int) -> Process:
         port = self._ports[index]
         config = self._lab.write(f"{port}.toml", f'attach = "{port}.sock"\n')
-        arguments = ["node", "--config", config]
+        arguments = ["node", "--config", config.name]
         if self._has_electors:
             arguments += ["--elector", f"{index + 1}/{min(len(self._ports), 3)}"]
         if self._has_stores:
@@ -90,18 +91,26 @@ class Nats:
 
     With TLS, both ends of every connection show a certificate, as Rolecast's nodes do.
     `jetstream` turns JetStream on, and holds further lines for its configuration.
+    `settings` holds further lines for the server's.
     """
 
     def __init__(
-        self, lab: Lab, count: int, *, jetstream: str | None = None, allows_tls: bool = True
+        self,
+        lab: Trial,
+        count: int,
+        *,
+        jetstream: str | None = None,
+        allows_tls: bool = True,
+        settings: str = "",
     ) -> None:
         self._lab = lab
         self._jetstream = jetstream
+        self._settings = settings
         self._has_tls = allows_tls and lab.options.has_tls
         if self._has_tls:
             make_certificates(lab)
-        self.ports = [lab.free_port() for _ in range(count)]
-        self._route_ports = [lab.free_port() for _ in range(count)]
+        self.ports = [lab.port() for _ in range(count)]
+        self._route_ports = [lab.port() for _ in range(count)]
         self.servers = [self._start_server(index) for index in range(count)]
         self._api_client: Process | None = None
 
@@ -119,20 +128,16 @@ class Nats:
         """Repeat a request to JetStream's API until it gives the expected reply."""
         if self._api_client is None:
             self._api_client = self.start_client("api")
-            self._api_client.await_line("ready")
+            self._api_client.expect("ready")
         client = self._api_client
-        reply: Json = {}
 
-        def request() -> Json | None:
-            nonlocal reply
-            client.send_line(f"$JS.API.{subject} {json.dumps(body) if body else ''}")
-            reply = client.await_json()
-            return reply if "error" not in reply and is_expected(reply) else None
+        def request() -> Json:
+            client.tell(f"$JS.API.{subject} {json.dumps(body) if body else ''}")
+            return client.event()
 
-        try:
-            return wait_until(request, subject)
-        except Failed as failure:
-            raise Failed(f"{failure}: {reply}") from None
+        return eventually(
+            request, subject, until=lambda reply: "error" not in reply and is_expected(reply)
+        )
 
     def create_stream(self, name: str, storage: str, **settings: str) -> int:
         """Create a stream with a replica on each server, and give the index of its leader."""
@@ -153,19 +158,13 @@ class Nats:
     def _start_server(self, index: int) -> Process:
         config = self._lab.write(f"{self.ports[index]}.conf", self._config(index))
         server = self._lab.start(find_program("nats-server"), "-c", config)
-
-        def is_ready() -> bool | None:
-            if not server.is_running():
-                raise server.failure("has ended")
-            return True if "Server is ready" in server.log() else None
-
-        wait_until(is_ready, "nats-server starts")
+        server.expect("Server is ready")
         return server
 
     def _config(self, index: int) -> str:
         port = self.ports[index]
         tls = NATS_TLS if self._has_tls else ""
-        lines = [f"server_name: n{index}", f'listen: "127.0.0.1:{port}"', tls]
+        lines = [f"server_name: n{index}", f'listen: "127.0.0.1:{port}"', tls, self._settings]
         if len(self.ports) > 1:
             own = self._route_ports[index]
             routes = [f"nats://127.0.0.1:{route}" for route in self._route_ports if route != own]
@@ -187,12 +186,12 @@ class Nats:
 class Etcd:
     """Three members of etcd, which get `tuning` as further arguments."""
 
-    def __init__(self, lab: Lab, tuning: Sequence[str]) -> None:
+    def __init__(self, lab: Trial, tuning: Sequence[str]) -> None:
         self._lab = lab
         self._tuning = tuning
-        self._ports = [lab.free_port() for _ in range(3)]
+        self._ports = [lab.port() for _ in range(3)]
         self._client_urls = [f"http://127.0.0.1:{port}" for port in self._ports]
-        self._peer_urls = [f"http://127.0.0.1:{lab.free_port()}" for _ in range(3)]
+        self._peer_urls = [f"http://127.0.0.1:{lab.port()}" for _ in range(3)]
         self._etcdctl = [find_program("etcdctl"), "--endpoints", ",".join(self._client_urls)]
         self.servers = [self._start_member(index) for index in range(3)]
 
@@ -207,19 +206,24 @@ class Etcd:
 
     def await_leader(self) -> int:
         """Give the index of the leader once all members name the same one."""
-        return wait_until(self._find_leader, "three members of etcd agree")
+        return await_index(self._find_leader, "three members of etcd to agree")
 
     def unlock(self, key: str, asked: int) -> None:
         """Release a lock through one member, with a fresh request every 0.1 s."""
         body = {"key": base64.b64encode(key.encode()).decode()}
         port = self._ports[asked]
-        wait_until(lambda: fetch(port, "/v3/lock/unlock", body, timeout_s=0.05), "etcd unlocks")
+        eventually(
+            lambda: fetch(port, "/v3/lock/unlock", body, timeout_s=0.05),
+            "etcd to unlock",
+            despite=OSError,
+            every=0.05,
+        )
 
     def _find_leader(self) -> int | None:
         arguments = ["endpoint", "status", "-w", "json", "--command-timeout", "1s"]
         try:
-            members = json.loads(self._lab.run(*self._etcdctl, *arguments))
-        except Failed:
+            members = json.loads(self._lab.run(*self._etcdctl, *arguments).stdout)
+        except Failure:
             return None
         leaders = {member["Status"].get("leader") for member in members}
         for member in members:
@@ -242,19 +246,19 @@ class Etcd:
         )
 
 
-def run_bench(lab: Lab, benchmark: str, **settings: object) -> Json:
+def run_bench(lab: Trial, benchmark: str, **settings: object) -> Json:
     """Run `rolecast bench` with these settings as its options, and give its result."""
     flags = [f"--{setting}" for setting in as_assignments(settings)]
-    process = lab.start(lab.options.rolecast, "bench", benchmark, *flags, "--json")
-    result = process.await_json(BENCH_TIMEOUT_S)
-    if process.child.wait(10):
+    process = lab.start(lab.rolecast, "bench", benchmark, *flags, "--json")
+    result = process.event(within=BENCH_TIMEOUT_S)
+    if process.wait():
         raise process.failure("bench has failed")
     if result["lost"]:
         raise process.failure(f"bench has lost {result['lost']} messages")
     return result
 
 
-def start_client(lab: Lab, port: int, part: str, **settings: object) -> Process:
+def start_client(lab: Trial, port: int, part: str, **settings: object) -> Process:
     """Start a part of `layers-load` that connects to the server at `port`."""
     program = find_program("layers-load")
     return lab.start(program, part, f"addr=127.0.0.1:{port}", *as_assignments(settings))
@@ -263,8 +267,8 @@ def start_client(lab: Lab, port: int, part: str, **settings: object) -> Process:
 def run_clients(clients: Sequence[Process]) -> list[Json]:
     """Let clients that are ready begin together, and give their results."""
     for client in clients:
-        client.send_line("go")
-    return [client.await_json() for client in clients]
+        client.tell("go")
+    return [client.event() for client in clients]
 
 
 def per_second(result: Json) -> float:
@@ -272,12 +276,12 @@ def per_second(result: Json) -> float:
     return float(result["count"] * 1e9 / (result["ended_ns"] - result["began_ns"]))
 
 
-def nats_version(lab: Lab) -> tuple[int, int]:
+def nats_version(lab: Trial) -> tuple[int, int]:
     """Give the major and the minor version of nats-server."""
-    output = lab.run(find_program("nats-server"), "--version")
+    output = lab.run(find_program("nats-server"), "--version").stdout
     version = re.search(r"(\d+)\.(\d+)", output)
     if version is None:
-        raise Failed(f"nats-server prints no version: {output}")
+        raise Failure(f"nats-server prints no version: {output}")
     return int(version[1]), int(version[2])
 
 
@@ -286,7 +290,14 @@ def as_assignments(settings: dict[str, object]) -> list[str]:
 
 
 def await_node_id(node: Process) -> str:
-    return str(json.loads(node.await_line('"started"'))["node"])
+    return str(node.event("started")["node"])
+
+
+def await_index(find: Callable[[], int | None], what: str) -> int:
+    """Wait until `find` gives the index of a server, which may be 0."""
+    index = eventually(find, what, until=lambda index: index is not None, despite=OSError)
+    assert index is not None
+    return index
 
 
 def fetch(port: int, path: str, body: Json | None = None, timeout_s: float = 2) -> Json:
@@ -298,7 +309,7 @@ def fetch(port: int, path: str, body: Json | None = None, timeout_s: float = 2) 
     return reply
 
 
-def make_certificates(lab: Lab) -> None:
+def make_certificates(lab: Trial) -> None:
     """Make one CA, and one certificate for all NATS servers and clients of the run."""
     if (lab.folder / "node.pem").exists():
         return

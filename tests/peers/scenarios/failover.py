@@ -1,16 +1,18 @@
 """Leader election: Rolecast's unique roles and etcd's locks."""
 
-import queue
 import random
+import signal
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Protocol
 
+from harness import Failure, Process
 from options import Options
-from processes import Failed, Lab, Process
 from report import Figure, Systems, say
 from systems import Etcd, Mesh
+from trial import Trial
 
 
 @dataclass(frozen=True)
@@ -27,6 +29,8 @@ CASES = (
 )
 ETCD_TUNING = ("--heartbeat-interval=50", "--election-timeout=500")
 TIMEOUT_S = 20
+# This is the resolution of the figures.
+LOOK_EVERY_S = 0.001
 
 
 @dataclass(frozen=True)
@@ -54,21 +58,21 @@ class Election(Protocol):
 class RolecastElection:
     owner_marker = '"event":"owner"'
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, lab: Trial) -> None:
         self._lab = lab
         self.cluster = Mesh(lab, 3, has_electors=True, has_http=True)
 
     def start_candidate(self) -> Process:
-        return self.cluster.start_command(self._lab.free_port(), "listen", "master", "--unique")
+        return self.cluster.start_command(self._lab.port(), "listen", "master", "--unique")
 
     def resign(self, owner: Owner, survivor: int) -> None:
-        owner.process.child.terminate()
+        owner.process.send_signal(signal.SIGTERM)
 
 
 class EtcdElection:
     owner_marker = "master/"
 
-    def __init__(self, lab: Lab, tuning: Sequence[str] = ()) -> None:
+    def __init__(self, lab: Trial, tuning: Sequence[str] = ()) -> None:
         self.cluster = Etcd(lab, tuning)
 
     def start_candidate(self) -> Process:
@@ -104,20 +108,23 @@ def measure(election: Election) -> Iterator[Figure]:
         leader = cluster.await_leader()
         # The signal must not always come at the same point between two renewals.
         time.sleep(random.uniform(0.7, 1.4))
-        if not owner.process.is_running() or has_announced(election, candidate):
-            raise Failed(f"the owner changed before anything was killed ({case.name})")
+        if owner.process.code is not None or election.owner_marker in candidate.output():
+            raise Failure(f"the owner changed before anything was killed ({case.name})")
 
-        killed_at = time.monotonic()
-        if case.kills_leader:
-            cluster.servers[leader].child.kill()
-        if case.kills_owner:
-            owner.process.child.kill()
-        else:
-            election.resign(owner, survivor=(leader + 1) % 3)
-        successor = await_owner(election, candidate)
+        # The successor may announce itself while the resignation is still being confirmed.
+        with ThreadPoolExecutor(1) as pool:
+            succession = pool.submit(await_owner, election, candidate)
+            killed_at = time.monotonic()
+            if case.kills_leader:
+                cluster.servers[leader].send_signal(signal.SIGKILL)
+            if case.kills_owner:
+                owner.process.send_signal(signal.SIGKILL)
+            else:
+                election.resign(owner, survivor=(leader + 1) % 3)
+        successor = succession.result()
         yield Figure(case.name, "ms", (successor.since - killed_at) * 1e3)
 
-        owner.process.end()
+        owner.process.kill()
         owner = successor
         if case.kills_leader and case != CASES[-1]:
             cluster.restart(leader)
@@ -126,24 +133,19 @@ def measure(election: Election) -> Iterator[Figure]:
 def await_owner(election: Election, candidate: Process) -> Owner:
     """Wait until the candidate owns the lock. One that gives up is started again."""
     deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
+    while (left_s := deadline - time.monotonic()) > 0:
         try:
-            line = candidate.lines.get(timeout=0.5)
-        except queue.Empty:
-            continue
-        if line.text is None:
-            reason = candidate.log().strip()[-100:]
-            say(f"    {candidate.name} gave up and is started again: {reason}")
+            line = candidate.expect(election.owner_marker, within=left_s, every=LOOK_EVERY_S)
+        except Failure:
+            if candidate.code is None:
+                raise
+            say(f"    {candidate.name} gave up and is started again: {candidate.tail()[-100:]}")
             time.sleep(0.05)
             candidate = election.start_candidate()
-        elif election.owner_marker in line.text:
-            # An owner that ends at once does not count.
-            time.sleep(0.2)
-            if candidate.is_running():
-                return Owner(candidate, line.text, line.arrived_at)
-    raise Failed(f"no owner within {TIMEOUT_S} s")
-
-
-def has_announced(election: Election, candidate: Process) -> bool:
-    unread = list(candidate.lines.queue)
-    return any(election.owner_marker in (line.text or "") for line in unread)
+            continue
+        since = time.monotonic()
+        # An owner that ends at once does not count.
+        time.sleep(0.2)
+        if candidate.code is None:
+            return Owner(candidate, line, since)
+    raise Failure(f"no owner within {TIMEOUT_S} s")

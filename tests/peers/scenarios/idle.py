@@ -4,10 +4,11 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from harness import Process
 from options import Options
-from processes import Lab, Process
 from report import Figure, Systems
 from systems import Mesh, Nats
+from trial import Trial, cpu_us, memory_mb
 
 NATS_SERVERS = 3
 
@@ -21,10 +22,10 @@ class Group:
     processes: list[Process]
 
     def cpu_us(self) -> float:
-        return sum(process.cpu_us() for process in self.processes)
+        return sum(cpu_us(process) for process in self.processes)
 
     def memory_mb(self, field: str) -> float:
-        return sum(process.memory_mb(field) for process in self.processes)
+        return sum(memory_mb(process, field) for process in self.processes)
 
 
 def systems(options: Options) -> Systems:
@@ -36,7 +37,7 @@ def systems(options: Options) -> Systems:
     return {"all": measure}
 
 
-def measure(lab: Lab) -> Iterator[Figure]:
+def measure(lab: Trial) -> Iterator[Figure]:
     groups = [
         *start_groups(lab, "3 processes", count=3, has_consensus=False),
         *start_groups(lab, "3 processes that can agree", count=3, has_consensus=True),
@@ -51,7 +52,7 @@ def measure(lab: Lab) -> Iterator[Figure]:
 
     for group, before_us, after_us in zip(groups, cpu_before_us, cpu_after_us, strict=True):
         for process in group.processes:
-            if not process.is_running():
+            if process.code is not None:
                 raise process.failure("has ended")
         cpu_percent = 100 * (after_us - before_us) / duration_us
         yield Figure(group.case, "cpu_percent_of_a_core", cpu_percent, group.system)
@@ -59,7 +60,7 @@ def measure(lab: Lab) -> Iterator[Figure]:
         yield Figure(group.case, "anon_mb", group.memory_mb("RssAnon"), group.system)
 
 
-def start_groups(lab: Lab, case: str, count: int, has_consensus: bool) -> list[Group]:
+def start_groups(lab: Trial, case: str, count: int, has_consensus: bool) -> list[Group]:
     """Start `count` processes of each system. For NATS, all but three of them are clients."""
     mesh = Mesh(lab, count, has_electors=has_consensus)
     nats = Nats(lab, NATS_SERVERS, jetstream="" if has_consensus else None)
@@ -67,7 +68,7 @@ def start_groups(lab: Lab, case: str, count: int, has_consensus: bool) -> list[G
         nats.start_client("idle", index % NATS_SERVERS) for index in range(count - NATS_SERVERS)
     ]
     for client in clients:
-        client.await_line("ready")
+        client.expect("ready")
     mesh.await_members()
     nats_name = lab.options.nats_name("jetstream" if has_consensus else "nats")
     groups = [Group(case, "rolecast", mesh.servers), Group(case, nats_name, nats.servers + clients)]

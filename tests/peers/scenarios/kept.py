@@ -5,10 +5,11 @@ import statistics
 import time
 from collections.abc import Iterator
 
+from harness import Failure
 from options import Options
-from processes import Failed, Lab
 from report import Figure, Systems
 from systems import Nats, nats_version, per_second, run_bench, run_clients
+from trial import Trial
 
 SIZE = 100
 # The names of the cases, by the number of messages in flight.
@@ -29,7 +30,7 @@ def systems(options: Options) -> Systems:
     }
 
 
-def measure_rolecast(lab: Lab) -> Iterator[Figure]:
+def measure_rolecast(lab: Trial) -> Iterator[Figure]:
     for inflight, case in CASES.items():
         # A full run leaves the count to the benchmark.
         count = {"count": max(100, 10 * inflight)} if lab.options.is_quick else {}
@@ -39,14 +40,14 @@ def measure_rolecast(lab: Lab) -> Iterator[Figure]:
         yield Figure(case, "drained_per_s", result["drained_per_s"])
 
 
-def measure_syncing_jetstream(lab: Lab) -> Iterator[Figure]:
+def measure_syncing_jetstream(lab: Trial) -> Iterator[Figure]:
     major, minor = nats_version(lab)
     if (major, minor) < (2, 10):
-        raise Failed(f"sync_interval needs nats-server 2.10 or later, and this is {major}.{minor}")
+        raise Failure(f"sync_interval needs nats-server 2.10 or later, and this is {major}.{minor}")
     return measure_jetstream(lab, "sync_interval: always")
 
 
-def measure_jetstream(lab: Lab, setting: str = "") -> Iterator[Figure]:
+def measure_jetstream(lab: Trial, setting: str = "") -> Iterator[Figure]:
     nats = Nats(lab, 3, jetstream=setting)
     leader = nats.create_stream("log", "file")
     for inflight, case in CASES.items():
@@ -59,14 +60,14 @@ def measure_jetstream(lab: Lab, setting: str = "") -> Iterator[Figure]:
             warm=lab.options.scaled(max(50, inflight)),
             ms=lab.options.scaled(1500),
         )
-        sender.await_line("ready")
+        sender.expect("ready")
         [result] = run_clients([sender])
-        sender.end()
+        sender.kill()
         yield Figure(case, "per_s", per_second(result))
         yield Figure(case, "p50_us", result["p50_us"])
 
 
-def measure_disk(lab: Lab) -> Iterator[Figure]:
+def measure_disk(lab: Trial) -> Iterator[Figure]:
     """Append as many records as are in flight to one file, and sync them together."""
     for inflight, case in CASES.items():
         batch = b"Z" * SIZE * inflight

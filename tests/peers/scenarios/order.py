@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from options import Options
-from processes import Lab
 from report import Figure, Systems
 from systems import Nats, run_bench, run_clients
+from trial import Trial
 
 SIZES = (64, 1024)
 SENDERS = 3
@@ -37,7 +37,7 @@ def systems(options: Options) -> Systems:
     }
 
 
-def measure_rolecast(lab: Lab) -> Iterator[Figure]:
+def measure_rolecast(lab: Trial) -> Iterator[Figure]:
     secs = 1 if lab.options.is_quick else 2
     for size in SIZES:
         result = run_bench(
@@ -51,7 +51,7 @@ def measure_rolecast(lab: Lab) -> Iterator[Figure]:
         yield Figure(case, "p99_us", result["p99_us"])
 
 
-def measure_jetstream(lab: Lab) -> Iterator[Figure]:
+def measure_jetstream(lab: Trial) -> Iterator[Figure]:
     nats = Nats(lab, 3, jetstream="")
     for size in SIZES:
         phase = run_phase(lab, nats, size, rate=0)
@@ -65,7 +65,7 @@ def measure_jetstream(lab: Lab) -> Iterator[Figure]:
         yield Figure(case, "p99_us", latencies_us[len(latencies_us) * 99 // 100])
 
 
-def run_phase(lab: Lab, nats: Nats, size: int, rate: int) -> Phase:
+def run_phase(lab: Trial, nats: Nats, size: int, rate: int) -> Phase:
     """Send through a fresh stream, at `rate` for each sender, or at full speed if that is 0."""
     stream = f"order-{size}-{rate}"
     nats.create_stream(stream, "memory")
@@ -75,7 +75,7 @@ def run_phase(lab: Lab, nats: Nats, size: int, rate: int) -> Phase:
         for index in range(READERS)
     ]
     for reader in readers:
-        reader.await_line("ready")
+        reader.expect("ready")
     senders = [
         nats.start_client(
             "send",
@@ -92,20 +92,20 @@ def run_phase(lab: Lab, nats: Nats, size: int, rate: int) -> Phase:
         for index in range(SENDERS)
     ]
     for sender in senders:
-        sender.await_line("ready")
+        sender.expect("ready")
     for reader in readers:
-        reader.await_line("warm")
+        reader.expect("warm")
 
     cpu_before_us = lab.cpu_us()
     sent = run_clients(senders)
     count = sum(result["count"] for result in sent)
     for reader in readers:
-        reader.send_line(str(count))
-    received = [reader.await_json() for reader in readers]
+        reader.tell(str(count))
+    received = [reader.event() for reader in readers]
     cpu_us = lab.cpu_us() - cpu_before_us
 
     for process in senders + readers:
-        process.end()
+        process.kill()
     nats.call_api(f"STREAM.DELETE.{stream}")
     began_ns = min(result["began_ns"] for result in sent)
     ended_ns = max(result["ended_ns"] for result in received)

@@ -3,10 +3,11 @@
 from collections.abc import Iterator
 from pathlib import Path
 
+from harness import Process
 from options import Options
-from processes import Lab, Process, find_program
 from report import Figure, Systems
 from systems import Mesh, Nats, run_clients
+from trial import Trial, find_program
 
 ROOT = Path(__file__).resolve().parents[3]
 CLIENT = ROOT / "node/clients/python"
@@ -31,7 +32,7 @@ def systems(options: Options) -> Systems:
     }
 
 
-def measure_rolecast(lab: Lab, client: str, nodes: int) -> Iterator[Figure]:
+def measure_rolecast(lab: Trial, client: str, nodes: int) -> Iterator[Figure]:
     is_bulk = client == "aio" and nodes == 1
     mesh = Mesh(lab, nodes, has_http=True, has_electors=is_bulk, has_stores=is_bulk)
     mesh.await_members()
@@ -41,34 +42,34 @@ def measure_rolecast(lab: Lab, client: str, nodes: int) -> Iterator[Figure]:
         yield from measure_bulk(lab, client, port)
 
 
-def measure_nats(lab: Lab) -> Iterator[Figure]:
+def measure_nats(lab: Trial) -> Iterator[Figure]:
     [port] = Nats(lab, 1, jetstream="", allows_tls=False).ports
     yield from measure(lab, "nats", request_port=port, reply_port=port)
     yield from measure_bulk(lab, "nats", port)
 
 
-def measure(lab: Lab, client: str, request_port: int, reply_port: int) -> Iterator[Figure]:
+def measure(lab: Trial, client: str, request_port: int, reply_port: int) -> Iterator[Figure]:
     lab.env["PYTHONPATH"] = str(CLIENT)
     echo = [find_program("python3"), ECHO, client]
-    lab.start(*echo, reply_port, "reply").await_line("ready")
+    lab.start(*echo, reply_port, "reply").expect("ready")
     duration_ms = lab.options.scaled(1500)
     for at_once in (1, 16):
         requester = lab.start(*echo, request_port, "request", at_once, duration_ms)
-        requester.await_line("ready")
+        requester.expect("ready")
         cpu_before_us = lab.cpu_us()
         [result] = run_clients([requester])
         cpu_us = lab.cpu_us() - cpu_before_us
-        requester.end()
+        requester.kill()
         case = f"64 B, {at_once} at once"
         yield Figure(case, "per_s", result["per_s"])
         yield Figure(case, "p50_us", result["p50_us"])
         yield Figure(case, "cpu_us_each", cpu_us / result["count"])
 
 
-def measure_bulk(lab: Lab, client: str, port: int) -> Iterator[Figure]:
+def measure_bulk(lab: Trial, client: str, port: int) -> Iterator[Figure]:
     def start(*arguments: str | int) -> Process:
         process = lab.start(find_program("python3"), BULK, client, port, *arguments)
-        process.await_line("ready")
+        process.expect("ready")
         return process
 
     thousands = max(1, lab.options.scaled(50))
@@ -79,6 +80,6 @@ def measure_bulk(lab: Lab, client: str, port: int) -> Iterator[Figure]:
         yield Figure(case, "published_per_s", published["per_s"])
         yield Figure(case, "received_per_s", received["per_s"])
         for process in processes:
-            process.end()
+            process.kill()
     [drained] = run_clients([start("drain", 1000 * thousands)])
     yield Figure("empty kept jobs", "drained_per_s", drained["per_s"])

@@ -3,10 +3,11 @@
 from collections.abc import Callable, Iterator
 from functools import partial
 
+from harness import Json, Process
 from options import Options
-from processes import Json, Lab, Process, find_program
 from report import Figure, Systems
 from systems import Nats, per_second, run_bench, run_clients, start_client
+from trial import Trial, find_program
 
 SIZE = 64
 WORKERS = 4
@@ -30,7 +31,7 @@ def systems(options: Options) -> Systems:
     }
 
 
-def measure_rolecast(lab: Lab) -> Iterator[Figure]:
+def measure_rolecast(lab: Trial) -> Iterator[Figure]:
     count = 500 if lab.options.is_quick else 400_000
     result = run_bench(
         lab, "queue", size=SIZE, inflight=INFLIGHT, workers=WORKERS, at_once=AT_ONCE, count=count
@@ -41,12 +42,12 @@ def measure_rolecast(lab: Lab) -> Iterator[Figure]:
     yield Figure(LATENCY, "p99_us", result["p99_us"])
 
 
-def measure_queue_group(lab: Lab) -> Iterator[Figure]:
+def measure_queue_group(lab: Trial) -> Iterator[Figure]:
     nats = Nats(lab, 1)
     return measure_peer(lab, partial(nats.start_client, system="group"))
 
 
-def measure_work_queue(lab: Lab) -> Iterator[Figure]:
+def measure_work_queue(lab: Trial) -> Iterator[Figure]:
     def is_empty(info: Json) -> bool:
         return not info["state"]["messages"]
 
@@ -60,39 +61,39 @@ def measure_work_queue(lab: Lab) -> Iterator[Figure]:
     nats.call_api("STREAM.INFO.jobs", is_expected=is_empty)
 
 
-def measure_beanstalkd(lab: Lab) -> Iterator[Figure]:
-    port = lab.free_port()
+def measure_beanstalkd(lab: Trial) -> Iterator[Figure]:
+    port = lab.port()
     lab.start_server(port, find_program("beanstalkd"), "-l", "127.0.0.1", "-p", port)
     return measure_peer(lab, partial(start_client, lab, port, system="beanstalkd"))
 
 
-def measure_valkey(lab: Lab) -> Iterator[Figure]:
-    port = lab.free_port()
+def measure_valkey(lab: Trial) -> Iterator[Figure]:
+    port = lab.port()
     program = find_program("valkey-server", "redis-server")
     in_memory = ["--save", "", "--appendonly", "no"]
     lab.start_server(port, program, "--bind", "127.0.0.1", "--port", port, *in_memory)
     return measure_peer(lab, partial(start_client, lab, port, system="valkey"))
 
 
-def measure_peer(lab: Lab, start: Callable[..., Process]) -> Iterator[Figure]:
+def measure_peer(lab: Trial, start: Callable[..., Process]) -> Iterator[Figure]:
     """Measure the server to which `start` connects the parts of `layers-load`."""
 
     def start_submitter(inflight: int, duration_ms: int) -> Process:
         warm = lab.options.scaled(1000)
         ms = lab.options.scaled(duration_ms)
         submitter = start("ask", size=SIZE, inflight=inflight, warm=warm, ms=ms)
-        submitter.await_line("ready")
+        submitter.expect("ready")
         return submitter
 
     workers = [start("work", at_once=AT_ONCE) for _ in range(WORKERS)]
     for worker in workers:
-        worker.await_line("ready")
+        worker.expect("ready")
 
     client = start_submitter(INFLIGHT, duration_ms=1500)
     cpu_before_us = lab.cpu_us()
     [result] = run_clients([client])
     cpu_us = lab.cpu_us() - cpu_before_us
-    client.end()
+    client.kill()
     yield Figure(THROUGHPUT, "per_s", per_second(result))
     yield Figure(THROUGHPUT, "cpu_us_each", cpu_us / result["count"])
 

@@ -1,4 +1,4 @@
-// Measures a NATS server with its C client as `rolecast bench fanout` and `reqrep` measure a mesh; `run` beside this file starts both.
+// Measures a NATS server with its C client as `rolecast bench fanout` and `reqrep` measure a mesh. The scenario `pubsub` builds and runs it.
 //
 // Each subscriber is a process with a connection of its own, and takes every message out as it comes.
 // The time is that from the first message sent to the last one received by the last subscriber.
@@ -97,7 +97,7 @@ static int later(const void *a, const void *b) {
 
 int main(int argc, char **argv) {
     if (argc < 6) {
-        fprintf(stderr, "usage: bench fanout|reqrep URL SUBSCRIBERS BYTES COUNT [CERTIFICATES]\n");
+        fprintf(stderr, "usage: pubsub fanout|reqrep URL SUBSCRIBERS BYTES COUNT [CERTIFICATES]\n");
         return 2;
     }
     int fanout = strcmp(argv[1], "fanout") == 0;
@@ -134,7 +134,7 @@ int main(int argc, char **argv) {
             if (read(report[0], &said, sizeof said) != sizeof said) return 1;
             if (said > last) last = said;
         }
-        printf("%.0f deliveries/s\n", (double)subs * (double)count * 1e9 / (double)(last - began));
+        printf("{\"deliveries_per_s\": %.0f}\n", (double)subs * (double)count * 1e9 / (double)(last - began));
     } else {
         int64_t *took = calloc(count, sizeof *took);
         for (uint64_t i = 0; i < count; i++) {
@@ -145,7 +145,7 @@ int main(int argc, char **argv) {
             natsMsg_Destroy(reply);
         }
         qsort(took, count, sizeof *took, later);
-        printf("%.0f us median, %.0f us p99\n", took[count / 2] / 1e3, took[count * 99 / 100] / 1e3);
+        printf("{\"p50_us\": %.0f, \"p99_us\": %.0f}\n", took[count / 2] / 1e3, took[count * 99 / 100] / 1e3);
     }
     while (wait(NULL) > 0) {}
     return 0;
