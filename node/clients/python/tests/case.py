@@ -4,6 +4,7 @@ import unittest
 
 from rolecast import Mesh
 
+from .harness import PATIENCE_S
 from .mock_node import MockNode
 
 
@@ -11,5 +12,5 @@ class NodeCase(unittest.TestCase):
     def setUp(self):
         self.node = MockNode()
         self.addCleanup(self.node.close)
-        self.mesh = Mesh(self.node.url, timeout=5)
+        self.mesh = Mesh(self.node.url, timeout=PATIENCE_S)
         self.addCleanup(self.mesh.close)

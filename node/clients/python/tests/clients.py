@@ -14,6 +14,8 @@ import rolecast.aio
 from .harness import PATIENCE_S, Node
 from .lab import ClientLab
 
+ALIVE_S = 9
+"""For a job that must not be lost. A heartbeat may then be 6 s late."""
 NAMES = itertools.count()
 LOOP = asyncio.new_event_loop()
 threading.Thread(target=LOOP.run_forever, daemon=True).start()

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, urlsplit
 
+from .harness import PATIENCE_S
+
 
 @dataclass
 class Request:
@@ -129,7 +131,9 @@ class MockNode:
     def wait_for(self, request, count=1):
         """Wait until so many have come, and give the last one."""
         with self._changed:
-            came = self._changed.wait_for(lambda: len(self.of(request)) >= count, timeout=5)
+            came = self._changed.wait_for(
+                lambda: len(self.of(request)) >= count, timeout=PATIENCE_S
+            )
         assert came, f"{request} came {len(self.of(request))} times, and not {count}"
         return self.of(request)[count - 1]
 

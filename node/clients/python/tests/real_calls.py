@@ -11,8 +11,8 @@ import threading
 import rolecast.aio
 from rolecast import JobFailed, MayHaveArrived, Mesh, Message, NoReply, NotSent, Reply
 
-from .clients import RealCase, in_thread, next_of, on_loop
-from .harness import Node, eventually
+from .clients import ALIVE_S, RealCase, in_thread, next_of, on_loop
+from .harness import PATIENCE_S, Node, eventually
 
 NGINX = """
 daemon off; master_process off; pid nginx.pid; error_log stderr;
@@ -73,7 +73,7 @@ class Calls(RealCase):
             sent = self.mesh.send(both, "3")
             self.assertEqual(sent.roles, {one: 1, two: 1})
             self.assertEqual([next(a).text, next(b).text], ["3", "3"])
-            answers = in_thread(self.mesh.request_all, both, "?", timeout=0.5)
+            answers = in_thread(self.mesh.request_all, both, "?", timeout=6)
             next(a).reply(b"\xff")
             reply, silent = sorted(answers(), key=lambda answer: isinstance(answer, NoReply))
             self.assertEqual(reply, Reply(b"\xff", self.node.id))
@@ -137,7 +137,7 @@ class Calls(RealCase):
             ssl.create_default_context(cafile=folder / "cert.pem"),
         )
         with self.assertRaisesRegex(NotSent, "token="):
-            in_thread(self.connect(url, tls=tls, patience=10).listen, self.name + ":chat")()
+            in_thread(self.connect(url, tls=tls, patience=PATIENCE_S).listen, self.name + ":chat")()
         with self.assertRaisesRegex(NotSent, "cafile"):
             self.connect(url).roles()
         mesh = self.connect(url, tls=tls, token=token)
@@ -149,7 +149,7 @@ class Calls(RealCase):
             sent = in_thread(Mesh(node.url, token=token).send, self.name + ":chat", bytes(9 << 20))
             self.assertEqual(len(next(messages).payload), 9 << 20)
             sent()
-        with mesh.own(self.name + ":cron", timeout=10) as owner:
+        with mesh.own(self.name + ":cron", timeout=PATIENCE_S) as owner:
             self.assertFalse(owner.lost)
         self.work(lambda job: job.done(json=[job.text]), mesh)
         self.assertEqual(mesh.submit(self.name, "a").json(), ["a"])
@@ -159,14 +159,14 @@ class AioCalls(Calls):
     is_aio = True
 
     def test_plain_functions_run_at_once_and_do_not_block_heartbeats(self):
-        together = threading.Barrier(3, timeout=10)
+        together = threading.Barrier(3, timeout=PATIENCE_S)
 
         def slow(job):
             together.wait()
             # Longer than the node waits without a heartbeat.
-            threading.Event().wait(1.2)
+            threading.Event().wait(ALIVE_S + 1)
 
-        self.work(slow, at_once=3, alive=1)
+        self.work(slow, at_once=3, alive=ALIVE_S)
         results = [in_thread(self.mesh.submit, self.name, "x", attempts=1) for _ in range(3)]
         self.assertEqual([result().attempts for result in results], [1] * 3)
 

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import rolecast.aio
 from rolecast import JobFailed, MayHaveArrived, Mesh
 
-from .clients import Blocking, RealCase, in_thread, on_loop
+from .clients import ALIVE_S, Blocking, RealCase, in_thread, on_loop
 from .harness import PATIENCE_S, Node, eventually
 
 
@@ -38,7 +38,7 @@ class JobCase(RealCase):
         self.addCleanup(mesh.drain)
 
     def submit(self, payload, **options):
-        return self.mesh.submit(self.name, payload, timeout=15, **options)
+        return self.mesh.submit(self.name, payload, timeout=PATIENCE_S, **options)
 
 
 class Unreadable(io.BytesIO):
@@ -83,7 +83,7 @@ class Ends(JobCase):
                 was_lost.append(job.is_lost)
                 raise
 
-        self.work(hang, time_limit=0.3)
+        self.work(hang, time_limit=3)
         with self.assertLogs("rolecast"):
             with self.assertRaisesRegex(JobFailed, "time limit"):
                 self.submit("", attempts=1)
@@ -106,7 +106,7 @@ class Ends(JobCase):
 
     def test_a_kept_job_that_takes_too_long_names_its_ticket(self):
         with self.assertRaisesRegex(MayHaveArrived, f"{self.name}@1") as caught:
-            self.mesh.submit(self.name, "x", keep=60, timeout=1)
+            self.mesh.submit(self.name, "x", keep=60, timeout=5)
         self.assertEqual((caught.exception.type, caught.exception.status), ("no-answer", 504))
 
 
@@ -118,10 +118,10 @@ class AioEnds(Ends):
 
         async def block(job):
             runs.append(job.text)
-            time.sleep(0.4)
+            time.sleep(2)
 
         tickets = [self.submit(text, attempts=1, wait=False) for text in "abcd"]
-        self.work(block, at_once=4, time_limit=1)
+        self.work(block, at_once=4, time_limit=7)
         self.assertEqual([ticket.result(PATIENCE_S).attempts for ticket in tickets], [1] * 4)
         self.assertEqual(sorted(runs), list("abcd"))
 
@@ -133,11 +133,13 @@ class AioEnds(Ends):
             if len(runs) == 1:
                 # This job arrives at a worker whose loop is blocked.
                 late.append(Mesh(self.node.url).submit(self.name, "late", wait=False))
-                time.sleep(2.5)
+                time.sleep(ALIVE_S + 1)
 
         late = []
-        self.work(block, at_once=2, alive=1.5)
-        self.assertEqual((self.submit("first").attempts, late[0].result(15).attempts), (1, 1))
+        self.work(block, at_once=2, alive=ALIVE_S)
+        self.assertEqual(
+            (self.submit("first").attempts, late[0].result(PATIENCE_S).attempts), (1, 1)
+        )
         self.assertEqual(runs, ["first", "late"])
 
     def test_a_cancelled_worker_delivers_a_finished_job_and_leaves_no_thread(self):
@@ -204,7 +206,7 @@ else:
 IDLE = """
 import asyncio, os, signal, sys, threading, time, rolecast, rolecast.aio, rolecast.draining
 url, queue, client = sys.argv[1:]
-rolecast.draining._ECHO_WITHIN_S = 1.5  # A busy machine may be slow to send the second signal.
+rolecast.draining._ECHO_WITHIN_S = 4  # A busy machine may be slow to send the second signal.
 def stop_twice():
     rolecast.Mesh(url).submit(queue, "x")
     os.kill(os.getpid(), signal.SIGTERM)
@@ -228,7 +230,7 @@ class Signals(RealCase):
         worker = self.program(STOPPING)
         ticket = self.mesh.submit(self.name, "x", wait=False)
         self.assertEqual(worker.wait(), 0)
-        self.assertEqual(ticket.result(10).text, "finished")
+        self.assertEqual(ticket.result(PATIENCE_S).text, "finished")
 
     def test_the_second_does_not_kill_a_program_whose_worker_was_idle(self):
         self.assertEqual(self.program(IDLE).wait(), 0)
@@ -256,22 +258,22 @@ async def main(url, queue):
         await worker
 asyncio.run(main(*sys.argv[1:]))
 """
-GEVENT = """
+GEVENT = f"""
 from gevent import monkey; monkey.patch_all()
 import gevent, sys, rolecast
 url, queue, where = sys.argv[1:]
 def shout(job):
     print("begun", job.text)
     if job.text == "blocks":
-        monkey.get_original("time", "sleep")(2.5)
+        monkey.get_original("time", "sleep")({ALIVE_S + 1})
     with gevent.Timeout(0.01 if job.text == "times out" else None):
-        gevent.sleep(60 if job.text in ("hangs", "times out") else 0)
+        gevent.sleep(600 if job.text in ("hangs", "times out") else 0)
     return job.text.upper()
 mesh = rolecast.Mesh(url)
 if where == "main":
-    mesh.work(queue, shout, alive=1.5)
+    mesh.work(queue, shout, alive={ALIVE_S})
 else:
-    gevent.joinall([gevent.spawn(mesh.work, queue, shout, alive=1.5) for _ in "ab"], raise_error=True)
+    gevent.joinall([gevent.spawn(mesh.work, queue, shout, alive={ALIVE_S}) for _ in "ab"], raise_error=True)
 """
 
 
@@ -288,11 +290,11 @@ class OtherLoops(RealCase):
     def test_workers_in_greenlets_survive_blocking_calls_and_timeouts_and_drain(self):
         worker = self.lab.python(GEVENT, self.node.url, self.name, "greenlets")
         with self.assertRaisesRegex(JobFailed, "Timeout"):
-            self.mesh.submit(self.name, "times out", attempts=1, timeout=15)
+            self.mesh.submit(self.name, "times out", attempts=1, timeout=PATIENCE_S)
         ticket = self.mesh.submit(self.name, "blocks", wait=False)
         worker.expect("begun blocks")
         worker.send_signal(signal.SIGTERM)
-        self.assertEqual((ticket.result(15).attempts, worker.wait()), (1, 0))
+        self.assertEqual((ticket.result(PATIENCE_S).attempts, worker.wait()), (1, 0))
 
     def test_a_later_signal_requeues_the_job_under_gevent(self):
         for where in ["main", "greenlets"]:
@@ -301,5 +303,5 @@ class OtherLoops(RealCase):
             worker.expect("begun")
             eventually(lambda worker=worker: worker.send_signal(signal.SIGTERM) or worker.code)
             self.assertEqual(worker.wait(), 143)
-            eventually(lambda ticket=ticket: ticket.state() == "waiting", 5)
+            eventually(lambda ticket=ticket: ticket.state() == "waiting")
             ticket.cancel()

@@ -28,7 +28,7 @@ class Lives(RealCase):
     def test_the_successor_of_a_cancelled_job_waits_until_its_worker_has_ended_it(self):
         options = {"keep": "1h", "group": "a", "wait": False}
         first, _ = (self.mesh.submit(self.name, text, **options) for text in ["first", "second"])
-        job = next(self.jobs())
+        job = next(self.jobs(alive=600))
         other = self.jobs()
         taking = in_thread(lambda: (next(other).text, time.monotonic()))
         first.cancel()
@@ -38,7 +38,8 @@ class Lives(RealCase):
         self.assertFalse(job.failed("it was cancelled"))
         text, taken_at = taking()
         self.assertEqual(text, "second")
-        self.assertTrue(0 < taken_at - ended_at < 5)
+        # The first job would free its group by itself when `alive` runs out.
+        self.assertTrue(0 < taken_at - ended_at < 60)
 
     def test_a_scheduled_job_is_counted_apart_repeated_and_moved(self):
         options = {"keep": "1d", "id": ODD}

@@ -3,7 +3,7 @@
 from rolecast import Mesh
 
 from .clients import RealCase, in_thread
-from .harness import eventually
+from .harness import PATIENCE_S, eventually
 
 HEAD = """
 import resource, sys
@@ -46,7 +46,7 @@ asyncio.run(main())
 NESTED = """
 import asyncio, rolecast.aio
 async def main():
-    mesh = rolecast.aio.Mesh(url, timeout=15)
+    mesh = rolecast.aio.Mesh(url, timeout=60)
     async def serve(messages, answer):
         async for message in messages:
             await message.reply(await answer())
@@ -119,7 +119,7 @@ class ContentType(RealCase):
             job = next(jobs)
             list(job.parts())
             job.done(json=2)
-            self.assertEqual((job.headers, ticket.result(15).json()), (JSON, 2))
+            self.assertEqual((job.headers, ticket.result(PATIENCE_S).json()), (JSON, 2))
 
     def test_the_mark_is_left_out_where_there_is_no_room(self):
         with Mesh(self.node.url) as mesh:

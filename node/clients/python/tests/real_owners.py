@@ -8,13 +8,13 @@ from .clients import RealCase, in_thread, next_of
 BLOCKING = """
 import gc, os, sys, rolecast
 mesh = rolecast.Mesh(sys.argv[1])
-owner = mesh.own(sys.argv[2], lease=30)
+owner = mesh.own(sys.argv[2], lease=60)
 """
 AIO = """
 import asyncio, gc, os, sys, rolecast.aio
 mesh = rolecast.aio.Mesh(sys.argv[1])
 async def own():
-    return await mesh.own(sys.argv[2], lease=30)
+    return await mesh.own(sys.argv[2], lease=60)
 owner = asyncio.run(own())
 """
 
@@ -27,7 +27,7 @@ class Owners(RealCase):
     def test_one_program_owns_answers_and_hands_over(self):
         # Electors that have just started grant nothing for some seconds.
         self.mesh.own(f"{self.name}:first").close()
-        with self.mesh.own(self.name, lease=30, timeout=0) as first:
+        with self.mesh.own(self.name, lease=60, timeout=0) as first:
             with self.assertRaisesRegex(NotSent, "another program owns it"):
                 self.mesh.own(self.name, timeout=0)
             events = self.mesh.events(self.name, unique=True)
@@ -54,7 +54,8 @@ class Owners(RealCase):
         for rest in ["print('ready')", "del owner; gc.collect(); print('ready'); input()"]:
             with self.subTest(rest):
                 self.program(rest).expect("ready")
-                self.mesh.own(self.name, timeout=10).close()
+                # This is less than the lease.
+                self.mesh.own(self.name, timeout=30).close()
 
     def test_a_forked_child_neither_owns_nor_releases(self):
         program = self.program("""

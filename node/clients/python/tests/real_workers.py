@@ -3,8 +3,10 @@
 import signal
 from urllib.request import urlopen
 
+from rolecast.operations import POLL_S
+
 from .clients import RealCase
-from .harness import Node, eventually
+from .harness import PATIENCE_S, Node, eventually
 
 HEAD = """
 import asyncio, os, signal, sys, threading, rolecast, rolecast.aio
@@ -45,7 +47,7 @@ class Workers(RealCase):
         worker.send_signal(signal.SIGTERM)
         worker.expect("mine")
         worker.tell()
-        self.assertEqual(ticket.result(10).text, "SLOW")
+        self.assertEqual(ticket.result(PATIENCE_S).text, "SLOW")
         worker.expect("True")
         self.assertEqual((worker.wait(), waiting.state()), (0, "waiting"))
 
@@ -53,7 +55,7 @@ class Workers(RealCase):
         worker = self.worker("work()" + RESTORED)
         self.mesh.submit(self.name, "a")
         worker.send_signal(signal.SIGTERM)
-        self.assertEqual(worker.wait(5), 0)
+        self.assertEqual(worker.wait(0.75 * POLL_S), 0)
         worker.expect("default True")
 
     def test_workers_in_threads_drain(self):
@@ -61,7 +63,7 @@ class Workers(RealCase):
         ticket = self.slow_job(worker)
         worker.send_signal(signal.SIGTERM)
         worker.tell()
-        self.assertEqual(ticket.result(10).text, "SLOW")
+        self.assertEqual(ticket.result(PATIENCE_S).text, "SLOW")
         self.assertEqual(worker.wait(), 0)
 
     def test_a_forked_child_does_not_keep_its_parent_connected(self):
@@ -75,7 +77,7 @@ class Workers(RealCase):
 
         self.assertTrue(is_connected())
         parent.send_signal(signal.SIGKILL)
-        eventually(lambda: not is_connected(), 5)
+        eventually(lambda: not is_connected())
 
     def test_a_worker_and_a_listener_wait_for_their_node_from_the_start(self):
         node = Node(self.lab)
@@ -83,12 +85,12 @@ class Workers(RealCase):
         listen += "rolecast.Mesh(url, patience=60).listen('ask')], daemon=True).start()\n"
         worker = self.worker(listen + "work()", node.url)
         worker.expect(f"rolecast node --http 127.0.0.1:{node.port}")
-        mesh = self.connect(node.url, patience=10)
+        mesh = self.connect(node.url, patience=PATIENCE_S)
         node.start()
         eventually(mesh.queues)
         node.stop()
         self.addCleanup(node.start().process.kill)
-        self.assertEqual(mesh.submit(self.name, "b", timeout=15).text, "B")
+        self.assertEqual(mesh.submit(self.name, "b", timeout=PATIENCE_S).text, "B")
         self.assertEqual(mesh.request("ask", "?").text, "here")
 
 
@@ -102,20 +104,24 @@ class Threads(RealCase):
         main += "rolecast.Mesh(url).work(queue, fork)"
         worker = self.lab.python(HEAD + main, self.node.url, self.name)
         self.addCleanup(worker.kill)
-        self.assertEqual(self.mesh.submit(self.name, "a", attempts=1, timeout=15).text, "ok")
+        self.assertEqual(
+            self.mesh.submit(self.name, "a", attempts=1, timeout=PATIENCE_S).text, "ok"
+        )
 
     def test_a_child_that_is_terminated_as_it_starts_ends(self):
         # This hook runs before the client's, and so widens the window.
         early = "import os, time; os.register_at_fork(after_in_child=lambda: time.sleep(0.5))\n"
         main = """
 def fork(job):
-    child = os.fork() or time.sleep(3) or os._exit(0)
+    child = os.fork() or time.sleep(30) or os._exit(0)
     os.kill(child, signal.SIGTERM)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 rolecast.Mesh(url).work(queue, fork)"""
         worker = self.lab.python(early + HEAD + main, self.node.url, self.name)
         self.addCleanup(worker.kill)
-        self.assertEqual(self.mesh.submit(self.name, "a", attempts=1, timeout=15).text, "-15")
+        self.assertEqual(
+            self.mesh.submit(self.name, "a", attempts=1, timeout=PATIENCE_S).text, "-15"
+        )
 
     def test_a_main_thread_that_does_something_else_ends_after_the_drain(self):
         main = "threading.Thread(target=work).start(); signal.pause(); threading.Event().wait()"

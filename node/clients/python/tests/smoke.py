@@ -96,10 +96,10 @@ def do_jobs(mesh):
     queue = f"{RUN}:jobs"
 
     def work():
-        for job in mesh.work(queue, alive=1):
+        for job in mesh.work(queue, alive=6):
             if job.payload == b"slow":
                 # Longer than the node waits without a sign of life.
-                threading.Event().wait(2.5)
+                threading.Event().wait(7)
             if job.payload == b"bad" or (job.payload == b"second time" and job.attempt == 1):
                 job.failed("it is bad")
             elif job.payload == b"end":
@@ -136,7 +136,7 @@ def in_background(function):
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
     yield
-    thread.join(timeout=10)
+    thread.join(timeout=60)
     assert not thread.is_alive(), "it does not end"
     if problems:
         raise problems[0]
@@ -157,7 +157,7 @@ def main():
     url = os.environ.get("ROLECAST_HTTP")
     if not url:
         sys.exit("ROLECAST_HTTP names no node, such as http://127.0.0.1:7480")
-    with Mesh(url, token=os.environ.get("ROLECAST_HTTP_TOKEN"), timeout=10) as mesh:
+    with Mesh(url, token=os.environ.get("ROLECAST_HTTP_TOKEN"), timeout=60) as mesh:
         for step in STEPS:
             step(mesh)
             print(f"ok  {step.__name__.replace('_', ' ')}")

@@ -3,13 +3,13 @@
 import io
 import os
 import pickle
-import socket
 import unittest
 
 from rolecast import Mesh, NotSent, Unreachable
 from rolecast.connection import Address
 
 from .case import NodeCase
+from .harness import Lab
 from .mock_node import Respond, document, problem
 
 SEND = "POST /v1/roles/chat/messages"
@@ -60,8 +60,9 @@ class Calls(NodeCase):
         self.assertEqual(len(self.node.requests), 1)
 
     def test_a_node_that_is_not_there_is_named_with_its_cure(self):
-        with socket.create_server(("127.0.0.1", 0)) as unused:
-            port = unused.getsockname()[1]
+        lab = Lab()
+        self.addCleanup(lab.close)
+        port = lab.port()
         with self.assertRaises(Unreachable) as caught:
             Mesh(f"http://127.0.0.1:{port}", patience=0).members()
         self.assertIn(f"rolecast node --http 127.0.0.1:{port}", str(caught.exception))

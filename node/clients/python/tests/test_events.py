@@ -18,7 +18,7 @@ from rolecast import (
     Unread,
     aio,
 )
-from rolecast.event_source import EventParser
+from rolecast.event_source import SILENT_MAX_S, EventParser
 
 from .case import NodeCase
 from .clients import ClientCase
@@ -157,7 +157,8 @@ class Listening(NodeCase):
             with self.assertRaises(KeyboardInterrupt):
                 threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGINT)).start()
                 next(messages)
-            self.assertLess(time.monotonic() - began, 2)
+            # A silent stream would wake the reader at that time anyway.
+            self.assertLess(time.monotonic() - began, 0.75 * SILENT_MAX_S)
 
 
 class HandingBack(ClientCase):

@@ -3,10 +3,12 @@
 import asyncio
 import itertools
 import threading
+from unittest import mock
 
 from rolecast import NotSent, aio
 
 from .case import NodeCase
+from .harness import PATIENCE_S, eventually
 from .mock_node import Respond, problem
 
 SUBMIT = "POST /v1/queues/resize/jobs"
@@ -81,17 +83,20 @@ class Jobs(NodeCase):
         self.assertEqual(self.ended(3, "done"), [b"42"])
         self.assertEqual(self.ended(4, "done"), [b"by itself"])
 
+    # The heartbeats come every 0.1 s, and yet no delay lets the job expire.
+    @mock.patch("rolecast.jobs._HEARTBEATS", 6000)
     def test_a_slow_job_is_kept_alive_until_it_is_lost(self):
         self.node.on(TAKE, job(1), job(2))
         self.accept(2)
-        self.node.on("POST /v1/jobs/1/alive", Respond(204), Respond(204), problem(404, "gone"))
+        self.node.on("POST /v1/jobs/1/alive", Respond(204))
         self.node.on("POST /v1/jobs/1/done", problem(404, "gone"))
-        jobs = self.mesh.work("resize", alive=1.2)
+        jobs = self.mesh.work("resize", alive=600)
         slow = next(jobs)
         self.node.wait_for("POST /v1/jobs/1/alive", 2)
         self.assertFalse(slow.is_lost)
-        with self.assertLogs("rolecast", "WARNING"):
-            self.node.wait_for("POST /v1/jobs/1/alive", 3)
+        with self.assertLogs("rolecast", "WARNING") as logs:
+            self.node.on("POST /v1/jobs/1/alive", problem(404, "gone"))
+            eventually(lambda: logs.output)
             self.assertFalse(slow.done(b"too late"))
         self.assertTrue(slow.is_lost)
         next(jobs).done()
@@ -117,7 +122,7 @@ class Jobs(NodeCase):
         async def main():
             async with aio.Mesh(self.node.url) as mesh:
                 worker = asyncio.create_task(mesh.work("resize", resize))
-                await asyncio.to_thread(has_begun.wait, 5)
+                await asyncio.to_thread(has_begun.wait, PATIENCE_S)
                 worker.cancel()
                 await asyncio.wait([worker])
 

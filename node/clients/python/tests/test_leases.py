@@ -3,20 +3,24 @@
 import threading
 import time
 from dataclasses import dataclass, field
+from unittest import mock
 
 from rolecast import Holding, Lost, Message, NotSent, Owner, Skipped
 
 from .clients import ClientCase, in_thread, next_of
-from .harness import eventually
+from .harness import PATIENCE_S, eventually
 from .mock_node import BreakOff, MockNode, Respond, Stream, document, event, problem
 
 READ = "GET /v1/roles/cron/messages"
 RENEW = "POST /v1/claims/1/renew"
 RELEASE = "DELETE /v1/claims/1"
+# A lease that is to run out must first arrive in time, even on a busy machine.
+LEASE_S = 3
+LEASE_MS = 1000 * LEASE_S
 
 
 def holding(claim=1):
-    return event("holding", f"{claim}-1-0", role="cron", claim=claim, lease_ms=2000)
+    return event("holding", f"{claim}-1-0", role="cron", claim=claim, lease_ms=60_000)
 
 
 def valid(ms, fence=7):
@@ -52,37 +56,37 @@ class Leases(ClientCase):
         self.node.on(READ, Stream([holding(), event("owner", "1-1-1", fence=7), message(2)]))
         self.node.on(RENEW, Late(valid(100), 0.12))
         with self.assertRaises(NotSent) as caught:
-            self.mesh.own("cron", timeout=0.3)
+            self.mesh.own("cron", timeout=LEASE_S)
         self.assertEqual(caught.exception.type, "timeout")
         self.assertEqual(self.node.of(READ)[0].query, {"unique": "true", "renew": "true"})
         self.node.wait_for(RELEASE)
 
     def test_a_lease_that_ran_out_is_not_revived(self):
-        late = Late(valid(60_000), 0.4)
+        late = Late(valid(600_000), LEASE_S)
         self.node.on(READ, Stream([holding()]))
-        self.node.on(RENEW, valid(400), late)
+        self.node.on(RENEW, valid(LEASE_MS), late)
         with self.mesh.own("cron") as owner:
-            self.assertTrue(late.is_sent.wait(5))
-            eventually(lambda: not self.node.of(RELEASE) and owner._claimant._claim.is_over, 2)
+            self.assertTrue(late.is_sent.wait(PATIENCE_S))
+            eventually(lambda: not self.node.of(RELEASE) and owner._claimant._claim.is_over)
             self.assertTrue(owner.lost)
 
     def test_lost_needs_no_thread_to_become_true(self):
         self.node.on(READ, Stream([holding()]))
-        self.node.on(RENEW, valid(400), Late(BreakOff(), 1))
+        self.node.on(RENEW, valid(LEASE_MS), Late(BreakOff(), 2 * LEASE_S))
         with self.mesh.own("cron") as owner, owner._claimant._changed:
-            eventually(lambda: owner.lost, 2)
+            eventually(lambda: owner.lost)
 
     def test_lost_comes_before_buffered_messages_and_another_claim_follows(self):
         first = holding() + event("owner", "1-1-1", fence=7) + message(2) + message(3)
         self.node.on(READ, Stream([first]), Stream([holding(2), message(4)]))
-        self.node.on(RENEW, valid(500), BreakOff())
-        self.node.on("POST /v1/claims/2/renew", valid(2000, fence=9))
+        self.node.on(RENEW, valid(LEASE_MS), BreakOff())
+        self.node.on("POST /v1/claims/2/renew", valid(60_000, fence=9))
         with self.mesh.events("cron", unique=True) as events:
             self.assertIsInstance(next(events), Holding)
             self.assertEqual(next(events).fence, 7)
             self.assertEqual(next(events).text, "2")
             # The program is busy with that message for longer than its lease.
-            time.sleep(0.5)
+            time.sleep(LEASE_S)
             lost = next(events)
             self.assertEqual((type(lost), lost.fence, lost.reason), (Lost, 7, "expired"))
             self.assertEqual(self.node.of(RELEASE), [], "the program is told first")
@@ -93,15 +97,16 @@ class Leases(ClientCase):
         self.assertEqual(len(self.node.of(RELEASE)), 1)
         self.assertNotIn("Last-Event-ID", self.node.of(READ)[1].headers)
 
+    @mock.patch("rolecast.claimant._RELEASE_WITHIN_S", PATIENCE_S)
     def test_a_claim_that_is_closed_before_its_number_came_is_released(self):
-        self.node.on(READ, Late(Stream([holding()]), 0.2))
+        self.node.on(READ, Late(Stream([holding()]), LEASE_S))
         with self.assertRaises(NotSent):
-            self.mesh.own("cron", timeout=0.1)
+            self.mesh.own("cron", timeout=LEASE_S - 1)
         self.node.wait_for(RELEASE)
 
     def test_a_claim_that_the_node_forgot_is_lost(self):
         self.node.on(READ, Stream([holding()]))
-        self.node.on(RENEW, valid(1000), problem(404, "gone"))
+        self.node.on(RENEW, valid(2 * LEASE_MS), problem(404, "gone"))
         with self.mesh.events("cron", unique=True) as events:
             self.assertEqual(next_of(Lost, events).reason, "gone")
 
@@ -110,11 +115,11 @@ class Leases(ClientCase):
 
         def pieces():
             yield holding()
-            gate.wait(5)
+            gate.wait(PATIENCE_S)
             yield b"".join(message(number) for number in range(3000))
 
         self.node.on(READ, Stream(pieces()))
-        self.node.on(RENEW, valid(2000))
+        self.node.on(RENEW, valid(60_000))
         with self.mesh.own("cron") as owner, self.assertLogs("rolecast", "WARNING") as logs:
             gate.set()
             eventually(lambda: any("owner.messages()" in line for line in logs.output))

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from rolecast import MayHaveArrived, Message, NotSent, RolecastError, Unread
 
 from .clients import ClientCase, in_thread, next_of, on_loop
+from .harness import PATIENCE_S
 from .mock_node import BreakOff, Early, MockNode, Respond, Stream, event, problem
 
 ASK = "POST /v1/roles/db/requests"
@@ -39,7 +40,7 @@ class Transfers(ClientCase):
     def setUp(self):
         self.node = MockNode()
         self.addCleanup(self.node.close)
-        self.mesh = self.connect(self.node.url, timeout=5)
+        self.mesh = self.connect(self.node.url, timeout=PATIENCE_S)
 
     def test_every_framing_of_an_answer_is_read(self):
         for answer in [

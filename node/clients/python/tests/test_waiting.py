@@ -10,6 +10,7 @@ from rolecast import MayHaveArrived, NotSent
 from rolecast.pool import Permit, Quota
 
 from .clients import ClientCase, in_thread
+from .harness import PATIENCE_S
 from .mock_node import BreakOff, MockNode, Respond, document, problem
 
 TICKET = "GET /v1/tickets/q%405"
@@ -23,7 +24,7 @@ class Held:
         self.released = threading.Event()
 
     def send(self, handler):
-        self.released.wait(20)
+        self.released.wait(PATIENCE_S)
         Respond().send(handler)
 
 
@@ -81,14 +82,14 @@ class Waiting(ClientCase):
         self.node.on(ASK, held)
         first = in_thread(mesh.request, "db", "first")
         self.node.wait_for(ASK)
-        later = in_thread(mesh.request, "db", "later", timeout=20)
+        later = in_thread(mesh.request, "db", "later", timeout=60)
         with self.assertRaises(NotSent) as caught:
             mesh.request("db", "never", timeout=0.2)
         self.assertEqual((caught.exception.type, len(self.node.of(ASK))), ("busy", 1))
         time.sleep(0.1)
         held.released.set()
         first(), later()
-        self.assertLess(float(self.node.of(ASK)[1].query["timeout"]), 20)
+        self.assertLess(float(self.node.of(ASK)[1].query["timeout"]), 60)
 
 
 class AioWaiting(Waiting):

@@ -17,24 +17,24 @@ async function callAfterHandOver(t, onHandedOver) {
   return calls[1];
 }
 
-/** Makes the timers of several seconds a hundred times as fast. */
+/** Makes the timers of several seconds ten times as fast. */
 function shortenTimeouts(t) {
   const original = setTimeout;
   t.mock.method(globalThis, "setTimeout", (fire, ms, ...rest) =>
-    original(fire, ms >= 4000 ? ms / 100 : ms, ...rest),
+    original(fire, ms >= 4000 ? ms / 10 : ms, ...rest),
   );
 }
 
 test("a job that arrives while the event loop is blocked is run", async (t) => {
   shortenTimeouts(t);
-  assert.equal(await callAfterHandOver(t, () => block(500)), "POST /v1/jobs/1/done");
+  assert.equal(await callAfterHandOver(t, () => block(5000)), "POST /v1/jobs/1/done");
 });
 
 test("a draining worker requeues a job that arrives while the loop is blocked", async (t) => {
   shortenTimeouts(t);
   const call = await callAfterHandOver(t, (mesh) => {
     mesh.drain();
-    block(300);
+    block(3000);
   });
   assert.equal(call, "POST /v1/jobs/1/back");
 });

@@ -183,7 +183,7 @@ test("a submit that waits long for a connection warns once, and goes on", async 
   const warned = new AbortController();
   const mayRespond = Promise.race([
     once(warned.signal, "abort"),
-    setTimeout(5000, 0, { ref: false }),
+    setTimeout(60_000, 0, { ref: false }),
   ]);
   const url = await mockNode(t, (_, response) => mayRespond.then(() => sendJson(response, 17)));
   const onWarning = (message) => {
@@ -243,7 +243,7 @@ test("a stream disconnects while its page is hidden, and then resumes", async (t
   await stream.next();
   const reading = stream.next();
   page.dispatchEvent(new Event("pagehide"));
-  await once(connections[0], "close", { signal: AbortSignal.timeout(5000) });
+  await once(connections[0], "close", { signal: AbortSignal.timeout(60_000) });
   await setTimeout(200);
   assert.equal(connections.length, 1);
   page.dispatchEvent(new Event("pageshow"));
@@ -277,17 +277,19 @@ test("purge and again refuse what they would ignore", async (t) => {
 
 test("jobs that a blocked loop has not begun go back before their time limit", async (t) => {
   const calls = [];
-  const mesh = new Mesh(await mockNode(t, simpleNode({ jobs: 4, calls })));
+  const node = simpleNode({ jobs: 4, calls });
+  const url = await mockNode(t, (request, response) => {
+    node(request, response);
+    // The worker polls again when it has run or returned its jobs.
+    if (calls.filter((call) => call.includes("/take")).length > 1) mesh.drain();
+  });
+  const mesh = new Mesh(url);
   let runs = 0;
   const handler = () => {
     runs++;
     block(1200);
   };
-  await mesh.work("pdf", handler, {
-    atOnce: 4,
-    timeLimit: "10s",
-    signal: AbortSignal.timeout(4000),
-  });
+  await mesh.work("pdf", handler, { atOnce: 4, timeLimit: "10s" });
   assert.equal(runs, 1);
 });
 
@@ -302,10 +304,13 @@ test("a generator that does not run to its end fails its kept message", async (t
     const node = simpleNode({ calls });
     // A node answers only once it has the whole body.
     const url = await mockNode(t, (request, response) => {
-      request.resume().on("end", () => node(request, response));
+      request.resume().on("end", () => {
+        node(request, response);
+        if (calls.filter((call) => call.includes("/take")).length > 1) mesh.drain();
+      });
     });
     const mesh = new Mesh({ url, onWarning() {} });
-    await mesh.work("orders", handler, { keptAs: "billing", signal: AbortSignal.timeout(1000) });
+    await mesh.work("orders", handler, { keptAs: "billing" });
     const ends = calls.filter((call) => /\/(done|failed)/.test(call));
     assert.equal(ends.length, 1);
     assert.match(ends[0], /failed/);

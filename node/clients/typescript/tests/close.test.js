@@ -4,6 +4,9 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Closed, Mesh } from "../dist/index.js";
 import { block, mockNode, sendEvent, sendJson, simpleNode } from "./mock-node.js";
 
+/** A test waits for one renewal, and a busy machine must not let the lease run out. */
+const LEASE_MS = 10_000;
+
 async function connect(t, options) {
   const calls = [];
   const mesh = new Mesh(await mockNode(t, simpleNode({ ...options, calls })));
@@ -44,7 +47,7 @@ test("a close between two buffered messages confirms the first", async (t) => {
 });
 
 test("close waits for the body of a loop, which keeps its unique role", async (t) => {
-  const { mesh, calls } = await connect(t, { messages: 2, leaseMs: 4000 });
+  const { mesh, calls } = await connect(t, { messages: 2, leaseMs: LEASE_MS });
   const order = [];
   let closing;
   for await (const _ of await mesh.listen("chat", { unique: true })) {
@@ -57,7 +60,7 @@ test("close waits for the body of a loop, which keeps its unique role", async (t
 
 for (const how of ["close", "a signal"]) {
   test(`after ${how}, a lock is renewed until its function has ended`, async (t) => {
-    const { mesh, calls, deletes } = await connect(t, { leaseMs: 4000 });
+    const { mesh, calls, deletes } = await connect(t, { leaseMs: LEASE_MS });
     const stopping = new AbortController();
     const lead = async (owner) => {
       if (how === "close") void mesh.close();

@@ -39,11 +39,13 @@ for (const limit of ["alive", "timeLimit"]) {
     const seen = [];
     const handler = (job) => {
       seen.push(job.lost);
-      block(510);
+      // No timer fires during this minute, as in a blocked loop.
+      const original = performance.now.bind(performance);
+      t.mock.method(performance, "now", () => original() + 60_001);
       seen.push(job.signal.aborted);
       mesh.drain();
     };
-    await mesh.work("jobs", handler, { [limit]: 500 });
+    await mesh.work("jobs", handler, { alive: "10m", [limit]: "1m" });
     assert.deepEqual(seen, [false, true]);
   });
 }

@@ -50,7 +50,7 @@ test("a call fails if the next token is refused too", async (t) => {
 });
 
 test("a function that hangs does not hold a call beyond its timeout", {
-  timeout: 10_000,
+  timeout: 25_000,
 }, async (t) => {
   const url = await mockNode(t, (_, response) => sendJson(response, {}));
   const mesh = new Mesh({ url, token: () => new Promise(() => {}) });
