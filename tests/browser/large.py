@@ -39,7 +39,7 @@ QUEUES = 3_000 if IS_THOROUGH else 70
 # The names of 5,000 roles alone take more.
 ROLE_BYTES_MAX = 40_000
 ELEMENTS_MAX = 8_000
-# Far above what is measured, so that a busy machine passes.
+# In processor time, and far above what is measured.
 TASK_MS_MAX = 1_500
 
 RECORDER = """
@@ -61,8 +61,12 @@ def call(url: str, line: str, body: bytes = b"", status: int = 200) -> Any:
 def longest_task(browser: Browser) -> str:
     """The longest task since the last call. The browser reports only those of 50 ms or more."""
     longest = browser.run("return Math.max(0, ...tasks.splice(0))")
-    if longest > TASK_MS_MAX:
-        raise Failure(f"the page has been frozen for {longest} ms")
+    # On a busy machine, the page's thread runs for only a part of the time that its tasks take.
+    metrics = browser.devtools("Performance.getMetrics", {})["metrics"]
+    seconds = {metric["name"]: metric["value"] for metric in metrics}
+    share = min(1, seconds["ThreadTime"] / seconds["TaskDuration"])
+    if longest * share > TASK_MS_MAX:
+        raise Failure(f"the page has been frozen for {longest} ms, with {share:.0%} of a core")
     return f"longest task {longest} ms" if longest else "no task of 50 ms"
 
 
@@ -187,6 +191,7 @@ def check_large(lab: Lab, browser_name: str) -> None:
     eventually(lambda: call(url, f"GET v1/roles/{LAST_ROLE}")["holders"], "the roles")
 
     browser.devtools("Page.addScriptToEvaluateOnNewDocument", {"source": RECORDER})
+    browser.devtools("Performance.enable", {})
     browser.open(url)
     await_live(browser)
     browser.shows("#lists", "Members 3")

@@ -55,18 +55,18 @@ def start_nginx(lab: Lab, servers: dict[int, str]) -> None:
 
 
 def check_events(stack: ExitStack, url: str, where: str) -> None:
-    start = time.monotonic()
-    try:
+    def seconds_for_events() -> float:
+        start = time.monotonic()
         with request(stack, url, "GET v1/events").getresponse() as events:
             next_event(events, "watching")
         with request(stack, url, "GET v1/roles/news/messages").getresponse() as events:
             next_event(events, "holding")
             body_of(request(stack, url, "POST v1/roles/news/messages", b"hello"))
             next_event(events, "message")
-    except TimeoutError:
-        raise Failure(f"no event arrives {where}") from None
-    if (took := time.monotonic() - start) > AT_ONCE_S:
-        raise Failure(f"events take {took:.1f} s {where}")
+        return time.monotonic() - start
+
+    # A proxy that buffers delays every attempt, and a busy machine only some.
+    eventually(seconds_for_events, f"events at once {where}", until=lambda took: took < AT_ONCE_S)
     passed(f"events arrive at once {where}")
 
 

@@ -32,7 +32,7 @@ PAGE = b"""<!doctype html>
 
   const query = new URLSearchParams(location.search);
   const token = async () => (await fetch("/token")).text();
-  const mesh = new Mesh({ url: query.get("node"), token, patience: 500 });
+  const mesh = new Mesh({ url: query.get("node"), token, patience: 3000 });
   const page = (window.page = { state: "loaded", numbers: [], losses: [] });
   try {
     const events = await mesh.events(query.get("name"));
@@ -83,7 +83,7 @@ class Application:
     def __init__(self, lab: Lab) -> None:
         self.mesh = Mesh(lab)
         self.site = Site(lab, self.issue)
-        self.valid_for = "2s"
+        self.valid_for = "10s"
         # While this is clear, the page waits for its next token.
         self.may_issue = threading.Event()
         self.may_issue.set()

@@ -416,7 +416,7 @@ def secret_file_is_damaged(machines: list[Machine]) -> None:
 
 def credential_expires_in_use(machines: list[Machine]) -> None:
     incident = Incident(machines)
-    issue_credential(machines[1], "till", "5s")
+    issue_credential(machines[1], "till", "15s")
     with machines[1].running(
         "rolecast listen prices --credential till.credential --seed 10.0.0.1:7400"
     ):

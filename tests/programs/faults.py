@@ -47,6 +47,7 @@ def test_no_process_escapes(machine: Machine) -> None:
     machine.start_daemon()
     machine.ready("app")
     assert "must stay in the foreground" in machine.failure("forks")
+    eventually(lambda: machine.pids("sleep\x00601"))
     machine.restart_daemon(signal.SIGKILL)
     assert machine.pids("sleep\x00601")
     machine.ok("stop", "--all")
@@ -201,7 +202,7 @@ replace = "start-first"
 """)
     machine.start_daemon(before=["sh", "-c", 'umask 027; exec "$@" 7<mesh.secret', "sh"])
     machine.ready("app")
-    assert machine.ok("logs", "app").split() == ["first", "second"]
+    eventually(lambda: machine.ok("logs", "app").split(), until=["first", "second"].__eq__)
     machine.ok("deploy", "app", "next")
     machine.ok("deploy", "own", "private")
     (copy,) = [file for file in machine.folder.glob("state/programs/own/**/private")]

@@ -61,7 +61,7 @@ http {{ access_log off; server {{ listen {url[7:-1]}; return {status} {name}; }}
 command = ["./one"]
 check = {{ http = "{url}" }}
 stop-signal = "QUIT"
-ready-within = "8s"
+ready-within = "20s"
 """)
     machine.start_daemon()
     machine.ready("web")

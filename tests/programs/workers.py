@@ -225,7 +225,7 @@ def test_a_token_allows_only_what_its_instance_may(machine: Machine) -> None:
     machine.configure('[program.w]\ncommand = ["./one"]\nmay = ["allowed"]\n')
     machine.start_daemon()
     machine.ready("w")
-    url, token = (machine.folder / "token").read_text().split()
+    url, token = eventually((machine.folder / "token").read_text, despite=FileNotFoundError).split()
 
     def status(path: str, token: str = token) -> str:
         curl = ["curl", "-s", "--noproxy", "*", "-o/dev/null", "-w%{http_code}", "-dx"]
