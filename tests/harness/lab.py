@@ -38,7 +38,7 @@ class Lab(ExitStack):
         self.folder = Path(tempfile.mkdtemp(prefix="rolecast-"))
         self.keeps_folder = False
         """Set this to leave the folder for a person to look at."""
-        self.env = {name: value for name, value in os.environ.items() if _is_harmless(name)}
+        self.env = {name: value for name, value in os.environ.items() if _is_inherited(name)}
         """The environment of its processes, through which they find no mesh of the user's."""
         self.env["ROLECAST_ATTACH"] = str(self.folder / "no-daemon.sock")
         self.processes: list[Process] = []
@@ -134,5 +134,7 @@ class Lab(ExitStack):
             shutil.rmtree(self.folder, ignore_errors=True)
 
 
-def _is_harmless(variable: str) -> bool:
-    return not variable.startswith("ROLECAST") and not variable.lower().endswith("_proxy")
+def _is_inherited(variable: str) -> bool:
+    # Reading further certificates takes Node.js a third of the time that it needs to start.
+    prefixes = ("ROLECAST", "NODE_EXTRA_CA_CERTS")
+    return not variable.startswith(prefixes) and not variable.lower().endswith("_proxy")
