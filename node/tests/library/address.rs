@@ -4,8 +4,9 @@ use rolecast::{
     HolderChange, InboxItem, MeshEvent, MeshSecret, Node, NotSent, RegisterError, RoleNameError,
     SendError, TrySendError,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{answer, builder, mesh_of, message, register_on, within};
+use crate::mesh::{answer, builder, mesh_of, message, register_on};
 
 /// A mesh whose nodes are in these sites.
 async fn in_sites(sites: &[&str]) -> Vec<Node> {

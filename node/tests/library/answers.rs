@@ -7,9 +7,10 @@ use rolecast::{
     ClosedReason, Limits, MeshSecret, NoAnswer, Node, NotSent, Refusal, ReplyError, SendError,
     Unknown,
 };
+use rolecast_test_support::within;
 use tokio::task::JoinHandle;
 
-use crate::mesh::{builder, mesh, mesh_of, message, narrow_mesh, register_on, within};
+use crate::mesh::{builder, mesh, mesh_of, message, narrow_mesh, register_on};
 
 const LONG: Duration = Duration::from_secs(30);
 

@@ -10,8 +10,9 @@ use rolecast::{
     Bytes, Inbox, InboxItem, MeshEvent, MeshSecret, Node, PayloadError, SendError, TypedItem,
     WaitError,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{builder, mesh, message, narrow_mesh, register_on, within};
+use crate::mesh::{builder, mesh, message, narrow_mesh, register_on};
 
 /// Polls a future, lets others run and polls it again, so many times, and drops it; returns what it resolved to, if it did.
 pub(crate) async fn dropped_after<F: IntoFuture>(polls: usize, future: F) -> Option<F::Output> {

@@ -1,9 +1,10 @@
 //! Futures that are dropped before they resolve: those of holders, services, broadcasts and values.
 
 use rolecast::{HolderChange, MeshSecret, Node, TypedItem, TypedMessage};
+use rolecast_test_support::within;
 
 use crate::cancel::{POLLS_MAX, dropped_after, others_run};
-use crate::mesh::{mesh, message, within};
+use crate::mesh::{mesh, message};
 
 #[tokio::test]
 async fn no_change_of_holders_is_lost_by_looking_at_it() {

@@ -9,9 +9,10 @@ use rolecast::{
     Dissemination, Gap, HolderOutcome, Inbox, InboxItem, Limits, MeshEvent, MeshSecret, Node,
     NotStable, ReplyError, SendError, Unknown,
 };
+use rolecast_test_support::within;
 use tokio::runtime::Runtime;
 
-use crate::mesh::{builder, message, within};
+use crate::mesh::{builder, message};
 
 /// A node in a runtime of its own, which holds a role and takes nothing from its inbox.
 struct Doomed {

@@ -14,10 +14,11 @@ use rolecast_protocol::{
     Batch, CallKind, Config, Dissemination, Engine, Input, LinkId, Output, Pick, StreamKind, Target,
 };
 use rolecast_quorum::{Action, Client, Query, QueryReply, Request};
+use rolecast_test_support::{until, within};
 use rolecast_transport::{self as transport, Link, NodeKey, Transport, TransportEvent, Trust};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use crate::kept::{keepers, within};
+use crate::kept::keepers;
 use crate::mesh::{answer, builder, mesh_of, message};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -50,12 +51,6 @@ async fn sees(node: &Node, other: &Node) -> bool {
         .await
         .iter()
         .any(|member| member.id == other.id())
-}
-
-async fn until(mut is_so: impl AsyncFnMut() -> bool) {
-    while !is_so().await {
-        sleep(Duration::from_millis(20)).await;
-    }
 }
 
 async fn await_refusal(guest: &Node, why: &str) {

@@ -6,8 +6,9 @@ use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, 
 use rolecast::{
     ElectorState, InboxItem, MeshSecret, Node, NodeBuilder, Ownership, Profile, SendError, Unknown,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{builder, within};
+use crate::mesh::builder;
 
 /// Starts elector `seat` of three, which looks for the others.
 async fn start(builder: NodeBuilder, seat: u8, others: &[Node]) -> Node {
@@ -182,7 +183,7 @@ async fn a_dropped_attempt_to_register_does_not_make_another_one_repeat_a_messag
 
 #[tokio::test]
 async fn a_node_that_shuts_down_releases_its_lock_and_sends_in_order_while_it_has_a_request() {
-    crate::kept::within(async {
+    within(async {
         let secret = MeshSecret::generate();
         let elector = builder(&secret).elector(1, 1).start().await.unwrap();
         let node = builder(&secret).seeds([elector.addr()]);

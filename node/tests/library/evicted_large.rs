@@ -6,8 +6,9 @@ use std::time::Duration;
 use rolecast::{
     Channel, Inbox, InboxItem, LargeMessage, Limits, MeshSecret, Node, PayloadError, SlowReceivers,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{mesh_of, message, register_on, within};
+use crate::mesh::{mesh_of, message, register_on};
 
 const AFTER: Duration = Duration::from_millis(200);
 

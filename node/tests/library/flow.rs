@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use rolecast::{Limits, MeshSecret, NotSent, SendError};
+use rolecast_test_support::within;
 
-use crate::mesh::{mesh_of, message, register_on, within};
+use crate::mesh::{mesh_of, message, register_on};
 
 const WINDOW_BYTES: usize = 256 << 10;
 

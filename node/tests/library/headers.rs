@@ -4,8 +4,9 @@ use rolecast::{
     HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers, Limits, MeshSecret, NodeBuilder, NotSent,
     RegisterError, ReplyError, SendError, SlowReceivers,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{mesh, mesh_of, message, narrow_mesh, payloads, register_on, within};
+use crate::mesh::{mesh, mesh_of, message, narrow_mesh, payloads, register_on};
 
 /// As many headers and bytes as a message may have.
 fn largest() -> Headers {

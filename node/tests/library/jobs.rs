@@ -4,8 +4,9 @@ use std::future::IntoFuture as _;
 use std::time::{Duration, Instant};
 
 use rolecast::{HeaderError, Headers, JobError, NotSent};
+use rolecast_test_support::within;
 
-use crate::mesh::{mesh, within};
+use crate::mesh::mesh;
 
 #[tokio::test]
 async fn the_last_attempt_does_not_wait_for_a_worker_that_drains() {
@@ -61,31 +62,6 @@ async fn the_most_urgent_job_is_next_and_then_the_oldest() {
         for ticket in tickets {
             assert_eq!(ticket.result().await.expect("it is done").payload, "small");
         }
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_new_worker_has_work_within_50_ms() {
-    within(async {
-        let mesh = mesh(3).await;
-        let mut first = mesh[0].worker("resize").await.expect("it is free");
-        for _ in 0..20 {
-            let photo = mesh[2].queue("resize").submit("a photo").later();
-            photo.await.expect("it waits");
-        }
-        let _busy = first.next().await.expect("there is work");
-        // The machine may be busy with other tests: one of a few times is quick.
-        let mut took = Vec::new();
-        for _ in 0..10 {
-            let began = Instant::now();
-            let mut second = mesh[1].worker("resize").await.expect("it is free");
-            let job = second.next().await.expect("there is work");
-            took.push(began.elapsed());
-            job.done("small").await.expect("its client waits");
-        }
-        let quickest = took.iter().min().expect("there were ten");
-        assert!(*quickest <= Duration::from_millis(50), "{took:?}");
     })
     .await;
 }

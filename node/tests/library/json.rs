@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rolecast::{NotSent, SendError, TypedItem};
+use rolecast_test_support::within;
 use serde::{Deserialize, Serialize};
 
 use crate::kept::one_keeper;
-use crate::mesh::{mesh, message, within};
+use crate::mesh::{mesh, message};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Order {

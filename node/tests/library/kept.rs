@@ -9,18 +9,12 @@ use futures_util::future::{join_all, try_join_all};
 use rolecast::{
     Job, KEPT_BYTES_MAX, KeptError, KeptInfo, MeshSecret, Node, NotSent, StartError, Worker,
 };
+use rolecast_test_support::{PATIENCE, until, within};
 
 use crate::mesh::builder;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-const PATIENCE: Duration = Duration::from_secs(25);
 const SOON: std::ops::Range<Duration> = Duration::ZERO..Duration::from_millis(1);
-
-/// Fails a test that hangs. Elections and a busy disk take their time.
-pub(crate) async fn within(test: impl Future<Output = ()>) {
-    let done = tokio::time::timeout(Duration::from_secs(90), test).await;
-    done.expect("the test takes too long");
-}
 
 /// Starts a keeper in each of these directories, and waits until they work.
 pub(crate) async fn keepers(secret: &MeshSecret, directories: &[&Path]) -> Vec<Node> {
@@ -46,12 +40,6 @@ pub(crate) async fn one_keeper() -> (Node, tempfile::TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = keepers(&MeshSecret::generate(), &[directory.path()]).await;
     (nodes.remove(0), directory)
-}
-
-async fn until(mut is_so: impl AsyncFnMut() -> bool) {
-    while !is_so().await {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 async fn next(worker: &mut Worker) -> Job {

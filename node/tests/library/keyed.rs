@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use rolecast::{
     InboxItem, LagReason, Limits, MeshSecret, NodeBuilder, NotSent, SlowReceivers, TrySendError,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{mesh_of, message, register_on, within};
+use crate::mesh::{mesh_of, message, register_on};
 
 #[tokio::test]
 async fn the_last_of_each_key_comes_however_it_was_sent() {

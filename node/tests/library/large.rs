@@ -10,9 +10,10 @@ use rolecast::{
     Bytes, CutShort, Dissemination, Inbox, InboxItem, LargeMessage, Limits, MeshSecret,
     PayloadError, SendError, TypedItem,
 };
+use rolecast_test_support::within;
 use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
 
-use crate::mesh::{mesh, mesh_of, message, register_on, within};
+use crate::mesh::{mesh, mesh_of, message, register_on};
 
 /// The next item, which is large.
 async fn large(inbox: &mut Inbox) -> LargeMessage {

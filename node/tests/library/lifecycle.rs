@@ -6,8 +6,9 @@ use rolecast::{
     ClosedReason, InboxItem, Limits, LinkState, MemberInfo, MeshEvent, MeshSecret, NotSent,
     RegisterError, SendError, Unknown, WaitError,
 };
+use rolecast_test_support::{PATIENCE, tool, within};
 
-use crate::mesh::{builder, mesh, mesh_of, message, register_on, within};
+use crate::mesh::{builder, mesh, mesh_of, message, register_on};
 
 #[tokio::test]
 async fn members_say_what_they_are() {
@@ -518,12 +519,11 @@ fn a_watcher_hears_that_the_runtime_of_its_node_has_ended() {
 async fn other_tasks_of_the_thread_run_while_a_start_waits_for_its_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let pipe = dir.path().join("node.key");
-    let made = std::process::Command::new("mkfifo").arg(&pipe).status();
-    assert!(made.is_ok_and(|status| status.success()));
+    tool("mkfifo", &[&pipe]).unwrap();
     let (told, tells) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let key = rolecast::simulation::NodeKey::generate().to_pkcs8_pem();
-        let in_time = tells.recv_timeout(Duration::from_secs(10)).is_ok();
+        let in_time = tells.recv_timeout(PATIENCE).is_ok();
         let text = if in_time { &key } else { "too late" };
         std::fs::write(pipe, text).expect("the pipe has a reader");
     });

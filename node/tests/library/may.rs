@@ -5,13 +5,14 @@ use std::time::{Duration, SystemTime};
 use rolecast::{KeptError, MeshSecret, Node, NotSent, RegisterError, SendError};
 use rolecast_kept::{ConsumerId, Query, Reply};
 use rolecast_membership::{May, RoleName};
+use rolecast_test_support::within;
 use rolecast_transport::Authority;
 use rolecast_transport::attach::{Admission, ToDaemon, ToProcess};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixListener;
 use tokio::time::{sleep, timeout};
 
-use crate::mesh::{answer, builder, message, within};
+use crate::mesh::{answer, builder, message};
 
 /// Attaches a process whose certificate allows `resize`, and which is told that it may use `told`.
 async fn attach(secret: &MeshSecret, daemon: &Node, told: &[&str]) -> Node {
@@ -123,7 +124,7 @@ async fn a_process_that_claims_more_than_its_certificate_allows_gets_nothing_don
 
 #[tokio::test]
 async fn the_keepers_hold_a_process_to_its_roles() {
-    crate::kept::within(async {
+    within(async {
         let secret = MeshSecret::generate();
         let store = tempfile::tempdir().unwrap();
         let daemon = crate::kept::keepers(&secret, &[store.path()])

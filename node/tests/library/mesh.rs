@@ -1,16 +1,6 @@
 //! Starting meshes for the tests.
 
-use std::future::Future;
-use std::time::Duration;
-
 use rolecast::{Bytes, Inbox, InboxItem, Limits, MeshSecret, Message, Node, NodeBuilder, Profile};
-
-/// Fails a test that hangs.
-pub(crate) async fn within<T>(test: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), test)
-        .await
-        .expect("the test takes too long")
-}
 
 /// A node on loopback, not started.
 pub(crate) fn builder(secret: &MeshSecret) -> NodeBuilder {

@@ -4,8 +4,9 @@ use rolecast::{
     DialError, Limits, MeshEvent, MeshSecret, Node, NotSent, RegisterError, RoleNameError,
     SendError, StartError,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{builder, mesh_of, register_on, within};
+use crate::mesh::{builder, mesh_of, register_on};
 
 #[tokio::test]
 async fn a_start_that_cannot_be_is_refused_with_a_reason() {

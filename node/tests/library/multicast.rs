@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use rolecast::{ClosedReason, Dissemination, InboxItem, NotSent, Order, Origin, SendError, Seq};
+use rolecast_test_support::within;
 
-use crate::mesh::{mesh, message, payloads, register_on, within};
+use crate::mesh::{mesh, message, payloads, register_on};
 
 #[tokio::test]
 async fn every_holder_gets_every_message_in_order() {

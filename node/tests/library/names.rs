@@ -6,9 +6,10 @@ use futures_util::FutureExt as _;
 use rolecast::{
     Channel, Inbox, MeshEvent, MeshSecret, Node, NotSent, SendError, SlowReceivers, TrySendError,
 };
+use rolecast_test_support::within;
 use tokio::time::timeout;
 
-use crate::mesh::{answer, builder, mesh, mesh_of, message, within};
+use crate::mesh::{answer, builder, mesh, mesh_of, message};
 
 /// More than a sender keeps open, and than one receiver may know.
 const NAMES: usize = 4_500;

@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use rolecast::{Bytes, MeshSecret, Node};
+use rolecast_test_support::within;
 use rolecast_transport::{
     Events, Limits, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
 };
 
-use crate::mesh::{builder, mesh, message, register_on, within};
+use crate::mesh::{builder, mesh, message, register_on};
 
 /// Keeps every counter under its name and node.
 #[derive(Clone, Default)]

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use rolecast::{HolderOutcome, InboxItem, Node, NodeId, Outcome, Receipt};
+use rolecast_test_support::within;
 
-use crate::mesh::{mesh, message, register_on, within};
+use crate::mesh::{mesh, message, register_on};
 
 async fn outcome(receipt: &Receipt) -> Outcome {
     receipt.acked().await.expect("the node is not closed")

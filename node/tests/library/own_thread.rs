@@ -11,8 +11,9 @@ use std::time::Duration;
 use rolecast::{
     ClosedReason, Describe, InboxItem, MeshEvent, MeshSecret, Node, Profile, Register, StartError,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{builder, within};
+use crate::mesh::builder;
 
 /// An executor of the simplest kind, without timers.
 fn block_on<T>(work: impl IntoFuture<Output = T>) -> T {

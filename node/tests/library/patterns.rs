@@ -7,9 +7,10 @@ use rolecast::{
     Inbox, InboxItem, Limits, MeshSecret, Node, NodeBuilder, NotSent, Receipt, RegisterError,
     SendError,
 };
+use rolecast_test_support::within;
 use tokio::time::timeout;
 
-use crate::mesh::{answer, builder, mesh, mesh_of, message, narrow_mesh, payloads, within};
+use crate::mesh::{answer, builder, mesh, mesh_of, message, narrow_mesh, payloads};
 
 /// Registers a pattern, and waits until `sender` knows of it.
 async fn subscribe(node: &Node, pattern: &str, sender: &Node) -> Inbox {

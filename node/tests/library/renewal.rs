@@ -2,16 +2,16 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use rolecast::{Channel, Gap, InboxItem, MeshEvent, MeshSecret, NotSent, Receipt, SendError, Seq};
+use rolecast_test_support::within;
 use tokio::runtime::Runtime;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::mesh::{builder, message, within};
+use crate::mesh::{builder, message};
 
 fn one_worker_runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread()
@@ -23,8 +23,7 @@ fn one_worker_runtime() -> Runtime {
 
 /// Creates a named pipe, which blocks a writer until a reader opens it.
 fn make_fifo(path: &Path) {
-    let made = Command::new("mkfifo").arg(path).status();
-    assert!(made.expect("mkfifo is there").success());
+    rolecast_test_support::tool("mkfifo", &[path]).unwrap();
 }
 
 /// Holds up everything that runs there, until the answer is sent or dropped.

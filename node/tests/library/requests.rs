@@ -6,8 +6,9 @@ use std::time::Duration;
 use rolecast::{
     Channel, Limits, MeshSecret, NoAnswer, NotSent, Pick, Refusal, ReplyError, SendError, Unknown,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{answer, mesh, mesh_of, message, register_on, within};
+use crate::mesh::{answer, mesh, mesh_of, message, register_on};
 
 const LONG: Duration = Duration::from_secs(30);
 

@@ -4,8 +4,9 @@ use std::net::UdpSocket;
 use std::sync::{Arc, Mutex};
 
 use rolecast::{MeshSecret, Node};
+use rolecast_test_support::within;
 
-use crate::mesh::{builder, within};
+use crate::mesh::builder;
 
 /// An address of the loopback interface that is free.
 fn free(ip: &str) -> Option<std::net::SocketAddr> {

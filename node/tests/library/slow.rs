@@ -9,8 +9,9 @@ use rolecast::{
     Channel, CutShort, Dissemination, Inbox, InboxItem, LagReason, Limits, MeshSecret, Node,
     NotSent, NotStable, Order, PayloadError, SendError, SlowReceivers, TrySendError,
 };
+use rolecast_test_support::within;
 
-use crate::mesh::{mesh_of, message, register_on, within};
+use crate::mesh::{mesh_of, message, register_on};
 
 const WINDOW_BYTES: usize = 64 << 10;
 

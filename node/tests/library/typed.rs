@@ -6,9 +6,10 @@ use rolecast::{
     Node, NotSent, SendError, SlowReceivers, TypedInbox, TypedItem, TypedNoAnswer,
     TypedRequestError,
 };
+use rolecast_test_support::within;
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::mesh::{mesh, narrow_mesh, within};
+use crate::mesh::{mesh, narrow_mesh};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Event {

@@ -1,10 +1,17 @@
-//! What the tests of every package share: how hard they try, the driver of fuzz targets, and one set of features.
+//! What the tests of every package share: real processes, waiting, how hard they try, the driver of fuzz targets, and one set of features.
 //!
 //! Cargo unifies features only among the packages that a command selects, so `cargo test -p X` would compile tokio and everything above it again for each X.
 //! Every package has this one as a dev-dependency, and its manifest asks for all that any package needs of third-party crates.
 //! A test in `tests/tests/house` names what is missing. Builds for users never see this package.
 
+mod output;
+mod process;
+mod waiting;
+
 use proptest::prelude::{ProptestConfig, any, proptest};
+
+pub use crate::process::{Ended, Process, is_running, run, tool};
+pub use crate::waiting::{PATIENCE, eventually, eventually_some, until, within};
 
 /// Chooses a number of seeds or rounds: `thorough` if `ROLECAST_THOROUGH` is 1, as it is in `.ci/night`, and else `quick`.
 pub fn effort<T>(quick: T, thorough: T) -> T {

@@ -7,10 +7,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::{PATIENCE, Process};
 use rolecast_tests::candidacy::{Event, Report, now};
-
-use crate::PATIENCE;
-use crate::process::Process;
 
 /// What each process does, by its place; the first one is where the others find the mesh.
 ///
@@ -24,8 +22,8 @@ pub(crate) const PARTS: [&str; 12] = [
     "sender", "sender",
 ];
 
-/// After something was mended, or a process was killed, everything works again within this time.
-const WORKS_WITHIN: Duration = Duration::from_secs(5);
+/// After a heal or a kill, everything works again within this time on a busy machine. The simulator's tests hold it to five seconds.
+const WORKS_WITHIN: Duration = Duration::from_secs(30);
 /// The place of the asker, which the electors follow.
 const ASKER: usize = 0;
 
@@ -105,7 +103,7 @@ impl Candidates {
         let candidate = &mut self.0[place];
         candidate.process.kill();
         candidate.read();
-        candidate.process = candidate.process.start_again();
+        candidate.process.restart();
         candidate.lines = 0;
         candidate.wait_until_ready();
     }

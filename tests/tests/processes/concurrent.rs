@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use nix::sys::signal::Signal;
 use rolecast::{Dissemination, Order};
+use rolecast_test_support::PATIENCE;
 use rolecast_test_support::effort;
 use rolecast_tests::talk::{Incarnation, Mode, Task};
 
-use crate::PATIENCE;
 use crate::logs::{Log, Promised, violations};
 use crate::mesh::Mesh;
 use crate::talkers::{Talker, agree_on_incarnations};

@@ -10,7 +10,6 @@ use rolecast_tests::candidacy::now;
 
 use crate::candidates::{Candidates, rounds};
 use crate::mesh::Mesh;
-use crate::process::Process;
 
 #[test]
 fn owners_never_overlap_and_holders_agree_when_processes_are_killed_and_stopped() {
@@ -20,7 +19,7 @@ fn owners_never_overlap_and_holders_agree_when_processes_are_killed_and_stopped(
         let program = Path::new(env!("CARGO_BIN_EXE_candidate"));
         let arguments = [Some(&secret[..]), Some("127.0.0.1:0"), Some(part), seed];
         let arguments: Vec<&str> = arguments.into_iter().flatten().collect();
-        Process::start_program(program, &arguments)
+        crate::start(program, &arguments)
     });
     for round in 0..rounds(effort(2, 4)) {
         let place = match round % 4 {

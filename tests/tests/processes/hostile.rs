@@ -4,13 +4,12 @@ use std::net::{SocketAddr, UdpSocket};
 
 use bytes::Bytes;
 use rolecast::MeshSecret;
+use rolecast_test_support::{PATIENCE, Process};
 use rolecast_transport::{
     Events, Link, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
 };
 
-use crate::PATIENCE;
 use crate::mesh::{Member, Mesh};
-use crate::process::Process;
 
 #[test]
 fn a_node_with_another_secret_is_refused_and_both_logs_say_why() {
@@ -18,17 +17,20 @@ fn a_node_with_another_secret_is_refused_and_both_logs_say_why() {
     let member = Member::from(mesh.process(&["node", "-vv"]));
     let other = mesh.path("other-secret");
     std::fs::write(&other, MeshSecret::generate().to_string()).expect("it can be written");
-    let stranger = Process::start(&[
-        "node",
-        "--json",
-        "-v",
-        "--listen",
-        "127.0.0.1:0",
-        "--seed",
-        &member.addr,
-        "--secret-file",
-        other.to_str().expect("temporary paths are text"),
-    ]);
+    let stranger = crate::start(
+        crate::ROLECAST,
+        &[
+            "node",
+            "--json",
+            "-v",
+            "--listen",
+            "127.0.0.1:0",
+            "--seed",
+            &member.addr,
+            "--secret-file",
+            other.to_str().expect("temporary paths are text"),
+        ],
+    );
     // The one who dials is told, and so is the one who is dialled.
     stranger.wait_for_complaint("another mesh");
     member.process.wait_for_complaint("refused");

@@ -9,11 +9,10 @@ use std::time::Instant;
 use std::{fs, thread};
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::{PATIENCE, Process, tool};
 use serde_json::Value;
 
-use crate::PATIENCE;
 use crate::mesh::{Member, Mesh};
-use crate::process::Process;
 
 /// Payloads by position.
 type Messages = BTreeMap<u64, String>;
@@ -132,20 +131,18 @@ fn a_keeper_goes_on_when_its_process_has_no_descriptor_left() {
         "--store-max",
         "16M",
     ]);
-    let pid = keeper.process.id();
+    let pid = keeper.process.pid();
     let is_free = |number: &u32| fs::read_link(format!("/proc/{pid}/fd/{number}")).is_err();
     let limit = (0..).find(is_free).expect("it has few files");
-    let prlimit = std::process::Command::new("prlimit")
-        .args([format!("--pid={pid}"), format!("--nofile={limit}")])
-        .status();
-    assert!(prlimit.expect("util-linux is installed").success());
+    let limit = [format!("--pid={pid}"), format!("--nofile={limit}")];
+    tool("prlimit", &limit).expect("util-linux is installed");
     // That takes some twenty new files.
     let mut sender = mesh.process(&["send", "orders", "--keep", "1d"]);
     let line = [vec![b'x'; 100_000], vec![b'\n']].concat();
     (sender.take_stdin().write_all(&line.repeat(50))).expect("it reads");
     sender.wait();
     let mut reader = mesh.process(&["kept", "read", "orders"]);
-    reader.wait();
+    reader.finish();
     assert_eq!(
         deliveries(&reader.lines_so_far(0)).count(),
         50,
@@ -164,7 +161,7 @@ fn await_health(mesh: &Mesh, keepers: &[Member]) -> usize {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let mut status = mesh.process(&["kept"]);
-        status.wait();
+        status.finish();
         let is_well = |event: &&Value| {
             event["event"] == "keeper" && event["reason"].is_null() && event["missing"] == 0
         };

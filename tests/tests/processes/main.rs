@@ -14,7 +14,6 @@ mod mesh;
 mod names;
 mod namespaces;
 mod networks;
-mod process;
 mod queues;
 mod requests;
 mod restart;
@@ -23,7 +22,20 @@ mod senders;
 mod stopped;
 mod talkers;
 
-use std::time::Duration;
+use std::ffi::OsStr;
+use std::process::Command;
 
-/// How long a test waits for anything before it gives up: far longer than it should take, because the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+use rolecast_test_support::Process;
+
+/// Starts a program with nothing of a mesh in its environment.
+fn start(program: impl AsRef<OsStr>, arguments: &[&str]) -> Process {
+    let mut command = Command::new(program);
+    for variable in ["SEED", "SECRET", "SECRET_FILE"] {
+        command.env_remove(format!("ROLECAST_{variable}"));
+    }
+    command.env_remove("RUST_LOG").args(arguments);
+    Process::start(command)
+}
+
+/// The path of the `rolecast` command.
+const ROLECAST: &str = env!("CARGO_BIN_EXE_rolecast-under-test");

@@ -5,10 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use rolecast::{MeshSecret, Node, Profile};
+use rolecast_test_support::Process;
 use serde_json::Value;
 use tempfile::TempDir;
-
-use crate::process::Process;
 
 /// A mesh on loopback, to which processes and nodes of this process belong.
 #[derive(Debug)]
@@ -92,7 +91,7 @@ impl Mesh {
         if let Some(seed) = &self.seed {
             all.extend(["--seed", seed]);
         }
-        Process::start(&all)
+        crate::start(crate::ROLECAST, &all)
     }
 
     /// Starts a process that is a node of this mesh (`node` or `listen`), and waits until it says where it is.

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rolecast_test_support::{PATIENCE, Process, tool};
+
+use crate::ROLECAST;
 use crate::mesh::{Member, Mesh};
-use crate::process::Process;
-use crate::process::ROLECAST;
 
 #[test]
 fn a_machine_that_takes_its_own_name_for_loopback_is_found_under_it() {
@@ -112,15 +113,15 @@ impl Cable {
 
     fn connect(&self) -> Result<(), String> {
         let [near, far] = &self.ends;
-        ip(&["netns", "add", near])?;
-        ip(&["netns", "add", far])?;
+        tool("ip", &["netns", "add", near])?;
+        tool("ip", &["netns", "add", far])?;
         let plug = ["link", "add", "eth0", "type", "veth"];
         let other = ["peer", "name", "eth0", "netns", far];
-        ip(&[&["-n", near][..], &plug, &other].concat())?;
+        tool("ip", &[&["-n", near][..], &plug, &other].concat())?;
         for (end, addr) in self.ends.iter().zip(["10.78.0.1/24", "10.78.0.2/24"]) {
-            ip(&["-n", end, "addr", "add", addr, "dev", "eth0"])?;
-            ip(&["-n", end, "link", "set", "lo", "up"])?;
-            ip(&["-n", end, "link", "set", "eth0", "up"])?;
+            tool("ip", &["-n", end, "addr", "add", addr, "dev", "eth0"])?;
+            tool("ip", &["-n", end, "link", "set", "lo", "up"])?;
+            tool("ip", &["-n", end, "link", "set", "eth0", "up"])?;
         }
         Ok(())
     }
@@ -139,10 +140,10 @@ impl Cable {
 
     /// The link-local address of one end, once it may be used.
     fn link_local(&self, end: usize) -> String {
-        let deadline = std::time::Instant::now() + crate::PATIENCE;
+        let deadline = std::time::Instant::now() + PATIENCE;
         loop {
             let shown = ["-n", &self.ends[end], "-6", "-o", "addr", "show", "eth0"];
-            let shown = ip(&shown).expect("addresses can be shown");
+            let shown = tool("ip", &shown).expect("addresses can be shown");
             let mut words = shown.split_whitespace();
             let addr = words.find_map(|word| word.strip_suffix("/64"));
             match addr.filter(|_| !shown.contains("tentative")) {
@@ -165,7 +166,7 @@ impl Cable {
         let mut all = vec!["netns", "exec", &self.ends[end], ROLECAST];
         all.extend(arguments);
         all.extend(["--json", "--profile", "local", "--secret-file", secret]);
-        Process::start_program(Path::new("ip"), &all)
+        crate::start("ip", &all)
     }
 }
 
@@ -173,20 +174,8 @@ impl Drop for Cable {
     fn drop(&mut self) {
         for end in 0..2 {
             // They may never have been made.
-            let _ = ip(&["netns", "del", &self.ends[end]]);
+            let _ = tool("ip", &["netns", "del", &self.ends[end]]);
             let _ = fs::remove_dir_all(self.files(end));
         }
-    }
-}
-
-/// Runs `ip` to its end; gives what it says, or complains of if it fails.
-fn ip(arguments: &[&str]) -> Result<String, String> {
-    let output = Command::new("ip").args(arguments).output();
-    let output = output.map_err(|error| format!("ip: {error}"))?;
-    if output.status.success() {
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    } else {
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        Err(format!("ip {}: {}", arguments.join(" "), complaint.trim()))
     }
 }

@@ -4,14 +4,13 @@
 
 use std::io::{Write as _, stderr};
 use std::ops::RangeInclusive;
-use std::path::Path;
-use std::process::{ChildStdin, Command};
+use std::process::ChildStdin;
 
+use rolecast_test_support::{Process, tool};
 use serde_json::Value;
 
+use crate::ROLECAST;
 use crate::mesh::{Member, Mesh};
-use crate::process::Process;
-use crate::process::ROLECAST;
 
 /// How many places with a network of their own there are.
 const PLACES: usize = 5;
@@ -249,15 +248,15 @@ struct Places {
 
 impl Places {
     fn make() -> Result<Self, String> {
-        run("ip", &["-V"])?;
-        run("nft", &["-v"])?;
+        tool("ip", &["-V"])?;
+        tool("nft", &["-v"])?;
         let places = Places {
             prefix: format!("rolecast{}", std::process::id()),
         };
         let hub = places.hub();
-        run("ip", &["netns", "add", &hub])?;
-        run("ip", &["-n", &hub, "link", "add", "hub", "type", "bridge"])?;
-        run("ip", &["-n", &hub, "link", "set", "hub", "up"])?;
+        tool("ip", &["netns", "add", &hub])?;
+        tool("ip", &["-n", &hub, "link", "add", "hub", "type", "bridge"])?;
+        tool("ip", &["-n", &hub, "link", "set", "hub", "up"])?;
         for place in 0..PLACES {
             places.add(place)?;
         }
@@ -268,18 +267,18 @@ impl Places {
         let name = self.name(place);
         let hub = self.hub();
         let port = format!("port{place}");
-        run("ip", &["netns", "add", &name])?;
+        tool("ip", &["netns", "add", &name])?;
         let veth = ["link", "add", &port, "type", "veth", "peer", "name", "eth0"];
         let there = ["netns", &name];
-        run("ip", &[&["-n", &hub][..], &veth[..], &there[..]].concat())?;
-        run(
+        tool("ip", &[&["-n", &hub][..], &veth[..], &there[..]].concat())?;
+        tool(
             "ip",
             &["-n", &hub, "link", "set", &port, "master", "hub", "up"],
         )?;
         let addr = format!("{}/24", addr(place));
-        run("ip", &["-n", &name, "addr", "add", &addr, "dev", "eth0"])?;
+        tool("ip", &["-n", &name, "addr", "add", &addr, "dev", "eth0"])?;
         for device in ["lo", "eth0"] {
-            run("ip", &["-n", &name, "link", "set", device, "up"])?;
+            tool("ip", &["-n", &name, "link", "set", device, "up"])?;
         }
         self.rules(place, "add table inet cut")?;
         self.rules(
@@ -303,7 +302,7 @@ impl Places {
 
     fn rules(&self, place: usize, command: &str) -> Result<(), String> {
         let name = self.name(place);
-        run("ip", &["netns", "exec", &name, "nft", command])
+        tool("ip", &["netns", "exec", &name, "nft", command]).map(drop)
     }
 
     /// Starts a `rolecast` command at a place, whose node belongs to the mesh with its seed at place 0.
@@ -317,7 +316,7 @@ impl Places {
         all.extend(arguments);
         all.extend(["--json", "--profile", "local", "--listen", &listen]);
         all.extend(["--secret-file", secret, "--seed", &seed]);
-        Process::start_program(Path::new("ip"), &all)
+        crate::start("ip", &all)
     }
 
     fn name(&self, place: usize) -> String {
@@ -336,27 +335,11 @@ impl Drop for Places {
             .chain([self.hub()])
         {
             // It may never have been made.
-            let _ = run("ip", &["netns", "del", &name]);
+            let _ = tool("ip", &["netns", "del", &name]);
         }
     }
 }
 
 fn addr(place: usize) -> String {
     format!("10.77.0.{}", place + 1)
-}
-
-/// Runs a command to its end; says what it complains of if it fails.
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(arguments).output();
-    let output = output.map_err(|error| format!("{program}: {error}"))?;
-    if output.status.success() {
-        Ok(())
-    } else {
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        Err(format!(
-            "{program} {}: {}",
-            arguments.join(" "),
-            complaint.trim()
-        ))
-    }
 }

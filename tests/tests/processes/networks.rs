@@ -154,7 +154,7 @@ fn members_that_take_each_others_addresses_are_told_apart() {
     };
     let stop = |member: &mut Member| {
         member.process.signal(Signal::SIGTERM);
-        assert!(member.process.wait().success());
+        assert_eq!(member.process.wait(), Some(0));
     };
     let mut one = start(&mesh, "one", "127.0.0.1:0");
     let mut other = start(&mesh, "other", "127.0.0.1:0");

@@ -2,8 +2,8 @@
 
 use futures_util::future::join_all;
 use rolecast::Node;
+use rolecast_test_support::PATIENCE;
 
-use crate::PATIENCE;
 use crate::mesh::{Member, Mesh};
 
 const JOBS: usize = 2_000;

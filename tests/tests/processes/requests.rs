@@ -3,8 +3,8 @@
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use rolecast::{Reply, SendError, Unknown};
+use rolecast_test_support::PATIENCE;
 
-use crate::PATIENCE;
 use crate::mesh::Mesh;
 
 const REQUESTS: usize = 200;

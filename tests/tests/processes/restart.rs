@@ -1,11 +1,10 @@
 //! Processes that come back with the same key.
 
-use std::process::Command;
 use std::time::Instant;
 
 use rolecast::SendError;
+use rolecast_test_support::{PATIENCE, tool};
 
-use crate::PATIENCE;
 use crate::mesh::{Member, Mesh};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,16 +64,11 @@ fn of_two_processes_with_one_key_the_earlier_incarnation_stops_and_says_why() {
     let mut first = mesh.member(&["node", "--state-dir", &text(&one)]);
     witness.wait_until_joined(&first.id);
     first.wait_until_joined(&witness.id);
-    let copied = Command::new("cp")
-        .args([&text(&one), &text(&two)])
-        .arg("-r")
-        .status();
-    assert!(copied.expect("there is a cp").success());
+    tool("cp", &["-r", &text(&one), &text(&two)]).expect("it is copied");
 
     let second = mesh.member(&["node", "--state-dir", &text(&two)]);
     assert_eq!(second.id, first.id);
-    let status = first.process.wait();
-    assert_eq!(status.code(), Some(3), "{first:?}");
+    assert_eq!(first.process.wait(), Some(3), "{first:?}");
     first
         .process
         .wait_for_complaint("another process runs with this node's key");

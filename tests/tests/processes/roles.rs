@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rolecast::{Inbox, InboxItem, Node};
+use rolecast_test_support::PATIENCE;
 use tokio::sync::watch;
 
-use crate::PATIENCE;
 use crate::mesh::Mesh;
 use crate::senders::Sender;
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 
+use rolecast_test_support::Process;
+
 use crate::mesh::Mesh;
-use crate::process::Process;
 
 /// A `rolecast send` that is fed numbered lines, as fast as it takes them.
 pub(crate) struct Sender {

@@ -1,7 +1,5 @@
 //! A holder whose process is stopped holds up only the senders to its role.
 
-use std::time::Duration;
-
 use nix::sys::signal::Signal;
 use rolecast::{Channel, Dissemination, InboxItem, Node, NotSent, SendError, TrySendError};
 
@@ -9,8 +7,6 @@ use crate::mesh::Mesh;
 
 /// So much of everything else has to go through while the window of one role is shut.
 const ROUNDS: u64 = 100;
-/// In so long: it takes well below a second if nothing holds it up.
-const SOON: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
@@ -60,7 +56,7 @@ async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
         third.wait_for("*", 3).await.expect("it is not closed");
         third
     };
-    let third = tokio::time::timeout(SOON, everything_else).await;
+    let third = tokio::time::timeout(rolecast_test_support::PATIENCE, everything_else).await;
     let third = third.expect("nothing else is held up");
 
     // The holder resumes: nothing is lost, unless it was declared down meanwhile, which it would be told.
@@ -78,7 +74,7 @@ async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
             was_lost = true;
         }
     };
-    let last = tokio::time::timeout(SOON, last).await;
+    let last = tokio::time::timeout(rolecast_test_support::PATIENCE, last).await;
     let was_lost = last.expect("there is room again");
     stopped.process.wait_for("the last message", |objects| {
         let last = |o: &serde_json::Value| o["event"] == "message" && o["payload"] == "the last";
@@ -117,6 +113,6 @@ async fn fill(channel: &Channel) -> String {
             }
         }
     };
-    let filled = tokio::time::timeout(SOON, filling).await;
+    let filled = tokio::time::timeout(rolecast_test_support::PATIENCE, filling).await;
     filled.expect("a window has an end")
 }

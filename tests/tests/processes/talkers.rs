@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use rolecast::NodeId;
+use rolecast_test_support::Process;
 use rolecast_tests::talk::{Incarnation, Report, Task};
 
 use crate::logs::{Heard, Log};
 use crate::mesh::Mesh;
-use crate::process::Process;
 
 /// How long one talker is looked at before another one has its turn.
 const MOMENT: Duration = Duration::from_millis(50);
@@ -95,7 +95,7 @@ impl Talker {
         seeds: impl IntoIterator<Item = &'a Talker>,
     ) -> Self {
         let program = Path::new(env!("CARGO_BIN_EXE_talker"));
-        let mut process = Process::start_program(program, &[]);
+        let mut process = crate::start(program, &[]);
         let mut talker = Talker {
             tasks: process.take_stdin(),
             process,

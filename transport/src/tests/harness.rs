@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
+pub(crate) use rolecast_test_support::PATIENCE;
 use tokio::time::timeout;
 
 use crate::event::{Events, LinkEnd, StreamKind, TransportEvent};
@@ -152,6 +152,3 @@ pub(crate) fn ordered_keys() -> (NodeKey, NodeKey) {
         (other, one)
     }
 }
-
-/// How long a test waits for what must happen.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);

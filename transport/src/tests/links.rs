@@ -1,17 +1,14 @@
 //! Links between nodes that behave.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::harness::{Node, config, linked, mesh, ordered_keys};
+use super::harness::{Node, PATIENCE, config, linked, mesh, ordered_keys};
 use crate::event::{DialError, LinkEnd, StreamKind, TransportEvent};
 use crate::problem::code;
 use crate::{BindError, CloseCode, Counters, Link, NodeKey, Socket, Transport, TransportConfig};
-
-/// However busy the machine is, connections are decided on by then.
-const SETTLED_AFTER: Duration = Duration::from_secs(20);
 
 fn pattern(length: usize, salt: usize) -> Bytes {
     (0..length).map(|index| (index * 31 + salt) as u8).collect()
@@ -147,7 +144,7 @@ async fn settle(nodes: &[&Node], is_settled: impl Fn(&mut dyn Iterator<Item = Co
     let began = Instant::now();
     while !is_settled(&mut counters()) {
         assert!(
-            began.elapsed() < SETTLED_AFTER,
+            began.elapsed() < PATIENCE,
             "{:#?}",
             counters().collect::<Vec<_>>()
         );

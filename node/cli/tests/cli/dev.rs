@@ -5,7 +5,9 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use crate::process::{Place, Running, is_running};
+use rolecast_test_support::{is_running, run};
+
+use crate::place::{Place, spawn};
 
 const DEV: [&str; 7] = [
     "dev",
@@ -28,11 +30,11 @@ fn command(place: &Place, args: &[&str]) -> Command {
 fn commands_need_no_flags_and_kept_messages_survive_a_restart() {
     let place = Place::new();
     let ok = |args: &[&str]| {
-        let ended = place.run_command(command(&place, args), "");
+        let ended = run(command(&place, args), "");
         assert_eq!(ended.code, Some(0), "{ended:?}");
         ended.stdout
     };
-    let mut dev = Running::spawn(command(&place, &DEV));
+    let mut dev = spawn(command(&place, &DEV));
     let banner: Vec<String> = (0..9).map(|_| dev.line()).collect();
     assert!(banner[2].contains("http://127.0.0.1:"), "{banner:?}");
     assert!(
@@ -46,11 +48,9 @@ fn commands_need_no_flags_and_kept_messages_survive_a_restart() {
     dev.signal(Signal::SIGTERM);
     assert_eq!(dev.wait(), Some(0));
     assert!(!place.path("host.sock").exists());
-    place
-        .run_command(command(&place, &["members"]), "")
-        .assert_error(1, &["start `rolecast dev`"]);
+    run(command(&place, &["members"]), "").assert_error(1, &["start `rolecast dev`"]);
 
-    let dev = Running::spawn(command(&place, &[&DEV[..], &["--json"]].concat()));
+    let dev = spawn(command(&place, &[&DEV[..], &["--json"]].concat()));
     dev.event("started");
     assert!(ok(&["kept", "read", "orders"]).contains("17 shoes"));
 }
@@ -69,7 +69,7 @@ fn it_takes_only_programs_from_a_file_and_stops_them_at_its_end() {
     );
     dev.env("ROLECAST_SEED", "127.0.0.1:2")
         .env("ROLECAST_SECRET_FILE", "missing");
-    let mut dev = Running::spawn(dev);
+    let mut dev = spawn(dev);
     let started = dev.event("started");
     assert_eq!(started["seeds"], serde_json::json!([]));
     assert_eq!(started["elector"], "1/1");
@@ -85,7 +85,7 @@ fn it_takes_only_programs_from_a_file_and_stops_them_at_its_end() {
 fn beside_another_daemon_it_names_a_socket_of_its_own() {
     let place = Place::new();
     let _other = UnixListener::bind(place.path("host.sock")).unwrap();
-    let dev = Running::spawn(command(&place, &DEV));
+    let dev = spawn(command(&place, &DEV));
     let banner: Vec<String> = (0..9).map(|_| dev.line()).collect();
     assert!(
         banner[7].starts_with("  export ROLECAST_ATTACH="),
@@ -126,7 +126,7 @@ fn completions_offer_commands_and_flags_and_nothing_hidden() {
             "source ./script; COMP_WORDS=({line}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
              _rolecast rolecast \"${{COMP_WORDS[-1]}}\" \"${{COMP_WORDS[-2]}}\"; echo \"${{COMPREPLY[*]}}\""
         ));
-        place.run_command(bash, "").stdout
+        run(bash, "").stdout
     };
     assert_eq!(complete("rolecast de"), "dev demo deploy\n");
     assert_eq!(complete("rolecast kept pur"), "purge\n");

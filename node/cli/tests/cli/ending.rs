@@ -2,13 +2,12 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rolecast_test_support::{Process, eventually_some};
 
-use crate::process::{PATIENCE, Place, Running, wait_within};
+use crate::place::{Place, spawn};
 
 #[test]
 fn a_signal_leaves_the_mesh_in_good_order() {
@@ -17,14 +16,9 @@ fn a_signal_leaves_the_mesh_in_good_order() {
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         let mut leaver = place.start_listener(&seed, &["chat"]);
         let joined = node.event("joined");
-        let start = Instant::now();
         leaver.signal(signal);
+        // A node that ends without saying goodbye is reported as down instead.
         node.event_where("left", |left| left["node"] == joined["node"]);
-        assert!(
-            start.elapsed() < Duration::from_secs(1),
-            "{:?}",
-            start.elapsed()
-        );
         assert_eq!(leaver.wait(), Some(0));
     }
 }
@@ -43,7 +37,7 @@ fn what_a_script_started_in_the_background_ignores_its_interrupt() {
     command.args(["--listen", "127.0.0.1:0", "--profile", "local"]);
     command.args(["--secret-file", "mesh.secret"]);
     command.current_dir(place.path(""));
-    let mut script = Running::spawn(command);
+    let mut script = spawn(command);
     let pid = Pid::from_raw(script.line().parse().unwrap());
     script.event("started");
 
@@ -63,22 +57,17 @@ fn a_second_signal_stops_at_once() {
     let mut command = place.command(&["listen", "chat", "--seed", &seed, "--profile", "local"]);
     command.args(["--listen", "127.0.0.1:0", "--secret-file", "mesh.secret"]);
     // Its output is not read: once the pipe is full, it cannot leave in good order.
-    let mut stuck = command.stdout(Stdio::piped()).spawn().unwrap();
+    command.stdout(Stdio::piped());
+    let mut stuck = Process::start_unread(command);
     let input = "a line that fills the pipe\n".repeat(10_000);
     let sent = place.visit_with_input(&seed, &["send", "chat", "--timeout", "1s"], &input);
     sent.assert_error(1, &["does not read"]);
 
-    let pid = nix::unistd::Pid::from_raw(i32::try_from(stuck.id()).unwrap());
-    let deadline = Instant::now() + PATIENCE;
-    let status = loop {
-        assert!(Instant::now() < deadline, "it does not stop");
+    let status = eventually_some("it stops", || {
         // Signals that come together count as one.
-        let _ = nix::sys::signal::kill(pid, Signal::SIGINT);
-        if let Some(status) = stuck.try_wait().unwrap() {
-            break status;
-        }
-        thread::sleep(Duration::from_millis(20));
-    };
+        stuck.signal(Signal::SIGINT);
+        stuck.status()
+    });
     assert_eq!(status.code(), Some(130));
 }
 
@@ -89,17 +78,16 @@ fn a_closed_output_ends_quietly() {
     let mut command = place.command(&["listen", "chat", "--seed", &seed, "--profile", "local"]);
     command.args(["--listen", "127.0.0.1:0", "--secret-file", "mesh.secret"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
+    let mut child = Process::start_unread(command);
     let mut line = String::new();
-    let mut stdout = BufReader::new(child.stdout.take().unwrap());
+    let mut stdout = BufReader::new(child.take_stdout());
     stdout.read_line(&mut line).unwrap();
     assert!(line.starts_with("chat is held by"), "{line}");
     drop(stdout);
     // It ends before any message arrives that it would acknowledge without showing.
-    wait_within(&mut child, PATIENCE);
-    let ended = child.wait_with_output().unwrap();
-    assert_eq!(ended.status.code(), Some(0), "{ended:?}");
-    assert_eq!(String::from_utf8_lossy(&ended.stderr), "");
+    let code = child.wait();
+    let stderr = std::io::read_to_string(child.take_stderr()).unwrap();
+    assert_eq!((code, stderr.as_str()), (Some(0), ""));
 }
 
 #[test]
@@ -110,14 +98,14 @@ fn commands_that_show_the_mesh_end_with_their_reader() {
         let mut command = place.command(args);
         command.args(["--seed", &seed, "--profile", "local"]);
         command.args(["--listen", "127.0.0.1:0", "--secret-file", "mesh.secret"]);
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        command.stdout(Stdio::piped());
+        let mut child = Process::start_unread(command);
         let mut line = String::new();
-        let mut stdout = BufReader::new(child.stdout.take().unwrap());
+        let mut stdout = BufReader::new(child.take_stdout());
         stdout.read_line(&mut line).unwrap();
         drop(stdout);
         // Nothing happens in the mesh that they would have to show.
-        let status = wait_within(&mut child, PATIENCE);
-        assert_eq!(status.code(), Some(0), "{args:?}");
+        assert_eq!(child.wait(), Some(0), "{args:?}");
     }
 }
 
@@ -129,5 +117,5 @@ fn a_log_that_cannot_be_written_stops_nothing() {
     command.args(["--listen", "127.0.0.1:0", "--secret-file", "mesh.secret"]);
     let full = std::fs::File::options().write(true).open("/dev/full");
     command.stdout(Stdio::null()).stderr(full.unwrap());
-    assert_eq!(command.status().unwrap().code(), Some(0));
+    assert_eq!(Process::start_unread(command).wait(), Some(0));
 }

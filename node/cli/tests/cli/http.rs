@@ -13,15 +13,16 @@ mod tokens;
 mod views;
 mod visitors;
 
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
+use rolecast_test_support::{Process, eventually};
 use serde_json::Value;
 
-use crate::process::{Place, Running, eventually};
+use crate::place::{Place, spawn};
 
 /// A node and where it serves HTTP.
 struct Served {
-    node: Running,
+    node: Process,
     url: String,
 }
 
@@ -55,7 +56,7 @@ impl Served {
         command
             .current_dir(place.path(""))
             .env("ROLECAST_ATTACH", "");
-        let node = Running::spawn(command);
+        let node = spawn(command);
         let url = node.event("started")["http"].as_str().unwrap().to_owned();
         Served { node, url }
     }
@@ -67,18 +68,20 @@ impl Served {
 
     fn curl(&self, path: &str, args: &[&str]) -> Command {
         let mut command = Command::new("curl");
-        command.args(["-sS", "-N", "--max-time", "30"]).args(args);
+        command.args(["-sS", "-N", "--max-time", "60"]).args(args);
         command.arg(format!("{}{path}", self.url));
-        command.stdout(Stdio::piped());
         command
+    }
+
+    /// Begins a request, whose answer [`output`] waits for.
+    fn begin(&self, path: &str, args: &[&str]) -> Process {
+        Process::start(self.curl(path, args))
     }
 
     /// Asks for something, and waits for all of the answer.
     #[track_caller]
     fn get(&self, path: &str, args: &[&str]) -> Got {
-        let got = self.curl(path, &[&["-i"], args].concat()).output();
-        let text = got.expect("these tests need curl").stdout;
-        let text = String::from_utf8(text).unwrap();
+        let text = output(self.begin(path, &[&["-i"], args].concat()));
         // Before a long body, the server says that it may come.
         let text = text.trim_start_matches("HTTP/1.1 100 Continue\r\n\r\n");
         let (headers, body) = text
@@ -123,7 +126,7 @@ impl Served {
         if last_id.is_some() {
             args.extend(["-H", &header]);
         }
-        Reader(Running::spawn(self.curl(path, &args)))
+        Reader(spawn(self.curl(path, &args)))
     }
 
     #[track_caller]
@@ -161,7 +164,7 @@ impl Got {
 }
 
 /// A program that reads events.
-struct Reader(Running);
+struct Reader(Process);
 
 impl Reader {
     /// The next event of this name: its id and its data.
@@ -201,10 +204,7 @@ fn programs_hold_roles_and_send_to_them() {
     assert_eq!(other.next("message").1["payload"], "hello\nall");
 
     // A request goes to one of them, and its answer comes back as it is.
-    let asking = served
-        .curl("v1/roles/chat/requests?timeout=20", &["-d", "6 x 7"])
-        .spawn()
-        .unwrap();
+    let asking = served.begin("v1/roles/chat/requests?timeout=20", &["-d", "6 x 7"]);
     let (id, request) = one.next("message");
     assert_eq!(request["kind"], "request");
     served.post(&format!("v1/requests/{}/reply", request["request"]), "42");
@@ -220,7 +220,7 @@ fn programs_hold_roles_and_send_to_them() {
     served.post("v1/roles/chat/messages", "while you were away");
     let back = served.read("chat", Some(&id));
     assert_eq!(back.next("message").1["payload"], "while you were away");
-    let stranger = Reader(Running::spawn(
+    let stranger = Reader(spawn(
         served.curl("v1/roles/chat/messages", &["-H", "Last-Event-ID: 1-2-3"]),
     ));
     assert_eq!(stranger.next("skipped").1["events"], Value::Null);
@@ -233,13 +233,9 @@ fn programs_hold_roles_and_send_to_them() {
     assert_eq!(new.next("message").1["payload"], "is anybody there?");
 
     // A request whose sender has gone is forgotten.
-    let mut asking = served
-        .curl("v1/roles/chat/requests", &["-d", "never mind"])
-        .spawn()
-        .unwrap();
+    let mut asking = served.begin("v1/roles/chat/requests", &["-d", "never mind"]);
     let (_, request) = new.next("message");
-    asking.kill().unwrap();
-    asking.wait().unwrap();
+    asking.kill();
     let reply = format!("v1/requests/{}/reply", request["request"]);
     eventually("the request is forgotten", || {
         served.figure("rolecast_http_requests_waiting") == 0.0
@@ -306,16 +302,10 @@ fn other_nodes_are_reached_and_large_payloads_come_whole() {
     place.write("larger", &"x".repeat(17 << 20));
     let file = format!("@{}", place.path("larger").display());
     let path = "v1/roles/films/messages";
-    let sending = served
-        .curl(path, &["--data-binary", &file])
-        .spawn()
-        .unwrap();
+    let sending = served.begin(path, &["--data-binary", &file]);
     let (_, film) = reader.next("large");
     let fetch = film["payload_at"].as_str().unwrap().trim_start_matches('/');
-    assert_eq!(
-        output(served.curl(fetch, &[]).spawn().unwrap()).len(),
-        17 << 20
-    );
+    assert_eq!(output(served.begin(fetch, &[])).len(), 17 << 20);
     assert!(output(sending).contains("\"holders\":1"));
     served.get(fetch, &[]).is_problem(404, "gone", false);
     let refused = served.get("v1/roles/db:master/requests", &["--data-binary", &file]);
@@ -328,7 +318,7 @@ fn programs_work_on_jobs() {
     let served = Served::start(&place, &[]);
     let submit = |attempts: u32| {
         let path = format!("v1/queues/resize/jobs?attempts={attempts}");
-        served.curl(&path, &["-d", "a photo"]).spawn().unwrap()
+        served.begin(&path, &["-d", "a photo"])
     };
     let take = |parameters: &str| -> Value {
         let taken = served.get(
@@ -349,10 +339,8 @@ fn programs_work_on_jobs() {
 
     // Who went away before the job came does not get it.
     let path = "v1/queues/resize/take?wait=20";
-    let gone = served
-        .curl(path, &["-X", "POST", "--max-time", "0.2"])
-        .output();
-    assert!(gone.unwrap().stdout.is_empty());
+    let gone = served.begin(path, &["-X", "POST", "--max-time", "0.2"]);
+    assert!(output(gone).is_empty());
     let client = submit(1);
     let job = take("wait=20");
     assert_eq!(
@@ -503,8 +491,9 @@ fn web_pages_and_strangers_are_refused() {
 }
 
 /// What a command printed that was started before.
-fn output(child: Child) -> String {
-    String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap()
+#[track_caller]
+fn output(mut request: Process) -> String {
+    request.finish().stdout
 }
 
 #[test]
@@ -513,14 +502,12 @@ fn a_node_that_stops_lets_its_workers_end_their_jobs() {
     let mut served = Served::start(&place, &[]);
     let submit = |query: &str| {
         let path = format!("v1/queues/pay/jobs?{query}");
-        served.curl(&path, &["-d", "an invoice"]).spawn().unwrap()
+        served.begin(&path, &["-d", "an invoice"])
     };
     let take = |query: &str| {
         let job = served.post(&format!("v1/queues/pay/take?wait=20&{query}"), "");
         serde_json::from_str::<Value>(&job).unwrap()["job"].clone()
     };
-    let told =
-        |client: Child| String::from_utf8(client.wait_with_output().unwrap().stdout).unwrap();
 
     let client = submit("back_off=10ms..1s");
     eventually("the job shows without a worker", || {
@@ -529,7 +516,7 @@ fn a_node_that_stops_lets_its_workers_end_their_jobs() {
     assert!(served.figure("rolecast_queue_waiting") > 0.0);
     take("time_limit=50ms&rate=6000/m");
     served.post(&format!("v1/jobs/{}/reject", take("")), "no such account");
-    let problem = told(client);
+    let problem = output(client);
     assert!(
         problem.contains("2 times") && problem.contains("no such account"),
         "{problem}"
@@ -542,7 +529,7 @@ fn a_node_that_stops_lets_its_workers_end_their_jobs() {
     let refused = served.get("v1/queues/pay/take", &["-d", ""]);
     refused.is_problem(503, "closed", false);
     served.post(&format!("v1/jobs/{job}/done"), "paid");
-    assert_eq!(told(client), "paid");
+    assert_eq!(output(client), "paid");
     assert_eq!(served.node.wait(), Some(0));
 }
 
@@ -553,8 +540,7 @@ fn an_elector_that_waits_for_a_job_before_it_stops_fails_the_restart_check_of_th
     let other = Served::start(&place, &["--seed", &elector.addr()]);
     let check = || other.get("readyz?restart=true", &[]);
     eventually("a restart is safe", || check().status == 200);
-    let mut client = other.curl("v1/queues/pay/jobs", &["-d", "an invoice"]);
-    let client = client.spawn().unwrap();
+    let client = other.begin("v1/queues/pay/jobs", &["-d", "an invoice"]);
     let job = elector.post("v1/queues/pay/take?wait=20", "");
     let job = serde_json::from_str::<Value>(&job).unwrap()["job"].clone();
     elector.node.signal(nix::sys::signal::Signal::SIGTERM);

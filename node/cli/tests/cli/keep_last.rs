@@ -4,11 +4,11 @@ use std::io::{BufRead as _, BufReader, Write as _, pipe};
 use std::process::Stdio;
 use std::thread;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
+use rolecast_test_support::{Process, eventually};
 use serde_json::{Value, json};
 
-use crate::process::{PATIENCE, Place, Running, eventually, wait_within};
+use crate::place::{Place, await_holders, await_log, spawn_logging, spawn_with};
 
 #[test]
 fn lines_that_a_holder_missed_while_it_was_gone_are_not_acknowledged_by_all() {
@@ -16,24 +16,24 @@ fn lines_that_a_holder_missed_while_it_was_gone_are_not_acknowledged_by_all() {
     let (node, seed) = place.start_mesh();
     let stays = place.start_listener(&seed, &["readings"]);
     let cut_off = place.start_listener(&seed, &["readings"]);
-    node.await_holders(&["readings", "readings"]);
+    await_holders(&node, &["readings", "readings"]);
     let mut command = place.command(&["send", "readings", "--keep-last", "--json"]);
     command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
     let (input, mut lines) = pipe().unwrap();
-    let mut sender = Running::spawn_logging(command, input);
+    let mut sender = spawn_logging(command, input);
     writeln!(lines, "sensor first").unwrap();
     let first = cut_off.event("message");
     assert_eq!(first["payload"], "sensor first");
 
-    cut_off.stop();
+    cut_off.signal(Signal::SIGSTOP);
     for number in 1..=100 {
         writeln!(lines, "sensor {number}").unwrap();
     }
     stays.event_where("message", |message| message["payload"] == "sensor 100");
     let down = node.event("down");
     // Until the sender has heard of that, the holder could still take the lines and acknowledge them.
-    sender.await_log("a node is down", &down["node"]);
+    await_log(&sender, "a node is down", &down["node"]);
     cut_off.signal(Signal::SIGCONT);
     // It is a holder again when it gets one of these.
     let is_again = |message: &Value| message["payload"] == "sensor again";
@@ -67,10 +67,11 @@ fn lines_that_later_ones_replaced_are_counted() {
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
     command.args(["--secret-file", "mesh.secret"]);
     // Once the pipe is full, the listener takes nothing more until the test reads.
-    let mut slow = command.stdout(Stdio::piped()).spawn().unwrap();
-    let mut shown = BufReader::new(slow.stdout.take().unwrap()).lines();
+    command.stdout(Stdio::piped());
+    let mut slow = Process::start_unread(command);
+    let mut shown = BufReader::new(slow.take_stdout()).lines();
     assert!(shown.next().unwrap().unwrap().contains("started"));
-    node.await_holders(&["readings", "readings"]);
+    await_holders(&node, &["readings", "readings"]);
 
     let mut command = place.command(&["send", "readings", "--keep-last", "--json"]);
     command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);
@@ -78,7 +79,7 @@ fn lines_that_later_ones_replaced_are_counted() {
     // The slow listener stays blocked until the test has read all that the quick one prints.
     command.args(["--timeout", "60s"]);
     let (input, mut lines) = pipe().unwrap();
-    let mut sender = Running::spawn_with(command, input);
+    let mut sender = spawn_with(command, input);
     let long = "x".repeat(1_000);
     for number in 1..=LINES {
         writeln!(lines, "sensor {number} {long}").unwrap();
@@ -105,7 +106,6 @@ fn lines_that_later_ones_replaced_are_counted() {
         missing > 0 && missing + forgotten < LINES as u64,
         "{receipt}"
     );
-    let pid = Pid::from_raw(i32::try_from(slow.id()).unwrap());
-    kill(pid, Signal::SIGTERM).unwrap();
-    wait_within(&mut slow, PATIENCE);
+    slow.signal(Signal::SIGTERM);
+    slow.wait();
 }

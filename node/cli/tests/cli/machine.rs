@@ -5,9 +5,10 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rolecast_test_support::{Ended, Process, eventually_some, run, tool};
 use serde_json::Value;
 
-use crate::process::{Ended, Place, Running, eventually_some};
+use crate::place::{Place, spawn};
 
 /// A directory with a configuration, and the daemon that runs it.
 pub(crate) struct Machine {
@@ -18,7 +19,7 @@ pub(crate) struct Machine {
     pub(crate) addr: String,
     /// Its page, if it has one.
     pub(crate) page: String,
-    pub(crate) daemon: Option<Running>,
+    pub(crate) daemon: Option<Process>,
 }
 
 impl Machine {
@@ -26,8 +27,8 @@ impl Machine {
         let machine = Machine {
             place: Place::new(),
             node: "listen = '127.0.0.1:0'\nsecret-file = 'mesh.secret'\nstate-dir = 'state'\nattach = 'host.sock'\nprofile = 'local'\nhost = 'rack-7'\n".to_owned(),
-addr: String::new(),
-page: String::new(),
+            addr: String::new(),
+            page: String::new(),
             daemon: None,
         };
         machine.replier("one", "echo one");
@@ -45,13 +46,12 @@ page: String::new(),
         );
     }
 
-    pub(crate) fn start(&mut self, programs: &str) -> &Running {
+    pub(crate) fn start(&mut self, programs: &str) -> &Process {
         self.configure(programs);
-        let daemon =
-            Running::spawn(
-                self.place
-                    .command(&["--json", "node", "--config", "node.toml"]),
-            );
+        let daemon = spawn(
+            self.place
+                .command(&["--json", "node", "--config", "node.toml"]),
+        );
         let started = daemon.event("started");
         self.addr = started["addr"].as_str().unwrap().to_owned();
         self.page = started["http"].as_str().unwrap_or_default().to_owned();
@@ -67,15 +67,7 @@ page: String::new(),
                 lines.replace("ROLECAST ", &format!("{} ", env!("CARGO_BIN_EXE_rolecast")))
             ),
         );
-        let mut install = Command::new("install");
-        assert!(
-            install
-                .arg(self.place.path("text"))
-                .arg(self.place.path(name))
-                .status()
-                .unwrap()
-                .success()
-        );
+        tool("install", &[self.place.path("text"), self.place.path(name)]).unwrap();
     }
 
     /// A program that holds the role `answer`.
@@ -95,7 +87,7 @@ page: String::new(),
     }
 
     pub(crate) fn run(&self, args: &[&str]) -> Ended {
-        self.place.run_command(self.command(args), "")
+        run(self.command(args), "")
     }
 
     #[track_caller]

@@ -8,7 +8,7 @@ mod keep_last;
 mod machine;
 mod mesh;
 mod names;
-mod process;
+mod place;
 mod pub_sub;
 mod queues;
 mod raw;

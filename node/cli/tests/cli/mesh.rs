@@ -1,14 +1,16 @@
 //! Commands that meet in a mesh of real processes.
 
 use std::io::{Read as _, Write as _};
-use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::{PATIENCE, eventually, tool};
 use serde_json::Value;
 
-use crate::process::{PATIENCE, Place, Running, WAIT_IN_VAIN, eventually};
+use crate::place::{
+    Place, WAIT_IN_VAIN, await_holders, await_log, spawn, spawn_logging, spawn_with,
+};
 
 #[test]
 fn what_is_sent_is_received_and_acknowledged() {
@@ -16,7 +18,7 @@ fn what_is_sent_is_received_and_acknowledged() {
     let (node, seed) = place.start_mesh();
     let one = place.start_listener(&seed, &["chat"]);
     let two = place.start_listener(&seed, &["chat"]);
-    node.await_holders(&["chat", "chat"]);
+    await_holders(&node, &["chat", "chat"]);
 
     let sent = place.visit(&seed, &["send", "chat", "hello", "--json"]);
     assert_eq!(sent.code, Some(0), "{sent:?}");
@@ -49,7 +51,17 @@ fn lines_keep_their_order_at_any_rate() {
     let input: String = (1..=20_000)
         .map(|number| format!("line {number}\n"))
         .collect();
-    let sent = place.visit_with_input(&seed, &["send", "lines", "--json"], &input);
+    // By default, a sender gives the listener ten seconds to print them.
+    let send = [
+        "send",
+        "lines",
+        "--json",
+        "--wait",
+        "60s",
+        "--timeout",
+        "60s",
+    ];
+    let sent = place.visit_with_input(&seed, &send, &input);
     assert_eq!(sent.code, Some(0), "{sent:?}");
     assert_eq!(sent.objects()[0]["messages"], 20_000);
     for number in 1..=20_000 {
@@ -57,7 +69,7 @@ fn lines_keep_their_order_at_any_rate() {
         assert_eq!(message["payload"], format!("line {number}"));
         assert_eq!(message["seq"], number);
     }
-    let single = place.visit_with_input(&seed, &["send", "lines", "--anycast", "--json"], &input);
+    let single = place.visit_with_input(&seed, &[&send[..], &["--anycast"]].concat(), &input);
     assert_eq!(single.objects()[0]["messages"], 20_000, "{single:?}");
     for number in 1..=20_000 {
         assert_eq!(
@@ -106,7 +118,7 @@ fn a_node_is_found_by_the_first_digits_of_its_id() {
     let place = Place::new();
     let (node, seed) = place.start_mesh();
     let listener = place.start_listener(&seed, &["chat"]);
-    node.await_holders(&["chat"]);
+    await_holders(&node, &["chat"]);
     let members = place.visit(&seed, &["members", "--json"]).objects();
     let holder = members.iter().find(|member| member["roles"][0] == "chat");
     let id = holder.unwrap()["node"].as_str().unwrap().to_owned();
@@ -137,7 +149,7 @@ fn places_patterns_and_services_are_addressed() {
     let service = ["--service", "db", "--instance", "2", "--host", "rack-7"];
     let db = [&["--own-service", "--reply", "db"][..], &service].concat();
     let db = place.start_listener(&seed, &db);
-    node.await_holders(&["list:a", "list:b"]);
+    await_holders(&node, &["list:a", "list:b"]);
 
     let sent = place.visit(&seed, &["send", "list:*", "to both", "--json"]);
     assert_eq!(sent.objects()[0]["acknowledged"], 2, "{sent:?}");
@@ -312,8 +324,7 @@ fn a_command_ends_with_all_that_it_started_when_the_caller_stops_waiting() {
     let place = Place::new();
     let (_node, seed) = place.start_mesh();
     let pipe = place.path("pipe");
-    let made = Command::new("mkfifo").arg(&pipe).status().unwrap();
-    assert!(made.success());
+    tool("mkfifo", &[&pipe]).unwrap();
     // Only the shell's child holds the writing end.
     let command = "sleep 1000 > pipe & wait";
     let mut slow = place.start_listener(&seed, &["slow", "--reply-with", command]);
@@ -321,7 +332,7 @@ fn a_command_ends_with_all_that_it_started_when_the_caller_stops_waiting() {
         let mut command = place.command(&["request", "slow", "x", "--timeout", timeout]);
         command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);
         command.args(["--profile", "local", "--listen", "127.0.0.1:0", "--json"]);
-        Running::spawn(command)
+        spawn(command)
     };
     // To open the reading end waits for a writer, and to read it to the end until there is none.
     let (started, is_started) = mpsc::channel();
@@ -354,7 +365,7 @@ fn a_listener_that_is_stopped_answers_first_what_it_has_taken() {
     let mut command = place.command(&["request", "slow", "x", "--timeout", "20s", "--json"]);
     command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
-    let asking = Running::spawn(command);
+    let asking = spawn(command);
     listener.event("message");
     listener.signal(Signal::SIGTERM);
     assert_eq!(asking.event("reply")["payload"], "done\n");
@@ -371,7 +382,7 @@ fn an_interrupted_sender_says_what_it_has_sent() {
         command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);
         command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
         let (input, mut output) = std::io::pipe().unwrap();
-        let mut sender = Running::spawn_with(command, input);
+        let mut sender = spawn_with(command, input);
         output.write_all(b"one\ntwo\n").unwrap();
         for text in ["one", "two"] {
             assert_eq!(listener.event("message")["payload"], text);
@@ -403,7 +414,7 @@ fn a_request_to_all_names_the_holders_that_did_not_answer() {
     let (node, seed) = place.start_mesh();
     let _one = place.start_listener(&seed, &["work", "--reply", "one"]);
     let _two = place.start_listener(&seed, &["work", "--reply", "two"]);
-    node.await_holders(&["work", "work"]);
+    await_holders(&node, &["work", "work"]);
     let ask = || place.visit(&seed, &["request", "work", "status", "--all", "--json"]);
     let answered = ask();
     assert_eq!(answered.code, Some(0), "{answered:?}");
@@ -417,7 +428,7 @@ fn a_request_to_all_names_the_holders_that_did_not_answer() {
 
     let _mute = place.start_listener(&seed, &["work"]);
     // The third one: the events of the others have been read.
-    node.await_holders(&["work"]);
+    await_holders(&node, &["work"]);
     let refused = ask();
     assert_eq!(refused.code, Some(1), "{refused:?}");
     let objects = refused.objects();
@@ -438,7 +449,7 @@ fn a_role_without_holder_suggests_another() {
     let place = Place::new();
     let (node, seed) = place.start_mesh();
     let _master = place.start_listener(&seed, &["db:master"]);
-    node.await_holders(&["db:master"]);
+    await_holders(&node, &["db:master"]);
     let parts = ["no node holds the role db:mastr", "did you mean db:master?"];
     thread::scope(|scope| {
         for command in ["send", "request"] {
@@ -455,7 +466,7 @@ fn members_are_listed_without_the_one_who_asks() {
     let place = Place::new();
     let (node, seed) = place.start_mesh();
     let _other = place.start_listener(&seed, &["chat", "--site", "ams", "--service", "db"]);
-    node.await_holders(&["chat"]);
+    await_holders(&node, &["chat"]);
     let seen = place.visit(&seed, &["members", "--json"]);
     assert_eq!(seen.code, Some(0), "{seen:?}");
     let objects = seen.objects();
@@ -545,14 +556,14 @@ fn lines_wait_while_the_only_holder_restarts() {
     command.args(["--listen", "127.0.0.1:0", "--secret-file", "mesh.secret"]);
     command.args(["--wait", "60s"]);
     let (input, mut lines) = std::io::pipe().unwrap();
-    let mut sender = Running::spawn_logging(command, input);
+    let mut sender = spawn_logging(command, input);
     writeln!(lines, "one").unwrap();
     assert_eq!(first.event("message")["payload"], "one");
     first.signal(Signal::SIGTERM);
-    sender.await_log("a node left", &first_id);
+    await_log(&sender, "a node left", &first_id);
     // The sender logs that just before it updates the role's holders; it has done so when it logs the next change.
     let later = place.start(&["node", "--seed", &seed, "--listen", "127.0.0.1:0"]);
-    sender.await_log("a node joined", &later.event("started")["node"]);
+    await_log(&sender, "a node joined", &later.event("started")["node"]);
     writeln!(lines, "two").unwrap();
     let second = place.start_listener(&seed, &["logs"]);
     assert_eq!(second.event("message")["payload"], "two");
@@ -572,8 +583,7 @@ fn a_node_of_a_configuration_file_is_joined_by_visitors_with_the_same_file() {
             "listen = \"{addr}\"\nsecret-file = \"mesh.secret\"\nprofile = \"local\"\nroles = [\"db\"]\nsite = \"ams\"\n"
         ),
     );
-    let node =
-        crate::process::Running::spawn(place.command(&["node", "--config", "node.toml", "--json"]));
+    let node = spawn(place.command(&["node", "--config", "node.toml", "--json"]));
     assert_eq!(node.event("started")["roles"][0], "db");
     let sent = place.run(&[
         "send",

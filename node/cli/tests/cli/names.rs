@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::process::{Place, Running};
+use rolecast_test_support::Process;
+
+use crate::place::{Place, spawn};
 
 /// Reads on until a line has this text.
 #[track_caller]
-fn line_with(running: &Running, text: &str) -> String {
+fn line_with(running: &Process, text: &str) -> String {
     loop {
         let line = running.line();
         if line.contains(text) {
@@ -17,7 +19,7 @@ fn line_with(running: &Running, text: &str) -> String {
 }
 
 /// Types a command into another terminal, where the program is known by its name.
-fn paste(place: &Place, command: &str) -> Running {
+fn paste(place: &Place, command: &str) -> Process {
     let shell = place.command(&[]);
     let program = Path::new(shell.get_program()).parent().unwrap().to_owned();
     let mut typed = Command::new("/bin/sh");
@@ -29,7 +31,7 @@ fn paste(place: &Place, command: &str) -> Running {
         };
     }
     typed.current_dir("/").env("PATH", program);
-    Running::spawn(typed)
+    spawn(typed)
 }
 
 #[test]
@@ -42,7 +44,7 @@ fn the_command_that_a_node_prints_joins_it_from_other_terminals() {
         "--secret-file",
         "mesh.secret",
     ];
-    let first = Running::spawn(place.command(&node));
+    let first = spawn(place.command(&node));
     let command = line_with(&first, "rolecast node --seed");
     // A free port, or else the second one fails where the first one has the usual port.
     assert!(command.contains(" --listen 127.0.0.1:0 "), "{command}");

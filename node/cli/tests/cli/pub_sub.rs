@@ -1,9 +1,10 @@
 //! Publish/subscribe: patterns at the listener, headers and filters.
 
+use rolecast_test_support::{Ended, Process, eventually};
 use serde_json::{Value, json};
 
 use crate::machine::Machine;
-use crate::process::{Ended, Place, Running, eventually};
+use crate::place::{Place, spawn, spawn_with};
 
 /// Runs a visitor, whose arguments contain no spaces, and asserts that it succeeds.
 #[track_caller]
@@ -14,7 +15,7 @@ fn ok(place: &Place, seed: &str, line: &str, input: &str) -> Ended {
 }
 
 /// Starts a listener, and waits until the seed knows of its roles, so that every later visitor is told of them.
-fn listen(place: &Place, (node, seed): &(Running, String), args: &[&str]) -> (Running, String) {
+fn listen(place: &Place, (node, seed): &(Process, String), args: &[&str]) -> (Process, String) {
     let common = ["listen", "--seed", seed, "--listen", "127.0.0.1:0"];
     let listener = place.start(&[&common, args].concat());
     let started = listener.event("started");
@@ -23,7 +24,7 @@ fn listen(place: &Place, (node, seed): &(Running, String), args: &[&str]) -> (Ru
 }
 
 /// Reads a node's events until they list a member with these roles.
-fn await_roles(node: &Running, roles: &Value, is_member: impl Fn(&Value) -> bool) {
+fn await_roles(node: &Process, roles: &Value, is_member: impl Fn(&Value) -> bool) {
     loop {
         let event: Value = serde_json::from_str(&node.line()).unwrap();
         if is_member(&event["node"]) && event["roles"] == *roles {
@@ -34,14 +35,14 @@ fn await_roles(node: &Running, roles: &Value, is_member: impl Fn(&Value) -> bool
 
 /// Asserts the role, the payload and the headers of the next such event.
 #[track_caller]
-fn assert_next(listener: &Running, event: &str, role: &str, payload: &str, headers: &Value) {
+fn assert_next(listener: &Process, event: &str, role: &str, payload: &str, headers: &Value) {
     let next = listener.event(event);
     let got = (&next["role"], &next["payload"], &next["headers"]);
     assert_eq!(got, (&role.into(), &payload.into(), headers), "{next}");
 }
 
 /// The first node of a mesh, which is its only elector.
-fn start_elector(place: &Place) -> (Running, String) {
+fn start_elector(place: &Place) -> (Process, String) {
     let node = place.start(&["node", "--listen", "127.0.0.1:0", "--elector", "1/1"]);
     let seed = node.event("started")["addr"].as_str().unwrap().to_owned();
     (node, seed)
@@ -97,7 +98,7 @@ fn what_is_no_message_names_the_real_role_too() {
     let (input, mut lines) = std::io::pipe().unwrap();
     let mut send = place.command(&["send", "orders:new", "--seed", &mesh.1]);
     send.args(["--secret-file", "mesh.secret", "--listen", "127.0.0.1:0"]);
-    let _sender = Running::spawn_with(send, input);
+    let _sender = spawn_with(send, input);
     let mut send_line = || std::io::Write::write_all(&mut lines, b"shoes\n").unwrap();
     send_line();
     holder.event("message");
@@ -218,7 +219,7 @@ fn commands_find_the_headers_of_their_request_or_job_and_no_others() {
         ]);
         command.args(["--seed", &seed, "--listen", "127.0.0.1:0"]);
         command.env("ROLECAST_HEADER_STALE", "1");
-        Running::spawn(command)
+        spawn(command)
     };
     let show = "env | grep ^ROLECAST_HEADER_";
     let holder = start(&[
@@ -260,7 +261,7 @@ fn people_see_the_role_and_the_headers_and_scripts_only_the_payload() {
         let mut command = place.command(&["listen", "orders:*", "--seed", &seed]);
         command.args(["--secret-file", "mesh.secret", "--profile", "local"]);
         command.args(["--listen", "127.0.0.1:0"]).args(flags);
-        let listener = Running::spawn(command);
+        let listener = spawn(command);
         await_roles(&node, &json!(["orders:*"]), |_| true);
         listener
     });
@@ -326,7 +327,7 @@ fn a_long_message_that_is_left_out_counts_as_taken() {
     let mut command = place.command(&["listen", "f", "--raw", "--where", "region=us"]);
     command.args(["--secret-file", "mesh.secret", "--profile", "local"]);
     command.args(["--seed", &seed, "--listen", "127.0.0.1:0"]);
-    let raw = Running::spawn(command);
+    let raw = spawn(command);
     await_roles(&node, &json!(["f"]), |_| true);
     place.write("file", &"x".repeat((16 << 20) + 1));
     ok(
@@ -365,7 +366,10 @@ fn a_sender_names_the_receiver_that_holds_it_up() {
     // It blocks on its output, which is not read, and its node stays alive.
     let mut command = place.command(&["listen", "a:*", "--json", "--seed", &mesh.1]);
     command.args(["--secret-file", "mesh.secret", "--listen", "127.0.0.1:0"]);
-    let blocked = Running::spawn_unread(command);
+    command
+        .stdout(std::process::Stdio::piped())
+        .stderr(std::process::Stdio::null());
+    let blocked = Process::start_unread(command);
     let joined = |event: &Value| event["roles"] == json!(["a:*"]);
     let id = loop {
         let event: Value = serde_json::from_str(&mesh.0.line()).unwrap();

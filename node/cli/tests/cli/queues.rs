@@ -1,14 +1,13 @@
 //! Workers whose jobs a command does, and jobs from the standard input.
 
-use std::time::Duration;
-
 use nix::sys::signal::Signal;
+use rolecast_test_support::{Process, eventually, is_running};
 use serde_json::Value;
 
-use crate::process::{Place, Running, eventually, is_running, wait_within};
+use crate::place::Place;
 
 /// Starts a worker of the queue `q`.
-fn start_worker(place: &Place, seed: &str, args: &[&str]) -> Running {
+fn start_worker(place: &Place, seed: &str, args: &[&str]) -> Process {
     let work = ["work", "q", "--seed", seed, "--listen", "127.0.0.1:0"];
     let worker = place.start(&[&work[..], args].concat());
     worker.event("started");
@@ -214,7 +213,8 @@ fn a_worker_whose_output_fails_finishes_its_jobs_and_an_early_failure_is_told() 
     let mut work = place.command(&[&work[..], &at].concat());
     work.env("ROLECAST_SECRET_FILE", place.path("mesh.secret"));
     let full = std::fs::File::create("/dev/full").unwrap();
-    let mut worker = work.stdout(full).spawn().unwrap();
+    work.stdout(full);
+    let mut worker = Process::start_unread(work);
     let slow = ["submit", "q", "--text", "slow", "--attempts", "1"];
     let slow = place.start(&[&slow[..], &at].concat());
     eventually("the job's start", || place.path("begun").exists());
@@ -231,7 +231,6 @@ fn a_worker_whose_output_fails_finishes_its_jobs_and_an_early_failure_is_told() 
     let half = place.visit(&seed, &[&["submit", "q"], &half[..]].concat());
     place.write("go", "");
     assert_eq!(slow.event("result")["payload"], "kept");
-    let status = wait_within(&mut worker, Duration::from_secs(30));
-    assert_eq!(status.code(), Some(1));
+    assert_eq!(worker.wait(), Some(1));
     assert!(half.stderr.contains("no (exit status: 65)"), "{half:?}");
 }

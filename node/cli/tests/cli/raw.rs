@@ -5,9 +5,10 @@ use std::sync::mpsc;
 use std::thread;
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::{PATIENCE, Process, eventually};
 use serde_json::Value;
 
-use crate::process::{PATIENCE, Place, Running, eventually};
+use crate::place::{Place, spawn, spawn_with};
 
 #[test]
 fn what_is_sent_to_several_roles_can_be_taken_as_it_is() {
@@ -31,12 +32,12 @@ fn what_is_sent_to_several_roles_can_be_taken_as_it_is() {
 }
 
 /// Starts a listener that prints only what is sent, and so does not say when it listens.
-fn start_raw_listener(place: &Place, seed: &str, roles: &[&str]) -> Running {
+fn start_raw_listener(place: &Place, seed: &str, roles: &[&str]) -> Process {
     let mut command = place.command(&["listen", "--raw", "--seed", seed]);
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
     command.args(["--secret-file", "mesh.secret"]);
     command.args(roles);
-    Running::spawn(command)
+    spawn(command)
 }
 
 #[test]
@@ -67,7 +68,7 @@ const LONG: usize = 12 << 20;
 
 /// A sender whose input goes on.
 struct Feed {
-    sender: Running,
+    sender: Process,
     /// The input ends with this.
     end: mpsc::Sender<()>,
 }
@@ -79,7 +80,7 @@ impl Feed {
         command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
         command.args(["--secret-file", "mesh.secret"]);
         let (input, mut file) = pipe().unwrap();
-        let sender = Running::spawn_with(command, input);
+        let sender = spawn_with(command, input);
         let (written, is_written) = mpsc::channel();
         let (end, ended) = mpsc::channel();
         thread::spawn(move || {
@@ -92,7 +93,7 @@ impl Feed {
         Feed { sender, end }
     }
 
-    fn end(self) -> Running {
+    fn end(self) -> Process {
         drop(self.end);
         self.sender
     }

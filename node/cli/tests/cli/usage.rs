@@ -5,7 +5,9 @@ use std::net::UdpSocket;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 
-use crate::process::Place;
+use rolecast_test_support::run;
+
+use crate::place::Place;
 
 /// An address at which no node listens.
 const NOWHERE: &str = "127.0.0.1:1";
@@ -221,16 +223,12 @@ fn secrets_that_cannot_be_used_are_explained() {
 
     let mut command = place.command(&["members", "--seed", NOWHERE]);
     command.env("ROLECAST_SECRET", "rolecast1-tooshort");
-    place
-        .run_command(command, "")
-        .assert_error(2, &["ROLECAST_SECRET holds no mesh secret"]);
+    run(command, "").assert_error(2, &["ROLECAST_SECRET holds no mesh secret"]);
     let mut command = place.command(&["members", "--seed", NOWHERE]);
     command
         .env("ROLECAST_SECRET", "a")
         .env("ROLECAST_SECRET_FILE", "b");
-    place
-        .run_command(command, "")
-        .assert_error(2, &["unset one of them"]);
+    run(command, "").assert_error(2, &["unset one of them"]);
 }
 
 #[test]
@@ -283,9 +281,7 @@ fn malformed_seeds_and_addresses_are_named() {
     run(&["send", "chat", "hi"]).assert_error(2, &["pass --seed HOST:PORT"]);
     let mut command = place.command(&["members", "--secret-file", "mesh.secret"]);
     command.env("ROLECAST_SEED", "127.0.0.1:7400,nowhere");
-    place
-        .run_command(command, "")
-        .assert_error(2, &["\"nowhere\" in ROLECAST_SEED"]);
+    rolecast_test_support::run(command, "").assert_error(2, &["\"nowhere\" in ROLECAST_SEED"]);
 }
 
 #[test]
@@ -341,7 +337,7 @@ fn flags_go_over_the_environment_over_the_file() {
         let mut command = place.command(&["members", "--config", "node.toml", "--wait", "100ms"]);
         command.args(flags);
         command.envs(variable.map(|seed| ("ROLECAST_SEED", seed)));
-        place.run_command(command, "")
+        run(command, "")
     };
     let flag = ["--seed", "127.0.0.1:1"];
     members(&flag, Some("127.0.0.1:2")).assert_error(1, &["answered at 127.0.0.1:1 within"]);
@@ -372,7 +368,7 @@ fn paths_need_not_be_utf_8() {
     let place = Place::new();
     let mut command = place.command(&["secret", "new", "--json", "--out"]);
     command.arg(OsStr::from_bytes(b"mesh\xff.secret"));
-    let made = place.run_command(command, "");
+    let made = run(command, "");
     assert_eq!(made.code, Some(0), "{made:?}");
     assert_eq!(made.objects()[0]["file"], "mesh\u{fffd}.secret");
 }
@@ -382,7 +378,7 @@ fn a_log_filter_that_is_none_is_warned_of() {
     let place = Place::new();
     let mut command = place.command(&["secret", "new"]);
     command.env("ROLECAST_LOG", "rolecast=loud");
-    let made = place.run_command(command, "");
+    let made = run(command, "");
     assert_eq!(made.code, Some(0), "{made:?}");
     let warned = "warning: ROLECAST_LOG is ignored";
     assert!(made.stderr.starts_with(warned), "{made:?}");

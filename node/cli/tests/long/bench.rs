@@ -2,7 +2,9 @@
 
 use serde_json::Value;
 
-use crate::process::Place;
+use rolecast_test_support::run;
+
+use crate::place::Place;
 
 /// Runs a benchmark and gives the objects that it prints.
 fn measure(args: &[&str]) -> Vec<Value> {
@@ -61,7 +63,7 @@ fn bare_connections_are_measured_in_turn() {
 
     let line = compared[0].to_string();
     let place = Place::new();
-    let drawn = place.run_command(place.command(&["bench", "plot", "ratios"]), &line);
+    let drawn = run(place.command(&["bench", "plot", "ratios"]), &line);
     assert_eq!(drawn.code, Some(0), "{drawn:?}");
     assert!(drawn.stdout.starts_with("<svg"), "{drawn:?}");
     assert!(drawn.stdout.contains("fanout to 2, 64 B"), "{drawn:?}");

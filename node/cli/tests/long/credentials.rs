@@ -4,10 +4,11 @@ use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rolecast_test_support::{eventually, tool};
 use serde_json::{Value, json};
 
 use crate::machine::Machine;
-use crate::process::{Place, Running, eventually};
+use crate::place::{Place, spawn, spawn_with};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -56,17 +57,13 @@ fn a_credential_is_made_used_and_revoked() {
 
     let holder =
         format!("--json node --listen 127.0.0.1:0 --http 127.0.0.1:0 --credential c --seed {seed}");
-    let holder = Running::spawn(place.command(&words(&holder)));
+    let holder = spawn(place.command(&words(&holder)));
     let url = format!(
         "{}metrics",
         holder.event("started")["http"].as_str().unwrap()
     );
     eventually("30 days are left", || {
-        let metrics = std::process::Command::new("curl")
-            .args(["-s", &url])
-            .output()
-            .unwrap();
-        let metrics = String::from_utf8(metrics.stdout).unwrap();
+        let metrics = tool("curl", &["-s", &url]).unwrap_or_default();
         let line = metrics
             .lines()
             .find(|line| line.starts_with("rolecast_credential_expiry_seconds{"));
@@ -103,17 +100,17 @@ fn a_rotation_under_load_restarts_nothing_and_loses_nothing() {
         )))
     };
     let _electors = [2, 3].map(|seat| {
-        Running::spawn(command(&format!(
+        spawn(command(&format!(
             "node --elector {seat}/3 --secret-file mesh.secret"
         )))
     });
-    let owner = Running::spawn(command(
+    let owner = spawn(command(
         "listen orders --unique --lease 2s --secret-file mesh.secret",
     ));
     let first = owner.event("owner");
     issue(place, "c");
     let (input, mut lines) = std::io::pipe().unwrap();
-    let mut sender = Running::spawn_with(command("send orders --credential c"), input);
+    let mut sender = spawn_with(command("send orders --credential c"), input);
     // This also waits until the attached program has the change.
     let await_secrets = |secrets: &Value, guest: &Value| {
         eventually("all nodes have read the file", || {

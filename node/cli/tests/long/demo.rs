@@ -1,9 +1,10 @@
 //! The demo: that it succeeds, that it can fail, and that it leaves nothing behind.
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::{Process, eventually, is_running};
 use serde_json::Value;
 
-use crate::process::{Place, Running, eventually, is_running};
+use crate::place::{Place, spawn};
 
 /// Runs on a busy machine take longer than a person would wait.
 const PATIENT: [&str; 2] = ["--deadline", "50s"];
@@ -14,8 +15,8 @@ fn demo(args: &[&str]) -> (Option<i32>, Vec<Value>, String) {
     (ended.code, ended.objects(), ended.stderr)
 }
 
-fn start_demo(place: &Place) -> (Running, Vec<u64>) {
-    let demo = Running::spawn(place.command(&[&["demo", "--json"][..], &PATIENT].concat()));
+fn start_demo(place: &Place) -> (Process, Vec<u64>) {
+    let demo = spawn(place.command(&[&["demo", "--json"][..], &PATIENT].concat()));
     let start = demo.event_where("act", |act| act["act"] == "start");
     let pids = start["pids"]
         .as_array()

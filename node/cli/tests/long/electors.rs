@@ -2,15 +2,15 @@
 
 use std::io::Write as _;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::{Process, eventually_some};
 use serde_json::Value;
 
-use crate::process::{Place, Running, WAIT_IN_VAIN, eventually_some};
+use crate::place::{Place, WAIT_IN_VAIN, spawn_with};
 
 /// Starts three electors; gives them and the address of the first.
-fn start_electors(place: &Place) -> (Vec<Running>, String) {
+fn start_electors(place: &Place) -> (Vec<Process>, String) {
     let first = place.start(&["node", "--listen", "127.0.0.1:0", "--elector", "1/3"]);
     let started = first.event("started");
     assert_eq!(started["elector"], "1/3");
@@ -24,7 +24,7 @@ fn start_electors(place: &Place) -> (Vec<Running>, String) {
 }
 
 /// Starts a listener that wants to own the role; gives it and its node's id.
-fn start_claimant(place: &Place, seed: &str, args: &[&str]) -> (Running, Value) {
+fn start_claimant(place: &Place, seed: &str, args: &[&str]) -> (Process, Value) {
     let listen = ["listen", "db:master", "--unique", "--seed", seed];
     let listener = place.start(&[&listen[..], &["--listen", "127.0.0.1:0"], args].concat());
     let node = listener.event("started")["node"].clone();
@@ -50,15 +50,9 @@ fn a_unique_role_moves_from_owner_to_owner() {
     assert_eq!(ask().stdout, "the first");
     assert_eq!(first.event("message")["payload"], "who?");
 
-    // When the owner gives it up, the next one owns it at once.
-    let stopped = Instant::now();
+    // When the owner gives it up, the next one owns it. The simulator's tests check how soon.
     first.signal(Signal::SIGINT);
     let next = second.event("owner");
-    assert!(
-        stopped.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        stopped.elapsed()
-    );
     assert!(
         next["fence"].as_u64() > owner["fence"].as_u64(),
         "{next} {owner}"
@@ -72,14 +66,8 @@ fn a_unique_role_moves_from_owner_to_owner() {
     // A killed owner keeps the role until its lease is over.
     let (third, _) = start_claimant(&place, &seed, &[]);
     assert_eq!(third.event("taken")["by"], second_id);
-    let killed = Instant::now();
     second.signal(Signal::SIGKILL);
     let last = third.event("owner");
-    assert!(
-        killed.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        killed.elapsed()
-    );
     assert!(
         last["fence"].as_u64() > next["fence"].as_u64(),
         "{last} {next}"
@@ -254,11 +242,11 @@ fn positions_name_their_lines_after_a_line_has_failed() {
     let mesh = ["--seed", &seed, "--secret-file", "mesh.secret", "--json"];
     let send = place.command(&[&["send", "ledger", "--total-order"][..], &mesh].concat());
     let (input, mut lines) = std::io::pipe().unwrap();
-    let mut sender = Running::spawn_with(send, input);
+    let mut sender = spawn_with(send, input);
     writeln!(lines, "one").unwrap();
     assert_eq!(sender.event("position")["line"], 1);
     // The third line is too long, and the fourth is in flight when that is reported. The fifth fills the pipe, so the others have been read.
-    elector.stop();
+    elector.signal(Signal::SIGSTOP);
     let long = "x".repeat((1 << 20) + 1);
     writeln!(
         lines,

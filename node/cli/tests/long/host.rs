@@ -10,10 +10,11 @@ use std::{fs, thread};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use rolecast::Node;
+use rolecast_test_support::{eventually, is_running, run, tool};
 use serde_json::Value;
 
 use crate::machine::{ANSWER, Machine};
-use crate::process::{Running, eventually, is_running};
+use crate::place::spawn;
 
 fn signal(pid: u64, signal: Signal) {
     kill(Pid::from_raw(pid.try_into().unwrap()), signal).unwrap();
@@ -187,16 +188,10 @@ fn a_worker_finishes_its_job_before_it_is_stopped() {
         "{ANSWER}[program.worker]\ncommand = './worker'\nroles = ['jobs']\nafter = ['answer']\n"
     ));
     machine.await_ready("worker");
-    let submit = Running::spawn(machine.command(&[
-        "submit",
-        "jobs",
-        "node.toml",
-        "--attempts",
-        "1",
-        "--json",
-    ]));
+    let submit =
+        spawn(machine.command(&["submit", "jobs", "node.toml", "--attempts", "1", "--json"]));
     eventually("the job's start", || machine.place.path("begun").exists());
-    let mut stop = Running::spawn(machine.command(&["stop", "worker"]));
+    let mut stop = spawn(machine.command(&["stop", "worker"]));
     eventually("the stop", || {
         machine.status("worker")["state"] == "stopping"
     });
@@ -534,8 +529,8 @@ fn commands_give_up_on_a_suspended_daemon_and_change_nothing() {
     machine.start("[program.app]\ncommand = ['sleep', '600']\n");
     let pids = machine.await_ready("app");
     let daemon = machine.daemon.as_ref().unwrap();
-    daemon.stop();
-    let mut listing = Running::spawn(machine.command(&["programs"]));
+    daemon.signal(Signal::SIGSTOP);
+    let mut listing = spawn(machine.command(&["programs"]));
     let stop = machine.run(&["stop", "app"]);
     assert_eq!((stop.code, listing.wait()), (Some(1), Some(1)));
     assert!(stop.stderr.contains("has not answered"), "{stop:?}");
@@ -576,7 +571,7 @@ fn the_secret_stays_with_the_daemon() {
         .command(&["--json", "node", "--config", "node.toml"]);
     let secret = fs::read_to_string(machine.place.path("mesh.secret")).unwrap();
     command.env("ROLECAST_SECRET", secret.trim());
-    machine.daemon = Some(Running::spawn(command));
+    machine.daemon = Some(spawn(command));
     machine.await_ready("env");
     let environment = machine.ok(&["logs", "env", "--lines", "1000"]);
     assert!(environment.contains("ROLECAST_PROGRAM=env") && !environment.contains(secret.trim()));
@@ -591,14 +586,8 @@ fn other_users_attach_only_if_they_are_named_and_change_nothing() {
     fs::set_permissions(machine.place.path(""), fs::Permissions::from_mode(0o755)).unwrap();
     // Other users may have no way to the build directory.
     let own = machine.place.path("rolecast");
-    assert!(
-        Command::new("install")
-            .arg(env!("CARGO_BIN_EXE_rolecast"))
-            .arg(&own)
-            .status()
-            .unwrap()
-            .success()
-    );
+    let built = env!("CARGO_BIN_EXE_rolecast");
+    tool("install", &[built, own.to_str().unwrap()]).unwrap();
     machine.script("one", "exec ./rolecast listen answer --reply-with 'id -un'");
     machine.start(&format!("{ANSWER}user = 'nobody'\n"));
     machine.await_ready("answer");
@@ -610,7 +599,7 @@ fn other_users_attach_only_if_they_are_named_and_change_nothing() {
             .uid(uid)
             .env_clear()
             .env("ROLECAST_ATTACH", machine.place.path("host.sock"));
-        machine.place.run_command(command, "")
+        run(command, "")
     };
     let nobody = nix::unistd::User::from_name("nobody")
         .unwrap()

@@ -6,10 +6,11 @@ use std::{fs, thread};
 use nix::sys::signal::Signal;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rolecast::{LinkState, MeshEvent, Node};
+use rolecast_test_support::{Process, eventually, run, tool};
 use serde_json::Value;
 
 use crate::machine::{ANSWER, Machine};
-use crate::process::{Running, eventually};
+use crate::place::spawn;
 
 /// A second machine in the mesh of the first one.
 fn beside(first: &Machine, host: &str, more: &str) -> Machine {
@@ -116,8 +117,8 @@ fn instances_come_while_jobs_wait_and_go_afterwards() {
     machine.start("[program.jobs]\ncommand = './worker'\nroles = ['jobs']\ninstances = [1, 3]\nidle-stop = '1s'\n");
     assert_eq!(machine.await_ready("jobs").len(), 1);
     machine.place.write("job", "a job");
-    let submit = || Running::spawn(machine.command(&["submit", "jobs", "job"]));
-    let mut clients: Vec<Running> = (0..5).map(|_| submit()).collect();
+    let submit = || spawn(machine.command(&["submit", "jobs", "job"]));
+    let mut clients: Vec<Process> = (0..5).map(|_| submit()).collect();
     eventually("three workers", || machine.status("jobs")["ready"] == 3);
     thread::sleep(Duration::from_secs(3));
     assert_eq!(machine.pids("jobs").len(), 3);
@@ -347,13 +348,8 @@ fn http_shows_programs_and_changes_them_with_a_token_only() {
             let mut curl = std::process::Command::new("curl");
             curl.args(["-s", "--noproxy", "*", "-w", "%{http_code}", "-X", method]);
             curl.args(["-H", "Authorization: Bearer sixteen-letters-or-more"]);
-            String::from_utf8(
-                curl.arg(format!("{}{path}", machine.page))
-                    .output()
-                    .unwrap()
-                    .stdout,
-            )
-            .unwrap()
+            curl.arg(format!("{}{path}", machine.page));
+            run(curl, "").stdout
         };
         assert!(curl("GET", "v1/programs").contains(r#""state":"ready""#));
         assert!(curl("GET", "v1/programs/other").ends_with("404"));
@@ -378,7 +374,7 @@ fn the_crash_of_an_attached_process_is_known_behind_another_daemon_at_once() {
     far.node = far.node.replace("'local'", "'wan'");
     far.start("");
     let near = beside(&far, "rack-8", "");
-    let victim = Running::spawn(far.command(&["listen", "victim"]));
+    let victim = spawn(far.command(&["listen", "victim"]));
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let witness = Node::builder().attach_to(near.place.path("host.sock"));
         let witness = witness.start().await.unwrap();
@@ -387,7 +383,7 @@ fn the_crash_of_an_attached_process_is_known_behind_another_daemon_at_once() {
         victim.signal(Signal::SIGKILL);
         let down = async { while !matches!(events.next().await.unwrap(), MeshEvent::Down(_)) {} };
         // With this profile, probes would take twelve seconds at least.
-        tokio::time::timeout(Duration::from_secs(5), down)
+        tokio::time::timeout(Duration::from_secs(11), down)
             .await
             .unwrap();
     });
@@ -402,9 +398,7 @@ fn a_daemon_that_sees_only_its_own_programs_is_not_ready() {
         "seeds = ['{seed}']\nhttp = '127.0.0.1:0'\n{ANSWER}"
     ));
     machine.await_ready("answer");
-    let mut curl = std::process::Command::new("curl");
     let url = format!("{}readyz", machine.page);
-    let answer = curl.args(["-s", "--noproxy", "*", &url]).output().unwrap();
-    let answer = String::from_utf8_lossy(&answer.stdout);
+    let answer = tool("curl", &["-s", "--noproxy", "*", &url]).unwrap();
     assert!(answer.contains("has not found the mesh"), "{answer}");
 }

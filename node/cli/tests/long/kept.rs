@@ -5,15 +5,16 @@ use std::io::Write as _;
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
+use rolecast_test_support::{Ended, Process, eventually, eventually_some, run, tool};
 use serde_json::{Value, json};
 
 use crate::machine::Machine;
-use crate::process::{Ended, Place, Running, eventually, eventually_some};
+use crate::place::{Place, spawn_with};
 
 /// A mesh with one keeper.
 struct Store {
     place: Place,
-    keeper: Running,
+    keeper: Process,
     seed: String,
     /// Empty without `--http`.
     page: String,
@@ -64,7 +65,7 @@ impl Store {
     }
 
     /// Starts a consumer, and waits until the keeper has stored its subscription.
-    fn consume(&self, args: &[&str]) -> Running {
+    fn consume(&self, args: &[&str]) -> Process {
         let common = ["--seed", &self.seed, "--listen", "127.0.0.1:0"];
         let consumer = self.place.start(&[args, &common].concat());
         consumer.event("started");
@@ -147,13 +148,8 @@ fn one_listener_gets_nearly_all_messages_in_order() {
     store.ok("send orders first --keep 1h --until-taken", "");
     let mut send = std::process::Command::new("sh");
     send.args(["-c", script, env!("CARGO_BIN_EXE_rolecast"), &store.seed]);
-    assert!(
-        send.current_dir(store.place.path(""))
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
+    send.current_dir(store.place.path(""));
+    assert_eq!(run(send, "").code, Some(0));
     let positions =
         Vec::from_iter((0..501).map(|_| listener.event("message")["position"].as_u64()));
     let inversions = positions.windows(2).filter(|pair| pair[0] > pair[1]);
@@ -166,7 +162,8 @@ fn all_lines_are_stored_although_nobody_reads_the_output() {
     let script = "seq 5000 | \"$0\" send orders --keep 1h --json --secret-file mesh.secret --listen 127.0.0.1:0 --seed $1 | head -1";
     let mut send = std::process::Command::new("sh");
     send.args(["-c", script, env!("CARGO_BIN_EXE_rolecast"), &store.seed]);
-    send.current_dir(store.place.path("")).output().unwrap();
+    send.current_dir(store.place.path(""));
+    run(send, "");
     assert_eq!(store.events("kept orders", "kept")[0]["messages"], 5_000);
 }
 
@@ -179,7 +176,10 @@ fn a_message_that_cannot_be_printed_stays() {
         .command(&words("listen orders --kept --raw --listen 127.0.0.1:0"));
     listen.args(["--seed", &store.seed, "--secret-file", "mesh.secret"]);
     listen.stdout(std::fs::File::create("/dev/full").unwrap());
-    let error = String::from_utf8(listen.output().unwrap().stderr).unwrap();
+    listen.stderr(std::process::Stdio::piped());
+    let mut listener = Process::start_unread(listen);
+    listener.wait();
+    let error = std::io::read_to_string(listener.take_stderr()).unwrap();
     assert!(error.contains("cannot be written"), "{error}");
     let listener = store.consume(&words("listen orders --kept"));
     assert_eq!(listener.event("message")["payload"], "shoes");
@@ -357,7 +357,7 @@ fn a_backup_taken_during_sends_is_restored() {
         "send orders --keep 1h --json --secret-file mesh.secret --listen 127.0.0.1:0",
     ));
     send.args(["--seed", &store.seed]);
-    let sender = Running::spawn_with(send, input);
+    let sender = spawn_with(send, input);
     // It writes until the sender is killed.
     let writer =
         std::thread::spawn(move || (1_u64..).find(|line| writeln!(lines, "{line}").is_err()));
@@ -512,11 +512,9 @@ fn a_store_that_hangs_holds_up_no_lock() {
     let locked = store.place.run(&words(&line));
     assert_eq!(locked.code, Some(0), "{locked:?}");
     eventually("the node says that it is not ready", || {
-        let mut curl = std::process::Command::new("curl");
-        let answer = curl
-            .args(["-s", "--noproxy", "*", &format!("{}readyz", store.page)])
-            .output();
-        String::from_utf8_lossy(&answer.unwrap().stdout).contains("its disk does not answer")
+        let url = format!("{}readyz", store.page);
+        let answer = tool("curl", &["-s", "--noproxy", "*", &url]);
+        answer.is_ok_and(|answer| answer.contains("its disk does not answer"))
     });
 }
 

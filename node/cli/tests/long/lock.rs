@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rolecast_test_support::{Ended, Process, eventually, eventually_some, is_running, run};
 
-use crate::process::{Ended, Place, Running, eventually, is_running};
+use crate::place::{Place, spawn};
 
 /// A mesh whose one elector has a state directory.
 struct Locks {
@@ -16,7 +17,7 @@ struct Locks {
 }
 
 impl Locks {
-    fn new() -> (Self, Running) {
+    fn new() -> (Self, Process) {
         let place = Place::new();
         let node = ["node", "--listen", "127.0.0.1:0", "--elector", "1/1"];
         let elector = place.start(&[&node[..], &["--state-dir", "state"]].concat());
@@ -40,14 +41,13 @@ impl Locks {
     }
 
     fn run(&self, args: &[&str], script: &str) -> Ended {
-        self.place
-            .run_command(self.command(args, script), "input\n")
+        run(self.command(args, script), "input\n")
     }
 
     /// Starts a command with a descendant that has left its session and ignores SIGTERM; gives the ids of the guardian and of that descendant.
-    fn start_tree(&self, args: &[&str]) -> (Running, Pid, u64) {
+    fn start_tree(&self, args: &[&str]) -> (Process, Pid, u64) {
         let script = r#"(setsid sh -c 'trap "" TERM; echo $0 $$; while :; do sleep 1; done' $PPID &); sleep 600"#;
-        let lock = Running::spawn(self.command(args, script));
+        let lock = spawn(self.command(args, script));
         let line = lock.line();
         let (guardian, descendant) = line.split_once(' ').unwrap();
         (
@@ -62,7 +62,7 @@ impl Locks {
 fn a_command_runs_with_the_fence_and_the_others_wait_or_give_up() {
     let (locks, _elector) = Locks::new();
     let script = "trap 'exit 9' TERM; echo $ROLECAST_FENCE; while :; do sleep 0.1; done";
-    let mut first = Running::spawn(locks.command(&["cron", "--lease", "30s"], script));
+    let mut first = spawn(locks.command(&["cron", "--lease", "30s"], script));
     let fence: u64 = first.line().parse().unwrap();
     assert_eq!(first.complaint("owner")["fence"], fence);
     let skipped = locks.run(&["cron", "--no-wait"], "echo ran");
@@ -72,8 +72,7 @@ fn a_command_runs_with_the_fence_and_the_others_wait_or_give_up() {
         "{skipped:?}"
     );
 
-    let mut second =
-        Running::spawn(locks.command(&["cron", "--lease", "30s"], "echo $ROLECAST_FENCE"));
+    let mut second = spawn(locks.command(&["cron", "--lease", "30s"], "echo $ROLECAST_FENCE"));
     let by = second.complaint("taken")["by"].clone();
     let owners = locks
         .place
@@ -157,17 +156,18 @@ fn signals_a_full_pipe_and_processes_left_behind_are_handled_as_a_shell_user_exp
     // The command fills the standard error, which is never read, and outlives several leases and signals.
     let script = "trap 'n=$((n + 1)); echo >got-$n' TERM; yes >&2 & echo >ready; until [ -e done ]; do sleep 0.1; done; kill $!";
     let mut command = locks.command(&["full", "-v"], script);
-    let mut lock = command.stderr(Stdio::piped()).spawn().unwrap();
+    command.stderr(Stdio::piped());
+    let mut lock = Process::start_unread(command);
     eventually("it runs", || locks.place.path("ready").exists());
     for got in ["got-1", "got-2"] {
-        kill(Pid::from_raw(lock.id().cast_signed()), Signal::SIGTERM).unwrap();
+        lock.signal(Signal::SIGTERM);
         eventually("the signal is passed on", || locks.place.path(got).exists());
     }
     // It logs that this node joins.
     assert_eq!(locks.run(&["full", "--wait", "3s"], "true").code, Some(75));
     locks.place.write("done", "");
-    std::io::copy(&mut lock.stderr.take().unwrap(), &mut std::io::sink()).unwrap();
-    assert_eq!(lock.wait().unwrap().code(), Some(0));
+    std::io::copy(&mut lock.take_stderr(), &mut std::io::sink()).unwrap();
+    assert_eq!(lock.wait(), Some(0));
 
     let left = locks.run(&["left"], "(sleep 0.2; echo late) & sleep 600 &");
     assert_eq!((left.code, &*left.stdout), (Some(0), "late\n"), "{left:?}");
@@ -175,14 +175,7 @@ fn signals_a_full_pipe_and_processes_left_behind_are_handled_as_a_shell_user_exp
         left.stderr.contains("before 1 of its descendants"),
         "{left:?}"
     );
-    let status = locks
-        .command(&["int"], "kill -INT $$; kill -9 $$")
-        .output()
-        .unwrap()
-        .status;
-    // A test that runs in the background ignores SIGINT, and so does its command.
-    assert!(
-        status.signal() == Some(2) || status.code() == Some(137),
-        "{status}"
-    );
+    let mut interrupted = Process::start(locks.command(&["int"], "kill -INT $$; kill -9 $$"));
+    let status = eventually_some("it ends", || interrupted.status());
+    assert_eq!(status.signal(), Some(2), "{status}");
 }

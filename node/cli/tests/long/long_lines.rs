@@ -1,8 +1,9 @@
 //! Messages that travel in several pieces, as listeners show them.
 
+use rolecast_test_support::Process;
 use serde_json::Value;
 
-use crate::process::{Place, Running};
+use crate::place::{Place, await_holders, spawn};
 
 #[test]
 fn long_lines_are_shown_in_their_place() {
@@ -10,7 +11,7 @@ fn long_lines_are_shown_in_their_place() {
     let (node, seed) = place.start_mesh();
     let objects = place.start_listener(&seed, &["logs"]);
     let text = start_for_people(&place, &seed, "logs");
-    node.await_holders(&["logs", "logs"]);
+    await_holders(&node, &["logs", "logs"]);
     let long = "é".repeat(35_000);
     let lines = ["first", &long, "last"];
     let sent = place.visit_with_input(&seed, &["send", "logs"], &lines.join("\n"));
@@ -55,7 +56,7 @@ fn files_are_shown_unless_they_are_too_long() {
 }
 
 /// The next message, whatever its length.
-fn next_payload(listener: &Running) -> Value {
+fn next_payload(listener: &Process) -> Value {
     loop {
         let object: Value = serde_json::from_str(&listener.line()).unwrap();
         if object["event"] == "message" || object["event"] == "large" {
@@ -65,10 +66,10 @@ fn next_payload(listener: &Running) -> Value {
 }
 
 /// Starts a listener that prints text, and waits until it listens.
-fn start_for_people(place: &Place, seed: &str, role: &str) -> Running {
+fn start_for_people(place: &Place, seed: &str, role: &str) -> Process {
     let mut command = place.command(&["listen", role, "--seed", seed, "--profile", "local"]);
     command.args(["--listen", "127.0.0.1:0", "--secret-file", "mesh.secret"]);
-    let listener = Running::spawn(command);
+    let listener = spawn(command);
     assert!(listener.line().contains("is held by"));
     listener
 }

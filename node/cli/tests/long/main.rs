@@ -11,13 +11,15 @@ mod lock;
 mod long_lines;
 #[path = "../cli/machine.rs"]
 mod machine;
-#[path = "../cli/process.rs"]
+#[path = "../cli/place.rs"]
 #[expect(dead_code, reason = "the other tests of the command use the rest")]
-mod process;
+mod place;
 
 use std::sync::{Mutex, PoisonError};
 
-use crate::process::{Ended, Place};
+use rolecast_test_support::Ended;
+
+use crate::place::Place;
 
 impl Place {
     /// Runs a command that keeps all cores busy. Such commands take turns, or their nodes would declare each other failed.

@@ -3,9 +3,9 @@
 use rolecast::{MeshSecret, Node, Ownership};
 use rolecast_queue::{BackOff, DispatchQuery, FailedWorkers, ReportDetails, WorkerReport};
 use rolecast_quorum::{LeaseLength, Listen, ListenerId, Query, QueryReply, Request, Since};
+use rolecast_test_support::within;
 
 use super::{DAY, guest, role, shop};
-use crate::kept::within;
 use crate::mesh::builder;
 
 /// The only elector of a mesh, and a guest.

@@ -4,8 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use rolecast::{KeptError, KeptStart, MeshSecret};
+use rolecast_test_support::{until, within};
 
-use super::{DAY, info, keepers, next, one_keeper, stored, until, within};
+use super::{DAY, info, keepers, next, one_keeper, stored};
 use crate::mesh::builder;
 
 #[tokio::test]

@@ -193,7 +193,7 @@ pub(crate) fn adoption(seed: u64) {
     cluster.kill(leader);
     let grace_ms = GRACE_PERIOD.as_millis() as u64;
     let found_after_ms = cluster.rng.random_range(100..grace_ms - 2_000);
-    assert_eq!(positions(&cluster.delivered_within(found_after_ms)), []);
+    assert_eq!(positions(&cluster.delivered_within(found_after_ms)), [0; 0]);
     cluster.report(
         &running[0],
         AttemptEvent::Found {
@@ -271,7 +271,7 @@ fn a_message_that_runs_during_a_rewind_runs_again_under_the_next_leader() {
     cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
     let leader = cluster.await_leader();
     cluster.kill(leader);
-    assert_eq!(positions(&cluster.delivered_within(1_000)), []);
+    assert_eq!(positions(&cluster.delivered_within(1_000)), [0; 0]);
     let found = AttemptEvent::Found {
         worker: CLIENT,
         is_running: true,

@@ -4,9 +4,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rolecast::{
-    ElectorInfo, ElectorState, LostReason, Node, Owner, Ownership, RegisterError, UniqueRole,
+    ElectorInfo, ElectorState, LostReason, MeshEvent, Node, Owner, Ownership, RegisterError,
+    UniqueRole,
 };
 use rolecast_sim::{Sim, secs};
+use tokio::time::timeout;
 
 use super::mesh;
 use crate::check;
@@ -139,6 +141,27 @@ fn a_crashed_owner_is_replaced_within_five_seconds() {
         sim.until(secs(5), async || !owning(&owners).is_empty())
             .await;
         assert!(owning(&owners)[0].1 > fence);
+    });
+}
+
+#[test]
+fn an_owner_that_stops_is_seen_to_leave_and_is_replaced_within_a_second() {
+    check(|sim| async move {
+        let nodes = mesh(&sim, 2).await;
+        let owners: Owners = Arc::new(Mutex::new((0..nodes.len()).map(|_| None).collect()));
+        claim(&sim, 3, nodes[3].clone(), &owners);
+        sim.until(secs(10), async || !owning(&owners).is_empty())
+            .await;
+        claim(&sim, 4, nodes[4].clone(), &owners);
+        sim.sleep(secs(2)).await;
+        let mut events = nodes[4].watch();
+        let succession = timeout(secs(1), async {
+            while !matches!(events.next().await.unwrap(), MeshEvent::Left(_)) {}
+            let is_next = async || owning(&owners).iter().any(|(place, _)| *place == 4);
+            sim.until(secs(5), is_next).await;
+        });
+        let (succession, _) = tokio::join!(succession, nodes[3].shutdown());
+        succession.expect("it takes less than a lease");
     });
 }
 

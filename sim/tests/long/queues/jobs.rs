@@ -205,6 +205,26 @@ fn a_job_goes_on_elsewhere_as_soon_as_its_worker_is_declared_failed() {
 }
 
 #[test]
+fn a_new_worker_has_work_within_50_ms() {
+    check(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        let mut first = nodes[0].worker("resize").await.unwrap();
+        let mut tickets = Vec::new();
+        for _ in 0..20 {
+            let photo = nodes[2].queue("resize").submit("a photo");
+            tickets.push(photo.later().await.unwrap());
+        }
+        let _busy = first.next().await.unwrap();
+        let began = sim.now();
+        let mut second = nodes[1].worker("resize").await.unwrap();
+        let _job = second.next().await.unwrap();
+        let took = sim.now() - began;
+        assert!(took <= Duration::from_millis(50), "{took:?}");
+    });
+}
+
+#[test]
 fn a_second_worker_on_one_node_is_refused_in_the_words_of_its_program() {
     check(|sim| async move {
         let nodes = sim.start(1).await;

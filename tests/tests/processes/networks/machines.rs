@@ -2,12 +2,12 @@
 
 use std::io::{Write as _, stderr};
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rolecast_test_support::{Process, tool};
+
+use crate::ROLECAST;
 use crate::mesh::Mesh;
-use crate::process::Process;
-use crate::process::ROLECAST;
 
 /// Some machines, which are gone when this is dropped, whatever happened.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Machines {
             names: Vec::new(),
         };
         for &name in names {
-            run("ip", &["netns", "add", &machines.space(name)])?;
+            tool("ip", &["netns", "add", &machines.space(name)])?;
             machines.names.push(name.to_owned());
             machines.try_ip(name, "link set lo up")?;
         }
@@ -68,7 +68,7 @@ impl Machines {
     pub(crate) fn forward(&self, name: &str) {
         let command = "echo 1 > /proc/sys/net/ipv4/ip_forward";
         let space = self.space(name);
-        let done = run("ip", &["netns", "exec", &space, "sh", "-c", command]);
+        let done = tool("ip", &["netns", "exec", &space, "sh", "-c", command]);
         done.unwrap_or_else(|why| panic!("{why}"));
     }
 
@@ -85,7 +85,7 @@ impl Machines {
         let space = self.space(name);
         let mut all = vec!["-n", &space];
         all.extend(arguments.split_whitespace());
-        run("ip", &all)
+        tool("ip", &all).map(drop)
     }
 
     /// Starts a `rolecast` command on a machine, which belongs to the mesh and listens and looks for it at these addresses.
@@ -113,7 +113,7 @@ impl Machines {
         let program = program.to_str().expect("paths of programs are text");
         let mut all = vec!["netns", "exec", &space, program];
         all.extend(arguments);
-        Process::start_program(Path::new("ip"), &all)
+        crate::start("ip", &all)
     }
 
     fn space(&self, name: &str) -> String {
@@ -125,20 +125,7 @@ impl Drop for Machines {
     fn drop(&mut self) {
         for name in &self.names {
             // A namespace that is left behind can be found by its prefix.
-            let _ = run("ip", &["netns", "del", &self.space(name)]);
+            let _ = tool("ip", &["netns", "del", &self.space(name)]);
         }
-    }
-}
-
-/// Runs a command to its end; says what it complains of if it fails.
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(arguments).output();
-    let output = output.map_err(|error| format!("{program}: {error}"))?;
-    if output.status.success() {
-        Ok(())
-    } else {
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        let arguments = arguments.join(" ");
-        Err(format!("{program} {arguments}: {}", complaint.trim()))
     }
 }

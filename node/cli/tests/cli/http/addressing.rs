@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use rolecast_test_support::eventually;
 use serde_json::Value;
 
 use super::Served;
-use crate::process::{Place, eventually};
+use crate::place::Place;
 
 #[test]
 fn holders_are_chosen_by_place_service_and_key() {

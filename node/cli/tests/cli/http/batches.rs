@@ -1,9 +1,10 @@
 //! Many messages or jobs in one call.
 
+use rolecast_test_support::eventually;
 use serde_json::{Value, json};
 
 use super::Served;
-use crate::process::{Place, eventually};
+use crate::place::Place;
 
 #[track_caller]
 fn results(served: &Served, path: &str, batch: &Value) -> Vec<Value> {
@@ -134,8 +135,8 @@ fn each_reply_of_a_batch_reaches_its_own_sender() {
     let served = Served::start(&place, &[]);
     let reader = served.read("echo", None);
     let ask = |text| {
-        let asking = served.curl("v1/roles/echo/requests", &["-d", text]).spawn();
-        (asking.unwrap(), reader.next("message").1["request"].clone())
+        let asking = served.begin("v1/roles/echo/requests", &["-d", text]);
+        (asking, reader.next("message").1["request"].clone())
     };
     let (first, one) = ask("1");
     let (second, two) = ask("2");

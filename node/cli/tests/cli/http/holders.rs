@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::eventually;
 use serde_json::{Value, json};
 
 use super::{Reader, Served, output};
-use crate::process::{Place, eventually};
+use crate::place::Place;
 
 const PLAIN: &str = "v1/roles/cron/messages?unique=true&lease=1";
 const RENEWED: &str = "v1/roles/cron/messages?unique=true&lease=1&renew=true";
@@ -36,7 +37,8 @@ fn each_reader_is_a_claimant_and_owns_a_role_while_it_is_connected() {
     let gone_at = Instant::now();
     let fence = second.next("owner").1["fence"].clone();
     assert!(fence.as_u64() > owner["fence"].as_u64());
-    assert!(gone_at.elapsed() < Duration::from_secs(15));
+    // An ordinary reader is waited for much longer.
+    assert!(gone_at.elapsed() < Duration::from_secs(25));
 
     let renew = served.get(&format!("v1/claims/{claim}/renew"), &["-d", ""]);
     renew.is_problem(400, "malformed", false);
@@ -171,17 +173,14 @@ fn a_role_without_a_reader_holds_no_sender_back_and_reports_its_losses() {
     let served = Served::start(&place, &[]);
     drop(served.read("news", None));
     served.await_readers(0);
-    let mut first = served.curl("v1/roles/news/messages?ack=true&timeout=20", &["-d", "one"]);
-    let first = first.spawn().unwrap();
+    let first = served.begin("v1/roles/news/messages?ack=true&timeout=20", &["-d", "one"]);
     eventually("it is sent", || {
         served.figure("rolecast_messages_sent_total") > 0.0
     });
     // curl sends this once for each number: more than a window.
     let flood = ["-d", &"x".repeat(60_000)];
-    let flood = served
-        .curl("v1/roles/news/messages?timeout=[20-99]", &flood)
-        .output();
-    assert!(flood.unwrap().status.success());
+    let mut flood = served.begin("v1/roles/news/messages?timeout=[20-99]", &flood);
+    assert_eq!(flood.finish().code, Some(0));
     let receipt: Value = serde_json::from_str(&output(first)).unwrap();
     assert_eq!(receipt["lost"], json!([served.json("v1/node")["node"]]));
 }

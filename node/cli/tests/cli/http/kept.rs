@@ -3,11 +3,12 @@
 use std::process::Stdio;
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::{eventually, eventually_some, run};
 use serde_json::{Value, json};
 
 use super::{Served, output};
 use crate::machine::Machine;
-use crate::process::{Place, Running, eventually, eventually_some};
+use crate::place::{Place, spawn_logging};
 
 const KEEPER: [&str; 4] = ["--elector", "1/1", "--store", "store"];
 
@@ -255,7 +256,7 @@ fn the_worker_of_a_forgotten_consumer_warns() {
     let mut work = place.command(&["work", "a", "--kept", "--as", "c", "--with", "cat"]);
     work.args(["--seed", &keeper.addr(), "--listen", "127.0.0.1:0"]);
     work.args(["--secret-file", "mesh.secret", "--profile", "local"]);
-    let worker = Running::spawn_logging(work, Stdio::null());
+    let worker = spawn_logging(work, Stdio::null());
     eventually("the consumer was there, and is forgotten", || {
         let forgotten = keeper.get("v1/kept/a/consumers/c", &["-X", "DELETE"]);
         forgotten.status == 204
@@ -269,8 +270,7 @@ fn an_open_take_recreates_its_consumer_after_a_recovery() {
     let place = Place::new();
     let keeper = start(&place, &KEEPER);
     let served = start(&place, &["--seed", &keeper.addr()]);
-    let mut take = served.curl("v1/queues/a/take?as=c&wait=25", &["-d", ""]);
-    let take = take.spawn().unwrap();
+    let take = served.begin("v1/queues/a/take?as=c&wait=25", &["-d", ""]);
     eventually("the consumer was there, and is forgotten", || {
         keeper
             .get("v1/kept/a/consumers/c", &["-X", "DELETE"])
@@ -391,10 +391,7 @@ fn any_node_knows_the_ticket_of_a_kept_job() {
     assert_eq!(keeper.get(&film, &["-X", "DELETE"]).status, 204);
     other.get(&film, &[]).is_problem(404, "gone", true);
 
-    let waiting = keeper
-        .curl(&format!("{photo}?wait=25"), &[])
-        .spawn()
-        .unwrap();
+    let waiting = keeper.begin(&format!("{photo}?wait=25"), &[]);
     for job in [(); 2].map(|()| take(&keeper, "a%2Fb", "")) {
         if job["id"] == "1" {
             end(&keeper, &job, "done", "small");
@@ -488,10 +485,8 @@ fn a_program_keeps_to_its_may() {
             "-H",
             token,
         ]);
-        let got = curl
-            .arg(format!("{}/v1/{path}", url.trim_end_matches('/')))
-            .output();
-        String::from_utf8(got.unwrap().stdout).unwrap()
+        curl.arg(format!("{}/v1/{path}", url.trim_end_matches('/')));
+        run(curl, "").stdout
     };
     eventually("another program stores a job", || {
         curl(

@@ -3,10 +3,11 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 
+use rolecast_test_support::eventually;
 use serde_json::{Value, json};
 
 use super::Served;
-use crate::process::{Place, eventually};
+use crate::place::Place;
 
 impl Served {
     /// Opens a stream without a process, and waits for its first event.

@@ -2,12 +2,12 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
-use std::process::Child;
 
+use rolecast_test_support::{Process, eventually};
 use serde_json::{Value, json};
 
 use super::{Reader, Served, output};
-use crate::process::{Place, eventually};
+use crate::place::Place;
 
 const HEADERS: [&str; 10] = [
     "-H",
@@ -42,9 +42,8 @@ fn has_fields(response: &str) {
 }
 
 /// Begins a POST with [`HEADERS`].
-fn start(served: &Served, path: &str, args: &[&str]) -> Child {
-    let mut curl = served.curl(&format!("v1/{path}"), &[&HEADERS, args].concat());
-    curl.spawn().unwrap()
+fn start(served: &Served, path: &str, args: &[&str]) -> Process {
+    served.begin(&format!("v1/{path}"), &[&HEADERS, args].concat())
 }
 
 #[track_caller]
@@ -202,7 +201,7 @@ fn headers_fit_up_to_their_limits_and_bad_ones_send_nothing() {
     latin
         .arg("-H")
         .arg(OsStr::from_bytes(b"Rolecast-Header-City: Z\xfcrich"));
-    assert!(output(latin.spawn().unwrap()).contains("is not UTF-8"));
+    assert!(output(Process::start(latin)).contains("is not UTF-8"));
 
     assert_eq!(post("v1/roles/chat/messages", &many(32, 256)).status, 200);
     let (_, first) = reader.next("message");
@@ -288,7 +287,7 @@ fn a_subscriber_or_a_filter_that_is_away_delays_no_sender_and_loses_nothing() {
         } else {
             "other".to_owned()
         };
-        output(served.curl(&path, &["-f", "-d", &body]).spawn().unwrap());
+        output(served.begin(&path, &["-f", "-d", &body]));
         acked("us", "not mine");
         assert_eq!(
             read(&served, target, None).next("message").1["payload"],

@@ -1,9 +1,10 @@
 //! Total order, patterns, requests to all, and bodies as clients and proxies send them.
 
+use rolecast_test_support::eventually;
 use serde_json::{Value, json};
 
 use super::{Served, output};
-use crate::process::{Place, eventually};
+use crate::place::Place;
 
 #[test]
 fn a_message_in_total_order_has_its_position() {
@@ -48,7 +49,7 @@ fn a_pattern_reaches_every_matching_role() {
     assert_eq!(one, "3 are paid");
     let ask = |timeout: &str| {
         let path = format!("v1/roles/orders:*/requests?to=all&timeout={timeout}");
-        served.curl(&path, &["-d", "how many?"]).spawn().unwrap()
+        served.begin(&path, &["-d", "how many?"])
     };
     let asking = ask("20");
     let request = reader.next("message").1["request"].clone();

@@ -5,10 +5,11 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::eventually;
 use serde_json::{Value, json};
 
 use super::{Served, output};
-use crate::process::{Place, eventually};
+use crate::place::Place;
 
 fn two_nodes(place: &Place) -> (Served, Served) {
     let first = Served::start(place, &[]);
@@ -64,8 +65,8 @@ fn check_receipts(payload_bytes: usize, name: &str) {
             "v1/roles/{role}/messages?ack=true&timeout=[31-{}]",
             30 + count
         );
-        let sending = sender.curl(&path, &["--data-binary", &payload]).spawn();
-        let receipts = Vec::from_iter(output(sending.unwrap()).lines().map(parse));
+        let sending = sender.begin(&path, &["--data-binary", &payload]);
+        let receipts = Vec::from_iter(output(sending).lines().map(parse));
         assert_eq!(receipts.len(), count);
         let (taken, skipped): (Vec<_>, Vec<_>) = (1..)
             .zip(receipts)
@@ -97,8 +98,8 @@ fn a_slow_observer_misses_messages_and_fails_no_sender() {
     let payload = format!("@{}", place.path("payload").display());
     let mut slow = lazy_reader(&served, "news/messages?observe=true");
     let path = "v1/roles/news/messages?ack=true&timeout=[31-130]";
-    let sending = served.curl(path, &["--data-binary", &payload]).spawn();
-    let receipts = Vec::from_iter(output(sending.unwrap()).lines().map(parse));
+    let sending = served.begin(path, &["--data-binary", &payload]);
+    let receipts = Vec::from_iter(output(sending).lines().map(parse));
     assert_eq!(receipts.len(), 100);
     assert!(
         receipts
@@ -117,13 +118,13 @@ fn with_back_pressure_only_what_is_confirmed_is_acknowledged() {
     let send = |timeout| format!("v1/roles/news/messages?ack=true&timeout={timeout}");
     let unconfirmed = sender.get(&send("300ms"), &["-d", "first"]);
     unconfirmed.is_problem(504, "no-answer", true);
-    let second = sender.curl(&send("20"), &["-d", "second"]).spawn().unwrap();
+    let second = sender.begin(&send("20"), &["-d", "second"]);
     assert_eq!(reader.next("message").1["payload"], "first");
     let (id, _) = reader.next("message");
     holder.post(&format!("v1/roles/news/ack?upto={id}"), "");
     assert_eq!(parse(&output(second))["acknowledged"], 1);
 
-    let third = sender.curl(&send("20"), &["-d", "third"]).spawn().unwrap();
+    let third = sender.begin(&send("20"), &["-d", "third"]);
     reader.next("message");
     drop(reader);
     holder.await_readers(0);
@@ -144,10 +145,7 @@ fn with_back_pressure_a_large_message_acknowledges_neither_itself_nor_an_earlier
     let (holder, sender) = two_nodes(&place);
     let reader = holder.stream("v1/roles/news/messages?slow=wait", None);
     let (greeting, _) = reader.next("holding");
-    let send = |body: &str| {
-        let mut curl = sender.curl("v1/roles/news/messages?ack=true", &["-d", body]);
-        curl.spawn().unwrap()
-    };
+    let send = |body: &str| sender.begin("v1/roles/news/messages?ack=true", &["-d", body]);
     let short = send("short");
     reader.next("message");
     let large = send(&"x".repeat(100_000));
@@ -181,8 +179,8 @@ fn requests_that_a_closing_reader_has_not_begun_go_to_another_holder() {
     let (stops, stays) = two_nodes(&place);
     let closing = stops.read("pricing", None);
     let ask = |text| {
-        let mut curl = stays.curl("v1/roles/pricing/requests?timeout=20", &["-d", text]);
-        (curl.spawn().unwrap(), closing.next("message"))
+        let asking = stays.begin("v1/roles/pricing/requests?timeout=20", &["-d", text]);
+        (asking, closing.next("message"))
     };
     let reply = |served: &Served, request: &Value| {
         let path = format!("v1/requests/{}/reply", request["request"]);
@@ -214,7 +212,7 @@ fn a_node_that_stops_waits_until_its_reader_has_confirmed() {
     let reader = holder.stream("v1/roles/news/messages?slow=wait", None);
     reader.next("holding");
     let path = "v1/roles/news/messages?ack=true&timeout=20";
-    let sending = sender.curl(path, &["-d", "last"]).spawn().unwrap();
+    let sending = sender.begin(path, &["-d", "last"]);
     let (id, _) = reader.next("message");
     holder.node.signal(Signal::SIGTERM);
     eventually("it stops", || holder.get("readyz", &[]).status == 503);

@@ -1,13 +1,13 @@
 //! Jobs that outlive their request, and the parts of keyed jobs.
 
 use std::io::Write as _;
-use std::process::Stdio;
 
 use nix::sys::signal::Signal;
+use rolecast_test_support::eventually;
 use serde_json::Value;
 
 use super::{Served, output};
-use crate::process::{Place, eventually};
+use crate::place::Place;
 
 /// Submits a job, and gives the path of its ticket.
 #[track_caller]
@@ -39,10 +39,7 @@ fn a_ticket_follows_its_job() {
     assert_eq!(served.json(&photo)["state"], "waiting");
     let job = take(&served);
     assert_eq!(served.json(&photo)["state"], "running");
-    let waiting = served
-        .curl(&format!("{photo}?wait=20"), &[])
-        .spawn()
-        .unwrap();
+    let waiting = served.begin(&format!("{photo}?wait=20"), &[]);
     served.post(&format!("{job}/done"), "small");
     assert_eq!(output(waiting), "small");
     assert_eq!(served.get(&photo, &[]).body, "small");
@@ -65,14 +62,10 @@ fn a_ticket_follows_its_job() {
     served.get(&film, &[]).is_problem(404, "gone", true);
 
     // A client that leaves before it has its ticket leaves no job behind.
-    let mut impatient = served
-        .curl("v1/queues/other/jobs?wait=20", &["-d", "a song"])
-        .spawn()
-        .unwrap();
+    let mut impatient = served.begin("v1/queues/other/jobs?wait=20", &["-d", "a song"]);
     let waiting = || served.figure("rolecast_http_tickets_waiting");
     eventually("it waits", || waiting() > 0.0);
-    impatient.kill().unwrap();
-    impatient.wait().unwrap();
+    impatient.kill();
     eventually("it is cancelled", || waiting() == 0.0);
 }
 
@@ -117,14 +110,11 @@ fn clients_send_the_parts_of_a_keyed_job() {
     });
 
     // This part is longer than a body that is read whole.
-    let mut long = served.curl(
+    let mut long = served.begin(
         "v1/queues/count/jobs?key=day&parts=2",
         &["-X", "POST", "-T", "-"],
     );
-    let mut long = long.stdin(Stdio::piped()).spawn().unwrap();
-    long.stdin
-        .take()
-        .unwrap()
+    long.take_stdin()
         .write_all(&vec![b'x'; 17_000_000])
         .unwrap();
     assert_eq!(output(long).trim(), "17000005");

@@ -1,7 +1,7 @@
 //! Tokens with limited rights.
 
 use super::Served;
-use crate::process::Place;
+use crate::place::Place;
 
 #[test]
 fn a_limited_token_has_its_rights_and_no_others() {

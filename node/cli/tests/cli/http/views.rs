@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::Served;
-use crate::process::Place;
+use crate::place::Place;
 
 #[test]
 fn lists_of_roles_can_be_shortened() {

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{Got, Reader, Served};
-use crate::process::{Place, Running};
+use crate::place::{Place, spawn};
 
 const WEB: &str = "0123456789abcdef";
 const ORIGIN: &str = "Origin: https://shop.example";
@@ -40,7 +40,7 @@ fn a_visitor_subscribes_to_its_names_at_any_node_and_can_do_nothing_else() {
     let token = token_of(&issue(&issuer, "user:17:*", "10m"));
     let bearer = format!("Authorization: Bearer {token}");
     let reading = other.curl("v1/roles/user:17:chat/messages", &["-H", &bearer]);
-    let visitor = Reader(Running::spawn(reading));
+    let visitor = Reader(spawn(reading));
     visitor.next("holding");
     for (role, text) in [("user:17:mail", "other"), ("user:17:chat", "own")] {
         let path = format!("v1/roles/{role}/messages?ack=true");
