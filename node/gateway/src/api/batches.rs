@@ -332,7 +332,7 @@ fn bounded<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
         ) -> Result<Vec<T>, A::Error> {
             while let Some(item) = items.next_element()? {
                 if self.0.len() == ITEMS_MAX {
-                    let limit = format_args!("a batch has at most {ITEMS_MAX} items");
+                    let limit = format!("a batch has at most {ITEMS_MAX} items");
                     return Err(serde::de::Error::custom(limit));
                 }
                 self.0.push(item);
