@@ -153,6 +153,8 @@ pub enum CloseReason {
     Idle,
     /// The peer sent something that the protocol does not allow.
     Violation(&'static str),
+    /// The peer's session waits for frames that this node has discarded, and repeats them only over another link.
+    Stalled,
 }
 
 /// How a node reaches another one.

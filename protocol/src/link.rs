@@ -104,6 +104,8 @@ pub(crate) struct Peer {
     pub(crate) window_bytes: Option<usize>,
     /// The latest incarnation of the peer that has ended.
     pub(crate) dead_epoch: Option<Epoch>,
+    /// Whether that incarnation has resumed a stream all the same, whose frames this node discards.
+    has_discarded_stream: bool,
     /// The incarnation in which the peer announced that it is stopping and refuses calls.
     pub(crate) stopping: Option<Epoch>,
     /// The value of `dead_epoch` in an earlier incarnation of this node. That incarnation of the peer may be alive after all.
@@ -551,7 +553,9 @@ impl Links {
     }
 
     /// Records that the peer is a member in this incarnation. Frames of earlier incarnations are ignored from here on.
-    pub(crate) fn note_member_incarnation(&mut self, node: NodeId, epoch: Epoch) {
+    ///
+    /// Returns whether frames of this incarnation were discarded while it was considered ended.
+    pub(crate) fn note_member_incarnation(&mut self, node: NodeId, epoch: Epoch) -> bool {
         let now = self.now;
         let peer = self.get_or_create(node);
         if peer.member_since.is_none_or(|(present, _)| present < epoch) {
@@ -559,8 +563,9 @@ impl Links {
         }
         let before = epoch.0.checked_sub(1).map(Epoch);
         // This incarnation may have been considered ended while it was silent, but it is alive.
-        let dead = peer.dead_epoch.filter(|&dead| dead != epoch);
-        peer.dead_epoch = dead.max(before);
+        let is_revived = peer.dead_epoch.take_if(|dead| *dead == epoch).is_some();
+        peer.dead_epoch = peer.dead_epoch.max(before);
+        std::mem::take(&mut peer.has_discarded_stream) && is_revived
     }
 
     /// Ends every session because this node starts another incarnation. Returns the unacknowledged frames of each session.
@@ -571,6 +576,7 @@ impl Links {
             // Two parts of a mesh may have declared each other down.
             // A peer in the other part may have kept its epoch, and is then alive again for this node's next incarnation.
             peer.doubtful_epoch = peer.doubtful_epoch.max(peer.dead_epoch.take());
+            peer.has_discarded_stream = false;
             peer.doubted_since = None;
             let session = peer.session.take()?;
             Some((node, session.into_unacknowledged().collect()))

@@ -81,9 +81,10 @@ impl Engine {
     fn on_alive(&mut self, now: Time, identity: Identity) {
         let ended = self.cx.links.enter_incarnation(identity.id, identity.epoch);
         self.on_incarnation_ended(now, identity.id, identity.epoch, ended);
-        self.cx
-            .links
-            .note_member_incarnation(identity.id, identity.epoch);
+        let links = &mut self.cx.links;
+        if links.note_member_incarnation(identity.id, identity.epoch) {
+            self.cx.link_layer().force_resume(now, identity.id);
+        }
         self.receiver.forgotten.revive(identity.id, identity.epoch);
         let link = self
             .cx

@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::api::{FlowId, Origin};
+use crate::api::{CloseReason, FlowId, Origin, Output};
 use crate::context::Notice;
 use crate::link::route::Carrier;
 use crate::link::stream::{Cargo, OutFrame, Stream, StreamName};
-use crate::link::{LinkLayer, Links};
+use crate::link::{LinkLayer, Links, Peer};
 use crate::wire::{Acks, DataHead, FlowKey, Received};
 
 /// The session with one incarnation of a peer, in both directions.
@@ -349,9 +349,21 @@ impl LinkLayer<'_> {
             _ => None,
         };
         if let Some(peer) = self.links.get_mut(node) {
+            peer.has_discarded_stream |= to == own && peer.dead_epoch == Some(from);
             peer.resume(stream, carrier, repeated);
         }
         Ok(())
+    }
+
+    /// Makes a peer repeat its unacknowledged frames. It does that only over another link or route, so the present ones are closed.
+    pub(crate) fn force_resume(&mut self, now: Time, node: NodeId) {
+        self.close_both_routes(now, node);
+        if let Some(link) = self.links.get(node).and_then(Peer::direct) {
+            let reason = CloseReason::Stalled;
+            self.out.push_back(Output::Close { link, reason });
+            self.links.cancel_idle_close(node);
+            self.on_link_down(now, link);
+        }
     }
 
     /// Frees the frames that a peer has acknowledged, and returns their cargo; `None` if the acknowledgement is for another session.

@@ -238,6 +238,7 @@ impl Driver {
         let (code, text) = match reason {
             CloseReason::Idle => (CLOSE_IDLE, IDLE),
             CloseReason::Violation(what) => (CLOSE_VIOLATION, *what),
+            CloseReason::Stalled => (CLOSE_SEVERED, "its session has to resume"),
         };
         if let Some(link) = self.links.get(&link) {
             link.close(code, text);
