@@ -2,23 +2,26 @@
 //!
 //! `testdata/store-N` is the directory of a keeper with the format version N. Its files are never written again.
 
+use std::fmt::Display;
 use std::fs;
 use std::path::Path;
 
 use rand::RngExt as _;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::{
-    Config, Envelope, Keeper, Limit, Message, OpenError, Outcome, Properties, Query, Reply, Stored,
+    AttemptEvent, Config, Envelope, Keeper, Limit, Message, OpenError, Order, Outcome, Properties,
+    Query, Reply, Stored,
 };
 use rolecast_protocol::Headers;
+use rolecast_queue::GRACE_PERIOD;
 
-use crate::cluster::{Cluster, Input};
+use crate::cluster::{CLIENT, Cluster, Event, Input};
 use crate::script::{PLAIN, consumer, replace_query, role, store_query};
 use crate::sweep;
 
 const BYTES_MAX: u64 = 256 << 10;
 
-fn stored(version: u32) -> Image {
+fn stored(version: impl Display) -> Image {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/store-{version}"));
     let files = fs::read_dir(folder).unwrap().map(Result::unwrap);
     let read = |file: fs::DirEntry| {
@@ -128,6 +131,50 @@ fn a_store_of_version_2_opens_whole() {
         cluster.store(name, b"held");
         assert_eq!(cluster.payloads(name), ["value", "us", "held"]);
         assert_eq!(cluster.consumer_of(name).waiting, 1);
+    }
+}
+
+/// The command of that release wrote this store, and was killed while a worker ran the first job of each of two groups.
+#[test]
+fn a_store_of_release_0_1_3_opens_whole() {
+    // The same was done before the last checkpoint and after it.
+    for name in ["checkpointed", "logged"] {
+        let mut cluster = Cluster::new(1, 4 << 20, 1);
+        cluster.replace_disk(0, stored("2-of-0.1.3"));
+        let queue = format!("{name}-jobs");
+        let jobs = consumer(&queue, "default");
+        let leader = cluster.await_leader();
+        cluster.give(leader, Input::Window(jobs.clone(), 100));
+        cluster.run_for(GRACE_PERIOD.as_millis() as u64 / 2);
+        let is_delivery = |event: &Event| matches!(event, Event::Order(_, _, Order::Deliver(_)));
+        assert!(!cluster.events.iter().any(is_delivery), "both groups wait");
+
+        // Their worker does not come back.
+        for expected in [[(1, 2), (2, 2)], [(3, 1), (4, 1)]] {
+            let taken = cluster.take(&jobs, 2);
+            let attempts = Vec::from_iter(taken.iter().map(|delivery| delivery.attempt));
+            let numbers = attempts.iter().map(|own| (own.position, own.number));
+            assert_eq!(Vec::from_iter(numbers), expected);
+            for attempt in attempts {
+                let done = AttemptEvent::Ended(rolecast_queue::Outcome::Done("".into()));
+                for event in [AttemptEvent::Assigned(CLIENT), done] {
+                    cluster.give(leader, Input::Attempt(jobs.clone(), attempt, event));
+                }
+            }
+        }
+
+        assert_eq!(cluster.payloads(name), ["new"]);
+        let properties = Properties {
+            key: "shoes",
+            ..PLAIN
+        };
+        let newer = Message::new(&properties, &[1; 20_000]);
+        cluster.ask(replace_query(cluster.now_ms, name, &[newer]));
+        let positions = Vec::from_iter(cluster.read(name).iter().map(|found| found.position));
+        assert_eq!(positions, [3], "it replaces the stored one");
+        cluster.run_for(1);
+        let beyond = cluster.try_store(name, &[Message::new(&PLAIN, b"one more")]);
+        assert_eq!(beyond, Reply::Stored(vec![Stored::Refused(Limit::Bytes)]));
     }
 }
 
