@@ -40,6 +40,7 @@ use rolecast_usage::units::parse_bytes;
 use crate::bench::part::runtime;
 use crate::bench::plan::{Apart, Plan, Promise, Scenario, System};
 use crate::bench::result::{Measured, check_lost, compare};
+use crate::mesh::session::block_on;
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
 use crate::terminal::output::Output;
@@ -297,10 +298,10 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
             };
             run_alone(scenario, size as usize, threads.count(), output)
         }
-        ScenarioArgs::Order(args) => runtime(0)?.block_on(order::run(args, output)),
-        ScenarioArgs::Queue(args) => runtime(0)?.block_on(queue::run(args, output)),
+        ScenarioArgs::Order(args) => block_on(&runtime(0)?, order::run(args, output)),
+        ScenarioArgs::Queue(args) => block_on(&runtime(0)?, queue::run(args, output)),
         ScenarioArgs::Kept(args) => {
-            runtime(args.threads as usize)?.block_on(kept::run(&args, output))
+            block_on(&runtime(args.threads as usize)?, kept::run(&args, output))
         }
         ScenarioArgs::Scale {
             subs,
@@ -316,7 +317,7 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
                 threads: threads.count(),
                 against: against.is_some(),
             };
-            runtime(0)?.block_on(scale::run(grid, output))
+            block_on(&runtime(0)?, scale::run(grid, output))
         }
         ScenarioArgs::Join {
             nodes,
@@ -324,7 +325,7 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
             threads,
         } => {
             let joining = join::run(nodes as usize, threads.count(), within, output);
-            runtime(0)?.block_on(joining)
+            block_on(&runtime(0)?, joining)
         }
     }
 }
@@ -336,7 +337,7 @@ fn run_pattern(pattern: Pattern, output: &Output) -> Result<(), Failure> {
         return finish(plan, Some(run), output);
     };
     let progress = Progress::new();
-    let measured = runtime(0)?.block_on(measure::of_role(plan, role, &progress))?;
+    let measured = block_on(&runtime(0)?, measure::of_role(plan, role, &progress))?;
     drop(progress);
     show(&measured, output)
 }
@@ -455,7 +456,7 @@ fn finish(plan: Plan, run: Option<RunArgs>, output: &Output) -> Result<(), Failu
         ));
     }
     let pairs = run.and_then(|run| run.against.map(|_| run.pairs));
-    let measured = runtime(0)?.block_on(carry_out(plan, pairs))?;
+    let measured = block_on(&runtime(0)?, carry_out(plan, pairs))?;
     show(&measured, output)
 }
 

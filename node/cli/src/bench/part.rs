@@ -10,6 +10,7 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use crate::bench::plan::System;
 use crate::bench::words::{Order, Word};
 use crate::bench::{ceiling, mesh};
+use crate::mesh::session::block_on;
 use crate::terminal::failure::Failure;
 
 /// Takes part in a benchmark as the orders on standard input say; does not return before the coordinator closes it.
@@ -21,7 +22,7 @@ pub(crate) fn run() -> Result<(), Failure> {
         ));
     };
     let mut desk = Desk { orders };
-    runtime(job.plan.threads)?.block_on(async {
+    block_on(&runtime(job.plan.threads)?, async {
         let worked = match job.plan.system {
             System::Rolecast | System::Attached | System::Direct => {
                 mesh::run(&job, &mut desk).await

@@ -1,13 +1,12 @@
 //! A command's membership of the mesh: join, do the work, leave in good order.
 
 use std::future::Future;
-use std::pin::pin;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{FutureExt as _, LocalBoxFuture, join};
 use rolecast::Node;
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Runtime};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -41,9 +40,14 @@ pub(crate) fn in_runtime<T>(work: impl Future<Output = Result<T, Failure>>) -> R
         .enable_all()
         .build()
         .map_err(|error| Failure::failed(format!("the runtime cannot be started: {error}")))?;
-    let result = runtime.block_on(work);
+    let result = block_on(&runtime, work);
     runtime.shutdown_background();
     result
+}
+
+/// As [`Runtime::block_on`], which is compiled with the whole future once for each type of future and each kind of runtime.
+pub(crate) fn block_on<T>(runtime: &Runtime, work: impl Future<Output = T>) -> T {
+    runtime.block_on(work.boxed_local())
 }
 
 /// Starts a node, does the work, and leaves the mesh however the work ended.
@@ -52,6 +56,20 @@ pub(crate) fn with_node(
     on_interrupt: OnInterrupt,
     output: &Output,
     work: impl AsyncFnOnce(&Node, Interrupt) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let work: Work<'_> =
+        Box::new(|node, interrupt| async move { work(&node, interrupt).await }.boxed_local());
+    run_session(settings, on_interrupt, output, work)
+}
+
+/// A command's work without its type, so that all commands share the code of one session.
+type Work<'a> = Box<dyn FnOnce(Node, Interrupt) -> LocalBoxFuture<'a, Result<(), Failure>> + 'a>;
+
+fn run_session(
+    settings: Settings,
+    on_interrupt: OnInterrupt,
+    output: &Output,
+    work: Work<'_>,
 ) -> Result<(), Failure> {
     in_runtime(async {
         let mut interrupt = Interrupt::install()?;
@@ -68,7 +86,7 @@ pub(crate) fn with_node(
             }
         };
         let result = {
-            let mut work = pin!(work(&node, interrupt.clone()));
+            let mut work = work(node.clone(), interrupt.clone());
             tokio::select! {
                 biased;
                 () = interrupt.wait(), if on_interrupt != OnInterrupt::PassesOn => {
