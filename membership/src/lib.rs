@@ -18,6 +18,7 @@ mod dissemination;
 #[cfg(test)]
 mod fuzz;
 mod id;
+mod invariant;
 mod links;
 mod membership;
 mod random;

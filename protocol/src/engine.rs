@@ -145,7 +145,7 @@ impl Engine {
     /// Short calls and answers to one peer share frames, if they are made before the outputs are drained.
     #[inline]
     pub fn poll_output(&mut self) -> Option<Output> {
-        debug_assert!(
+        rolecast_membership::invariant!(
             self.cx.notices.is_empty(),
             "every step passes its notices on"
         );

@@ -146,7 +146,7 @@ pub(crate) struct PacketBuilder {
 impl PacketBuilder {
     /// Begins with SWIM's packet, which may be empty.
     pub(crate) fn new(side: Side, swim: &[u8]) -> Self {
-        debug_assert!(swim.len() <= crate::wire::packet::SWIM_BYTES_MAX);
+        crate::invariant!(swim.len() <= crate::wire::packet::SWIM_BYTES_MAX);
         let mut bytes = Vec::with_capacity(ENVELOPE_BYTES + swim.len());
         bytes.put_u8(KIND);
         bytes.put_u16(side.live);

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
@@ -184,7 +185,11 @@ impl Shared {
             // Most jobs that wait have no span, and there may be a million.
             match Span::current() {
                 span if span.is_none() => tasks.spawn(task),
-                span => tasks.spawn(task.instrument(span)),
+                // With its type erased, the task is not compiled a second time.
+                span => {
+                    let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
+                    tasks.spawn(task.instrument(span));
+                }
             }
         }
     }
@@ -282,7 +287,7 @@ impl Shared {
 
     /// Swaps everything that waits into `into`, which must be empty.
     pub(crate) fn poll_work(&self, cx: &mut Context<'_>, into: &mut Work) -> Poll<()> {
-        debug_assert!(
+        rolecast_membership::invariant!(
             into.is_empty(),
             "items left from the previous call would be reordered"
         );

@@ -76,7 +76,7 @@ impl<T> Queue<T> {
 
     /// Swaps everything that waits into `into`, which must be empty; `Ready(false)` once the queue is closed and empty.
     pub(crate) fn poll_take(&self, cx: &mut Context<'_>, into: &mut VecDeque<T>) -> Poll<bool> {
-        debug_assert!(
+        rolecast_membership::invariant!(
             into.is_empty(),
             "items left from the previous call would be reordered"
         );

@@ -211,7 +211,10 @@ impl Life {
 
     /// The job has a slot at a worker, so its next attempt begins.
     pub fn on_granted(&mut self, worker: NodeId) {
-        debug_assert!(!self.phase.has_ended(), "a job that has ended gets no slot");
+        rolecast_membership::invariant!(
+            !self.phase.has_ended(),
+            "a job that has ended gets no slot"
+        );
         self.phase = JobPhase::Running;
         self.worker = Some(worker);
     }

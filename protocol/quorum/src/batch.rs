@@ -139,7 +139,7 @@ impl BatchBuilder {
 
     /// Adds a message of at most [`MESSAGE_BYTES_MAX`].
     pub fn push(&mut self, message: &[u8]) {
-        debug_assert!(message.len() <= MESSAGE_BYTES_MAX);
+        rolecast_membership::invariant!(message.len() <= MESSAGE_BYTES_MAX);
         let length = message.len() as u32;
         self.bytes.extend_from_slice(&length.to_le_bytes());
         self.bytes.extend_from_slice(message);
@@ -148,7 +148,7 @@ impl BatchBuilder {
 
     /// Sets the encoded headers of the message that was added last; at most once for each message.
     pub fn set_headers(&mut self, headers: &[u8]) {
-        debug_assert!(headers.len() <= HEADER_BYTES_MAX);
+        rolecast_membership::invariant!(headers.len() <= HEADER_BYTES_MAX);
         if !headers.is_empty() {
             let without = (self.count - 1 - self.with_headers) as usize;
             self.headers

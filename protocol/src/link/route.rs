@@ -747,7 +747,7 @@ impl Links {
         } else {
             self.routed_peers.remove(&node);
         }
-        debug_assert!(
+        rolecast_membership::invariant!(
             (self.routed_peers.iter()).all(|&node| self.get(node).is_some_and(is_detoured)),
             "every change of a route or trial is followed by this call"
         );

@@ -134,7 +134,7 @@ impl Batch {
     /// Sets the key of the batch's only message.
     #[must_use]
     pub fn keyed(self, key: Bytes) -> Self {
-        debug_assert_eq!(self.count, 1, "each message has a key of its own");
+        rolecast_membership::invariant!(self.count == 1, "each message has a key of its own");
         if key.is_empty() {
             return self;
         }
@@ -146,7 +146,7 @@ impl Batch {
     #[must_use]
     #[inline]
     pub fn with_headers(self, headers: Headers) -> Self {
-        debug_assert_eq!(self.count, 1, "each message has headers of its own");
+        rolecast_membership::invariant!(self.count == 1, "each message has headers of its own");
         if headers.is_empty() {
             return self;
         }
@@ -318,7 +318,7 @@ impl Batch {
         if count == 0 {
             return self;
         }
-        debug_assert!(count < self.count, "a batch holds at least one message");
+        rolecast_membership::invariant!(count < self.count, "a batch holds at least one message");
         let left = self.count - count;
         let asks = self.has_requests;
         let keys = self.keys().get(count as usize..).unwrap_or_default();

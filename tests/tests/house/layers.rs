@@ -31,7 +31,7 @@ const LIBRARY: Layers = &[
 
 /// The same for `membership/src`.
 const MEMBERSHIP: Layers = &[
-    &[&["canary"], &["id"], &["random"], &["time"]],
+    &[&["canary"], &["id"], &["invariant"], &["random"], &["time"]],
     &[&["budget"], &["record"], &["simulation"]],
     &[&["api"], &["wire"]],
     &[&["swim"], &["dissemination"], &["links"]],

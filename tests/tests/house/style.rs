@@ -39,6 +39,14 @@ fn only_the_trimming_of_the_heap_is_exempt_from_the_ban_on_unsafe() {
 }
 
 #[test]
+fn no_assertion_is_switched_off_in_test_builds() {
+    let found = lines_where(&CRATES, |line| {
+        line.starts_with(concat!("debug", "_assert"))
+    });
+    assert!(found.is_empty(), "use `invariant!`: {found:#?}");
+}
+
+#[test]
 fn the_compressed_forms_are_noticed() {
     assert!(is_parallel_binding("let (mut a, b) = (f(x), y);"));
     assert!(!is_parallel_binding("let (a, b) = (x + 1).split(y, z);"));

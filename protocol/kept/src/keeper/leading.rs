@@ -542,7 +542,7 @@ impl Leader<'_> {
         }
         self.note_busy_roles();
         self.retire_unused();
-        if cfg!(debug_assertions) {
+        if cfg!(any(debug_assertions, feature = "canaries")) {
             self.state
                 .schedulers
                 .values()
