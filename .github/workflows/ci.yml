@@ -21,7 +21,7 @@ jobs:
         with:
           # The checks of compatibility read the released commits.
           fetch-depth: 0
-      # The counts in tests/instructions.txt belong to this compiler.
+      # The lints belong to this compiler.
       - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy, rustfmt
@@ -38,15 +38,3 @@ jobs:
       - name: let the cache read what root has built
         if: always()
         run: sudo chown -R "$USER" . ~/.cargo
-
-  # The README promises that the command and the tests build with this version, the `rust-version` of Cargo.toml.
-  oldest-rust:
-    runs-on: ubuntu-latest
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v4
-      - run: grep -qx 'rust-version = "1.88"' Cargo.toml
-      - uses: dtolnay/rust-toolchain@1.88.0
-      - uses: Swatinem/rust-cache@v2
-      - run: cargo build --locked -p rolecast-cli
-      - run: cargo test --workspace --locked --no-run

@@ -9,28 +9,37 @@ permissions:
   contents: read
 
 jobs:
-  search:
+  list:
     runs-on: ubuntu-latest
-    timeout-minutes: 350
+    outputs:
+      jobs: ${{ steps.list.outputs.jobs }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "jobs=$(.ci/night --list | cut -d ' ' -f 1 | jq --raw-input . | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
+
+  night:
+    needs: list
+    name: ${{ matrix.job }}
+    strategy:
+      fail-fast: false
+      matrix:
+        job: ${{ fromJSON(needs.list.outputs.jobs) }}
+    runs-on: ubuntu-latest
+    # Above the longest limit in .ci/night.
+    timeout-minutes: 170
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade builds a released commit, and cargo cannot install from a shallow clone.
+          # Some jobs build released commits, and cargo cannot install from a shallow clone.
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@stable
-      - uses: Swatinem/rust-cache@v2
-      - run: .ci/night
-
-  # .ci/night skips these tests above, because they need root.
-  as-root:
-    runs-on: ubuntu-latest
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v4
-      - uses: dtolnay/rust-toolchain@stable
+      # The counts in tests/instructions.txt belong to this compiler.
+      - uses: dtolnay/rust-toolchain@1.95.0
+        with:
+          components: clippy
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
       - uses: mamba-org/setup-micromamba@v2
-      - run: cargo build --release --locked -p rolecast-cli
-      - run: sudo env "PATH=$PATH" NO_SKIPS=1 .ci/kubernetes target/release/rolecast
-      - run: sudo env NO_SKIPS=1 tests/systemd/run target/release/rolecast
-      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends faketime nftables prometheus
-      - run: sudo env ROLECAST_THOROUGH=1 python3 tests/manual/incidents.py target/release/rolecast age queue
+      # Only root may make the network namespaces that some jobs need.
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" NO_SKIPS=1 NIGHT_BUDGET=35m .ci/night ${{ matrix.job }}

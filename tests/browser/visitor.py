@@ -2,7 +2,7 @@
 
     visitor.py [ROLECAST] [--browser NAME]
 
-It needs the client's folder `dist`, which `.ci/typescript --build` writes.
+It needs the client's folder `dist`, which `.ci/tools typescript` writes.
 One node issues the tokens and publishes. The page listens at a second one, which restarts.
 """
 
@@ -226,7 +226,7 @@ def check_other_origin(app: Application, browser: Browser) -> None:
 
 def check(lab: Lab, browser_name: str) -> None:
     if not (DIST / "index.js").exists():
-        raise Failure("the client is not built: run `.ci/typescript --build`.")
+        raise Failure("the client is not built: run `.ci/tools typescript`.")
     app = Application(lab)
     browser = Browser(lab, browser_name)
     visit = Visit(browser, app.site.origin, app.front_url, OWN_NAMES)

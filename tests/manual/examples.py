@@ -496,19 +496,11 @@ def run_isolated(name: str, binary: str) -> None:
                 if (path := shutil.which(tool)) is None:
                     raise Skip(f"it needs {tool}")
                 env["PATH"] += f":{Path(path).parent}"
-            build_typescript_client()
+            run(ROOT / ".ci/tools", "typescript", within=None)
         lab.env = env
         inside = isolated(sys.executable, os.path.abspath(__file__), binary, name)
         test = lab.start(*inside, name=name)
         assert test.wait(within=5 * PATIENCE_S) == 0, test.output()
-
-
-def build_typescript_client() -> None:
-    """Builds only what is out of date, because other suites may be reading the result."""
-    built = TYPESCRIPT / "dist/index.js"
-    changed_at = max(source.stat().st_mtime for source in TYPESCRIPT.glob("src/*"))
-    if not built.exists() or built.stat().st_mtime < changed_at:
-        run(ROOT / ".ci/typescript", "--build", within=None)
 
 
 def why_not_here() -> str | None:

@@ -1,6 +1,6 @@
 """Follows docs/production.md on three machines: `production.py ROLECAST`, as root.
 
-The incidents of incidents.py run at the same time, on machines of their own.
+incidents.py stages what can go wrong on such machines.
 """
 
 import json
@@ -11,7 +11,6 @@ import sys
 from functools import partial
 from pathlib import Path
 
-import incidents
 from machines import (
     ALERTS,
     PAGE,
@@ -162,4 +161,4 @@ STEPS: list[Step] = [
 ]
 
 if __name__ == "__main__":
-    sys.exit(main({"page": STEPS, **incidents.NETWORKS}))
+    sys.exit(main({"page": STEPS}))

@@ -70,7 +70,7 @@ def test_a_python_worker_is_replaced_under_load_without_loss(machine: Machine) -
 def test_a_nodejs_worker_is_replaced_under_load_without_loss(machine: Machine) -> None:
     node = shutil.which("node")
     if node is None or not (NODE_CLIENT / "dist").is_dir():
-        raise Skip("it needs Node.js and the client: .ci/typescript --build")
+        raise Skip("it needs Node.js and the client: .ci/tools typescript")
     (machine.folder / "node_modules").mkdir()
     (machine.folder / "node_modules/rolecast").symlink_to(NODE_CLIENT)
     machine.install("package.json", '{"type": "module"}')

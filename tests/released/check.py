@@ -25,12 +25,11 @@ SOURCES = {
     "rolecast_protocol": "protocol/src/",
     "rolecast_transport": "transport/src/",
 }
-INTERNAL = re.compile(
-    r"\brolecast_(?:membership|protocol|transport)::(\{[^}]*\}|\w+|\*)"
-)
+INTERNAL = re.compile(r"\brolecast_(?:membership|protocol|transport)::(\{[^}]*\}|\w+|\*)")
 # The names that the fields of public types mention.
 PRELUDE = """use rolecast::*;
-use std::{collections::BTreeMap, io, net::SocketAddr, ops::Range, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, io, net::SocketAddr, ops::Range, path::PathBuf};
+use std::time::{Duration, SystemTime};
 """
 # A release with fewer programs than this was not read correctly.
 PROGRAMS_MIN = 100
@@ -38,9 +37,7 @@ PROGRAMS_MIN = 100
 
 def output(*command: str) -> str:
     """Runs a command at the root of the repository, and returns what it prints."""
-    return subprocess.run(
-        command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True
-    ).stdout
+    return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
 def files_of(commit: str) -> dict[str, str]:
@@ -52,9 +49,7 @@ def files_of(commit: str) -> dict[str, str]:
 
 def exports_of(library: str) -> dict[str, str]:
     """Maps each name that `lib.rs` exports to the folder in which it is defined."""
-    uses = re.findall(
-        r"^pub use (\w+)(?:::\w+)*::(\{[^}]*\}|\w+);", library, re.MULTILINE
-    )
+    uses = re.findall(r"^pub use (\w+)(?:::\w+)*::(\{[^}]*\}|\w+);", library, re.MULTILINE)
     return {
         name: SOURCES.get(crate, SOURCES["rolecast"])
         for crate, names in uses
@@ -79,14 +74,8 @@ def code_blocks(path: str, text: str) -> Iterator[tuple[int, str]]:
 
 def as_a_user_writes_it(code: str, exports: dict[str, str]) -> str | None:
     """Takes re-exported items from `rolecast`; None if the code needs an internal item."""
-    names = (
-        name for used in INTERNAL.findall(code) for name in re.findall(r"\w+|\*", used)
-    )
-    return (
-        INTERNAL.sub(r"rolecast::\1", code)
-        if all(name in exports for name in names)
-        else None
-    )
+    names = (name for used in INTERNAL.findall(code) for name in re.findall(r"\w+|\*", used))
+    return INTERNAL.sub(r"rolecast::\1", code) if all(name in exports for name in names) else None
 
 
 def split(text: str) -> list[str]:
@@ -112,9 +101,7 @@ def match_arm(path: str, body: str, *, is_struct: bool, is_open: bool) -> str:
         else:
             name, _, kind = field.removeprefix("pub ").partition(":")
             fields.append((name, INTERNAL.sub(r"rolecast::\1", kind)))
-    bound = "".join(f"{name}: field_{name}, " for name, _ in fields) + (
-        ".." if is_open else ""
-    )
+    bound = "".join(f"{name}: field_{name}, " for name, _ in fields) + (".." if is_open else "")
     typed = "".join(f"let _: &{kind} = field_{name}; " for name, kind in fields)
     return f"{path} {{ {bound} }} => {{ {typed} }}"
 
@@ -127,20 +114,23 @@ def shape(name: str, source: str) -> str | None:
         return None
     kind, generics, body = found.groups("")
     is_open = "#[non_exhaustive]" in source[: found.start()].rpartition("\n\n")[2]
+    open_variants = re.findall(r"#\[non_exhaustive\]\s*(\w+)", body)
     body = re.sub(r'//.*|#\[(?:"(?:\\.|[^"\\])*"|[^"\]])*\]', "", body)
     if kind == "struct":
         arms = [match_arm(name, body, is_struct=True, is_open=is_open)]
     else:
-        variants = (
-            re.findall(r"(?s)(\w+)\s*(.*)", variant)[0] for variant in split(body[1:-1])
-        )
+        variants = (re.findall(r"(?s)(\w+)\s*(.*)", variant)[0] for variant in split(body[1:-1]))
         arms = [
-            match_arm(f"{name}::{variant}", fields, is_struct=False, is_open=False)
+            match_arm(
+                f"{name}::{variant}", fields, is_struct=False, is_open=variant in open_variants
+            )
             for variant, fields in variants
         ]
         arms += ["_ => {}"] * is_open
     lines = "\n".join(arms)
-    return f"{PRELUDE}fn shape{generics}(value: &{name}{generics}) {{ match value {{\n{lines}\n}} }}"
+    return (
+        f"{PRELUDE}fn shape{generics}(value: &{name}{generics}) {{ match value {{\n{lines}\n}} }}"
+    )
 
 
 def programs_of(files: dict[str, str]) -> Iterator[tuple[str, str]]:
@@ -150,9 +140,7 @@ def programs_of(files: dict[str, str]) -> Iterator[tuple[str, str]]:
     for path, text in files.items():
         if path.startswith("node/examples/") or path == "sim/tests/todo/main.rs":
             yield path, text
-        elif path.startswith(
-            ("README.md", "docs/", "sim/src/harness/", *SOURCES.values())
-        ):
+        elif path.startswith(("README.md", "docs/", "sim/src/harness/", *SOURCES.values())):
             for line, block in code_blocks(path, text):
                 if code := as_a_user_writes_it(block, exports):
                     yield f"{path}-{line}.rs", code
@@ -163,9 +151,7 @@ def programs_of(files: dict[str, str]) -> Iterator[tuple[str, str]]:
 
 def libraries() -> list[str]:
     """Returns the flags with which rustc finds the crates that the tests use."""
-    built = output(
-        "cargo", "test", "--workspace", "--no-run", "-q", "--message-format=json"
-    )
+    built = output("cargo", "test", "--workspace", "--no-run", "-q", "--message-format=json")
     flags = []
     for message in map(json.loads, built.splitlines()):
         for file in message.get("filenames", []):
@@ -183,12 +169,8 @@ def check(commit: str, flags: list[str]) -> bool:
     programs = dict(programs_of(files))
     if len(programs) < PROGRAMS_MIN:
         sys.exit(f"only {len(programs)} programs were found in {commit}")
-    modules = {
-        path: text for path, text in files.items() if path.startswith("sim/tests/todo/")
-    }
-    root = "".join(
-        f'#[path = "{path}"] mod m{number};\n' for number, path in enumerate(programs)
-    )
+    modules = {path: text for path, text in files.items() if path.startswith("sim/tests/todo/")}
+    root = "".join(f'#[path = "{path}"] mod m{number};\n' for number, path in enumerate(programs))
     for path, code in {**modules, **programs, "lib.rs": root}.items():
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / path).write_text(code, encoding="utf-8")
@@ -199,10 +181,7 @@ def check(commit: str, flags: list[str]) -> bool:
         "--emit=metadata",
         "--cap-lints=allow",
     ]
-    holds = (
-        subprocess.run([*rustc, *flags, "lib.rs"], cwd=folder, check=False).returncode
-        == 0
-    )
+    holds = subprocess.run([*rustc, *flags, "lib.rs"], cwd=folder, check=False).returncode == 0
     verdict = "compile" if holds else f"DO NOT ALL COMPILE (they are in {folder})"
     print(f"{len(programs)} programs of {commit} {verdict}")
     return holds
