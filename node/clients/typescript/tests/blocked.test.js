@@ -8,6 +8,8 @@ async function callAfterHandOver(t, onHandedOver) {
   const calls = [];
   const respond = simpleNode({ calls });
   const url = await mockNode(t, (request, response) => {
+    // On a busy machine, even an empty handler lasts until the first heartbeat.
+    if (request.url.includes("/alive")) return;
     respond(request, response);
     if (calls.length === 1) onHandedOver(mesh);
     else mesh.drain();
