@@ -2,7 +2,7 @@
 
 /// As `debug_assert!`, but also checked with the calling crate's feature `canaries`, which all test builds have.
 ///
-/// Those builds turn debug assertions off, because the standard library's own slow the simulator down by a third.
+/// Those builds turn debug assertions off, because the standard library's own slow the simulator down.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! invariant {
