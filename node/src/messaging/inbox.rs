@@ -777,6 +777,7 @@ pub enum InboxItem {
 impl InboxItem {
     /// The message, if it came in one piece; see [`LargeMessage::into_message`] for the others.
     #[must_use]
+    #[inline]
     pub fn into_message(self) -> Option<Message> {
         match self {
             InboxItem::Message(message) => Some(message),

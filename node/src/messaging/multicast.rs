@@ -166,6 +166,7 @@ impl<'a> Multicast<'a> {
         }
     }
 
+    #[inline]
     fn payload(&self) -> Result<&Bytes, NotSent> {
         self.payload.as_ref().map_err(Clone::clone)
     }
@@ -176,6 +177,7 @@ impl<'a> Multicast<'a> {
     }
 
     /// The room that the message takes until the engine has taken it.
+    #[inline]
     fn room_bytes(&self) -> usize {
         let headers = self
             .headers
@@ -334,7 +336,7 @@ impl<'a> Multicasting<'a> {
 }
 
 /// Reserves room without waiting, if the outbox is open and has some, and the role has enough holders.
-#[inline]
+#[inline(always)]
 fn try_reserve<'a>(
     shared: &Shared,
     outbox: &'a Outbox,

@@ -84,6 +84,7 @@ impl Role {
     }
 
     /// How many nodes hold the role; `None` if the driver was not asked yet.
+    #[inline]
     pub(crate) fn holders(&self) -> Option<usize> {
         match self.holders.load(Ordering::Acquire) {
             NOT_FOLLOWED => None,

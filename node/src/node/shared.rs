@@ -443,6 +443,7 @@ impl Shared {
     }
 
     /// The longest payload of a multicast that travels in one piece.
+    #[inline]
     pub(crate) fn whole_bytes_max(&self) -> usize {
         let limits = &self.limits;
         limits.large_bytes_min.min(limits.payload_bytes_max)

@@ -350,7 +350,7 @@ impl BatchBuilder {
     }
 
     /// Appends a message, copying its payload.
-    #[inline]
+    #[inline(always)]
     pub fn push(&mut self, payload: &[u8], call: Option<CallId>) {
         if self.count == 0 {
             // One allocation instead of a series of ever larger ones.
@@ -439,7 +439,7 @@ impl Messages {
 impl Iterator for Messages {
     type Item = BatchMessage;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<BatchMessage> {
         if self.left == 0 {
             return None;
@@ -504,7 +504,7 @@ fn take_note(bytes: &[u8]) -> Option<Note> {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn take_prefix(rest: &mut &[u8]) -> Option<(usize, Option<CallId>)> {
     let head = varint::take(rest)?;
     let call = if head & 1 == 1 {

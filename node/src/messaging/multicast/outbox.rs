@@ -116,6 +116,7 @@ impl Outbox {
     }
 
     /// Whether the driver has opened the flow.
+    #[inline]
     pub(crate) fn is_open(&self) -> bool {
         self.open.load(Ordering::Acquire)
     }
@@ -152,6 +153,7 @@ impl Outbox {
     }
 
     /// Reserves room for a payload, without waiting.
+    #[inline]
     pub(crate) fn try_reserve(&self, payload_bytes: usize) -> Option<SemaphorePermit<'_>> {
         self.room.try_acquire_many(cost(payload_bytes)).ok()
     }
@@ -408,6 +410,7 @@ impl Outbox {
         self.check().err().unwrap_or(NotSent::Full)
     }
 
+    #[inline]
     fn lock(&self) -> MutexGuard<'_, Buffered> {
         // A panic while the lock is held can only have come from an allocation, which leaves the lists well-formed.
         self.buffered.lock().unwrap_or_else(PoisonError::into_inner)
