@@ -8,6 +8,7 @@
 //!
 //! A majority stores each fact before it matters.
 //! The founders of the next group are a majority of the roster, so one of them knows it.
+//! Founders that have lost everything start from the wall clock's milliseconds, so the ceiling stays at or below those wherever it can.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +21,10 @@ use crate::voter::{DirectoryId, Generation, GroupId, SEATS_MAX, Voter};
 
 /// How far the stored ceiling is ahead: 65,536 fences, or 134 million positions in a channel.
 const RESERVE: u64 = 1 << 16;
+/// The same while the numbers are close to the clock. A new generation waits longer than this many milliseconds before its first grant.
+const RESERVE_MIN: u64 = 1 << 10;
+/// A number this far beyond the clock shows that the clock was set back, or that more than 1,000 numbers a second were used.
+const CLOCK_LEAD_MAX: u64 = 8 * RESERVE_MIN;
 /// No generation has a larger number.
 pub(crate) const NUMBER_MAX: u64 = 1 << 54;
 /// The most channels that are remembered as used. Each costs a write before its first message.
@@ -257,11 +262,18 @@ impl DurableState {
     /// Updates the ceiling and the leases from the group's state machine.
     ///
     /// Only a ceiling that is stored stays ahead: the numbers of electors without a directory follow the wall clock, and must not overtake it.
-    pub(crate) fn update_from(&mut self, machine: &impl StateMachine, is_stored: bool) {
+    pub(crate) fn update_from(&mut self, machine: &impl StateMachine, is_stored: bool, clock: u64) {
         let state = machine.watermarks();
-        let reserve = if is_stored { RESERVE } else { 0 };
+        let reserve = if !is_stored {
+            0
+        } else if has_overtaken(state.number, clock) {
+            RESERVE
+        } else {
+            RESERVE_MIN
+        };
         if state.number + reserve / 2 > self.ceiling {
-            self.ceiling = state.number + reserve;
+            let below_clock = if is_stored { clock } else { 0 };
+            self.ceiling = below_clock.clamp(state.number + reserve, state.number + RESERVE);
         }
         if machine.is_open() {
             self.inherited = LeaseLength::DEFAULT;
@@ -290,9 +302,14 @@ impl DurableState {
         self.lease.is_long() || self.inherited.is_long()
     }
 
-    /// Moves the ceiling above what the lost majority is likely to have handed out unseen.
-    pub(crate) fn skip_ahead(&mut self) {
-        self.ceiling = (self.ceiling + 16 * RESERVE).min(NUMBER_MAX);
+    /// Moves the ceiling above what the lost majority is likely to have handed out unseen: to the clock, if the numbers follow that.
+    pub(crate) fn skip_ahead(&mut self, clock: u64) {
+        let ceiling = if has_overtaken(self.ceiling, clock) {
+            self.ceiling + 16 * RESERVE
+        } else {
+            self.ceiling.max(clock)
+        };
+        self.ceiling = ceiling.min(NUMBER_MAX);
     }
 
     /// The last generation that this elector knows of, with the ceiling.
@@ -311,6 +328,10 @@ impl DurableState {
             long_client: self.long_client,
         }
     }
+}
+
+fn has_overtaken(number: u64, clock: u64) -> bool {
+    number > clock.saturating_add(CLOCK_LEAD_MAX)
 }
 
 /// A generation that an elector belonged to, and a ceiling for its numbers.

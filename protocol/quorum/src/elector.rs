@@ -112,7 +112,7 @@ pub struct ElectorConfig {
     pub seat: u8,
     /// The configured number of seats.
     pub seats: u8,
-    /// Larger than that of every process that had this seat before; the wall clock's milliseconds serve.
+    /// Larger than that of every process that had this seat before: the wall clock's milliseconds when this one started.
     pub number: u64,
     /// Differs from that of every other process.
     pub seed: u64,
@@ -181,6 +181,8 @@ struct Forwarded {
 pub struct Elector {
     seat: Seat<State>,
     node: Option<NodeId>,
+    /// The wall clock's milliseconds when the process started.
+    started_ms: u64,
     timing: Timing,
     /// When the last tick was; `None` if the next one is due at once.
     last_tick_at: Option<Time>,
@@ -223,6 +225,7 @@ impl Elector {
         Elector {
             seat,
             node: config.node,
+            started_ms: config.number,
             timing: config.timing,
             last_tick_at: None,
             now,
@@ -388,6 +391,9 @@ impl Elector {
     /// Processes what the seat has produced: effects of committed commands, messages and writes.
     fn advance(&mut self, now: Time) {
         self.now = now;
+        let running_ms = now.since(Time::ZERO).as_millis() as u64;
+        self.seat
+            .set_clock(self.started_ms.saturating_add(running_ms));
         let effects = self.seat.take_effects();
         self.detect_group_change(now);
         let mut awaited = BTreeSet::new();

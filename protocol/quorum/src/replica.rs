@@ -270,6 +270,26 @@ impl<M: StateMachine> Replica<M> {
         replica
     }
 
+    /// Makes a leader whose entries are all committed the first leader of another group, which continues its log.
+    ///
+    /// It needs no votes, because `term` is the lowest in which that group has a leader. The caller sees to that, and uses the term only once.
+    pub fn lead_next_group(&mut self, voters: usize, term: Term) {
+        let RaftRole::Leader(leader) = &mut self.role else {
+            return;
+        };
+        let follower = Progress {
+            sent_index: self.log.last_index(),
+            ..Progress::default()
+        };
+        leader.followers = vec![follower; voters];
+        self.me = term.voter;
+        self.voters = voters;
+        self.term = term;
+        self.log_term = term;
+        self.election = Election::new(self.me, voters, quorum(voters));
+        self.election.on_campaign();
+    }
+
     /// The terms and all entries are on disk, so a leader counts itself among those that have them.
     pub fn handle_synced(&mut self) {
         if let RaftRole::Leader(leader) = &mut self.role {

@@ -132,6 +132,8 @@ enum Phase<M: StateMachine> {
 pub struct Seat<M: StateMachine> {
     me: Voter,
     seats: u8,
+    /// The wall clock's milliseconds, in the units of the voters' numbers.
+    clock: u64,
     may_bootstrap: bool,
     phase: Phase<M>,
     /// For how many ticks it has been in this phase without a quorum.
@@ -166,6 +168,7 @@ impl<M: StateMachine> Seat<M> {
         Seat {
             me,
             seats,
+            clock: number,
             may_bootstrap: true,
             phase: Phase::Free,
             waited_ticks: 0,
@@ -205,12 +208,16 @@ impl<M: StateMachine> Seat<M> {
         self.wake();
     }
 
+    pub(crate) fn set_clock(&mut self, clock: u64) {
+        self.clock = clock;
+    }
+
     /// The current name of this voter.
     pub fn voter(&self) -> Voter {
         self.me
     }
 
-    /// The configured number of seats.
+    /// The number of seats that it asks for.
     pub fn seats(&self) -> u8 {
         self.seats
     }
@@ -636,7 +643,7 @@ impl<M: StateMachine> Seat<M> {
         self.may_have_predecessor = self.durable.roster.group.is_some();
         self.durable.roster = Roster::of(Configuration::of(id, &members));
         let has_directory = self.directory.is_some();
-        self.durable.update_from(&state, has_directory);
+        self.durable.update_from(&state, has_directory, self.clock);
         let Some(index) = members.iter().position(|member| *member == self.me) else {
             return self.become_free();
         };

@@ -97,7 +97,7 @@ impl fmt::Display for WaitReason {
             WaitReason::Joining => f.write_str("the running electors have not admitted it yet"),
             WaitReason::Surplus(size) => write!(
                 f,
-                "the running group of {size} does not have this seat: it grows when all its members were started with the same number of seats, and all seats are taken"
+                "the group of {size} does not have this seat: add the seat with `rolecast electors resize`, or stop this node"
             ),
             WaitReason::GroupWithoutQuorum => write!(
                 f,

@@ -146,6 +146,11 @@ impl Elector {
         self.seat.set_taken(taken);
     }
 
+    /// Asks for another number of seats. The group changes its size once all its members agree.
+    pub fn set_seats(&mut self, seats: u8) {
+        self.seat.set_seats(seats);
+    }
+
     /// This node is about to shut down; it votes meanwhile, in case the group shrinks without it.
     pub fn announce_leaving(&mut self) {
         self.seat.announce_leaving();

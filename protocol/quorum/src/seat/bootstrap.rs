@@ -37,7 +37,7 @@ impl<M: StateMachine> Seat<M> {
             return false;
         }
         if self.recovery.is_none_or(|known| known.seats != seats) {
-            self.durable.skip_ahead();
+            self.durable.skip_ahead(self.clock);
             self.become_free();
         }
         let ticks_left = RECOVERY_TICKS;
@@ -141,6 +141,9 @@ impl<M: StateMachine> Seat<M> {
         }
         if !self.may_bootstrap {
             return Err(WaitReason::SeatWasTaken);
+        }
+        if self.me.seat > self.seats {
+            return Err(WaitReason::Surplus(self.seats.into()));
         }
         let wait_reason = match self.all_seats() {
             Ok(all) => return Ok(all),

@@ -6,6 +6,29 @@ use crate::machine::{Entry, StateMachine};
 use crate::voter::Voter;
 
 impl<M: StateMachine> Seat<M> {
+    /// Asks for another number of seats, as if the process had been started with it.
+    pub(crate) fn set_seats(&mut self, seats: u8) {
+        self.seats = seats;
+        self.wake();
+    }
+
+    /// The size of a working group, if one of its members asks for that. After a recovery, a group is smaller than its members want.
+    pub fn settled_seats(&self) -> Option<u8> {
+        if self.has_quorum() {
+            let members = self
+                .peers
+                .reachable()
+                .filter(|peer| self.is_member(peer.voter));
+            let mut asked = members.map(|peer| peer.presence.seats).chain([self.seats]);
+            return asked.find(|seats| has_seats(self.members(), *seats));
+        }
+        self.peers.reachable().find_map(|peer| {
+            let status = peer.status.as_ref().filter(|status| status.has_quorum)?;
+            let group = status.durable.roster.group.as_ref()?;
+            Some(peer.presence.seats).filter(|seats| has_seats(&group.members, *seats))
+        })
+    }
+
     /// Whether the group may need this voter's vote to shrink, because a member is configured with too few seats to include this one.
     pub fn may_be_shrunk_away(&self) -> bool {
         let mut members = self
@@ -96,4 +119,9 @@ impl<M: StateMachine> Seat<M> {
             configured.all(|(seat, seats, leaves)| seats == fewest || leaves && seat > fewest);
         (agree && fewest > 0).then_some(fewest)
     }
+}
+
+/// Whether these members have exactly the seats from 1 to this number.
+fn has_seats(members: &[Voter], seats: u8) -> bool {
+    members.iter().map(|member| member.seat).eq(1..=seats)
 }

@@ -133,7 +133,8 @@ impl<M: StateMachine> Seat<M> {
     pub(super) fn remember_state(&mut self) {
         if let Phase::Member(group) = &self.phase {
             let state = group.replica.state();
-            self.durable.update_from(state, self.directory.is_some());
+            self.durable
+                .update_from(state, self.directory.is_some(), self.clock);
         }
     }
 

@@ -107,6 +107,27 @@ fn a_lost_majority_waits_for_its_operator_and_then_grows_back() {
 }
 
 #[test]
+fn fences_rise_when_the_electors_are_rebuilt_after_a_recovery() {
+    check(|sim| async move {
+        let mut nodes = mesh(&sim, 0).await;
+        sim.crash(2);
+        nodes[1] = elector(sim.builder_at(1), 2, 3, "empty").await;
+        sim.until(secs(60), async || nodes[0].recover_electors().await.is_ok())
+            .await;
+        let mut role = nodes[0].register_unique("db").await.unwrap();
+        let fence = owned(&mut role).await.fence();
+        sim.crash(0);
+        sim.crash(1);
+        for (place, seat) in (1..=3).enumerate() {
+            let directory = format!("rebuilt-{seat}");
+            nodes[place] = elector(sim.builder_at(place), seat, 3, &directory).await;
+        }
+        let mut role = nodes[0].register_unique("db").await.unwrap();
+        assert!(owned(&mut role).await.fence() > fence);
+    });
+}
+
+#[test]
 fn a_survivor_and_a_restarted_elector_are_a_majority() {
     check(|sim| async move {
         let mut nodes = mesh(&sim, 0).await;
