@@ -20,6 +20,7 @@
 //! | `orders.rs` | this node's messages that wait for their positions |
 //! | `feeds.rs` | the inboxes that receive ordered messages |
 //! | `seat.rs` | how a node becomes an elector |
+//! | `size.rs` | the number of seats that it asks for |
 //! | `voting.rs` | an elector's task |
 //! | `local.rs` | what that task shares with its node, and tells its operator |
 //! | `store.rs` | its file in the state directory |
@@ -33,6 +34,7 @@ pub(crate) mod owners;
 mod queries;
 pub(crate) mod recovery;
 mod seat;
+pub(crate) mod size;
 mod state;
 mod store;
 pub(crate) mod total_order;
@@ -42,6 +44,7 @@ mod voting;
 use rolecast_membership::RoleName;
 
 pub(crate) use agent::Agent;
+pub(crate) use local::{KeeperNeeds, OwnSeat, Seating};
 pub(crate) use seat::{SeatNumber, serve};
 pub(crate) use state::Electors;
 pub(crate) use store::Store;

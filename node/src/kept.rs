@@ -1,7 +1,8 @@
 //! Kept messages: on disk until a consumer has dealt with them.
 //!
-//! An elector with a store is also a keeper ([`rolecast_kept`]), and holds a role that is named after its seat, `rolecast:keeper:2`.
-//! It receives queries as requests, and the messages of other keepers as anycasts. The leader hands messages out as a client of [queues](crate::Queue).
+//! An elector with a store is also a keeper ([`rolecast_kept`]), and holds the role `rolecast:keeper:any`, under which its node is addressed.
+//! Nodes of earlier releases know only the role of each seat, such as `rolecast:keeper:2`, which one keeper holds for them.
+//! A keeper receives queries as requests, and the messages of other keepers as messages. The leader hands messages out as a client of [queues](crate::Queue).
 //! This layer sends and receives with the public API, and takes everything else from [`Core`].
 //!
 //! | file | contents |
@@ -14,10 +15,12 @@
 //! | `admission.rs` | a worker's check-ins with the leader |
 //! | `handle.rs` | the API that reads, purges, revives and limits a role's messages |
 //! | `info.rs` | the API that lists roles and keepers, and recovers a store |
+//! | `resize.rs` | the API that changes the number of seats, and readmits a keeper |
 //! | `backup.rs` | the API that copies a store |
 //! | `error.rs` | the error of all of these |
 //! | `batching.rs` | the task that sends this node's messages, a batch at a time |
-//! | `client.rs` | how a query finds the leader |
+//! | `client.rs` | how a query is repeated until the leader answers |
+//! | `finding.rs` | where the keepers are, and which one leads |
 //! | `keeping.rs` | a keeper's task, between the mesh and its thread |
 //! | `thread.rs` | that thread, which alone touches the disk |
 //! | `notices.rs` | what that thread logs for operators |
@@ -33,6 +36,7 @@ mod consumer;
 mod delivering;
 mod directory;
 mod error;
+mod finding;
 mod handle;
 mod info;
 mod keeping;
@@ -40,6 +44,7 @@ mod notices;
 mod options;
 mod pulse;
 mod queues;
+mod resize;
 mod sending;
 mod thread;
 mod ticket;
@@ -54,9 +59,10 @@ pub use self::error::KeptError;
 pub use self::handle::{
     DeadLetter, DeadLetters, Kept, KeptMessage, KeptMessages, Purge, SendAgain,
 };
-pub use self::info::{ConsumerInfo, KeeperInfo, KeptInfo, StoreRecovery};
+pub use self::info::{ConsumerInfo, KeeperInfo, KeeperStanding, KeptInfo, StoreRecovery};
 pub(crate) use self::keeping::serve;
 pub use self::options::{JobOptions, KeepOptions, Spelling};
+pub use self::resize::{ReadmitError, ResizeElectors, ResizeError, ResizeStep, Resized};
 pub use self::sending::{KEPT_BYTES_MAX, KeptChannel, KeptMulticast, KeptSubmit};
 pub(crate) use self::thread::OpenStore;
 pub use self::ticket::{KeptReceipt, KeptTicket};
@@ -66,7 +72,7 @@ use crate::node::layer::Core;
 /// This layer's state in one node.
 #[derive(Default)]
 pub(crate) struct Keepers {
-    leader: client::KnownLeader,
+    leader: finding::KnownLeader,
     unsent: batching::Unsent,
     /// The state of this node's keeper, if it is one.
     own: std::sync::Mutex<Option<KeeperStatus>>,
@@ -91,11 +97,16 @@ impl Keepers {
     }
 }
 
-fn keeper_role(seat: u8) -> RoleName {
-    RoleName::new(&format!("{KEEPER_PREFIX}{seat}")).expect("it is made of letters and digits")
+/// The role of the keeper that stands for a seat, or that of all keepers.
+fn keeper_role(seat: Option<u8>) -> RoleName {
+    let name = match seat {
+        Some(seat) => format!("{KEEPER_PREFIX}{seat}"),
+        None => format!("{KEEPER_PREFIX}any"),
+    };
+    RoleName::new(&name).expect("it is made of letters and digits")
 }
 
-fn keeper_channel(core: &Core, seat: u8) -> Channel {
+fn keeper_channel(core: &Core, seat: Option<u8>) -> Channel {
     core.channel(Ok(keeper_role(seat)))
 }
 

@@ -93,10 +93,10 @@ pub use jobs::{
 #[doc(hidden)]
 pub use kept::{Admission, JobOptions, KeepOptions, Spelling};
 pub use kept::{
-    BackupStore, ConsumerInfo, DeadLetter, DeadLetters, KEPT_BYTES_MAX, KeeperInfo, Kept,
-    KeptChannel, KeptError, KeptInfo, KeptMessage, KeptMessages, KeptMulticast, KeptReceipt,
-    KeptStart, KeptSubmit, KeptTicket, Purge, SendAgain, StartKeptWorker, StoreBackup,
-    StoreRecovery, Subscribe,
+    BackupStore, ConsumerInfo, DeadLetter, DeadLetters, KEPT_BYTES_MAX, KeeperInfo, KeeperStanding,
+    Kept, KeptChannel, KeptError, KeptInfo, KeptMessage, KeptMessages, KeptMulticast, KeptReceipt,
+    KeptStart, KeptSubmit, KeptTicket, Purge, ReadmitError, ResizeElectors, ResizeError,
+    ResizeStep, Resized, SendAgain, StartKeptWorker, StoreBackup, StoreRecovery, Subscribe,
 };
 pub use messaging::calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
 pub use messaging::calls::request_all::{Answer, Answers, RequestAll};

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
+use rolecast_kept::Format;
 use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record};
 use rolecast_protocol::{Config, Engine, Limits};
 use rolecast_transport::{NodeKey, Transport, TransportConfig};
@@ -18,6 +19,7 @@ use tokio::sync::oneshot;
 use tracing::subscriber::NoSubscriber;
 use tracing::{Instrument as _, dispatcher};
 
+use crate::electors::size::Size;
 use crate::electors::{Agent, Electors, SeatNumber, Store, serve};
 use crate::error::StartError;
 use crate::jobs::Backlogs;
@@ -118,6 +120,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         }
         None => None,
     };
+    let elector = elector.map(|flag| (flag.seat, Size::at_start(flag, store.as_ref())));
     let kept_store = open_store(&mut builder, elector, &mut surroundings).await?;
     let epoch = next_epoch(state.clone(), &mut surroundings).await?;
 
@@ -189,11 +192,11 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
                 .instrument(span.clone()),
         );
     }
-    if let Some(store) = kept_store {
-        tasks.spawn(kept::serve(Core::new(&shared), store).instrument(span.clone()));
+    if let Some((seat, size)) = elector {
+        tasks.spawn(serve(Core::new(&shared), seat, size, store, seed).instrument(span.clone()));
     }
-    if let Some(number) = elector {
-        tasks.spawn(serve(Core::new(&shared), number, store, seed).instrument(span));
+    if let Some(store) = kept_store {
+        tasks.spawn(kept::serve(Core::new(&shared), store).instrument(span));
     }
     Ok(Node::new(shared, addr))
 }
@@ -292,7 +295,7 @@ async fn elector_store(
 /// Opens the directory for kept messages, if the builder names one.
 async fn open_store(
     builder: &mut NodeBuilder,
-    elector: Option<SeatNumber>,
+    elector: Option<(u8, Size)>,
     surroundings: &mut Surroundings,
 ) -> Result<Option<OpenStore>, StartError> {
     let Some(path) = builder.store.take() else {
@@ -302,15 +305,26 @@ async fn open_store(
         let problem = problem.to_owned();
         Err(StartError::Store { path, problem })
     };
-    let Some(SeatNumber { seat, seats }) = elector else {
+    let Some((seat, size)) = elector else {
         return refuse(
             path,
             "only an elector keeps messages: make this node one, such as 1/1 on a single machine",
         );
     };
+    let format_max = match builder.store_format {
+        Some(2) => Format::V2,
+        Some(3) | None => Format::V3,
+        Some(_) => {
+            return refuse(
+                path,
+                "a store can stay on format 2, that of release 0.1.3, or have format 3",
+            );
+        }
+    };
     let config = rolecast_kept::Config {
         seat,
-        seats,
+        seats: size.seats,
+        format_max,
         bytes_max: builder.store_bytes_max,
         seed: surroundings.engine_seed(),
     };

@@ -7,6 +7,7 @@ use rolecast_quorum::{Counts, Query, Request, Seats, Status};
 
 use super::elector_role;
 use super::queries::statuses;
+use super::size::claim_role;
 use crate::Node;
 use crate::error::JoinError;
 use crate::runtime::encode;
@@ -38,7 +39,7 @@ pub(super) const CLOCK_HEADER: &str = "unix-ms";
 pub struct ElectorInfo {
     /// Which seat it has, from 1.
     pub seat: u8,
-    /// How many seats the elector is configured with; 0 if it does not answer.
+    /// How many seats the elector asks for, which follows a [resize](Node::resize_electors); 0 if it does not answer.
     pub seats: u8,
     /// The node.
     pub node: NodeId,
@@ -56,6 +57,8 @@ pub struct ElectorInfo {
     pub group: Vec<u8>,
     /// Why it is not a full member of a working group, and what to do about that.
     pub reason: Option<String>,
+    /// The other nodes that were started with this seat, and wait for it.
+    pub waiting: Vec<NodeId>,
 }
 
 /// The elector on this node; see [`Node::own_elector`].
@@ -100,8 +103,14 @@ impl Node {
         for (seat, status) in statuses {
             let role = elector_role(seat);
             let holds = |roles: &[RoleName]| roles.contains(&role);
-            let holder = members.iter().find(|member| holds(&member.roles));
-            electors.extend(holder.map(|holder| describe(seat, holder.id, status)));
+            let Some(holder) = members.iter().find(|member| holds(&member.roles)) else {
+                continue;
+            };
+            let claim = claim_role(seat);
+            let others = members.iter().filter(|member| member.id != holder.id);
+            let waiting = others.filter(|member| member.roles.contains(&claim));
+            let waiting = waiting.map(|member| member.id).collect();
+            electors.push(describe(seat, holder.id, status, waiting));
         }
         electors
     }
@@ -148,7 +157,7 @@ pub(super) fn state_of(status: &Status) -> ElectorState {
     }
 }
 
-fn describe(seat: u8, node: NodeId, status: Option<Status>) -> ElectorInfo {
+fn describe(seat: u8, node: NodeId, status: Option<Status>, waiting: Vec<NodeId>) -> ElectorInfo {
     let state = status.as_ref().map_or(ElectorState::Silent, state_of);
     let health = status.as_ref().and_then(|status| status.health.as_ref());
     let members = status.iter().flat_map(|status| &status.members);
@@ -174,5 +183,6 @@ fn describe(seat: u8, node: NodeId, status: Option<Status>) -> ElectorInfo {
         channels,
         group: Seats::iter(group).collect(),
         reason,
+        waiting,
     }
 }

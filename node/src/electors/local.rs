@@ -8,7 +8,9 @@ use rolecast_quorum::{Elector, SEATS_MAX, WaitReason};
 use tokio::sync::oneshot;
 
 use super::info::{ElectorState, OwnElector, state_of};
+use super::size::GroupSize;
 use crate::error::ClosedReason;
+use crate::runtime::watch;
 
 /// A wait reason is logged once it has lasted this long, and a lost majority sooner.
 const LOGGED_AFTER: Duration = Duration::from_secs(4);
@@ -24,8 +26,54 @@ pub(super) struct Deferred {
 }
 
 /// The state of this node's elector, for other tasks.
-#[derive(Default)]
-pub(crate) struct LocalElector(Mutex<Inner>);
+pub(crate) struct LocalElector {
+    inner: Mutex<Inner>,
+    pub(super) seat: watch::Sender<OwnSeat>,
+    pub(super) group_size: watch::Sender<Option<GroupSize>>,
+    pub(super) keeper_needs: watch::Sender<KeeperNeeds>,
+}
+
+/// What a node's elector and its keeper have in common.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OwnSeat {
+    /// The number of seats that the node asks for.
+    pub(crate) seats: u8,
+    /// The same for its elector, unless that has lost its seat.
+    pub(super) elector_seats: u8,
+    pub(crate) seating: Seating,
+    /// Whether the node's shutdown waits for its seat to be removed.
+    pub(crate) is_leaving: bool,
+}
+
+/// Whether a node's elector has its seat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Seating {
+    /// The node is looking for its mesh, in which the seat may be taken.
+    #[default]
+    Looking,
+    Waiting,
+    Seated,
+}
+
+/// What a node's keeper asks of its elector.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeeperNeeds {
+    /// Its machine was replaced, so the elector should not take the seat from the successor's.
+    pub(crate) is_retired: bool,
+    /// The keepers need its vote to remove its seat.
+    pub(crate) delays_shutdown: bool,
+}
+
+impl Default for LocalElector {
+    fn default() -> Self {
+        LocalElector {
+            inner: Mutex::default(),
+            seat: watch::Sender::new(OwnSeat::default()),
+            group_size: watch::Sender::new(None),
+            keeper_needs: watch::Sender::new(KeeperNeeds::default()),
+        }
+    }
+}
 
 #[derive(Default)]
 struct Inner {
@@ -38,17 +86,27 @@ struct Inner {
 
 impl LocalElector {
     /// Marks the node as an elector.
-    pub(crate) fn open(&self) {
+    pub(crate) fn open(&self, seats: u8) {
+        self.seat.send_modify(|own| {
+            own.seats = seats;
+            own.elector_seats = seats;
+        });
         self.wait("it is looking for the mesh".to_owned());
     }
 
     pub(super) fn wait_for_seat(&self, holder: NodeId) {
+        self.set_seating(Seating::Waiting);
         self.wait(format!(
             "node {holder} has its seat: this one votes when that one is gone"
         ));
     }
 
-    fn wait(&self, reason: String) {
+    pub(super) fn set_seating(&self, seating: Seating) {
+        let change = |own: &mut OwnSeat| std::mem::replace(&mut own.seating, seating) != seating;
+        self.seat.send_if_modified(change);
+    }
+
+    pub(super) fn wait(&self, reason: String) {
         self.lock().own = Some(OwnElector {
             state: ElectorState::Waits,
             is_ready: false,
@@ -85,7 +143,7 @@ impl LocalElector {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // Each field is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -10,6 +10,8 @@ use rolecast_quorum::{ElectorConfig, Query, SEATS_MAX};
 use tokio::time::{sleep, timeout};
 
 use super::agent::ask;
+use super::local::Seating;
+use super::size::{self, Size};
 use super::voting::{ElectorTask, End};
 use super::{Store, elector_role};
 use crate::Inbox;
@@ -28,6 +30,8 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Fits the uncommitted tail of the log and the entries kept for a voter that lags a little, with a margin.
 const PACKET_BYTES_MAX: usize = 12 << 20;
+
+const RETIRED: &str = "its keeper is retired, so it leaves the seat to the node that has replaced it: see `rolecast kept`";
 
 /// Which elector a node is, and how many there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,15 +77,19 @@ impl SeatNumber {
 /// Makes the node an elector, and returns the task that votes until the node is closed.
 pub(crate) fn serve(
     core: Core,
-    number: SeatNumber,
+    seat: u8,
+    size: Size,
     store: Option<Store>,
     seed: u64,
 ) -> impl Future<Output = ()> {
-    core.electors().local.open();
-    vote(core, number, store, seed)
+    core.electors().local.open(size.seats);
+    async move {
+        let sizing = size::follow(core.clone(), seat, size, store.clone());
+        tokio::join!(biased; sizing, vote(core, seat, store, seed));
+    }
 }
 
-async fn vote(core: Core, number: SeatNumber, mut store: Option<Store>, mut seed: u64) {
+async fn vote(core: Core, seat: u8, mut store: Option<Store>, mut seed: u64) {
     if core.is_joining() {
         let mut has_peers = core.watch_has_peers();
         // The others may start at this moment too.
@@ -93,13 +101,16 @@ async fn vote(core: Core, number: SeatNumber, mut store: Option<Store>, mut seed
     }
     // The epoch exceeds that of every process that had the seat before.
     let mut started = core.epoch().0;
-    while let Some((inbox, only_joins)) = take_seat(&core, number).await {
+    while let Some((inbox, only_joins)) = take_seat(&core, seat).await {
+        let local = &core.electors().local;
+        local.set_seating(Seating::Seated);
+        let seats = local.seat.borrow().elector_seats;
         let config = ElectorConfig {
             node: Some(core.id()),
             timing: core.electors().timing,
             directory: store.as_ref().map(Store::directory),
             only_joins,
-            ..ElectorConfig::new(number.seat, number.seats, started, seed)
+            ..ElectorConfig::new(seat, seats, started, seed)
         };
         match ElectorTask::new(&core, config, store.as_mut())
             .run(inbox)
@@ -107,10 +118,11 @@ async fn vote(core: Core, number: SeatNumber, mut store: Option<Store>, mut seed
         {
             End::Closed => return,
             End::Displaced => tracing::warn!(
-                seat = number.seat,
+                seat,
                 "another node has this elector's seat: this one stops voting until that node is gone"
             ),
         }
+        local.set_seating(Seating::Waiting);
         started += 1;
         seed = seed.wrapping_add(1);
     }
@@ -119,8 +131,9 @@ async fn vote(core: Core, number: SeatNumber, mut store: Option<Store>, mut seed
 /// Waits until no other node has the seat, and takes it; `None` if the node is closed.
 ///
 /// The flag says whether that node may still be voting: it answered during the wait, and was declared failed instead of leaving.
-async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
-    let SeatNumber { seat, seats } = number;
+async fn take_seat(core: &Core, seat: u8) -> Option<(Inbox, bool)> {
+    let local = &core.electors().local;
+    let mut keeper = local.keeper_needs.subscribe();
     let role = elector_role(seat);
     let channel = core.channel(Ok(role.clone()));
     let mut changes = channel.holder_changes().ok()?;
@@ -129,6 +142,15 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
     loop {
         let holders = channel.holders().await.ok()?;
         let Some(holder) = holders.iter().find(|holder| **holder != core.id()) else {
+            if holders.is_empty() && has_warned && keeper.borrow_and_update().is_retired {
+                local.wait(RETIRED.to_owned());
+                tokio::select! {
+                    biased;
+                    change = changes.next() => drop(change?),
+                    _ = keeper.changed() => {}
+                }
+                continue;
+            }
             if holders.is_empty() {
                 break;
             }
@@ -142,8 +164,8 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
                 %holder,
                 "this elector's seat is taken: this node votes when the other one is gone; stop that, or start this one with another seat"
             );
-            core.electors().local.wait_for_seat(*holder);
         }
+        local.wait_for_seat(*holder);
         has_warned = true;
         tokio::select! {
             biased;
@@ -151,9 +173,10 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
             () = responds(core, seat), if !was_alive => was_alive = true,
         }
     }
-    let only_joins = was_alive && core.electors().local.has_failed(seat);
+    let only_joins = was_alive && local.has_failed(seat);
     match core.hold(role, 0).await {
         Ok(inbox) => {
+            let seats = local.seat.borrow().elector_seats;
             tracing::info!(seat, seats, "this node is an elector");
             Some((inbox, only_joins))
         }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::agent::AgentCommand;
 use super::feeds::register_role;
-use super::local::LocalElector;
+use super::local::{KeeperNeeds, LocalElector, OwnSeat};
 use super::queries::wait_for_owner;
 use super::seat_of;
 use crate::error::{ClosedReason, RegisterError};
@@ -77,6 +77,15 @@ impl Electors {
 
     pub(crate) fn watch_seats(&self) -> watch::Receiver<u8> {
         self.seats.subscribe()
+    }
+
+    pub(crate) fn watch_own_seat(&self) -> watch::Receiver<OwnSeat> {
+        self.local.seat.subscribe()
+    }
+
+    pub(crate) fn set_keeper_needs(&self, needs: KeeperNeeds) {
+        let change = |known: &mut KeeperNeeds| std::mem::replace(known, needs) != needs;
+        self.local.keeper_needs.send_if_modified(change);
     }
 
     /// Whether this node has ever known of an elector.

@@ -29,6 +29,7 @@ use rolecast_quorum::{
     Configuration, Directory, DirectoryId, DurableState, LeaseLength, UsedChannels, Voter,
 };
 
+use super::size::Size;
 use crate::error::StartError;
 use crate::node::layer::{StateDir, beside_the_runtime, read};
 
@@ -36,6 +37,7 @@ const FILE: &str = "elector";
 const USED_FILE: &str = "elector-channels";
 const STOPPED_FILE: &str = "elector-stopped";
 const BOOT_FILE: &str = "elector-boot";
+const SIZE_FILE: &str = "elector-seats";
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 const HEADER: &str = "rolecast elector 1";
 
@@ -48,6 +50,8 @@ pub(crate) struct Store {
     pub(super) was_stopped: bool,
     /// The kernel's boot id; empty where there is none.
     boot_id: String,
+    /// What the file `elector-seats` held at the start; see `size.rs`.
+    size: Option<Size>,
 }
 
 #[derive(Clone, Debug)]
@@ -67,14 +71,16 @@ impl Store {
             state.file(STOPPED_FILE),
             state.file(BOOT_FILE),
             PathBuf::from(BOOT_ID_PATH),
+            state.file(SIZE_FILE),
         ];
-        let [text, used, stopped, voted_in, boot_id] =
+        let [text, used, stopped, voted_in, boot_id, size] =
             beside_the_runtime(move || files.map(|file| read(&file))).await;
         let mut store = Store::new(Medium::Real(state), path, text?, random)?;
         // Without a boot id, a kill counts as a power cut.
         store.boot_id = boot_id.ok().flatten().unwrap_or_default();
         let was_killed = voted_in?.is_some_and(|id| !id.is_empty() && id == store.boot_id);
         store.was_stopped = was_killed || stopped?.is_some_and(|text| !text.is_empty());
+        store.size = size?.as_deref().and_then(Size::parse);
         Ok(store.with_used(used?.as_deref()))
     }
 
@@ -86,7 +92,9 @@ impl Store {
     ) -> Result<Self, StartError> {
         let text = disk.read(&path);
         let used = disk.read(&path.join(USED_FILE));
-        let store = Store::new(Medium::Simulated(disk, path.clone()), path, text, random)?;
+        let size = disk.read(&path.join(SIZE_FILE));
+        let mut store = Store::new(Medium::Simulated(disk, path.clone()), path, text, random)?;
+        store.size = size.as_deref().and_then(Size::parse);
         Ok(store.with_used(used.as_deref()))
     }
 
@@ -116,12 +124,26 @@ impl Store {
             directory,
             was_stopped: false,
             boot_id: String::new(),
+            size: None,
         })
     }
 
     /// The directory as it was last written.
     pub(super) fn directory(&self) -> Directory {
         self.directory.clone()
+    }
+
+    pub(super) fn size(&self) -> Option<Size> {
+        self.size
+    }
+
+    /// Whether the elector has ever known of a group.
+    pub(super) fn has_group(&self) -> bool {
+        self.directory.stored.roster.group.is_some()
+    }
+
+    pub(super) async fn write_size(&self, size: Size) -> io::Result<()> {
+        self.write_file(SIZE_FILE, size.render()).await
     }
 
     /// Writes and syncs the files that have changed; returns the updated store.

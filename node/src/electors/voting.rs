@@ -17,6 +17,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use super::agent::ask;
 use super::info::CLOCK_HEADER;
 use super::local::{CANNOT_WRITE, Deferred, Reporter, report_failed_write, report_rival};
+use super::size::GroupSize;
 use super::{Store, elector_role};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -36,6 +37,8 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 const REWRITE_AFTER: Duration = Duration::from_secs(1);
 /// The pause between two queries to another holder of the seat.
 const COMPARE_AFTER: Duration = Duration::from_millis(100);
+/// A group whose members all ask for another size has it within this time.
+const RESIZED_WITHIN: Duration = Duration::from_secs(2);
 /// The longest delay of a shutdown, while the group shrinks or a write ends.
 const LEAVES_WITHIN: Duration = Duration::from_millis(1_500);
 
@@ -94,8 +97,12 @@ pub(super) struct ElectorTask<'a> {
     seats: Vec<Channel>,
     responders: BTreeMap<QueryId, Responder>,
     queries: u64,
-    /// The group size of the last warning about a mismatch with this node's configuration.
-    other_size: usize,
+    /// The size of the group.
+    size: usize,
+    /// When that or the node's number of seats last changed.
+    resized_at: Time,
+    /// Whether it was logged that this differs from the node's number of seats.
+    is_size_logged: bool,
     in_flight: FutureSet<Finished>,
     packets_in_flight: [usize; SEATS_MAX as usize + 1],
     /// The other holders of the seat that are being asked.
@@ -125,7 +132,9 @@ impl<'a> ElectorTask<'a> {
             seats: (0..=SEATS_MAX).map(to).collect(),
             responders: BTreeMap::new(),
             queries: 0,
-            other_size: 0,
+            size: 0,
+            resized_at: Time::ZERO,
+            is_size_logged: false,
             in_flight: FutureSet::new(),
             packets_in_flight: [0; SEATS_MAX as usize + 1],
             rivals: Vec::new(),
@@ -165,6 +174,7 @@ impl<'a> ElectorTask<'a> {
         };
         let mut stopping = self.core.watch_stopping();
         let mut taken = self.core.electors().watch_seats();
+        let mut own_seat = self.core.electors().watch_own_seat();
         let mut items = Vec::new();
         loop {
             let due = (self.core.clock()).instant_with_sleep(self.elector.poll_timeout());
@@ -186,6 +196,11 @@ impl<'a> ElectorTask<'a> {
                     taken.mark_unchanged();
                     self.elector.set_taken(self.core.electors().seats().into_iter().collect());
                 }
+                _ = own_seat.changed() => {
+                    let seats = own_seat.borrow_and_update().elector_seats;
+                    self.elector.set_seats(seats);
+                    self.resized_at = self.core.clock().now_with_sleep();
+                }
                 change = holders.next() => {
                     if change.is_none() {
                         return End::Closed;
@@ -205,7 +220,7 @@ impl<'a> ElectorTask<'a> {
                 self.on_item(item);
             }
             self.carry_out();
-            self.compare_sizes();
+            self.compare_sizes(now);
             self.advance_leaving(now);
             self.reporter
                 .report(now, &self.elector, &self.core.electors().local);
@@ -314,6 +329,8 @@ impl<'a> ElectorTask<'a> {
 
     fn begin_leaving(&mut self, deferred: Deferred) {
         self.elector.announce_leaving();
+        let own = &self.core.electors().local.seat;
+        own.send_modify(|own| own.is_leaving = true);
         let until = self.core.clock().now_with_sleep() + LEAVES_WITHIN.min(deferred.patience);
         self.leaving = Leaving::Until(until, deferred);
     }
@@ -327,7 +344,8 @@ impl<'a> ElectorTask<'a> {
             }
             Leaving::Until(until, _) => {
                 let is_sent = !self.is_writing && self.packets_in_flight[1] == 0;
-                let is_out = seat.group().is_none() && is_sent;
+                let keeper = *self.core.electors().local.keeper_needs.borrow();
+                let is_out = seat.group().is_none() && is_sent && !keeper.delays_shutdown;
                 if is_out || now >= *until {
                     self.resume_shutdown();
                 }
@@ -350,19 +368,30 @@ impl<'a> ElectorTask<'a> {
         }
     }
 
-    /// Warns if the group's size differs from this node's configuration.
-    fn compare_sizes(&mut self) {
+    /// Tells the node the size of the group, and warns if that stays different from what the node asks for.
+    fn compare_sizes(&mut self, now: Time) {
         let seat = self.elector.seat();
+        let settled = seat.settled_seats().map(|seats| GroupSize {
+            seats,
+            is_member: seat.has_quorum(),
+        });
+        let known = &self.core.electors().local.group_size;
+        known.send_if_modified(|known| std::mem::replace(known, settled) != settled);
         let told = usize::from(seat.seats());
         let size = seat.members().len();
-        if size != self.other_size && size != told && size > 0 {
+        if std::mem::replace(&mut self.size, size) != size {
+            self.resized_at = now;
+            self.is_size_logged = false;
+        }
+        let is_lasting = now.since(self.resized_at) >= RESIZED_WITHIN;
+        if size != told && size > 0 && is_lasting && !self.is_size_logged {
+            self.is_size_logged = true;
             tracing::warn!(
                 told,
                 size,
-                "the size of the group differs from this elector's number of seats: it changes once all electors have been restarted with the same number"
+                "the size of the group differs from this elector's number of seats: correct its `--elector`, or run `rolecast electors resize`"
             );
         }
-        self.other_size = size;
     }
 
     fn on_item(&mut self, item: InboxItem) {

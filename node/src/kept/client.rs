@@ -1,42 +1,25 @@
-//! How a query finds the leading keeper.
-//!
-//! A node that knows no leader asks all seats for their status, which changes nothing. Only a seat that says it leads gets the query.
-//! So while the keepers are down, a message is known not to be stored.
+//! How a query is repeated until the leading keeper answers it.
 
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{ConsumerId, DEFAULT_CONSUMER, KeeperStatus, Query, Reply, Trouble};
-use rolecast_membership::{INTERNAL_PREFIX, NodeId, Right, RoleName, RoleNameError};
-use rolecast_quorum::SEATS_MAX;
-use tokio::sync::Mutex;
+use rolecast_kept::{ConsumerId, DEFAULT_CONSUMER, Query, Reply, Trouble};
+use rolecast_membership::{INTERNAL_PREFIX, Right, RoleName, RoleNameError};
 use tokio::time::Instant;
 
+use super::finding::Address;
 use super::{KeptError, keeper_channel};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
-use crate::runtime::future_set::FutureSet;
 
 /// The timeout of a first attempt. It doubles with each one that gets no reply, for slow links and disks.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(1_500);
 const DOUBLINGS_MAX: u32 = 3;
-/// The timeout of a query for a keeper's status.
-const STATUS_WITHIN: Duration = Duration::from_millis(750);
 /// The time between two attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
-
-/// What a node knows of the leader.
-#[derive(Default)]
-pub(super) struct KnownLeader {
-    /// Its seat; 0 if that is unknown.
-    seat: AtomicU8,
-    /// Held during a search. It has the last failure, which answers the queries that have waited for it.
-    search: Mutex<Option<(Instant, KeptError)>>,
-}
 
 /// The attempts of one query.
 pub(super) struct Attempts {
@@ -47,13 +30,6 @@ pub(super) struct Attempts {
     pub(super) wait: Duration,
     /// Whether the keepers of earlier releases refuse the query, because they do not know it.
     pub(super) needs_upgrade: bool,
-}
-
-/// One seat's answer to a query for its status.
-pub(super) struct Probe {
-    pub(super) seat: u8,
-    pub(super) node: NodeId,
-    pub(super) status: Option<KeeperStatus>,
 }
 
 /// Checks that a role can have kept messages, and that this process may use it.
@@ -157,12 +133,12 @@ impl Attempts {
         deadline: Instant,
     ) -> Result<Reply, KeptError> {
         let leader = &core.keepers().leader;
-        let seat = leader.find(core, deadline).await?;
+        let address = leader.find(core, deadline).await?;
         let within = ANSWERED_WITHIN * (1 << self.unanswered.min(DOUBLINGS_MAX));
         let within = deadline.min(deadline_in(
             within + self.wait + core.electors().timing.slack,
         ));
-        let error = match ask(core, seat, query.clone(), within).await {
+        let error = match ask(core, address, query.clone(), within).await {
             Ok(Reply::Elsewhere(_)) => KeptError::unavailable(Trouble::Electing),
             // This node has checked its rights itself.
             Ok(Reply::Refused) if self.needs_upgrade => return Err(KeptError::NeedsUpgrade),
@@ -176,8 +152,7 @@ impl Attempts {
             self.unanswered += 1;
             self.is_unknown = true;
         }
-        // Another query may have found the next leader.
-        let _ = (leader.seat).compare_exchange(seat, 0, Ordering::Relaxed, Ordering::Relaxed);
+        leader.forget(address);
         Err(error)
     }
 }
@@ -204,16 +179,18 @@ pub(super) fn into_result(reply: Reply) -> Result<Reply, KeptError> {
     })
 }
 
-/// Sends a query to one seat.
+/// Sends a query to one keeper.
 pub(super) async fn ask(
     core: &Core,
-    seat: u8,
+    address: Address,
     query: Bytes,
     deadline: Instant,
 ) -> Result<Reply, KeptError> {
     let within = deadline.saturating_duration_since(Instant::now());
-    match keeper_channel(core, seat)
+    let node = address.node;
+    match keeper_channel(core, address.seat)
         .request(query)
+        .to(node)
         .timeout(within)
         .await
     {
@@ -222,95 +199,10 @@ pub(super) async fn ask(
             Err(error.into())
         }
         Err(error) if error.may_have_arrived() => Err(KeptError::Unknown {
-            reason: format!("keeper {seat} did not answer"),
+            reason: format!("the keeper at node {node} did not answer"),
         }),
         Err(_) => Err(KeptError::unavailable(format!(
-            "keeper {seat} cannot be reached"
+            "the keeper at node {node} cannot be reached"
         ))),
-    }
-}
-
-impl KnownLeader {
-    async fn find(&self, core: &Core, deadline: Instant) -> Result<u8, KeptError> {
-        let known = || Some(self.seat.load(Ordering::Relaxed)).filter(|seat| *seat > 0);
-        if let Some(seat) = known() {
-            return Ok(seat);
-        }
-        let began = Instant::now();
-        let find = async {
-            let mut failure = self.search.lock().await;
-            if let Some(seat) = known() {
-                return Ok(seat);
-            }
-            if let Some((_, error)) = failure.as_ref().filter(|(at, _)| *at > began) {
-                return Err(error.clone());
-            }
-            let found = search(core).await;
-            match &found {
-                Ok(seat) => self.seat.store(*seat, Ordering::Relaxed),
-                Err(error) => *failure = Some((Instant::now(), error.clone())),
-            }
-            found
-        };
-        let found = core.timeout_at(deadline, find).await;
-        found.unwrap_or_else(|| {
-            let last = self.search.try_lock().ok().and_then(|last| last.clone());
-            Err(last.map_or_else(|| KeptError::unavailable(SILENT), |(_, error)| error))
-        })
-    }
-}
-
-const SILENT: &str = "no keeper answers";
-
-/// Asks all seats; returns the leader's, or the most telling reason why there is none.
-async fn search(core: &Core) -> Result<u8, KeptError> {
-    let (mut probes, mut left) = probe_all(core).await?;
-    let mut troubles = Vec::new();
-    while left > 0 {
-        for Probe { seat, status, .. } in probes.next().await {
-            left -= 1;
-            match status {
-                Some(status) if status.is_leader => return Ok(seat),
-                Some(status) => troubles.push(status.trouble.unwrap_or(Trouble::Electing)),
-                None => {}
-            }
-        }
-    }
-    let urgency = |trouble: &Trouble| match trouble {
-        Trouble::Foreign | Trouble::Resized(_) | Trouble::Stopped(_) => 4,
-        Trouble::NeedsRecovery => 3,
-        Trouble::Absent(_) | Trouble::NoMajority => 2,
-        _ => 1,
-    };
-    let worst = troubles.into_iter().max_by_key(urgency);
-    Err(worst.map_or_else(|| KeptError::unavailable(SILENT), KeptError::unavailable))
-}
-
-/// Asks every seat that is taken for its status; returns the answers to come, and their number.
-pub(super) async fn probe_all(core: &Core) -> Result<(FutureSet<Probe>, usize), KeptError> {
-    let mut probes = FutureSet::new();
-    let mut count = 0;
-    for seat in 1..=SEATS_MAX {
-        let holders = keeper_channel(core, seat).holders().await;
-        let holders = holders.map_err(|_| NotSent::Closed(core.closed_reason()))?;
-        let (Some(&node), core) = (holders.first(), core.clone()) else {
-            continue;
-        };
-        count += 1;
-        probes.push(async move {
-            let within = deadline_in(STATUS_WITHIN + core.electors().timing.slack);
-            let status = match ask(&core, seat, encode(&Query::Status), within).await {
-                Ok(Reply::Status(status)) => Some(status),
-                _ => None,
-            };
-            Probe { seat, node, status }
-        });
-    }
-    match count {
-        0 if core.is_joining() => Err(KeptError::unavailable(
-            "this node has not found its mesh: check its seeds and its secret",
-        )),
-        0 => Err(KeptError::NoKeepers),
-        _ => Ok((probes, count)),
     }
 }

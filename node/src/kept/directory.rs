@@ -5,15 +5,16 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use rolecast_kept::{Disk, is_scarcity, lacks_descriptors};
+use rolecast_kept::{Disk, SetAside, is_scarcity, lacks_descriptors};
 
 /// The most files that stay open, and the fewest that do when descriptors are scarce.
 const OPEN_MAX: usize = 32;
 const OPEN_MIN: usize = 4;
 /// The descriptors that are held only to be given up when the process has no others.
 const SPARES: usize = 8;
-/// The beginning of the name of a folder with a damaged store.
+/// The beginning of the name of a folder with a store that was moved aside.
 const DAMAGED: &str = "damaged-";
+const RETIRED: &str = "retired-";
 
 pub(super) struct Directory {
     path: PathBuf,
@@ -188,9 +189,13 @@ impl Disk for Directory {
         fs::remove_file(self.path.join(name))
     }
 
-    fn set_aside(&mut self, names: &[String]) -> io::Result<()> {
+    fn set_aside(&mut self, names: &[String], why: SetAside) -> io::Result<()> {
         self.open.clear();
-        let mut folders = (1_u32..).map(|number| self.path.join(format!("{DAMAGED}{number}")));
+        let (prefix, which) = match why {
+            SetAside::Damaged => (DAMAGED, "damaged"),
+            SetAside::Retired => (RETIRED, "former"),
+        };
+        let mut folders = (1_u32..).map(|number| self.path.join(format!("{prefix}{number}")));
         let folder = folders
             .find(|folder| !folder.exists())
             .expect("there is no end");
@@ -200,7 +205,7 @@ impl Disk for Directory {
         }
         tracing::warn!(
             folder = %folder.display(),
-            "the damaged store was moved aside, and the other keepers fill a new one; delete that folder when they have, or it is deleted when the disk is full"
+            "the {which} store was moved aside, and the other keepers fill a new one; delete that folder when they have, or it is deleted when the disk is full"
         );
         self.with_descriptor(|_| open_directory(&folder))?
             .sync_all()
@@ -211,7 +216,8 @@ impl Disk for Directory {
         for entry in self.with_descriptor(|path| fs::read_dir(path))? {
             let entry = entry?;
             let name = entry.file_name();
-            let number = name.to_str().and_then(|name| name.strip_prefix(DAMAGED));
+            let name = name.to_str().unwrap_or_default();
+            let number = name.strip_prefix(DAMAGED).or(name.strip_prefix(RETIRED));
             let folder = entry.path();
             // One that cannot be deleted leaves the disk as full as it is.
             if number.is_some_and(|number| number.parse::<u32>().is_ok())
@@ -221,7 +227,7 @@ impl Disk for Directory {
             {
                 tracing::warn!(
                     folder = %folder.display(),
-                    "the disk is full, so the damaged store that was moved aside is deleted"
+                    "the disk is full, so the store that was moved aside is deleted"
                 );
                 has_discarded = true;
             }

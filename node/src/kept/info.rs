@@ -1,12 +1,17 @@
 //! What operators ask: which roles have kept messages, how the keepers are, and how a stopped store goes on.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
-use rolecast_kept::{ConsumerStatus, KeeperStatus, Query, Recovery, Reply, RoleStatus, Trouble};
+use rolecast_kept::{
+    ConsumerStatus, Format, KeeperStatus, Participation, Query, Recovery, Reply, RoleStatus,
+    Trouble,
+};
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Filter;
 
-use super::client::{self, PAUSE, Probe, ask, into_result, is_transient, probe_all};
+use super::client::{self, PAUSE, ask, into_result, is_transient};
+use super::finding::{Probe, probed};
 use super::{Kept, KeptError};
 use crate::Node;
 use crate::node::layer::Core;
@@ -76,7 +81,7 @@ pub struct ConsumerInfo {
 pub struct KeeperInfo {
     /// Its seat.
     pub seat: u8,
-    /// The number of seats that it was started with; 0 if it does not answer.
+    /// The number of seats that its store has, or the larger one that its node asks for; 0 if it does not answer.
     pub seats: u8,
     /// Its node.
     pub node: NodeId,
@@ -94,8 +99,34 @@ pub struct KeeperInfo {
     pub missing: u64,
     /// How many entries of the log it has applied.
     pub commit_index: u64,
-    /// Whether it is safe to restart the next keeper: this one works and has every message, or it waits for another one to start.
+    /// Whether it is safe to restart the next keeper: this one works and has every message, or it waits for another one to start or for its seat to be added.
     pub is_ready: bool,
+    /// What it does for its store.
+    pub standing: KeeperStanding,
+    /// The id of the store in its directory; `None` if that is empty, or the keeper is silent or of release 0.1.3 or earlier.
+    pub store: Option<u64>,
+    /// Whether that store has ever held a message.
+    pub has_held_messages: bool,
+    /// The format of its directory, if it says so.
+    pub format: Option<u8>,
+    /// Whether it [keeps the store](crate::NodeBuilder::store_format) from changing to the latest format.
+    pub holds_format_back: bool,
+    /// The other keepers that claim its seat.
+    pub others: Vec<KeeperInfo>,
+}
+
+/// What a keeper does for its store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum KeeperStanding {
+    /// It votes, or will once it has compared its store with the others.
+    Member,
+    /// It copies the store, or has a copy and waits to be made a member.
+    Newcomer,
+    /// It does nothing, mostly because another keeper has its seat.
+    Standby,
+    /// It was replaced or removed, and does nothing until it is [readmitted](Node::readmit_keeper).
+    Retired,
 }
 
 /// What [`Node::recover_store`] has done, or would do.
@@ -114,6 +145,8 @@ pub struct StoreRecovery {
     pub has_gaps: bool,
     /// The age of the copy's last entry, if what was confirmed since then may be lost.
     pub lost_since: Option<Duration>,
+    /// Whether the store works, and was resized since its last recovery. Release 0.1.3 needed one after that.
+    pub follows_resize: bool,
 }
 
 impl Kept {
@@ -139,13 +172,38 @@ impl Node {
         roles(&self.core(), None).await
     }
 
-    /// The keepers that this node knows of at the moment, by seat.
+    /// The keepers that this node knows of at the moment, one for each seat.
     ///
+    /// Where several claim a seat, that is the member of this node's store, and it lists the [others](KeeperInfo::others).
     /// Cancel safe.
     pub async fn keepers(&self) -> Vec<KeeperInfo> {
-        let probes = probed(&self.core()).await.unwrap_or_default();
-        let mut keepers: Vec<KeeperInfo> = probes.into_iter().map(KeeperInfo::new).collect();
-        keepers.sort_by_key(|keeper| keeper.seat);
+        let core = self.core();
+        let probes = probed(&core).await.unwrap_or_default();
+        let probes = probes.into_iter().filter(|probe| probe.seat > 0);
+        let mut all = Vec::from_iter(probes.map(KeeperInfo::new));
+        let used = core.keepers().leader.store();
+        all.sort_by_key(|keeper| {
+            let is_used = used.is_some() && keeper.store == used;
+            let of_store = (
+                Reverse(keeper.has_held_messages),
+                Reverse(is_used),
+                keeper.store,
+            );
+            (
+                keeper.seat,
+                keeper.standing,
+                keeper.trouble.is_some(),
+                of_store,
+                keeper.node,
+            )
+        });
+        let mut keepers: Vec<KeeperInfo> = Vec::new();
+        for keeper in all {
+            match keepers.last_mut().filter(|last| last.seat == keeper.seat) {
+                Some(last) => last.others.push(keeper),
+                None => keepers.push(keeper),
+            }
+        }
         keepers
     }
 
@@ -160,7 +218,7 @@ impl Node {
         Some(KeeperInfo::of(self.id(), status))
     }
 
-    /// Makes a store go on that has stopped because no majority of its directories is intact, or because the number of seats has changed.
+    /// Makes a store go on that has stopped because no majority of its directories is intact.
     ///
     /// Every seat needs a running keeper, if only with an empty directory. The best copy is kept, and the others start from it.
     /// It also gives up the messages of which no keeper has an intact copy.
@@ -177,7 +235,9 @@ impl Node {
         if first.was_stopped && first.unreadable > 0 {
             // A keeper that catches up may bring intact copies of its own.
             let deadline = deadline_in(RECOVERED_WITHIN);
-            while (self.keepers().await.iter()).any(|keeper| keeper.trouble.is_some()) {
+            let is_behind =
+                |keeper: &KeeperInfo| keeper.trouble.is_some() && keeper.seat <= keeper.seats;
+            while self.keepers().await.iter().any(is_behind) {
                 if deadline_in(PAUSE) >= deadline {
                     return Err(KeptError::unavailable(
                         "the store is recovered, but still has damaged messages: recover it again when all keepers have caught up",
@@ -220,15 +280,6 @@ async fn roles(core: &Core, only: Option<RoleName>) -> Result<Vec<KeptInfo>, Kep
     }
 }
 
-async fn probed(core: &Core) -> Result<Vec<Probe>, KeptError> {
-    let (mut probes, count) = probe_all(core).await?;
-    let mut answers = Vec::new();
-    while answers.len() < count {
-        answers.extend(probes.next().await);
-    }
-    Ok(answers)
-}
-
 async fn recover(core: &Core, is_dry_run: bool) -> Result<StoreRecovery, KeptError> {
     let deadline = deadline_in(KEEPERS_WITHIN);
     loop {
@@ -246,12 +297,14 @@ async fn recover(core: &Core, is_dry_run: bool) -> Result<StoreRecovery, KeptErr
 async fn try_recover(core: &Core, is_dry_run: bool) -> Result<Recovery, KeptError> {
     let query = encode(&Query::Recover { is_dry_run });
     let mut error = KeptError::unavailable("no keeper answers");
-    let answering = probed(core)
-        .await?
-        .into_iter()
-        .filter(|keeper| keeper.status.is_some());
-    for Probe { seat, .. } in answering {
-        match into_result(ask(core, seat, query.clone(), deadline_in(RECOVERED_WITHIN)).await?) {
+    let mut answering = probed(core).await?;
+    answering.retain(|keeper| keeper.status.is_some());
+    let mut rivals = answering.iter().filter_map(|own| own.affiliation()?.rival);
+    if rivals.any(|rival| rival.is_present) {
+        return Err(KeptError::unavailable(Trouble::two_stores()));
+    }
+    for Probe { address, .. } in answering {
+        match into_result(ask(core, address, query.clone(), deadline_in(RECOVERED_WITHIN)).await?) {
             Ok(Reply::Recovery(recovery)) => return Ok(recovery),
             Ok(_) => {}
             Err(refusal) => error = refusal,
@@ -306,7 +359,9 @@ impl ConsumerInfo {
 }
 
 impl KeeperInfo {
-    fn new(Probe { seat, node, status }: Probe) -> Self {
+    fn new(probe: Probe) -> Self {
+        let Probe { seat, status, .. } = probe;
+        let node = probe.address.node;
         let silent = || KeeperInfo {
             seat,
             seats: 0,
@@ -319,18 +374,39 @@ impl KeeperInfo {
             missing: 0,
             commit_index: 0,
             is_ready: false,
+            standing: KeeperStanding::Member,
+            store: None,
+            has_held_messages: false,
+            format: None,
+            holds_format_back: false,
+            others: Vec::new(),
         };
         status.map_or_else(silent, |status| KeeperInfo::of(node, status))
     }
 
     fn of(node: NodeId, status: KeeperStatus) -> Self {
+        let affiliation = status.affiliation;
+        let participation = affiliation.map_or(Participation::Member, |own| own.participation);
+        let is_surplus = affiliation.is_some_and(|own| own.members < Some(status.seat));
         KeeperInfo {
+            standing: match participation {
+                Participation::Member => KeeperStanding::Member,
+                Participation::Copying | Participation::Ready => KeeperStanding::Newcomer,
+                Participation::Standby => KeeperStanding::Standby,
+                Participation::Retired => KeeperStanding::Retired,
+            },
+            store: affiliation.and_then(|own| own.store),
+            has_held_messages: affiliation.is_some_and(|own| own.has_held_messages),
+            format: affiliation.map(|own| own.format.number()),
+            holds_format_back: affiliation.is_some_and(|own| own.format_max < Format::LATEST),
+            others: Vec::new(),
             seat: status.seat,
             seats: status.seats,
             node,
             is_leader: status.is_leader,
             is_ready: match status.trouble {
                 None => status.missing == 0,
+                Some(_) if participation == Participation::Ready => is_surplus,
                 Some(ref trouble) => matches!(trouble, Trouble::Absent(_)),
             },
             trouble: status.trouble.map(|trouble| trouble.to_string()),
@@ -352,6 +428,7 @@ impl StoreRecovery {
             unreadable: recovery.unreadable,
             has_gaps: recovery.has_gaps,
             lost_since: recovery.lost_since_ms.map(Duration::from_millis),
+            follows_resize: recovery.follows_resize,
         }
     }
 }

@@ -1,29 +1,28 @@
 //! A keeper's task: it carries messages and queries between the mesh and the keeper's thread, and starts a task for each consumer.
-//!
-//! The keeper works only while the node's elector has its seat, so the rules for two nodes in one seat are the electors'.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{ConsumerId, Order, Reply, Trouble};
+use rolecast_kept::{ConsumerId, Order, Release, Reply, Trouble};
+use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::delivering;
+use super::finding::keepers_in_mesh;
 use super::thread::{self, Event, Input, Inputs, OpenStore, send_reply};
 use super::{keeper_channel, keeper_role};
-use crate::electors::elector_role;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
-use crate::{Channel, HolderChange, Inbox, InboxItem};
+use crate::{Channel, HolderChanges, Inbox, InboxItem};
 
 /// The timeout of a packet of peer messages.
 const PACKET_WITHIN: Duration = Duration::from_secs(10);
-/// What may be in flight to one seat. Further packets are dropped, and the protocol repeats them.
+/// What may be in flight to one keeper. Further packets are dropped, and the protocol repeats them.
 const IN_FLIGHT_BYTES_MAX: usize = 24 << 20;
 const PACKET_BYTES: usize = 128 << 10;
 /// The most inbox items that one turn handles.
@@ -45,18 +44,18 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
             Err(error) => return tracing::error!(%error, "the keeper's thread cannot start"),
         };
         let mut task = KeeperTask {
-            seats: (0..=SEATS_MAX)
-                .map(|seat| keeper_channel(&core, seat))
-                .collect(),
+            seat,
+            seat_inbox: None,
+            peers: BTreeMap::new(),
             core,
             inputs,
             events,
             in_flight: FutureSet::new(),
-            in_flight_bytes: [0; SEATS_MAX as usize + 1],
+            in_flight_bytes: BTreeMap::new(),
             orders: BTreeMap::new(),
             delivery_tasks: JoinSet::new(),
         };
-        task.run(seat).await;
+        task.run().await;
         task.stop().await;
     }
 }
@@ -65,43 +64,53 @@ struct KeeperTask {
     core: Core,
     inputs: Inputs,
     events: mpsc::UnboundedReceiver<Event>,
-    /// The channels to all seats, by their numbers.
-    seats: Vec<Channel>,
-    /// The packets in flight, each with its seat and its cost.
-    in_flight: FutureSet<(u8, usize)>,
-    in_flight_bytes: [usize; SEATS_MAX as usize + 1],
+    seat: u8,
+    /// The inbox of its seat's role, while it stands for that.
+    seat_inbox: Option<Inbox>,
+    /// The channel to the keeper at each other node.
+    peers: BTreeMap<NodeId, Channel>,
+    /// The packets in flight, each with its receiver and its cost.
+    in_flight: FutureSet<(NodeId, usize)>,
+    in_flight_bytes: BTreeMap<NodeId, usize>,
     /// The channel to each consumer's task.
     orders: BTreeMap<ConsumerId, mpsc::UnboundedSender<Order>>,
     delivery_tasks: JoinSet<()>,
 }
 
 impl KeeperTask {
-    async fn run(&mut self, seat: u8) -> Option<()> {
-        let mut electors = self
-            .core
-            .channel(Ok(elector_role(seat)))
-            .holder_changes()
-            .ok()?;
+    async fn run(&mut self) -> Option<()> {
+        let mut inbox = self.hold(None).await?;
+        let mut changes = FutureSet::new();
+        for seat in (1..=SEATS_MAX).map(Some).chain([None]) {
+            changes.push(next_change(
+                keeper_channel(&self.core, seat).holder_changes().ok()?,
+            ));
+        }
+        self.find_peers().await;
+        let mut own_seat = self.core.electors().watch_own_seat();
+        own_seat.mark_changed();
         let mut stopping = self.core.watch_stopping();
-        let own = self.core.id();
-        let mut inbox = None;
         let mut items = Vec::new();
+        let mut seat_items = Vec::new();
         loop {
             tokio::select! {
                 biased;
                 () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => return None,
-                change = electors.next() => match change? {
-                    HolderChange::Came(node) if node == own => inbox = Some(self.take_seat(seat).await?),
-                    HolderChange::Went(node) if node == own => {
-                        inbox = None;
-                        self.inputs.send(Input::Seated(false));
+                changed = changes.next() => {
+                    for holders in changed {
+                        changes.push(next_change(holders?));
                     }
-                    _ => {}
-                },
-                event = self.events.recv() => self.on_event(event?),
-                count = next_many(inbox.as_mut(), &mut items) => {
+                    self.find_peers().await;
+                }
+                _ = own_seat.changed() => self.inputs.send(Input::Seat(*own_seat.borrow_and_update())),
+                event = self.events.recv() => self.on_event(event?).await?,
+                count = inbox.next_many(&mut items, ITEMS_MAX) => {
                     (count > 0).then_some(())?;
                     items.drain(..).for_each(|item| self.on_item(item));
+                }
+                count = next_many(self.seat_inbox.as_mut(), &mut seat_items) => {
+                    (count > 0).then_some(())?;
+                    seat_items.drain(..).for_each(|item| self.on_item(item));
                 }
                 arrived = self.in_flight.next() => self.on_arrived(arrived),
                 Some(_) = self.delivery_tasks.join_next() => {}
@@ -109,13 +118,10 @@ impl KeeperTask {
         }
     }
 
-    async fn take_seat(&mut self, seat: u8) -> Option<Inbox> {
+    async fn hold(&mut self, seat: Option<u8>) -> Option<Inbox> {
         loop {
             match self.core.hold(keeper_role(seat), 0).await {
-                Ok(inbox) => {
-                    self.inputs.send(Input::Seated(true));
-                    return Some(inbox);
-                }
+                Ok(inbox) => return Some(inbox),
                 // The earlier registration is about to end.
                 Err(crate::RegisterError::Held { .. }) => {
                     self.core.pause(Duration::from_millis(10)).await;
@@ -125,6 +131,21 @@ impl KeeperTask {
         }
     }
 
+    async fn find_peers(&mut self) {
+        let mut nodes = BTreeMap::new();
+        self.peers.clear();
+        for (address, _) in keepers_in_mesh(&self.core).await {
+            let node = address.node;
+            if node != self.core.id() && self.core.rights_of(node).is_all() {
+                let release = address.seat.map_or(Release::Current, |_| Release::Earlier);
+                nodes.insert(node, release);
+                self.peers
+                    .insert(node, keeper_channel(&self.core, address.seat));
+            }
+        }
+        self.inputs.send(Input::Nodes(nodes));
+    }
+
     fn on_item(&self, item: InboxItem) {
         let InboxItem::Message(message) = item else {
             return;
@@ -132,7 +153,7 @@ impl KeeperTask {
         let from = message.origin();
         let input = match message.into_parts() {
             (query, Some(responder)) => Input::Query(from, query, responder),
-            (packet, None) if self.core.rights_of(from).is_all() => Input::Packet(packet),
+            (packet, None) if self.core.rights_of(from).is_all() => Input::Packet(from, packet),
             _ => return,
         };
         if let Some(Input::Query(_, _, responder)) = self.inputs.offer(input) {
@@ -140,9 +161,12 @@ impl KeeperTask {
         }
     }
 
-    fn on_event(&mut self, event: Event) {
+    /// `None` if the node is closed.
+    async fn on_event(&mut self, event: Event) -> Option<()> {
         match event {
-            Event::Packet(seat, packet) => self.send(seat, packet),
+            Event::Packet(node, packet) => self.send(node, packet),
+            Event::StandsForSeat(true) => self.seat_inbox = Some(self.hold(Some(self.seat)).await?),
+            Event::StandsForSeat(false) => self.seat_inbox = None,
             Event::Consumer(id, Order::Serve(fence)) => {
                 let (sender, orders) = mpsc::unbounded_channel();
                 let inputs = self.inputs.clone();
@@ -171,20 +195,23 @@ impl KeeperTask {
                 self.orders.clear();
             }
         }
+        Some(())
     }
 
-    fn send(&mut self, seat: u8, packet: Bytes) {
-        let index = usize::from(seat);
-        let cost = packet.len().max(PACKET_BYTES);
-        if self.in_flight_bytes[index] >= IN_FLIGHT_BYTES_MAX {
+    fn send(&mut self, node: NodeId, packet: Bytes) {
+        let Some(channel) = self.peers.get(&node).cloned() else {
+            return;
+        };
+        let in_flight = self.in_flight_bytes.entry(node).or_default();
+        if *in_flight >= IN_FLIGHT_BYTES_MAX {
             return;
         }
-        self.in_flight_bytes[index] += cost;
-        let channel = self.seats[index].clone();
+        let cost = packet.len().max(PACKET_BYTES);
+        *in_flight += cost;
         self.in_flight.push(async move {
             // The protocol repeats lost messages.
-            let _ = channel.anycast(packet).timeout(PACKET_WITHIN).await;
-            (seat, cost)
+            let _ = channel.unicast(node, packet).timeout(PACKET_WITHIN).await;
+            (node, cost)
         });
     }
 
@@ -195,8 +222,8 @@ impl KeeperTask {
         self.inputs.send(Input::Stop);
         let closed = async {
             while let Some(event) = self.events.recv().await {
-                if let Event::Packet(seat, packet) = event {
-                    self.send(seat, packet);
+                if let Event::Packet(node, packet) = event {
+                    self.send(node, packet);
                 }
             }
         };
@@ -208,18 +235,28 @@ impl KeeperTask {
 
     /// Sends the packets that are in flight, and waits for them. Cancel safe.
     async fn all_arrived(&mut self) {
-        while self.in_flight_bytes.iter().any(|bytes| *bytes > 0) {
+        while !self.in_flight_bytes.is_empty() {
             let arrived = self.in_flight.next().await;
             self.on_arrived(arrived);
         }
     }
 
-    /// Packets to these seats, with these costs, are not in flight any more.
-    fn on_arrived(&mut self, arrived: impl IntoIterator<Item = (u8, usize)>) {
-        for (seat, cost) in arrived {
-            self.in_flight_bytes[usize::from(seat)] -= cost;
+    /// Packets to these nodes, with these costs, are not in flight any more.
+    fn on_arrived(&mut self, arrived: impl IntoIterator<Item = (NodeId, usize)>) {
+        for (node, cost) in arrived {
+            let in_flight = self.in_flight_bytes.entry(node).or_default();
+            *in_flight -= cost;
+            if *in_flight == 0 {
+                self.in_flight_bytes.remove(&node);
+            }
         }
     }
+}
+
+/// Returns the stream after its next change; `None` if the node is closed.
+async fn next_change(mut holders: HolderChanges) -> Option<HolderChanges> {
+    holders.next().await?;
+    Some(holders)
 }
 
 /// Waits for ever while there is no inbox. Cancel safe.

@@ -15,7 +15,8 @@ use bytes::Bytes;
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
     ANCHOR_FILE, AttemptEvent, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Keeper, KeeperStatus,
-    Now, OpenError, Order, Output, Query, QueryId, Reply, TICK, Trouble, is_scarcity,
+    Now, OpenError, Order, Output, Participation, Query, QueryId, Release, Reply, TICK, Trouble,
+    is_scarcity,
 };
 use rolecast_membership::{May, Right, RoleName};
 use rolecast_membership::{NodeId, Time};
@@ -25,6 +26,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::directory::{Directory, Lock};
 use super::notices::Notices;
 use crate::Responder;
+use crate::electors::{KeeperNeeds, OwnSeat, Seating};
 use crate::error::StartError;
 use crate::node::layer::Core;
 use crate::runtime::decode;
@@ -42,7 +44,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 #[cfg(feature = "simulation")]
 const SIMULATED_SYNC: Duration = Duration::from_millis(1);
 const DELETED: &str = "its store was deleted or moved: restart the node if the other keepers work, and otherwise try `rolecast kept backup` first";
-const UNSEATED: &str = "waiting for this node's elector to get its seat";
+const LOOKING: &str = "its node is looking for the mesh";
 
 /// A store that was opened and verified, before its node runs.
 pub(crate) struct OpenStore {
@@ -65,20 +67,23 @@ enum Medium {
 
 /// What the thread is told.
 pub(super) enum Input {
-    /// Encoded messages of another keeper.
-    Packet(Bytes),
+    /// Encoded messages of the keeper at a node.
+    Packet(NodeId, Bytes),
     Query(NodeId, Bytes, Responder),
     Workers(ConsumerId, BTreeSet<NodeId>),
     Window(ConsumerId, usize),
     Attempts(ConsumerId, Vec<(AttemptId, AttemptEvent)>),
-    /// Whether this node has the seat.
-    Seated(bool),
+    Seat(OwnSeat),
+    /// The other nodes that have a keeper.
+    Nodes(BTreeMap<NodeId, Release>),
     Stop,
 }
 
 /// What it tells the keeper's task.
 pub(super) enum Event {
-    Packet(u8, Bytes),
+    Packet(NodeId, Bytes),
+    /// Whether the keeper should hold the role of its seat.
+    StandsForSeat(bool),
     Consumer(ConsumerId, Order),
     /// A role has messages and no consumer, and a daemon starts its program on demand.
     Unclaimed(RoleName),
@@ -212,7 +217,7 @@ impl Inputs {
 impl Input {
     fn bytes(&self) -> usize {
         match self {
-            Input::Packet(bytes) | Input::Query(_, bytes, _) => INPUT_BYTES + bytes.len(),
+            Input::Packet(_, bytes) | Input::Query(_, bytes, _) => INPUT_BYTES + bytes.len(),
             _ => INPUT_BYTES,
         }
     }
@@ -233,7 +238,9 @@ pub(super) fn spawn(
         waiting_bytes: Arc::clone(&waiting_bytes),
         responders: BTreeMap::new(),
         queries: 0,
-        is_seated: false,
+        seat: *core.electors().watch_own_seat().borrow(),
+        nodes: BTreeMap::new(),
+        stands_for_seat: false,
         is_stopping: false,
         is_deleted: false,
         failure: None,
@@ -274,7 +281,9 @@ struct KeeperThread {
     waiting_bytes: Arc<AtomicUsize>,
     responders: BTreeMap<QueryId, Responder>,
     queries: u64,
-    is_seated: bool,
+    seat: OwnSeat,
+    nodes: BTreeMap<NodeId, Release>,
+    stands_for_seat: bool,
     is_stopping: bool,
     is_deleted: bool,
     /// Why there is no keeper.
@@ -300,6 +309,7 @@ impl KeeperThread {
             self.begin_turn(first);
             self.end_turn();
         }
+        self.close();
     }
 
     /// Takes the same turns as a task of a simulated process. Each sync takes time, so a crash can come before it.
@@ -321,6 +331,38 @@ impl KeeperThread {
             }
             self.end_turn();
         }
+        self.close();
+    }
+
+    fn close(&mut self) {
+        let keeper = self.store.keeper.take().filter(|_| !self.is_deleted);
+        if let Some(Err(error)) = keeper.map(Keeper::close) {
+            tracing::warn!(%error, "the keeper cannot record where its log ends");
+        }
+    }
+
+    /// Whether the node has looked for its mesh. Before that, a single keeper could not know of a copy of its directory.
+    fn has_begun(&self) -> bool {
+        self.seat.seating != Seating::Looking
+    }
+
+    /// The keeper, once it may work.
+    fn working_keeper(&mut self) -> Option<&mut Keeper> {
+        let has_begun = self.has_begun();
+        self.store.keeper.as_mut().filter(|_| has_begun)
+    }
+
+    /// Tells the keeper what it has to know of its node and of the mesh.
+    fn describe_mesh(&mut self) {
+        let has_begun = self.has_begun();
+        if let Some(keeper) = self.store.keeper.as_mut().filter(|_| has_begun) {
+            keeper.set_seats(self.seat.seats);
+            keeper.set_seated(self.seat.seating == Seating::Seated);
+            keeper.set_nodes(&self.nodes);
+            if self.seat.is_leaving {
+                keeper.announce_leaving();
+            }
+        }
     }
 
     /// The keeper goes on until it has to write, because its open files may be the last copy.
@@ -333,7 +375,7 @@ impl KeeperThread {
 
     /// How long it may wait for an input.
     fn idle_time(&self) -> Duration {
-        let keeper = self.store.keeper.as_ref().filter(|_| self.is_seated);
+        let keeper = self.store.keeper.as_ref().filter(|_| self.has_begun());
         keeper.map_or(TICK, |keeper| keeper.poll_timeout().since(self.now().time))
     }
 
@@ -359,13 +401,13 @@ impl KeeperThread {
 
     /// Syncs, and sends the rest.
     fn end_turn(&mut self) {
-        if let Some(keeper) = self.store.keeper.as_mut().filter(|_| self.is_seated)
+        if let Some(keeper) = self.working_keeper()
             && let Err(error) = keeper.flush()
         {
             self.fail(&error);
         }
         self.carry_out();
-        if self.now().time.since(self.published_at) >= TICK / 4 {
+        if self.now().time.since(self.published_at) >= TICK / 4 || !self.stands_for_seat {
             self.publish();
         }
     }
@@ -379,9 +421,12 @@ impl KeeperThread {
 
     fn handle(&mut self, input: Input) -> io::Result<()> {
         let now = self.now();
-        if let Input::Seated(is_seated) = input {
-            self.is_seated = is_seated;
+        match &input {
+            Input::Seat(seat) => self.seat = *seat,
+            Input::Nodes(nodes) => self.nodes.clone_from(nodes),
+            _ => {}
         }
+        let has_begun = self.has_begun();
         let Some(keeper) = &mut self.store.keeper else {
             if let Input::Query(_, query, responder) = input {
                 let reply = match (decode(&query), self.status()) {
@@ -393,15 +438,15 @@ impl KeeperThread {
             return Ok(());
         };
         match input {
-            Input::Packet(packet) => {
+            Input::Packet(from, packet) => {
                 let mut rest = &packet[..];
                 while let Ok((envelope, after)) = postcard::take_from_bytes::<Envelope>(rest) {
-                    keeper.handle_message(now, envelope)?;
+                    keeper.handle_message(now, from, envelope)?;
                     rest = after;
                 }
             }
             Input::Query(from, query, responder) => match decode(&query) {
-                Some(Query::Status) if self.is_deleted => {
+                Some(Query::Status) if self.is_deleted || !has_begun => {
                     send_reply(responder, &Reply::Status(self.status()));
                 }
                 Some(query) => {
@@ -419,7 +464,7 @@ impl KeeperThread {
             Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
             Input::Window(consumer, count) => keeper.set_window(&consumer, count),
             Input::Attempts(consumer, events) => keeper.handle_attempt_events(&consumer, events),
-            Input::Seated(_) => keeper.compare_again(),
+            Input::Seat(_) | Input::Nodes(_) => self.describe_mesh(),
             Input::Stop => keeper.hand_over()?,
         }
         Ok(())
@@ -433,9 +478,10 @@ impl KeeperThread {
                 other => io::Error::other(other),
             })?;
             self.failure = None;
+            self.describe_mesh();
             tracing::info!(store = %self.store.path.display(), "the store can be used again");
         }
-        if let Some(keeper) = self.store.keeper.as_mut().filter(|_| self.is_seated) {
+        if let Some(keeper) = self.working_keeper() {
             keeper.advance(now)?;
         }
         Ok(())
@@ -443,19 +489,19 @@ impl KeeperThread {
 
     fn carry_out(&mut self) {
         self.core.keepers().pulse().on_turn();
-        let mut packets: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
+        let mut packets: BTreeMap<NodeId, Vec<u8>> = BTreeMap::new();
         // The task ends only with its node.
         let tell = |event| drop(self.events.send(event));
         while let Some(output) = self.store.keeper.as_mut().and_then(Keeper::poll_output) {
             match output {
-                Output::Send(seat, envelope) => {
-                    let packet = packets.remove(&seat).unwrap_or_default();
+                Output::Send(node, envelope) => {
+                    let packet = packets.remove(&node).unwrap_or_default();
                     let packet = postcard::to_extend(&envelope, packet)
                         .expect("writing to a Vec cannot fail");
                     if packet.len() < 1 << 20 {
-                        packets.insert(seat, packet);
+                        packets.insert(node, packet);
                     } else {
-                        tell(Event::Packet(seat, packet.into()));
+                        tell(Event::Packet(node, packet.into()));
                     }
                 }
                 Output::Reply(id, reply) => {
@@ -471,8 +517,8 @@ impl KeeperThread {
                 Output::Consumer(id, order) => tell(Event::Consumer(id, order)),
             }
         }
-        for (seat, packet) in packets {
-            tell(Event::Packet(seat, packet.into()));
+        for (node, packet) in packets {
+            tell(Event::Packet(node, packet.into()));
         }
     }
 
@@ -511,10 +557,7 @@ impl KeeperThread {
 
     fn status(&self) -> KeeperStatus {
         let Config {
-            seat,
-            seats,
-            bytes_max,
-            ..
+            seat, bytes_max, ..
         } = self.store.config;
         let stopped = |reason: &str| Some(Trouble::Stopped(reason.to_owned()));
         match &self.store.keeper {
@@ -522,14 +565,14 @@ impl KeeperThread {
                 trouble: stopped(DELETED),
                 ..keeper.status()
             },
-            Some(keeper) if self.is_seated => keeper.status(),
+            Some(keeper) if self.has_begun() => keeper.status(),
             Some(keeper) => KeeperStatus {
-                trouble: stopped(UNSEATED),
+                trouble: stopped(LOOKING),
                 ..keeper.status()
             },
             None => KeeperStatus {
                 seat,
-                seats,
+                seats: self.seat.seats.max(seat),
                 is_leader: false,
                 trouble: stopped(self.failure.as_deref().unwrap_or_default()),
                 bytes: 0,
@@ -537,6 +580,7 @@ impl KeeperThread {
                 room_bytes: 0,
                 missing: 0,
                 commit_index: 0,
+                affiliation: None,
             },
         }
     }
@@ -548,6 +592,18 @@ impl KeeperThread {
         if self.store.keeper.is_some() {
             self.notices
                 .on_status(&status, &self.store.path, self.published_at);
+        }
+        let keeper = self.store.keeper.as_ref();
+        let participation = status.affiliation.map(|own| own.participation);
+        self.core.electors().set_keeper_needs(KeeperNeeds {
+            is_retired: participation == Some(Participation::Retired),
+            delays_shutdown: keeper.is_some_and(Keeper::is_needed_to_shrink),
+        });
+        let is_seated = self.seat.seating == Seating::Seated;
+        let stands = self.has_begun() && keeper.map_or(is_seated, Keeper::stands_for_its_seat);
+        if std::mem::replace(&mut self.stands_for_seat, stands) != stands {
+            // The task ends only with its node.
+            let _ = self.events.send(Event::StandsForSeat(stands));
         }
         *self.core.keepers().own() = Some(status);
     }
@@ -585,6 +641,7 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         | Query::StoreWith { .. }
         | Query::Limit(..)
         | Query::Backup(_)
+        | Query::Readmit
         | Query::Recover { .. } => None,
     }
 }

@@ -95,9 +95,9 @@ impl Disk {
     pub fn write(&self, directory: &Path, text: Option<String>) {
         let electors = &mut self.files().electors;
         match text {
-            Some(text) => electors.insert(directory.to_owned(), text),
-            None => electors.remove(directory),
-        };
+            Some(text) => drop(electors.insert(directory.to_owned(), text)),
+            None => electors.retain(|path, _| !path.starts_with(directory)),
+        }
     }
 
     /// The handle for one machine. Keepers on different machines may use the same path for their stores.

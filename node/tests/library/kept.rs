@@ -313,7 +313,7 @@ async fn three_keepers_keep_the_order_through_a_lost_leader_and_a_lost_disk() {
 }
 
 #[tokio::test]
-async fn a_store_grows_to_three_keepers_when_an_operator_says_so() {
+async fn a_store_grows_to_three_keepers_that_start_with_that_number() {
     within(async {
         let secret = MeshSecret::generate();
         let root = tempfile::tempdir().unwrap();
@@ -328,15 +328,15 @@ async fn a_store_grows_to_three_keepers_when_an_operator_says_so() {
         node.shutdown().await;
 
         let nodes = start(&secret, &paths).await;
-        let trouble = || nodes[1].own_keeper().unwrap().trouble.unwrap();
-        until(async || trouble().contains("kept recover")).await;
+        for node in &nodes {
+            until(async || node.own_keeper().is_some_and(|own| own.trouble.is_none())).await;
+        }
+        // The procedure of release 0.1.3 ends with a recovery.
         let plan = nodes[1].plan_store_recovery().await.unwrap();
-        assert_eq!((plan.seat, plan.messages, plan.lost_since), (1, 1, None));
+        assert_eq!((plan.messages, plan.lost_since), (1, None));
         assert_eq!(nodes[1].recover_store().await, Ok(plan));
         let log = nodes[2].channel("log").keep(DAY);
-        let two = log.multicast("two").timeout(PATIENCE).await.unwrap();
-        // The directory might have been an old copy.
-        assert!(two.position() > 1 << 32);
+        log.multicast("two").timeout(PATIENCE).await.unwrap();
         assert_eq!(stored(&nodes[2], "log").await, ["one", "two"]);
     })
     .await;

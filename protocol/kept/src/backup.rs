@@ -10,6 +10,7 @@ use bytes::Bytes;
 use rolecast_quorum::{LogIndex, Terms};
 use serde::{Deserialize, Serialize};
 
+use crate::command::Format;
 use crate::disk::Disk;
 use crate::keeper::transfer::missing_after;
 use crate::peer::{Part, Want};
@@ -103,10 +104,11 @@ impl Backup {
         }
     }
 
-    /// What to ask the leader next. It may be repeated.
+    /// What to ask the leader next, and in which format. It may be repeated.
     #[must_use]
     pub fn query(&self) -> Query {
-        let want = postcard::to_stdvec(&self.want).expect("writing to a Vec cannot fail");
+        let want = postcard::to_stdvec(&(&self.want, Format::LATEST))
+            .expect("writing to a Vec cannot fail");
         Query::Backup(want.into())
     }
 

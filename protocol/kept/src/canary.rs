@@ -11,4 +11,6 @@ rolecast_membership::canaries! {
     DirectoryNotSynced,
     /// A new leader begins the attempts of its predecessor again at once.
     ForgetsRunningAttempts,
+    /// A retired keeper takes its seat back when the member is away.
+    RetiredKeeperReturns,
 }

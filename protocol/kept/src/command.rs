@@ -8,17 +8,34 @@ use rolecast_protocol::Filter;
 use rolecast_queue::BackOff;
 use serde::{Deserialize, Serialize};
 
+use crate::state::members::Members;
+
 /// The consumer of kept jobs, and of workers that name none.
 pub const DEFAULT_CONSUMER: &str = "default";
 
 /// The rules by which entries are applied, and the entries that may occur.
 ///
-/// A store begins in format 1, and changes with [`Command::Upgrade`] once all its keepers know format 2.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Format {
+/// A store begins in format 1, and changes through its log once all its keepers are ready for a later one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Format {
+    /// That of release 0.1.2.
     #[default]
     V1,
+    /// That of release 0.1.3.
     V2,
+    /// The log records its members.
+    V3,
+}
+
+impl Format {
+    /// The format that this release writes, unless it is held back.
+    pub const LATEST: Format = Format::V3;
+
+    /// Its number, as operators see it.
+    #[must_use]
+    pub fn number(self) -> u8 {
+        self as u8 + 1
+    }
 }
 
 /// Conditions on headers, as names and values.
@@ -186,22 +203,24 @@ pub(crate) enum Command {
     },
     /// Records the workers of attempts, before they get them.
     Assign(ConsumerId, Vec<(u64, NodeId)>),
+    /// The last entry of a configuration, which names the next one. It begins format 3.
+    Reconfigure(Members),
 }
 
 impl Command {
-    /// Whether it names no position, so that it can be applied after a gap in the log.
-    pub(crate) fn only_adds(&self) -> bool {
-        use Command::{Configure, Limit, Replace, Reschedule, Store, Subscribe, Upgrade};
-        matches!(
-            self,
-            Store { .. }
-                | Replace { .. }
-                | Reschedule { .. }
-                | Subscribe(..)
-                | Configure { .. }
-                | Limit(..)
-                | Upgrade
-        )
+    /// Whether the body of its entry is a batch of messages.
+    pub(crate) fn stores_batch(&self) -> bool {
+        use Command::{Replace, Reschedule, Store};
+        matches!(self, Store { .. } | Replace { .. } | Reschedule { .. })
+    }
+
+    /// The format that a store has after it, at least.
+    pub(crate) fn format(&self) -> Format {
+        match self {
+            Command::Upgrade => Format::V2,
+            Command::Reconfigure(_) => Format::V3,
+            _ => Format::V1,
+        }
     }
 }
 

@@ -29,8 +29,8 @@ pub trait Disk: Send {
     /// Deletes a file.
     fn remove(&mut self, name: &str) -> io::Result<()>;
 
-    /// Moves damaged files to where an operator finds them.
-    fn set_aside(&mut self, names: &[String]) -> io::Result<()>;
+    /// Moves the files of a store to where an operator finds them.
+    fn set_aside(&mut self, names: &[String], why: SetAside) -> io::Result<()>;
 
     /// Deletes what was set aside, to make room; returns whether there was anything.
     fn discard_set_aside(&mut self) -> io::Result<bool>;
@@ -40,6 +40,15 @@ pub trait Disk: Send {
 
     /// The free space of the file system.
     fn free_bytes(&mut self) -> u64;
+}
+
+/// Why a keeper starts over without its files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SetAside {
+    /// They cannot be read.
+    Damaged,
+    /// They were those of a member, or of another seat.
+    Retired,
 }
 
 /// Whether a failed read says that the data is gone: its file is missing or short, or the device or the file system has found it bad.

@@ -12,13 +12,18 @@
 mod admission;
 pub(crate) mod attempts;
 mod clock;
+mod contact;
+mod founding;
 mod index;
 mod joining;
 mod leading;
+pub(crate) mod peers;
 mod reading;
+mod reconfiguring;
 mod rights;
 mod scheduler;
 mod space;
+mod stores;
 pub(crate) mod transfer;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -35,14 +40,15 @@ use rolecast_quorum::{Entry, LogIndex, Message, Replica, Term};
 use siphasher::sip::SipHasher13;
 
 use self::attempts::{AttemptEvent, Delivery};
-use self::joining::Comparing;
+use self::joining::{Comparing, Latest};
 use self::leading::{Leader, LeaderState};
+use self::peers::Peers;
 use self::transfer::Transfers;
 use crate::canary::planted;
 use crate::command::{ConsumerId, Format};
 use crate::disk::Disk;
-use crate::peer::{Body, Envelope, Peer, Peers, Relay, Report, format_of};
-use crate::query::{Expiry, KeeperStatus, Query, Reply, Trouble};
+use crate::peer::{Body, Envelope, Relay, format_of};
+use crate::query::{Affiliation, Expiry, KeeperStatus, Participation, Query, Reply, Trouble};
 use crate::state::Effect;
 use crate::store::{Group, OpenError, Store};
 
@@ -54,6 +60,8 @@ const ISOLATED_TICKS: u8 = 8;
 const ABSTAINING_TICKS: u8 = 12;
 /// Messages that the others have not committed after this long may use this keeper's reserve.
 const NEEDED_AFTER: Duration = Duration::from_secs(2);
+/// The least time between two writes of the anchor that only record where the log ends.
+const END_MARKED_TICKS: u8 = 40;
 
 const NO_ROOM: &str = "it has no room to catch up with the other keepers: free space on its disk, or raise `--store-max`";
 
@@ -62,8 +70,10 @@ const NO_ROOM: &str = "it has no room to catch up with the other keepers: free s
 pub struct Config {
     /// Its seat, from 1.
     pub seat: u8,
-    /// The number of seats, at most seven.
+    /// The number of seats that its node asks for, at most seven.
     pub seats: u8,
+    /// The latest format to which it lets the store change.
+    pub format_max: Format,
     /// The limit for the size of its files.
     pub bytes_max: u64,
     /// It has to differ from that of every other process.
@@ -86,8 +96,8 @@ pub struct QueryId(pub u64);
 /// What the driver has to do.
 #[derive(Debug)]
 pub enum Output {
-    /// Send a message to the keeper in a seat.
-    Send(u8, Envelope),
+    /// Send a message to the keeper at a node.
+    Send(NodeId, Envelope),
     /// Answer a query. Each gets one reply.
     Reply(QueryId, Reply),
     /// Do something for a consumer.
@@ -134,7 +144,15 @@ pub struct Keeper {
     store: Store,
     incarnation: u64,
     peers: Peers,
+    /// Whether its node's elector has the seat.
+    is_seated: bool,
+    is_leaving: bool,
+    latest: Option<Latest>,
+    /// The id of the last rival store that it has met.
+    rival: Option<u64>,
     phase: Phase,
+    /// The step of the configuration in which it last voted.
+    replica_step: u64,
     transfers: Transfers,
     leading: Option<LeaderState>,
     isolated_ticks: u8,
@@ -142,6 +160,9 @@ pub struct Keeper {
     abstaining_ticks: u8,
     /// Since when it has had no room for the leader's next entries.
     refusing_since: Option<Time>,
+    /// The ticks since the end of the log was recorded, and the last index at the last one.
+    unmarked_ticks: u8,
+    ticked_index: LogIndex,
     /// The messages that wait for the next sync.
     held: Vec<Output>,
     outputs: VecDeque<Output>,
@@ -156,6 +177,9 @@ impl Keeper {
     pub fn open(now: Now, config: Config, disk: Box<dyn Disk>) -> Result<Self, OpenError> {
         let mut rng = ChaCha8Rng::seed_from_u64(config.seed);
         let store = Store::open(disk, config.bytes_max, rng.random(), now.wall_ms)?;
+        if store.format() > config.format_max {
+            return Err(OpenError::Upgraded(store.format()));
+        }
         let mut keeper = Keeper {
             config,
             rng,
@@ -164,12 +188,19 @@ impl Keeper {
             store,
             incarnation: 0,
             peers: Peers::default(),
+            is_seated: false,
+            is_leaving: false,
+            latest: None,
+            rival: None,
             phase: Phase::Behind,
+            replica_step: 0,
             transfers: Transfers::default(),
             leading: None,
             isolated_ticks: 0,
             abstaining_ticks: 0,
             refusing_since: None,
+            unmarked_ticks: 0,
+            ticked_index: 0,
             held: Vec::new(),
             outputs: VecDeque::new(),
         };
@@ -193,9 +224,10 @@ impl Keeper {
     /// The keeper's own state.
     #[must_use]
     pub fn status(&self) -> KeeperStatus {
+        let members = self.store.state.members.map(|members| members.seats());
         KeeperStatus {
             seat: self.config.seat,
-            seats: self.config.seats,
+            seats: self.seats().max(self.config.seats),
             is_leader: self.is_serving(),
             trouble: self.trouble(),
             bytes: self.store.file_bytes(),
@@ -203,6 +235,27 @@ impl Keeper {
             room_bytes: self.store.room_bytes(),
             missing: self.store.size().missing,
             commit_index: self.store.marks().commit_index,
+            affiliation: Some(Affiliation {
+                store: self.store.membership().map(|own| own.group.id),
+                has_held_messages: self.store.state.has_held_messages(),
+                format: self.store.format(),
+                format_max: self.config.format_max,
+                members,
+                participation: self.participation(),
+                rival: self.rival(),
+            }),
+        }
+    }
+
+    /// Whether the nodes of earlier releases, which know only seats, should find it in its seat.
+    #[must_use]
+    pub fn stands_for_its_seat(&self) -> bool {
+        if self.rival().is_some_and(|rival| rival.is_present) {
+            return false;
+        }
+        match self.latest_members() {
+            Some(_) if self.participation() == Participation::Member => true,
+            _ => self.is_seated && !self.hears_member_of_its_seat(),
         }
     }
 
@@ -216,32 +269,47 @@ impl Keeper {
         (self.store.marks().commit_index, hasher.finish())
     }
 
-    /// Handles a message from another keeper.
-    pub fn handle_message(&mut self, now: Now, envelope: Envelope) -> io::Result<()> {
+    /// Handles a message from the keeper at another node.
+    pub fn handle_message(&mut self, now: Now, from: NodeId, envelope: Envelope) -> io::Result<()> {
         self.now = now;
-        let seat = envelope.seat;
-        if !self.other_seats().any(|other| other == seat) || !self.accepts(&envelope) {
+        if !self.accepts(from, &envelope) {
             return Ok(());
         }
-        self.peers.get_mut(seat).log_bytes_max = envelope.log_bytes_max;
-        match envelope.body {
-            Body::Report(report) => self.on_report(seat, *report),
-            Body::Fenced => Ok(()),
-            Body::Replica(nonce, message) => self.on_replica_message(seat, nonce, message),
-            Body::Fetch {
-                nonce,
-                number,
-                want,
-            } => {
-                let part = self.serve_fetch(seat, nonce, want);
-                self.send(seat, Body::Fetched { number, part });
+        if let Some(peer) = self.peers.get_mut(from) {
+            peer.log_bytes_max = envelope.log_bytes_max;
+        }
+        let seat = Some(envelope.seat).filter(|seat| self.peers.node_in(*seat) == Some(from));
+        match (envelope.body, seat) {
+            (Body::Replica(configuration, message), Some(seat)) => {
+                self.on_replica_message(from, seat, configuration, message)
+            }
+            (
+                Body::Fetch {
+                    nonce,
+                    number,
+                    want,
+                },
+                _,
+            ) => {
+                let part = self.serve_fetch(Some(from), nonce, want);
+                self.send(from, Body::Fetched { number, part });
                 Ok(())
             }
-            Body::Fetched { number, part } => self.on_fetched(seat, number, part),
-            Body::TakeOver { nonce, term } => {
-                self.take_over(nonce, term);
+            (Body::Fetched { number, part }, _) => self.on_fetched(from, number, part),
+            (
+                Body::TakeOver {
+                    configuration,
+                    term,
+                },
+                Some(_),
+            ) => {
+                self.take_over(configuration, term);
                 Ok(())
             }
+            (body, _) => match body.report() {
+                Some(report) => self.on_report(from, &report),
+                None => Ok(()),
+            },
         }
     }
 
@@ -259,6 +327,7 @@ impl Keeper {
         let reply = match query {
             _ if !rights::is_allowed(&query, from, may) => Reply::Refused,
             Query::Status => Reply::Status(self.status()),
+            Query::Readmit => self.readmit()?,
             Query::Backup(want) if is_serving => self.serve_backup(&want),
             query if is_serving => {
                 let leader = self.leader().expect("it serves");
@@ -303,7 +372,7 @@ impl Keeper {
 
     /// Prepares to stop. A leader takes back the attempts that no worker has, and asks a follower to take over.
     ///
-    /// The driver has reported all that it has assigned, and assigns nothing more. It takes one more turn, and drops the keeper.
+    /// The driver has reported all that it has assigned, and assigns nothing more. It takes one more turn, and [closes](Self::close) the keeper.
     pub fn hand_over(&mut self) -> io::Result<()> {
         let Some(mut leader) = self.leader() else {
             return Ok(());
@@ -313,11 +382,22 @@ impl Keeper {
         // This sends every follower all entries.
         leader.replica.confirm();
         self.follow_replica();
-        let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
-        if let Some(seat) = self.successor(term) {
-            self.send(seat, Body::TakeOver { nonce, term });
+        let configuration = self.configuration();
+        if let Some(node) = self.successor(term) {
+            self.send(
+                node,
+                Body::TakeOver {
+                    configuration,
+                    term,
+                },
+            );
         }
         Ok(())
+    }
+
+    /// Records where the log ends, so that the next start notices if the disk has lost that part.
+    pub fn close(mut self) -> io::Result<()> {
+        self.store.mark_end()
     }
 
     /// Does what is due, without waiting for the disk.
@@ -395,17 +475,28 @@ impl Keeper {
         self.tick_transfers();
         self.compare()?;
         self.report_to_all();
+        self.mark_end_when_idle()
+    }
+
+    /// Does for a keeper that is killed what [`close`](Self::close) does, without delaying any entry.
+    fn mark_end_when_idle(&mut self) -> io::Result<()> {
+        let index = self.store.marks().last_index;
+        let is_idle = std::mem::replace(&mut self.ticked_index, index) == index
+            && !self.store.is_dirty()
+            && self.has_majority();
+        self.unmarked_ticks = self.unmarked_ticks.saturating_add(1);
+        if is_idle && self.unmarked_ticks >= END_MARKED_TICKS {
+            self.unmarked_ticks = 0;
+            self.store.mark_end()?;
+        }
         Ok(())
     }
 
     /// Campaigns at once, if the leader that asks for it is still this keeper's.
-    fn take_over(&mut self, nonce: u64, term: Term) {
-        let is_own_group = self
-            .store
-            .membership()
-            .is_some_and(|own| own.group.nonce == nonce);
+    fn take_over(&mut self, configuration: u64, term: Term) {
+        let is_own = configuration == self.configuration();
         if let Phase::Voting(replica) = &mut self.phase
-            && is_own_group
+            && is_own
             && replica.terms().term == term
             && self.abstaining_ticks == 0
         {
@@ -424,61 +515,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// Whether a message is from the process in its seat, and for this one.
-    ///
-    /// A process takes a seat over by comparing. An earlier one that is still running is made to compare again.
-    fn accepts(&mut self, envelope: &Envelope) -> bool {
-        let seat = envelope.seat;
-        let incarnation = Some(envelope.incarnation);
-        let is_for_this = envelope.to == Some(self.incarnation);
-        // A keeper that was downgraded would skip the entries that it does not know.
-        if format_of(envelope.incarnation) < self.store.format() {
-            return false;
-        }
-        if matches!(envelope.body, Body::Fenced) {
-            if is_for_this && !matches!(self.phase, Phase::Comparing(_)) {
-                self.compare_again();
-            }
-            return false;
-        }
-        let known = self.peers.get(seat).incarnation;
-        if known != incarnation && known.is_some() && !envelope.is_comparing {
-            let fenced = Envelope {
-                to: incarnation,
-                ..self.envelope(seat, Body::Fenced)
-            };
-            self.held.push(Output::Send(seat, fenced));
-            return false;
-        }
-        if known != incarnation {
-            *self.peers.get_mut(seat) = Peer {
-                incarnation,
-                wall_clock: self.peers.get(seat).wall_clock,
-                ..Peer::default()
-            };
-            self.send(seat, Body::Report(Box::new(self.report())));
-        }
-        is_for_this
-    }
-
-    fn on_report(&mut self, seat: u8, report: Report) -> io::Result<()> {
-        let peer = self.peers.get_mut(seat);
-        let before = peer.report.replace(report);
-        peer.silent_ticks = 0;
-        peer.wall_clock = Some((report.wall_ms, self.now.time));
-        if before.is_none() {
-            self.send(seat, Body::Report(Box::new(self.report())));
-        }
-        if self.is_superseded_by(&report) && !matches!(self.phase, Phase::Comparing(_)) {
-            self.compare_again();
-        }
-        self.compare()
-    }
-
     fn on_replica_message(
         &mut self,
+        from: NodeId,
         seat: u8,
-        nonce: u64,
+        configuration: u64,
         message: Message<Relay>,
     ) -> io::Result<()> {
         let group = self.store.membership().map(|own| own.group);
@@ -486,10 +527,10 @@ impl Keeper {
             return Ok(());
         };
         // A leader has to know the clocks of a majority, so votes count only after a report.
-        if nonce != group.nonce || self.peers.get(seat).wall_clock.is_none() {
+        if configuration != self.configuration() || !self.peers.knows_clock_in(seat) {
             return Ok(());
         }
-        if self.admit(seat, group, &message)?
+        if self.admit(from, group, &message)?
             && let Phase::Voting(replica) = &mut self.phase
         {
             replica.handle(usize::from(seat - 1), message);
@@ -501,7 +542,7 @@ impl Keeper {
     /// Makes room for the entries of a message; returns false if it has to be dropped, like one that is lost.
     ///
     /// A keeper that cannot take what is committed stops voting, and fetches that instead.
-    fn admit(&mut self, seat: u8, group: Group, message: &Message<Relay>) -> io::Result<bool> {
+    fn admit(&mut self, from: NodeId, group: Group, message: &Message<Relay>) -> io::Result<bool> {
         let Some(suffix) = message.entries() else {
             return Ok(true);
         };
@@ -522,8 +563,8 @@ impl Keeper {
             Message::Append { commit_index, .. } => (commit_index, commit_index),
             _ => (
                 self.peers
-                    .get(seat)
-                    .report
+                    .get(from)
+                    .and_then(|peer| peer.report)
                     .map_or(0, |report| report.marks.commit_index),
                 0,
             ),
@@ -537,7 +578,7 @@ impl Keeper {
         if is_far || !is_taken && their_index > own_index {
             self.phase = Phase::Behind;
             self.refusing_since = None;
-            self.fetch_from(seat, group);
+            self.fetch_from(from, group);
         } else if !is_taken {
             self.refusing_since.get_or_insert(self.now.time);
         } else if !suffix.entries.is_empty() {
@@ -567,11 +608,17 @@ impl Keeper {
                 .get_or_insert_with(|| LeaderState::new(term, self.rng.random(), last_index));
             leading.applied.extend(applied);
         }
-        let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
+        if matches!(self.phase, Phase::Voting(_)) && self.store.step() != self.replica_step {
+            return self.enter_next_configuration();
+        }
+        let configuration = self.configuration();
         for (voter, message) in messages {
-            let seat = voter as u8 + 1;
+            let Some(node) = self.peers.node_in(voter as u8 + 1) else {
+                continue;
+            };
             let is_append = matches!(message, Message::Append { .. });
-            let send = Output::Send(seat, self.envelope(seat, Body::Replica(nonce, message)));
+            let body = Body::Replica(configuration, message);
+            let send = Output::Send(node, self.envelope(node, body));
             if planted!(AnswersBeforeSync) {
                 self.outputs.push_back(send);
                 continue;
@@ -585,12 +632,17 @@ impl Keeper {
         }
     }
 
-    /// Makes a replica of what the store holds.
+    /// Makes a replica of what the store holds, unless that has retired this keeper.
     fn vote(&mut self) {
+        let members = self.store.state.members;
+        if members.is_some_and(|members| !self.is_named_in(&members)) {
+            return self.compare_again();
+        }
+        self.note_latest_members();
         let marks = self.store.marks();
-        let Config { seat, seats, .. } = self.config;
+        let seats = members.map_or(self.config.seats, |members| members.seats());
         let mut replica = Replica::restore(
-            usize::from(seat - 1),
+            usize::from(self.config.seat - 1),
             usize::from(seats),
             marks.terms,
             marks.commit_index,
@@ -600,11 +652,17 @@ impl Keeper {
         if seats == 1 {
             replica.campaign();
         }
+        if std::mem::replace(&mut self.replica_step, self.store.step()) != self.store.step() {
+            // The leader serves again when it has a majority of heartbeats.
+            self.tick_at = self.now.time;
+        }
         self.phase = Phase::Voting(Box::new(replica));
         self.follow_replica();
+        self.report_to_all();
     }
 
     fn leader(&mut self) -> Option<Leader<'_>> {
+        self.leading.as_ref()?;
         let is_exhausted = self.is_repair_exhausted();
         let Phase::Voting(replica) = &mut self.phase else {
             return None;
@@ -619,27 +677,34 @@ impl Keeper {
             now: self.now,
             config: self.config,
             is_repair_exhausted: is_exhausted,
+            is_leaving: self.is_leaving,
         })
     }
 
-    /// The seat of the follower that is best placed to lead: it knows how to take over, has room, was heard lately and is up to date.
-    fn successor(&self, term: Term) -> Option<u8> {
+    /// The node of the follower that is best placed to lead: it knows how to take over, has room, was heard lately and is up to date.
+    fn successor(&self, term: Term) -> Option<NodeId> {
         let group = self.store.membership()?.group;
-        let followers = self.peers.reports().filter(|(seat, report)| {
-            let format = self.peers.get(*seat).incarnation.map(format_of);
+        let holders = self.other_seats();
+        let holders = holders.filter_map(|seat| Some((seat, self.peers.holder(seat)?)));
+        let followers = holders.filter(|(_, (peer, report))| {
             report.is_voter_of(group)
                 && report.marks.terms.log_term == term
-                && format == Some(Format::V2)
+                && peer.incarnation.map(format_of) == Some(Format::V2)
         });
-        let best = followers.max_by_key(|(seat, report)| {
-            let peer = self.peers.get(*seat);
+        let (seat, _) = followers.max_by_key(|(_, (peer, report))| {
             (
                 peer.silent_ticks <= 1,
                 self.could_lead(peer),
                 report.marks.last_index,
             )
-        });
-        best.map(|(seat, _)| seat)
+        })?;
+        self.peers.node_in(seat)
+    }
+
+    /// What marks the messages of its replica.
+    fn configuration(&self) -> u64 {
+        let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
+        nonce.wrapping_add(self.store.step())
     }
 
     fn has_majority(&self) -> bool {
@@ -668,34 +733,19 @@ impl Keeper {
 
     /// Whether the candidate of a term has a seat. Only a faulty peer names another one.
     fn is_possible(&self, term: Term) -> bool {
-        term.voter < usize::from(self.config.seats)
+        let members = self.store.state.members;
+        term.voter < usize::from(members.map_or(self.config.seats, |members| members.seats()))
+    }
+
+    /// The number of seats in the latest known configuration.
+    fn seats(&self) -> u8 {
+        let members = self.latest_members().or(self.store.state.members);
+        members.map_or(self.config.seats, |members| members.seats())
     }
 
     fn other_seats(&self) -> impl Iterator<Item = u8> + use<> {
-        let Config { seat, seats, .. } = self.config;
-        (1..=seats).filter(move |other| *other != seat)
-    }
-
-    fn report_to_all(&mut self) {
-        for seat in self.other_seats() {
-            self.send(seat, Body::Report(Box::new(self.report())));
-        }
-    }
-
-    fn send(&mut self, seat: u8, body: Body) {
-        self.held
-            .push(Output::Send(seat, self.envelope(seat, body)));
-    }
-
-    fn envelope(&self, seat: u8, body: Body) -> Envelope {
-        Envelope {
-            seat: self.config.seat,
-            incarnation: self.incarnation,
-            to: self.peers.get(seat).incarnation,
-            is_comparing: matches!(self.phase, Phase::Comparing(_)),
-            log_bytes_max: self.log_bytes_max(),
-            body,
-        }
+        let seat = self.config.seat;
+        (1..=self.seats()).filter(move |other| *other != seat)
     }
 }
 
@@ -713,7 +763,7 @@ fn store_log(replica: &mut Replica<Relay>, store: &mut Store) -> Vec<(LogIndex, 
     (first..).zip(effects).collect()
 }
 
-/// Keepers have fixed seats, so no entry is a reconfiguration.
+/// Keepers change their members with a command, so the replica sees no reconfiguration.
 fn command_of(entry: &Entry<Bytes>) -> Option<&Bytes> {
     match entry {
         Entry::Command(entry) => Some(entry),

@@ -17,7 +17,11 @@
 //! | `keeper/index.rs` | which messages could start, and what the others wait for |
 //! | `keeper/scheduler.rs` | which of those a consumer gets next |
 //! | `keeper/attempts.rs` | how their attempts begin and end in the log |
-//! | `keeper/joining.rs` | when a keeper may vote: founding, restarts, lost disks and recovery |
+//! | `keeper/peers.rs`, `keeper/contact.rs` | which other keeper counts in each seat, and what they tell each other |
+//! | `keeper/joining.rs` | when a keeper may vote: members, newcomers and retired ones |
+//! | `keeper/reconfiguring.rs` | how the leader changes the members and the format |
+//! | `keeper/founding.rs` | how an era begins, at a first start or with a recovery |
+//! | `keeper/stores.rs` | what happens when two stores meet |
 //! | `keeper/transfer.rs` | how it fetches entries, the state and single messages from another one |
 //! | `backup.rs` | a copy that is fetched in the same way |
 //! | `peer.rs` | the messages between keepers |
@@ -42,9 +46,10 @@ mod store;
 mod supplement;
 
 pub use backup::{Backup, BackupError, BackupProgress};
-pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER};
-pub use disk::{Disk, is_scarcity, lacks_descriptors};
+pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Format};
+pub use disk::{Disk, SetAside, is_scarcity, lacks_descriptors};
 pub use keeper::attempts::{AttemptEvent, Delivery};
+pub use keeper::peers::Release;
 pub use keeper::{Config, Keeper, Now, Order, Output, QueryId, TICK};
 pub use message::{
     BatchBuilder, GROUP_HEADER, JobOptions, Kind, Message, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX,
@@ -52,8 +57,9 @@ pub use message::{
 };
 pub use peer::Envelope;
 pub use query::{
-    CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, JobCounts, KeeperStatus, Limit, Outcome,
-    Page, Query, Recovery, Reply, RoleStatus, Start, StoreOptions, Stored, Trouble,
+    Affiliation, CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, JobCounts, KeeperStatus,
+    Limit, Outcome, Page, Participation, Query, Recovery, Reply, Rival, RoleStatus, Start,
+    StoreOptions, Stored, Trouble,
 };
 pub use state::{ID_WINDOW, IDS_MAX};
 pub use store::{ANCHOR_FILE, BYTES_MIN, OpenError};

@@ -212,25 +212,52 @@ pub(crate) struct Item<'a> {
     pub(crate) offset: usize,
 }
 
+/// One message of a batch, which may be damaged.
+pub(crate) struct RawItem<'a> {
+    pub(crate) role: RoleName,
+    bytes: &'a [u8],
+    offset: usize,
+}
+
+impl<'a> RawItem<'a> {
+    pub(crate) fn parse(self) -> Option<Item<'a>> {
+        Some(Item {
+            role: self.role,
+            properties: split(self.bytes)?.0,
+            bytes: self.bytes,
+            offset: self.offset,
+        })
+    }
+}
+
 /// The messages of a batch, up to the first malformed one.
 pub(crate) fn items(batch: &[u8]) -> impl Iterator<Item = Item<'_>> {
+    raw_items(batch).map_while(RawItem::parse)
+}
+
+/// The messages of a batch, as far as their roles and lengths are well-formed.
+pub(crate) fn raw_items(batch: &[u8]) -> impl Iterator<Item = RawItem<'_>> {
     let mut rest = batch;
     let mut role = None;
     std::iter::from_fn(move || {
-        let ((name, length), after): ((&str, usize), _) = postcard::take_from_bytes(rest).ok()?;
+        let (name, bytes, after) = split_item(rest)?;
         if !name.is_empty() {
             role = Some(RoleName::new(name).ok()?);
         }
-        let offset = batch.len() - after.len();
-        let (bytes, after) = after.split_at_checked(length)?;
         rest = after;
-        Some(Item {
+        Some(RawItem {
             role: role.clone()?,
-            properties: split(bytes)?.0,
             bytes,
-            offset,
+            offset: batch.len() - after.len() - bytes.len(),
         })
     })
+}
+
+/// The name before the first message of a batch, that message, and the rest.
+pub(crate) fn split_item(batch: &[u8]) -> Option<(&str, &[u8], &[u8])> {
+    let ((name, length), after): ((&str, usize), _) = postcard::take_from_bytes(batch).ok()?;
+    let (bytes, after) = after.split_at_checked(length)?;
+    Some((name, bytes, after))
 }
 
 /// Whether a batch holds only what the library lets this node send, to roles that `is_allowed` accepts.

@@ -1,18 +1,15 @@
-//! The messages between keepers, and what one knows of the others.
+//! The messages between keepers.
 
 use bytes::Bytes;
-use rolecast_membership::Time;
-use rolecast_quorum::{LogIndex, SEATS_MAX, StateMachine, Term, Terms};
+use rolecast_quorum::{LogIndex, StateMachine, Term, Terms};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Format;
 use crate::message::Message;
 use crate::state::SlotId;
+use crate::state::members::{DirectoryId, Members};
 use crate::state::pieces::Piece;
 use crate::store::{Group, Marks};
-
-/// A keeper that is silent for this many ticks is unreachable.
-const SILENT_TICKS: u16 = 6;
 
 /// The upper half of the incarnation of a keeper that knows format 2. An envelope has no other place for that, since release 0.1.2 would misread it.
 const KNOWS_FORMAT_2: u64 = 0x524b_7632;
@@ -33,11 +30,11 @@ pub struct Envelope {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Body {
-    /// Sent to all seats with every tick.
+    /// Sent with every tick to the keepers of earlier releases.
     Report(Box<Report>),
     /// The sender knows another process in the receiver's seat, so the receiver has to compare again.
     Fenced,
-    /// Between the replicas of the group with this nonce.
+    /// Between the replicas of one configuration, which the sum of its group's nonce and its step identifies.
     Replica(u64, rolecast_quorum::Message<Relay>),
     /// A numbered request for what the group with this nonce has committed.
     Fetch {
@@ -49,11 +46,26 @@ pub(crate) enum Body {
         number: u64,
         part: Part,
     },
-    /// The leader of this term, in the group with this nonce, stops. As with Raft's `TimeoutNow`, the receiver campaigns at once.
+    /// The leader of this term stops. As with Raft's `TimeoutNow`, the receiver campaigns at once.
     TakeOver {
-        nonce: u64,
+        configuration: u64,
         term: Term,
     },
+    /// Sent with every tick to all other keepers.
+    DetailedReport(Box<Report>, Box<Details>),
+}
+
+impl Body {
+    pub(crate) fn report(&self) -> Option<Report> {
+        match self {
+            Body::Report(report) => Some(**report),
+            Body::DetailedReport(report, details) => Some(Report {
+                details: Some(**details),
+                ..**report
+            }),
+            _ => None,
+        }
+    }
 }
 
 /// The state machine of the replica, which passes each committed entry on to the store.
@@ -82,22 +94,47 @@ impl StateMachine for Relay {
 /// What a keeper says of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// The number of seats that it was started with.
+    /// The number of seats that its node asks for.
     pub(crate) seats: u8,
     pub(crate) standing: Standing,
     pub(crate) group: Option<Group>,
     pub(crate) marks: Marks,
     pub(crate) wall_ms: u64,
+    /// `None` for a keeper of an earlier release.
+    #[serde(skip)]
+    pub(crate) details: Option<Details>,
+}
+
+/// What a keeper adds to its report for those of its own release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
+pub(crate) struct Details {
+    pub(crate) directory: DirectoryId,
+    /// The last configuration that it has committed.
+    pub(crate) members: Option<Members>,
+    /// The latest format to which it lets a store change.
+    pub(crate) format_max: Format,
+    pub(crate) has_held_messages: bool,
+    /// Whether its node's elector has the seat.
+    pub(crate) is_seated: bool,
+    /// Whether it acts for its seat, if it is the member.
+    pub(crate) is_claiming: bool,
+    pub(crate) is_voting: bool,
+    pub(crate) has_majority: bool,
+    /// Whether it follows the log, and has every message that it can get.
+    pub(crate) has_caught_up: bool,
+    /// Whether its node is about to shut down.
+    pub(crate) is_leaving: bool,
 }
 
 /// What a keeper's directory is worth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Standing {
-    /// It is intact, and has the votes of its seat.
+    /// It is intact, and has voted for its seat.
     Voter,
     /// It is new, or a copy of another seat's.
     Learner,
-    /// Its group has another number of seats.
+    /// Its era has no members, and began with another number of seats.
     Resized,
     Damaged {
         lost_entries: u64,
@@ -137,12 +174,12 @@ pub(crate) enum Part {
     Nothing,
 }
 
-/// An incarnation that shows which format this release knows.
+/// An incarnation that shows earlier releases that this one knows format 2.
 pub(crate) fn incarnation_of(random: u32) -> u64 {
     KNOWS_FORMAT_2 << 32 | u64::from(random)
 }
 
-/// The latest format that the keeper with this incarnation knows.
+/// The latest format that a keeper of an earlier release with this incarnation knows.
 pub(crate) fn format_of(incarnation: u64) -> Format {
     if incarnation >> 32 == KNOWS_FORMAT_2 {
         Format::V2
@@ -154,79 +191,49 @@ pub(crate) fn format_of(incarnation: u64) -> Format {
 impl Report {
     /// Whether its directory has ever taken part in an election, or holds anything.
     pub(crate) fn is_used(&self) -> bool {
-        self.marks != Marks::default() || matches!(self.standing, Standing::Damaged { .. })
+        self.marks != Marks::default() || !self.is_intact()
     }
 
     pub(crate) fn is_voter_of(&self, group: Group) -> bool {
         self.standing == Standing::Voter && self.group == Some(group)
     }
-}
 
-/// What a keeper knows of the process in another seat.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Peer {
-    pub(crate) incarnation: Option<u64>,
-    /// Its last report that was meant for this incarnation.
-    pub(crate) report: Option<Report>,
-    pub(crate) silent_ticks: u16,
-    /// The last reading of the wall clock in this seat, and when it came. It outlasts the report, so that an isolated leader is not left with its own clock alone.
-    pub(crate) wall_clock: Option<(u64, Time)>,
-    pub(crate) log_bytes_max: u64,
-}
-
-/// The other seats, by their numbers.
-#[derive(Debug, Default)]
-pub(crate) struct Peers([Peer; SEATS_MAX as usize + 1]);
-
-impl Peers {
-    pub(crate) fn get(&self, seat: u8) -> &Peer {
-        &self.0[usize::from(seat)]
+    /// Whether its directory holds something that did not lead to this group.
+    pub(crate) fn is_foreign_to(&self, group: Group) -> bool {
+        let is_other = |own: Group| own.is_unrelated_to(group) || own.era > group.era;
+        self.is_used() && self.group.is_some_and(is_other)
     }
 
-    pub(crate) fn get_mut(&mut self, seat: u8) -> &mut Peer {
-        &mut self.0[usize::from(seat)]
+    pub(crate) fn is_intact(&self) -> bool {
+        !matches!(self.standing, Standing::Damaged { .. })
     }
 
-    pub(crate) fn tick(&mut self) {
-        for peer in &mut self.0 {
-            peer.silent_ticks = peer.silent_ticks.saturating_add(1);
-            if peer.silent_ticks >= SILENT_TICKS {
-                peer.report = None;
-            }
-        }
+    /// A keeper of an earlier release is silent while its elector lacks the seat.
+    pub(crate) fn is_seated(&self) -> bool {
+        self.details.is_none_or(|details| details.is_seated)
     }
 
-    /// Forgets all reports, and begins to count the silence of each seat.
-    pub(crate) fn forget_reports(&mut self) {
-        for peer in &mut self.0 {
-            peer.report = None;
-            peer.silent_ticks = 0;
-        }
+    pub(crate) fn directory(&self) -> Option<DirectoryId> {
+        Some(self.details?.directory)
     }
 
-    /// What the wall clocks of the other seats show by now.
-    pub(crate) fn wall_clocks(&self, now: Time) -> impl Iterator<Item = u64> {
-        let readings = self.0.iter().filter_map(|peer| peer.wall_clock);
-        readings.map(move |(ms, at)| ms.saturating_add(now.since(at).as_millis() as u64))
+    pub(crate) fn members(&self) -> Option<Members> {
+        self.details?.members
     }
 
-    /// The latest format that all keepers are known to know.
-    pub(crate) fn common_format(&self, seats: u8) -> Format {
-        let incarnations = self
-            .reports()
-            .filter_map(|(seat, _)| self.get(seat).incarnation);
-        let later = incarnations.filter(|incarnation| format_of(*incarnation) == Format::V2);
-        if later.count() + 1 >= usize::from(seats) {
-            Format::V2
-        } else {
-            Format::V1
-        }
+    pub(crate) fn has_held_messages(&self) -> bool {
+        self.details.is_some_and(|own| own.has_held_messages)
     }
 
-    /// The reachable keepers, with their seats.
-    pub(crate) fn reports(&self) -> impl Iterator<Item = (u8, Report)> {
-        (0..)
-            .zip(&self.0)
-            .filter_map(|(seat, peer)| Some((seat, peer.report?)))
+    pub(crate) fn is_voting(&self) -> bool {
+        self.details.is_some_and(|details| details.is_voting)
+    }
+
+    pub(crate) fn has_majority(&self) -> bool {
+        self.details.is_some_and(|details| details.has_majority)
+    }
+
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.details.is_some_and(|details| details.is_leaving)
     }
 }

@@ -8,7 +8,7 @@ use rolecast_membership::RoleName;
 use rolecast_queue::{JobInfo, JobStatus};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{ConsumerId, ConsumerSettings};
+use crate::command::{ConsumerId, ConsumerSettings, Format};
 use crate::message::Message;
 
 /// A client's query. Only the leader answers, except where a variant says otherwise.
@@ -107,6 +107,8 @@ pub enum Query {
     Job(RoleName, u64),
     /// A consumer's messages that are running, retrying or scheduled; the reply is [`Reply::Jobs`].
     Jobs(ConsumerId),
+    /// Makes the keeper that is asked start over as a newcomer, if it is retired; [`Reply::Count`] is 1 if it was.
+    Readmit,
 }
 
 /// What the messages of a batch do to earlier ones.
@@ -122,7 +124,7 @@ impl Query {
     /// Whether the keepers of release 0.1.2 know it.
     #[must_use]
     pub fn is_in_first_format(&self) -> bool {
-        use Query::{Backup, CheckIn, Job, Jobs, Limit, Rewind, StoreWith, SubscribeFrom};
+        use Query::{Backup, CheckIn, Job, Jobs, Limit, Readmit, Rewind, StoreWith, SubscribeFrom};
         !matches!(
             self,
             StoreWith { .. }
@@ -133,6 +135,7 @@ impl Query {
                 | Rewind(..)
                 | Limit(..)
                 | Backup(_)
+                | Readmit
         )
     }
 }
@@ -384,7 +387,7 @@ pub struct Expiry {
 pub struct KeeperStatus {
     /// Its seat.
     pub seat: u8,
-    /// The number of seats that it was started with.
+    /// The number of seats that its store has, or the larger one that its node asks for.
     pub seats: u8,
     /// Whether it leads, and can answer queries.
     pub is_leader: bool,
@@ -400,6 +403,52 @@ pub struct KeeperStatus {
     pub missing: u64,
     /// The index of the last entry that it has applied.
     pub commit_index: u64,
+    /// `None` for a keeper of an earlier release. It travels in the supplement of the reply.
+    #[serde(skip)]
+    pub affiliation: Option<Affiliation>,
+}
+
+/// To which store a keeper belongs, and how.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Affiliation {
+    /// The id of the store in its directory.
+    pub store: Option<u64>,
+    /// Whether that has ever stored a message.
+    pub has_held_messages: bool,
+    /// The format of its directory.
+    pub format: Format,
+    /// The latest format to which it lets a store change.
+    pub format_max: Format,
+    /// The number of members in its log, if that names any.
+    pub members: Option<u8>,
+    /// What it does for that store.
+    pub participation: Participation,
+    /// Another store that it has met.
+    pub rival: Option<Rival>,
+}
+
+/// What a keeper does for its store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Participation {
+    /// It votes, or will once it has compared its store with the others.
+    Member,
+    /// It is a newcomer, and lacks a part of the store.
+    Copying,
+    /// It is a newcomer that has caught up.
+    Ready,
+    /// It does nothing while another keeper has its seat.
+    Standby,
+    /// It was a member, and does nothing until it is readmitted.
+    Retired,
+}
+
+/// A working store with messages, as another one with messages has met it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rival {
+    /// Its id.
+    pub store: u64,
+    /// Whether it is still heard.
+    pub is_present: bool,
 }
 
 /// Why a keeper cannot answer.
@@ -425,6 +474,20 @@ pub enum Trouble {
     Unreadable,
     /// Anything else, in words.
     Stopped(String),
+}
+
+impl Trouble {
+    pub(crate) fn stopped(reason: &str) -> Self {
+        Trouble::Stopped(reason.to_owned())
+    }
+
+    /// The mesh has two stores with messages, and nothing says which one is meant.
+    #[must_use]
+    pub fn two_stores() -> Self {
+        Trouble::stopped(
+            "two stores that both hold messages have met in this mesh: `rolecast doctor` says how to choose one",
+        )
+    }
 }
 
 impl fmt::Display for Trouble {
@@ -476,4 +539,7 @@ pub struct Recovery {
     pub has_gaps: bool,
     /// The age of the copy's last entry, if later entries may have been confirmed.
     pub lost_since_ms: Option<u64>,
+    /// Whether the store works, and its number of seats has changed since the last recovery, or is about to. It travels in the supplement of the reply.
+    #[serde(skip)]
+    pub follows_resize: bool,
 }

@@ -16,7 +16,7 @@ use rand::rngs::ChaCha8Rng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::disk::Disk;
+use crate::disk::{Disk, SetAside};
 
 const SECTOR: usize = 512;
 
@@ -46,7 +46,7 @@ pub struct Directory {
     pub unreadable_file: Option<String>,
     /// Whether syncs hang. Only the driver of a simulated node looks at this.
     pub is_stalled: bool,
-    /// The size of the damaged stores that were moved aside.
+    /// The size of the stores that were moved aside.
     set_aside_bytes: u64,
     /// What was done to it.
     pub counts: Counts,
@@ -66,7 +66,7 @@ pub struct Scarcity {
 pub struct Counts {
     /// The segments that were recycled or deleted.
     pub freed: u64,
-    /// How often a damaged store was moved aside.
+    /// How often a store was moved aside.
     pub set_aside: u64,
     /// The files that did not fit.
     pub refused: u64,
@@ -365,7 +365,7 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn set_aside(&mut self, names: &[String]) -> io::Result<()> {
+    fn set_aside(&mut self, names: &[String], _: SetAside) -> io::Result<()> {
         let mut all = self.lock();
         all.counts.set_aside += 1;
         for name in names {

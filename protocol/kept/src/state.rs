@@ -9,14 +9,18 @@
 //! | `consumer.rs` | one consumer's settings and progress |
 //! | `slots.rs`, `keys.rs`, `ranges.rs` | a role's indexes, and sets of positions |
 //! | `repeats.rs` | deduplication |
+//! | `members.rs` | the directories that hold the store |
 //! | `pieces.rs` | the state in pieces, for checkpoints and for other keepers |
+//! | `salvage.rs` | entries that follow a loss |
 
 pub(crate) mod consumer;
 mod keys;
+pub(crate) mod members;
 pub(crate) mod pieces;
 pub(crate) mod ranges;
 mod repeats;
 pub(crate) mod role;
+mod salvage;
 pub(crate) mod slots;
 
 use std::collections::BTreeMap;
@@ -26,6 +30,7 @@ use rolecast_membership::RoleName;
 use serde::{Deserialize, Serialize};
 
 use self::consumer::{Consumer, RESERVED_MS};
+use self::members::Members;
 pub use self::repeats::{ID_WINDOW, IDS_MAX};
 use self::repeats::{KnownId, LastBatch, Repeats, SHARED};
 use self::role::{Earlier, End, Removed, Role, Table};
@@ -48,6 +53,8 @@ pub(crate) struct State {
     pub(crate) head: Head,
     pub(crate) format: Format,
     pub(crate) era: Era,
+    /// `None` before format 3, and from a recovery until all seats have caught up.
+    pub(crate) members: Option<Members>,
     pub(crate) roles: BTreeMap<RoleName, Role>,
     repeats: Repeats,
 }
@@ -136,11 +143,7 @@ impl State {
             leaders.drain(..leaders.len().saturating_sub(LEADERS_MAX - 1));
             leaders.push((offset, stamp.leader));
         }
-        self.head.stamp = Stamp {
-            now_ms: stamp.now_ms.max(self.head.stamp.now_ms),
-            ..stamp
-        };
-        self.repeats.forget_old(self.head.stamp.now_ms);
+        self.advance_time(stamp);
         let address = address + (entry.len() - body.len()) as u64;
         let effect = self.execute(command, body, address);
         if self.era.hold == Hold::Beginning {
@@ -149,23 +152,21 @@ impl State {
         effect
     }
 
+    pub(crate) fn advance_time(&mut self, stamp: Stamp) {
+        self.head.stamp = Stamp {
+            now_ms: stamp.now_ms.max(self.head.stamp.now_ms),
+            ..stamp
+        };
+        self.repeats.forget_old(self.head.stamp.now_ms);
+    }
+
     /// `address` is that of the body.
     fn execute(&mut self, command: Command, body: &[u8], address: u64) -> Effect {
         let format = self.format;
+        self.format = format.max(command.format());
         Effect::Count(match command {
-            Command::Store { sender, number } => {
-                return self.store(sender, number, body, address, &self.mode(false, None));
-            }
-            Command::Replace { sender, number } => {
-                return self.store(sender, number, body, address, &self.mode(true, None));
-            }
-            Command::Reschedule {
-                sender,
-                number,
-                replaces,
-                running,
-            } => {
-                let mode = self.mode(replaces, Some(running));
+            Command::Store { .. } | Command::Replace { .. } | Command::Reschedule { .. } => {
+                let (sender, number, mode) = self.batch_of(command).expect("it stores a batch");
                 return self.store(sender, number, body, address, &mode);
             }
             Command::Subscribe(id, settings) => return self.configure(&id, settings, 0, false),
@@ -177,7 +178,7 @@ impl State {
             } => return self.configure(&consumer, settings, first_position, reserves_filter),
             Command::Reserve(id, conditions) => return self.reserve(&id, conditions),
             Command::Begin(id, positions) => {
-                let now_ms = (self.format == Format::V2).then_some(self.head.stamp.now_ms);
+                let now_ms = (self.format >= Format::V2).then_some(self.head.stamp.now_ms);
                 self.change(&id.role, |role| {
                     positions
                         .iter()
@@ -208,8 +209,9 @@ impl State {
                     .map(|role| role.bytes_max = bytes_max);
                 return done.map_or_else(Effect::Limit, |()| Effect::Count(1));
             }
-            Command::Upgrade => {
-                self.format = Format::V2;
+            Command::Upgrade => 0,
+            Command::Reconfigure(members) => {
+                self.members = Some(members);
                 0
             }
             Command::Renew { nonce, wall_ms } => {
@@ -241,7 +243,7 @@ impl State {
         };
         let former = consumer.conditions().to_vec();
         let mut settings = consumer.settings.updated(newer);
-        if format == Format::V2 {
+        if format >= Format::V2 {
             // This tells it from a consumer that only a job has created.
             consumer.unreserve(settings.conditions.get_or_insert_default());
         }
@@ -279,13 +281,32 @@ impl State {
         self.roles.get_mut(role).map_or(0, change)
     }
 
-    fn mode(&self, replaces: bool, running: Option<Vec<u64>>) -> StoreMode {
-        let earlier = match self.format {
-            _ if replaces => Earlier::Removed,
-            Format::V1 => Earlier::Untracked,
-            Format::V2 => Earlier::Tracked,
+    /// The sender, the number and the mode of a command that stores a batch.
+    fn batch_of(&self, command: Command) -> Option<(u64, u64, StoreMode)> {
+        let mode = |replaces, running| {
+            let earlier = match self.format {
+                _ if replaces => Earlier::Removed,
+                Format::V1 => Earlier::Untracked,
+                Format::V2 | Format::V3 => Earlier::Tracked,
+            };
+            StoreMode { earlier, running }
         };
-        StoreMode { earlier, running }
+        match command {
+            Command::Store { sender, number } => Some((sender, number, mode(false, None))),
+            Command::Replace { sender, number } => Some((sender, number, mode(true, None))),
+            Command::Reschedule {
+                sender,
+                number,
+                replaces,
+                running,
+            } => Some((sender, number, mode(replaces, Some(running)))),
+            _ => None,
+        }
+    }
+
+    /// Whether it has ever given out a position.
+    pub(crate) fn has_held_messages(&self) -> bool {
+        self.head.last_forgotten > 0 || self.roles.values().any(|role| role.next_position > 1)
     }
 
     fn store(
@@ -376,7 +397,7 @@ impl State {
             position,
             since_ms: match self.format {
                 Format::V1 => stored_ms,
-                Format::V2 => slot.due_ms,
+                Format::V2 | Format::V3 => slot.due_ms,
             },
         };
         if self.format == Format::V1 {
@@ -403,7 +424,7 @@ impl State {
     /// Whether a recovery has discarded a message, so that its sender may store it again.
     fn is_lost(&self, role: &RoleName, position: u64) -> bool {
         let role = self.roles.get(role);
-        self.format == Format::V2 && role.is_some_and(|role| role.is_lost(position))
+        self.format >= Format::V2 && role.is_some_and(|role| role.is_lost(position))
     }
 
     /// For a keeper that does not lead, and so schedules nothing.
@@ -420,7 +441,7 @@ impl State {
             self.roles.retain(|_, role| {
                 let is_forgotten = match self.format {
                     Format::V1 => role.is_empty(),
-                    Format::V2 => role.is_idle_queue(),
+                    Format::V2 | Format::V3 => role.is_idle_queue(),
                 };
                 if is_forgotten {
                     *last = role.next_position.max(*last);
@@ -471,7 +492,7 @@ impl State {
                     let own = consumer
                         .as_ref()
                         .and_then(|name| role.consumers.get_mut(name));
-                    if let Some(own) = own.filter(|_| self.format == Format::V2) {
+                    if let Some(own) = own.filter(|_| self.format >= Format::V2) {
                         own.expired = own.expired.saturating_add(count);
                     }
                     expiries.push(Expiry {
@@ -548,15 +569,13 @@ impl State {
     /// Goes on after a recovery. The store may have lost entries, and with them positions and consumers.
     pub(crate) fn begin_era(&mut self, nonce: u64, wall_ms: u64) {
         self.skip_positions(wall_ms);
-        if self.format == Format::V2 {
-            self.era = Era {
-                nonce,
-                first_position: self.head.last_forgotten.saturating_add(1),
-                hold: Hold::Beginning,
-            };
-            for role in self.roles.values_mut() {
-                role.is_holding = true;
-            }
+        if self.format >= Format::V2 {
+            self.era.nonce = nonce;
+            self.era.first_position = self.head.last_forgotten.saturating_add(1);
+        }
+        self.begin_hold();
+        if let Some(members) = &mut self.members {
+            members.was_resized = false;
         }
     }
 

@@ -8,7 +8,8 @@
 //! | `segments.rs` | the stream's files |
 //! | `journal.rs` | frames and records, and how damage differs from a torn write |
 //! | `anchor.rs` | the file that names the current checkpoint |
-//! | `opening.rs` | creating a store, reading it back, and salvaging a damaged one |
+//! | `opening.rs` | creating a store, and reading it back |
+//! | `salvage.rs` | what a damaged log still says |
 //! | `messages.rs` | reading single messages, and keeping those that are unreadable |
 //! | `cleaning.rs` | checkpoints, and how space is bounded and reused |
 
@@ -17,14 +18,17 @@ mod cleaning;
 mod journal;
 mod messages;
 mod opening;
+mod salvage;
 mod segments;
 
 use std::collections::VecDeque;
+use std::hash::Hasher as _;
 use std::io;
 
 use bytes::Bytes;
 use rolecast_quorum::{LogIndex, Term, Terms};
 use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
 
 use self::anchor::Anchor;
 pub use self::anchor::FILE as ANCHOR_FILE;
@@ -32,8 +36,9 @@ use self::cleaning::Cleaner;
 pub(crate) use self::cleaning::INDEX_BYTES;
 use self::journal::{Journal, kind};
 use self::messages::Unreadable;
-use crate::command::{self, Command, Format};
+use crate::command::{self, Format};
 use crate::disk::is_damage;
+use crate::state::members::{DirectoryId, first_terms, step_of};
 use crate::state::{Effect, State};
 
 /// The smallest limit for the size of a store.
@@ -50,6 +55,9 @@ pub enum OpenError {
     /// It has a format that this release does not know.
     #[error("it was written by a later release")]
     LaterFormat,
+    /// It is beyond the format at which its keeper is to stay.
+    #[error("it has format {} already, and cannot go back: remove `--store-format`", .0.number())]
+    Upgraded(Format),
 }
 
 /// The keepers that share one log.
@@ -61,7 +69,15 @@ pub(crate) struct Group {
     pub(crate) era: u64,
     /// Drawn for each era.
     pub(crate) nonce: u64,
+    /// The number of seats with which the era began.
     pub(crate) seats: u8,
+}
+
+impl Group {
+    /// Whether neither can be a recovery of the other.
+    pub(crate) fn is_unrelated_to(self, other: Group) -> bool {
+        self.id != other.id || self.era == other.era && self.nonce != other.nonce
+    }
 }
 
 /// A directory's place in a group.
@@ -119,6 +135,10 @@ pub(crate) struct Store {
     tail: VecDeque<Uncommitted>,
     /// The last entries up to the commit index.
     recent: VecDeque<Recent>,
+    /// The encoded placements that wait for the next frame.
+    placements: VecDeque<Vec<u8>>,
+    /// The index of the last placement that was found in the log.
+    placed_until: LogIndex,
     pub(crate) terms: Terms,
     membership: Option<Membership>,
     /// The marks in the last frame.
@@ -147,6 +167,33 @@ impl Store {
             self.journal
                 .push(kind::MEMBERSHIP, &[], &encode(&membership));
         }
+    }
+
+    /// The salt is hashed, so that no sender learns what a frame's tag looks like.
+    pub(crate) fn directory(&self) -> DirectoryId {
+        let mut hasher = SipHasher13::new();
+        hasher.write(&self.anchor.salt.to_le_bytes());
+        DirectoryId(hasher.finish())
+    }
+
+    /// The step of the configuration that follows the commit index.
+    pub(crate) fn step(&self) -> u64 {
+        step_of(self.state.members)
+    }
+
+    /// Drops the terms and the uncommitted entries of a configuration that is closed.
+    pub(crate) fn leave_closed_configuration(&mut self) {
+        let first = first_terms(self.step());
+        if self.terms.log_term < first.log_term {
+            self.terms = first;
+            self.tail.clear();
+        }
+    }
+
+    /// Whether no entry of its log, committed or not, has stored a message.
+    pub(crate) fn has_never_held_messages(&self) -> bool {
+        let mut commands = self.tail().filter_map(|entry| command::decode(entry));
+        !self.state.has_held_messages() && !commands.any(|(_, command, _)| command.stores_batch())
     }
 
     pub(crate) fn damage(&self) -> Option<&Damage> {
@@ -201,7 +248,11 @@ impl Store {
             bytes: entry.len() as u32,
             checksum: crc32fast::hash(&entry),
         });
-        Some(self.state.apply(&entry, address))
+        let effect = self.state.apply(&entry, address);
+        if let Effect::Stored(outcomes) = &effect {
+            self.note_placement(&entry, address, outcomes);
+        }
+        Some(effect)
     }
 
     /// Points another keeper's state at the copies in this store.
@@ -237,6 +288,7 @@ impl Store {
 
     fn sync(&mut self) -> io::Result<()> {
         if self.is_dirty() {
+            self.push_placements()?;
             self.raise_format()?;
             self.written = self.marks();
             self.journal.push(kind::MARKS, &[], &encode(&self.written));
@@ -245,18 +297,38 @@ impl Store {
         Ok(())
     }
 
-    /// Names format 2 in the anchor before the log needs it: an earlier release would skip the entries that it does not know.
-    fn raise_format(&mut self) -> io::Result<()> {
-        let is_upgrade =
-            |entry: &Bytes| matches!(command::decode(entry), Some((_, Command::Upgrade, _)));
-        if self.anchor.format == Format::V1
-            && (self.state.format == Format::V2 || self.tail().any(is_upgrade))
-        {
-            self.anchor.format = Format::V2;
-            self.anchor
-                .write(&mut *self.journal.segments.disk, self.anchor_file)?;
+    /// Records in the anchor where the log ends. Without that, the loss of its last frames looks as if they were never written.
+    pub(crate) fn mark_end(&mut self) -> io::Result<()> {
+        if self.damage.is_some() {
+            return Ok(());
+        }
+        self.push_placements()?;
+        self.sync()?;
+        if self.anchor.known_end() < self.journal.end {
+            self.anchor.synced_end = self.journal.end;
+            self.write_anchor()?;
         }
         Ok(())
+    }
+
+    /// Names a later format in the anchor before the log needs it: an earlier release would skip the entries that it does not know.
+    fn raise_format(&mut self) -> io::Result<()> {
+        if self.anchor.format == Format::LATEST {
+            return Ok(());
+        }
+        let commands = self.tail().filter_map(|entry| command::decode(entry));
+        let formats = commands.map(|(_, command, _)| command.format());
+        let format = formats.fold(self.state.format, Format::max);
+        if format > self.anchor.format {
+            self.anchor.format = format;
+            self.write_anchor()?;
+        }
+        Ok(())
+    }
+
+    fn write_anchor(&mut self) -> io::Result<()> {
+        self.anchor
+            .write(&mut *self.journal.segments.disk, self.anchor_file)
     }
 
     /// The committed entries after an index, up to about `bytes_max`; `None` if they are not in the log any more, or cannot be read.
@@ -289,7 +361,7 @@ impl Store {
 
     /// Commits the entries that follow the commit index; returns false if the disk is full.
     ///
-    /// The tail beyond them stays, since this keeper may have acknowledged it. If it is from a leader that was replaced, it never has the best rank.
+    /// Within a configuration, the tail beyond them stays, since this keeper may have acknowledged it. If it is from a leader that was replaced, it never has the best rank.
     pub(crate) fn learn(&mut self, entries: &[Bytes]) -> io::Result<bool> {
         let rest: Vec<Bytes> = self.tail().skip(entries.len()).cloned().collect();
         let index = self.commit_index;
@@ -301,6 +373,7 @@ impl Store {
         for _ in entries {
             self.commit_next();
         }
+        self.leave_closed_configuration();
         Ok(true)
     }
 }

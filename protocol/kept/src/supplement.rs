@@ -1,16 +1,20 @@
-//! How a reply is encoded, so that the clients of release 0.1.2 can read it.
+//! How a reply is encoded, so that the clients of earlier releases can read it.
 //!
 //! They ignore the bytes after a reply. So what they do not know follows there, as a supplement.
 
 use serde::{Deserialize, Serialize};
 
-use crate::query::{JobCounts, Limit, Reply, Stored};
+use crate::query::{Affiliation, JobCounts, Limit, Reply, Stored};
 
 #[derive(Serialize, Deserialize)]
 enum Supplement {
     /// The true outcomes of a batch.
     Stored(Vec<Stored>),
     Roles(Vec<RoleDetails>),
+    Status(Option<Affiliation>),
+    Recovery {
+        follows_resize: bool,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -52,6 +56,13 @@ impl Reply {
                 });
                 postcard::to_stdvec(&(self, Supplement::Roles(details.collect())))
             }
+            Reply::Status(status) => {
+                postcard::to_stdvec(&(self, Supplement::Status(status.affiliation)))
+            }
+            Reply::Recovery(recovery) => {
+                let follows_resize = recovery.follows_resize;
+                postcard::to_stdvec(&(self, Supplement::Recovery { follows_resize }))
+            }
             _ => postcard::to_stdvec(self),
         };
         encoded.expect("writing to a Vec cannot fail")
@@ -71,6 +82,12 @@ impl Reply {
                         consumer.jobs = details.jobs;
                     }
                 }
+            }
+            (Reply::Status(status), Ok(Supplement::Status(affiliation))) => {
+                status.affiliation = affiliation;
+            }
+            (Reply::Recovery(recovery), Ok(Supplement::Recovery { follows_resize })) => {
+                recovery.follows_resize = follows_resize;
             }
             _ => {}
         }

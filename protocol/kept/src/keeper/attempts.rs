@@ -130,7 +130,7 @@ impl Leader<'_> {
                 let attempt = progress.attempt_at(position);
                 let policy = policy_of(role, consumer, position, selected.job);
                 selected.stage = Stage::Offered(attempt);
-                selected.is_recorded = state.format == Format::V2
+                selected.is_recorded = state.format >= Format::V2
                     && progress.attempts > progress.failures.saturating_add(1);
                 deliveries.push(Delivery {
                     attempt,
@@ -294,7 +294,6 @@ impl Leader<'_> {
         for id in Vec::from_iter(self.state.schedulers.keys().cloned()) {
             self.with_scheduler(&id, |leader, turn, scheduler| {
                 scheduler.window = 0;
-                let is_unassigned = |stage| matches!(stage, Stage::Beginning | Stage::Offered(_));
                 for position in scheduler.positions_where(is_unassigned) {
                     leader.end_attempt(turn, scheduler, position, Outcome::Returned);
                 }
@@ -303,6 +302,18 @@ impl Leader<'_> {
             .transpose()?;
         }
         Ok(())
+    }
+
+    /// Recalls every attempt that no worker has. Returns whether none is left, and all ends are proposed.
+    pub(super) fn recall_unassigned(&mut self) -> bool {
+        let mut is_done = true;
+        for id in Vec::from_iter(self.state.schedulers.keys().cloned()) {
+            self.recall_all(&id);
+            let scheduler = &self.state.schedulers[&id];
+            is_done &=
+                scheduler.ends.is_empty() && scheduler.positions_where(is_unassigned).is_empty();
+        }
+        is_done
     }
 
     /// Calls `act` if the consumer exists and has a scheduler.
@@ -332,7 +343,7 @@ impl Leader<'_> {
     }
 
     fn fence(&self) -> Fence {
-        let term = self.state.term;
+        let term = self.state.elected_in;
         let first_of_term = term.number.saturating_mul(SEATS_MAX.into());
         Fence {
             era: self.era(),
@@ -346,7 +357,7 @@ impl Leader<'_> {
 
     fn propose_attempts(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler) -> io::Result<()> {
         let id = turn.id;
-        let may_begin = !self.is_being_entered(id);
+        let may_begin = !self.state.is_removed && !self.is_being_entered(id);
         let selection = scheduler.select(turn, self.store, may_begin);
         let due = [self.state.due_ms, scheduler.due_ms()];
         self.state.due_ms = due.into_iter().flatten().min();
@@ -564,7 +575,7 @@ impl Leader<'_> {
                 let pause_ms = pause.as_millis() as u64;
                 match state.format {
                     Format::V1 => Next::Retry { pause_ms },
-                    Format::V2 => Next::Failed {
+                    Format::V2 | Format::V3 => Next::Failed {
                         pause_ms,
                         reason: reason(LISTED_ERROR_BYTES_MAX),
                         is_suspect: life.restriction().is_suspect,
@@ -583,6 +594,10 @@ impl Leader<'_> {
         scheduler.end_bytes += end.bytes();
         scheduler.ends.push(end);
     }
+}
+
+fn is_unassigned(stage: Stage) -> bool {
+    matches!(stage, Stage::Beginning | Stage::Offered(_))
 }
 
 /// Whether a consumer has messages or workers to look after. One that only its jobs have created needs nothing between them.

@@ -1,83 +1,81 @@
-//! When a keeper may vote: founding, restarts, lost disks and recovery.
+//! When a keeper may vote: after a restart, with a new disk, and as its store's members change.
 //!
-//! A disk may have gone back in time, or be empty. So a keeper that starts asks every other seat for its state, and adopts the highest promise and the best log.
+//! A disk may have gone back in time. So a member that starts asks every other seat for its state, and adopts the highest promise and the best log.
 //! Whatever it once promised or acknowledged, the candidate or the leader to which it did so has that too.
-//! This is the recovery of Viewstamped Replication (Liskov and Cowling, section 4.3), with all seats in place of a majority.
+//! This is the recovery of Viewstamped Replication (Liskov and Cowling, section 4.3), with all seats in place of a majority. It settles for a majority once the rest has been silent for ten seconds.
 //!
-//! An intact directory settles for a majority once the rest has been silent for ten seconds. An empty, damaged or copied one never does.
-//! Without a majority of intact directories the store stops, until an operator recovers it: the best copy then founds the next *era*, and the others start from that.
+//! Any other directory is a *newcomer*: it copies the store without a vote, until the leader makes it a member (`reconfiguring.rs`).
+//! A directory that was a member and is none any more is *retired*, and does nothing.
 
-use std::cmp::Reverse;
 use std::io;
 
 use rand::RngExt as _;
+use rolecast_membership::NodeId;
 use rolecast_quorum::{LogIndex, Term};
 
 use super::{Keeper, Phase};
+use crate::canary::planted;
+use crate::command::Format;
+use crate::disk::SetAside;
 use crate::peer::{Report, Standing, incarnation_of};
-use crate::query::{Recovery, Reply, Trouble};
+use crate::query::{Participation, Reply, Trouble};
+use crate::state::members::{Members, step_of};
 use crate::store::{Group, Membership};
 
 /// How long a keeper waits for a seat before a majority is enough.
 const ABSENT_TICKS: u16 = 40;
 
+const HELD_BACK: &str = "the store has format 3 already, and this keeper is to stay on an earlier one: remove `--store-format`";
+const SEAT_TAKEN: &str =
+    "another keeper has this seat: stop one of them, or correct its `--elector`";
+pub(super) const UNSEATED: &str = "waiting for this node's elector to get its seat";
+
 pub(super) struct Comparing {
     /// The best log when all reports were there. The others may move on while this keeper fetches that.
     target: Option<(Group, (Term, LogIndex))>,
     pub(super) trouble: Trouble,
+    pub(super) participation: Participation,
 }
 
-/// The keepers that answer and have the same number of seats, this one included.
-struct Answers {
-    reports: Vec<(u8, Report)>,
-    absent: Vec<u8>,
+/// The latest era of a store, and its latest configuration, as far as a keeper has heard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Latest {
+    pub(super) group: Group,
+    pub(super) members: Option<Members>,
+}
+
+/// A keeper whose log counts. This one has no node.
+#[derive(Clone, Copy)]
+pub(super) struct Voter {
+    pub(super) node: Option<NodeId>,
+    pub(super) report: Report,
 }
 
 impl Keeper {
     /// Stops voting until this keeper has compared its store with the others.
-    ///
-    /// A driver calls this when another process may have had the seat meanwhile.
-    pub fn compare_again(&mut self) {
+    pub(super) fn compare_again(&mut self) {
         self.phase = Phase::Comparing(Comparing {
             target: None,
             trouble: Trouble::Absent(self.other_seats().collect()),
+            participation: Participation::Member,
         });
         self.follow_replica();
         self.incarnation = incarnation_of(self.rng.random());
         self.peers.forget_reports();
         self.transfers.cancel();
         self.tick_at = self.now.time;
+        // A single member votes again at once.
+        self.report_to_all();
     }
 
-    pub(super) fn report(&self) -> Report {
-        let membership = self.store.membership();
-        let seats = self.config.seats;
-        let standing = match (self.store.damage(), membership) {
-            (Some(damage), _) => Standing::Damaged {
-                lost_entries: damage.lost_entries,
-            },
-            (None, Some(own)) if own.group.seats != seats => Standing::Resized,
-            (None, Some(own)) if own.seat == Some(self.config.seat) => Standing::Voter,
-            (None, _) => Standing::Learner,
-        };
-        Report {
-            seats,
-            standing,
-            group: membership.map(|own| own.group),
-            marks: self.store.marks(),
-            wall_ms: self.now.wall_ms,
-        }
-    }
-
-    /// Whether a recovery has replaced this keeper's group with that of a peer.
-    pub(super) fn is_superseded_by(&self, report: &Report) -> bool {
-        let groups = self
-            .store
-            .membership()
-            .map(|own| own.group)
-            .zip(report.group);
-        report.standing == Standing::Voter
-            && groups.is_some_and(|(own, theirs)| own.id == theirs.id && own.era < theirs.era)
+    /// Goes on with an empty directory, which has another id.
+    pub(super) fn start_over(&mut self, why: Option<SetAside>) -> io::Result<()> {
+        self.phase = Phase::Behind;
+        self.follow_replica();
+        self.store.start_over(self.rng.random(), why)?;
+        self.store.tick();
+        self.compare_again();
+        Ok(())
     }
 
     /// Takes the next step towards voting.
@@ -85,263 +83,377 @@ impl Keeper {
         if !matches!(self.phase, Phase::Comparing(_)) || self.transfers.is_fetching() {
             return Ok(());
         }
-        let own = self.report();
-        let answers = self.answers();
-        self.adopt_promises(&own, &answers);
-        let step = match self.choose_group(&own, &answers) {
-            Ok(Some(group)) => self.join(group, &answers)?,
-            Ok(None) => return self.found(),
-            Err(trouble) => Some(trouble),
+        self.note_latest_members();
+        let trouble = match (self.chosen_store(), self.latest) {
+            (Err(trouble), _) => self.stand_by(trouble),
+            _ if !self.is_claiming() => self.stand_by(Trouble::stopped(UNSEATED)),
+            (
+                _,
+                Some(Latest {
+                    group,
+                    members: Some(members),
+                }),
+            ) => self.approach(group, &members)?,
+            (Ok(store), _) => {
+                self.set_participation(Participation::Member);
+                self.join_by_seats(store)?
+            }
         };
-        if let (Some(trouble), Phase::Comparing(comparing)) = (step, &mut self.phase) {
+        if let (Some(trouble), Phase::Comparing(comparing)) = (trouble, &mut self.phase) {
             comparing.trouble = trouble;
         }
         Ok(())
     }
 
-    fn answers(&self) -> Answers {
-        let seats = self.config.seats;
-        let others = self
-            .peers
-            .reports()
-            .filter(|(_, report)| report.seats == seats);
-        let reports: Vec<_> = others.chain([(self.config.seat, self.report())]).collect();
-        let is_absent = |seat: &u8| reports.iter().all(|(answered, _)| answered != seat);
-        let absent = self.other_seats().filter(is_absent).collect();
-        Answers { reports, absent }
-    }
-
-    fn adopt_promises(&mut self, own: &Report, answers: &Answers) {
-        let reports = answers
-            .reports
-            .iter()
-            .filter(|(_, report)| report.group == own.group);
-        let terms = reports.map(|(_, report)| report.marks.terms.term);
-        let highest = terms.filter(|term| self.is_possible(*term)).max();
-        let may_write = matches!(own.standing, Standing::Voter | Standing::Learner);
-        if may_write && own.group.is_some() {
-            self.store.terms.term = highest.unwrap_or_default();
+    /// Like the functions below, it returns what the keeper waits for.
+    fn approach(&mut self, group: Group, members: &Members) -> io::Result<Option<Trouble>> {
+        if planted!(RetiredKeeperReturns) && !self.is_named_in(members) {
+            return self.copy_as_newcomer(group, members);
+        }
+        if self.config.format_max < Format::V3 {
+            Ok(self.stand_by(Trouble::stopped(HELD_BACK)))
+        } else if !self.is_named_in(members) && self.has_voted_for_its_seat() {
+            self.set_participation(Participation::Retired);
+            if self.is_its_seat_asked_for(group, members) && self.readmit()? == Reply::Count(1) {
+                return Ok(None);
+            }
+            Ok(Some(self.why_retired(group, members)))
+        } else if self.is_named_in(members) && self.damage().is_none() {
+            self.set_participation(Participation::Member);
+            Ok(self.return_as_member(group, members))
+        } else {
+            self.copy_as_newcomer(group, members)
         }
     }
 
-    /// The group that this keeper may join; `None` if it is to found one.
-    fn choose_group(&self, own: &Report, answers: &Answers) -> Result<Option<Group>, Trouble> {
-        let Answers { reports, absent } = answers;
-        let wait = || match own.group {
-            Some(group) if own.standing == Standing::Resized => Trouble::Resized(group.seats),
-            _ if absent.is_empty() => Trouble::NeedsRecovery,
-            _ => Trouble::Absent(absent.clone()),
-        };
-        let Some(group) = answers.best_group() else {
-            let is_blank = absent.is_empty() && reports.iter().all(|(_, report)| !report.is_used());
-            return match (is_blank, self.config.seat) {
-                (true, 1) => Ok(None),
-                (true, _) => Err(Trouble::Electing),
-                (false, _) => Err(wait()),
+    fn return_as_member(&mut self, group: Group, members: &Members) -> Option<Trouble> {
+        let own = self.report();
+        if own.group != Some(group) || step_of(own.members()) < members.step {
+            let has_it =
+                |report: &Report| (report.group, report.members()) == (Some(group), Some(*members));
+            let source = self.peers.heard_at().find(|(.., report)| has_it(report));
+            let Some((source, ..)) = source else {
+                return Some(self.why_no_majority(group, members));
             };
-        };
-        if is_foreign(own, group) {
-            return Err(Trouble::Foreign);
+            self.fetch_from(source, group);
+            return Some(Trouble::CatchingUp);
         }
-        let has_majority = answers.voters(group).count() > usize::from(self.config.seats) / 2;
-        let is_gone = |seat: &u8| self.peers.get(*seat).silent_ticks >= ABSENT_TICKS;
-        let may_join = if own.is_voter_of(group) {
-            has_majority && absent.iter().all(is_gone)
+        let voters = self.members_heard(group, members);
+        self.adopt_promises(voters.iter().map(|voter| voter.report));
+        let absent = self.absent_seats(members.seats());
+        if !is_majority(&voters, members.seats()) {
+            Some(self.why_no_majority(group, members))
+        } else if !self.are_gone(&absent) {
+            Some(Trouble::Absent(absent))
         } else {
-            absent.is_empty() && (has_majority || answers.is_founding(group))
-        };
-        if may_join {
-            Ok(Some(group))
-        } else if absent.is_empty() && answers.is_founding(group) {
-            Err(Trouble::Electing)
-        } else if reports.iter().any(|(_, report)| is_foreign(report, group)) {
-            Err(Trouble::Foreign)
-        } else {
-            Err(wait())
+            self.catch_up_and_vote(group, &voters)
         }
     }
 
-    fn found(&mut self) -> io::Result<()> {
-        let group = Group {
-            id: self.rng.random(),
-            era: 0,
-            nonce: self.rng.random(),
-            seats: self.config.seats,
+    fn copy_as_newcomer(&mut self, group: Group, members: &Members) -> io::Result<Option<Trouble>> {
+        if self.hears_member_of_its_seat() {
+            return Ok(self.stand_by(Trouble::stopped(SEAT_TAKEN)));
+        }
+        let voters = self.members_heard(group, members);
+        let best = best_of(&voters).filter(|_| have_entered(&voters, members));
+        let Some((source, best)) = best.and_then(|best| Some((best.node?, best.report))) else {
+            self.set_participation(Participation::Copying);
+            return Ok(Some(self.why_no_majority(group, members)));
         };
-        let seat = Some(self.config.seat);
-        self.store.set_membership(Membership { group, seat });
-        self.report_to_all();
-        self.compare()
-    }
-
-    /// Catches up with the best voter of a group, and then votes. Returns what it waits for.
-    fn join(&mut self, group: Group, answers: &Answers) -> io::Result<Option<Trouble>> {
-        if self.store.damage().is_some() {
-            self.store.start_over(self.rng.random())?;
-            self.store.tick();
+        if self.participation() != Participation::Ready && !self.peers.has_heard_all() {
+            self.set_participation(Participation::Copying);
+            return Ok(Some(Trouble::CatchingUp));
+        }
+        let is_of_another_seat = self.store.membership().and_then(|own| own.seat).is_some();
+        if self.damage().is_some() {
+            self.start_over(Some(SetAside::Damaged))?;
+            return Ok(None);
+        } else if is_of_another_seat {
+            self.start_over(Some(SetAside::Retired))?;
+            return Ok(None);
         }
         let own = self.report();
-        let best = answers
-            .voters(group)
-            .max_by_key(|(_, report)| report.marks.rank());
-        let (Some((source, best)), Phase::Comparing(comparing)) = (best, &mut self.phase) else {
-            return Ok(None);
-        };
-        comparing.target.take_if(|(of, _)| *of != group);
-        let (_, target) = *comparing.target.get_or_insert((group, best.marks.rank()));
-        // If its source has gone, the best of the rest is all there is.
-        let is_behind = own.marks.rank() < target.min(best.marks.rank());
-        if own.group != Some(group) || is_behind {
+        let is_behind =
+            own.group != Some(group) || own.marks.commit_index < best.marks.commit_index;
+        let lacks_messages = self.store.state.size().missing > 0 && !self.is_repair_exhausted();
+        let was_ready = self.participation() == Participation::Ready;
+        let is_ready = !lacks_messages && (was_ready || !is_behind);
+        if lacks_messages {
+            self.repair();
+        }
+        if is_behind {
             self.fetch_from(source, group);
+        }
+        if !is_ready {
+            self.set_participation(Participation::Copying);
             return Ok(Some(Trouble::CatchingUp));
         }
-        let is_new = own.standing != Standing::Voter;
+        self.set_participation(Participation::Ready);
+        if !was_ready {
+            self.report_to_all();
+        }
+        if self.config.seat <= members.seats() {
+            return Ok(Some(Trouble::CatchingUp));
+        }
+        Ok(Some(Trouble::Stopped(format!(
+            "it has a copy of the store, which has {}: add its seat with `rolecast electors resize`",
+            seats_in_words(members.seats())
+        ))))
+    }
+
+    /// Catches up with the best of these voters, and then votes.
+    pub(super) fn catch_up_and_vote(&mut self, group: Group, voters: &[Voter]) -> Option<Trouble> {
+        let own = self.report();
+        let (Some(best), Phase::Comparing(comparing)) = (best_of(voters), &mut self.phase) else {
+            return None;
+        };
+        let rank = best.report.marks.rank();
+        comparing.target.take_if(|(of, _)| *of != group);
+        let (_, target) = *comparing.target.get_or_insert((group, rank));
+        // If its source has gone, the best of the rest is all there is.
+        let is_behind = own.marks.rank() < target.min(rank);
+        if let Some(source) = best.node.filter(|_| own.group != Some(group) || is_behind) {
+            self.fetch_from(source, group);
+            return Some(Trouble::CatchingUp);
+        }
+        // A member was counted as a copy when it was admitted.
+        let is_new = own.standing != Standing::Voter && own.members().is_none();
         if is_new && self.store.state.size().missing > 0 && !self.is_repair_exhausted() {
             self.repair();
-            return Ok(Some(Trouble::CatchingUp));
+            return Some(Trouble::CatchingUp);
         }
         let seat = Some(self.config.seat);
         self.store.set_membership(Membership { group, seat });
         self.vote();
-        self.report_to_all();
-        Ok(None)
+        None
     }
 
-    /// Founds the next era from this keeper's store, if that is the best one of a group that has stopped.
-    pub(super) fn recover(&mut self, is_dry_run: bool) -> io::Result<Reply> {
+    /// Adopts the highest term that is promised in this keeper's configuration.
+    pub(super) fn adopt_promises(&mut self, reports: impl Iterator<Item = Report>) {
         let own = self.report();
-        let answers = self.answers();
-        if !answers.absent.is_empty() {
-            return Ok(Reply::Unavailable(Trouble::Absent(answers.absent)));
+        if own.group.is_none() || !matches!(own.standing, Standing::Voter | Standing::Learner) {
+            return;
         }
-        let groups = answers
-            .reports
-            .iter()
-            .filter(|(_, report)| report.is_used());
-        let groups: Vec<Group> = groups.filter_map(|(_, report)| report.group).collect();
-        if groups.iter().any(|group| group.id != groups[0].id) {
-            return Ok(Reply::Unavailable(Trouble::Foreign));
-        }
-        let majority = usize::from(self.config.seats) / 2 + 1;
-        let is_working =
-            |group| answers.voters(group).count() >= majority || answers.is_founding(group);
-        let best = answers.best_copy();
-        let Some((seat, best)) = best.filter(|_| !answers.best_group().is_some_and(is_working))
+        let reports =
+            reports.filter(|report| (report.group, report.members()) == (own.group, own.members()));
+        let terms = reports.map(|report| report.marks.terms.term);
+        let possible = terms.filter(|term| self.is_possible(*term));
+        self.store.terms.term = possible.fold(self.store.terms.term, Term::max);
+    }
+
+    /// Lets a retired keeper start over as a newcomer, if the store does not need its copy.
+    pub(super) fn readmit(&mut self) -> io::Result<Reply> {
+        let Some(Latest {
+            group,
+            members: Some(members),
+        }) = self.latest
         else {
-            return Ok(Reply::Unavailable(Trouble::Electing));
+            return Ok(Reply::Count(0));
         };
-        if seat != self.config.seat {
-            return Ok(Reply::Elsewhere(seat));
-        }
-        let mut state = self.store.state.clone();
-        for entry in self.store.tail() {
-            state.apply(entry, 0);
-        }
-        let size = state.size();
-        let stamp = state.head.stamp;
-        let is_backup = self
-            .store
-            .membership()
-            .is_some_and(|own| own.seat.is_none());
-        let is_complete = best.group.filter(|_| !is_backup).is_some_and(|group| {
-            let reports = answers.reports.iter();
-            let intact = reports.filter(|(_, report)| {
-                report.standing == Standing::Resized && report.group == best.group
-            });
-            best.standing == Standing::Resized && intact.count() > usize::from(group.seats) / 2
-        });
-        let recovery = Recovery {
-            seat,
-            was_stopped: true,
-            messages: size.messages,
-            unreadable: size.missing,
-            has_gaps: matches!(own.standing, Standing::Damaged { .. }),
-            lost_since_ms: (!is_complete)
-                .then(|| self.now.wall_ms.saturating_sub(stamp.believed_wall_ms())),
-        };
-        if !is_dry_run {
-            let era = groups.iter().map(|group| group.era).max();
-            let group = Group {
-                id: groups.first().map_or(self.rng.random(), |group| group.id),
-                era: era.unwrap_or(0).saturating_add(1),
-                nonce: self.rng.random(),
-                seats: self.config.seats,
-            };
-            let format = (self.peers.common_format(self.config.seats)).max(self.store.format());
-            self.compare_again();
-            let membership = Membership {
-                group,
-                seat: Some(seat),
-            };
-            self.store.refound(membership, format, self.now.wall_ms)?;
-        }
-        Ok(Reply::Recovery(recovery))
+        let mut complete = self.members_heard(group, &members);
+        complete.retain(|voter| voter.report.details.is_some_and(|own| own.has_caught_up));
+        Ok(if self.participation() != Participation::Retired {
+            Reply::Count(0)
+        } else if self.hears_member_of_its_seat() {
+            Reply::Unavailable(Trouble::stopped(SEAT_TAKEN))
+        } else if !have_entered(&complete, &members) {
+            Reply::Unavailable(Trouble::NoMajority)
+        } else {
+            self.start_over(Some(SetAside::Retired))?;
+            Reply::Count(1)
+        })
     }
 }
 
-impl Answers {
-    fn voters(&self, group: Group) -> impl Iterator<Item = (u8, Report)> {
-        let reports = self.reports.iter().copied();
-        reports.filter(move |(_, report)| report.is_voter_of(group))
-    }
-
-    /// Of the groups that have a voter and no later era: one that was used, then the largest one.
-    fn best_group(&self) -> Option<Group> {
-        let voters = self
-            .reports
-            .iter()
-            .filter(|(_, report)| report.standing == Standing::Voter);
-        let voters =
-            voters.filter_map(|(seat, report)| Some((*seat, report.is_used(), report.group?)));
-        let is_latest = |group: Group| {
-            let mut all = self.reports.iter().filter_map(|(_, report)| report.group);
-            all.all(|other| other.id != group.id || other.era <= group.era)
-        };
-        let voters = voters.filter(|(_, _, group)| is_latest(*group));
-        let best = voters.max_by_key(|&(seat, is_used, group)| {
-            (is_used, self.voters(group).count(), Reverse(seat))
+/// The members.
+impl Keeper {
+    /// Finds the latest configuration of this keeper's store in its own log and in the reports. What is committed stays true.
+    pub(super) fn note_latest_members(&mut self) {
+        let own = self.report();
+        let store = self.chosen_store().ok().flatten();
+        let is_comparing = matches!(self.phase, Phase::Comparing(_));
+        let reports = self.peers.heard().map(|(_, report)| report).chain([own]);
+        let known = reports.filter_map(|report| {
+            Some(Latest {
+                group: report.group?,
+                members: report.members(),
+            })
         });
-        best.map(|(_, _, group)| group)
+        let known = known.chain(self.latest).filter(|latest| {
+            Some(latest.group.id) == store && (is_comparing || Some(latest.group) == own.group)
+        });
+        self.latest = known.max_by_key(|Latest { group, members }| {
+            let is_own = Some(*group) == own.group;
+            (group.era, is_own, group.nonce, step_of(*members))
+        });
+        self.peers.set_members(self.latest_members());
     }
 
-    /// Whether a group has never had an election, and takes nothing from any keeper that joins it.
-    fn is_founding(&self, group: Group) -> bool {
-        self.reports.iter().all(|(_, report)| {
-            if report.group == Some(group) {
-                report.marks.terms.term == Term::default()
-            } else {
-                !report.is_used() || group.era > 0 && !is_foreign(report, group)
+    pub(super) fn latest_members(&self) -> Option<Members> {
+        self.latest?.members
+    }
+
+    /// Stops voting in a configuration that a peer knows to be closed.
+    pub(super) fn follow_later_members(&mut self, from: NodeId, report: &Report) {
+        let group = self.store.membership().map(|own| own.group);
+        let (Some(group), Some(members)) = (group, report.members()) else {
+            return;
+        };
+        if report.group != Some(group) || members.step <= self.store.step() {
+            return;
+        }
+        if !self.is_named_in(&members) || self.config.format_max < Format::V3 {
+            self.compare_again();
+        } else if !self.transfers.is_fetching() {
+            self.phase = Phase::Behind;
+            self.follow_replica();
+            if !self.transfers.lacks_room() {
+                self.fetch_from(from, group);
             }
+        }
+    }
+
+    /// Whether a peer reports that this keeper's configuration is closed.
+    pub(super) fn hears_of_later_members(&self) -> bool {
+        let group = self.store.membership().map(|own| own.group);
+        let mut reports = self.peers.heard().map(|(_, report)| report);
+        reports.any(|own| own.group == group && step_of(own.members()) > self.store.step())
+    }
+
+    /// Whether a recovery has replaced this keeper's group with that of a peer.
+    pub(super) fn is_superseded_by(&self, report: &Report) -> bool {
+        let own = self.store.membership().map(|own| own.group);
+        let groups = own.zip(report.group);
+        report.standing == Standing::Voter
+            && groups.is_some_and(|(own, theirs)| own.id == theirs.id && own.era < theirs.era)
+    }
+
+    pub(super) fn is_named_in(&self, members: &Members) -> bool {
+        members.in_seat(self.config.seat) == Some(self.store.directory())
+    }
+
+    /// Whether this keeper's seat was removed, and an operator has told all members to add it again.
+    fn is_its_seat_asked_for(&self, group: Group, members: &Members) -> bool {
+        let seat = self.config.seat;
+        let heard = self.members_heard(group, members);
+        seat > members.seats()
+            && heard.len() == usize::from(members.seats())
+            && heard.iter().all(|voter| voter.report.seats >= seat)
+    }
+
+    fn has_voted_for_its_seat(&self) -> bool {
+        self.store.membership().and_then(|own| own.seat) == Some(self.config.seat)
+    }
+
+    /// Whether another keeper answers with the intact directory of this seat's member.
+    pub(super) fn hears_member_of_its_seat(&self) -> bool {
+        let seat = self.config.seat;
+        let member = self.latest_members().and_then(|own| own.in_seat(seat));
+        let mut heard = self.peers.heard();
+        member.is_some()
+            && heard.any(|(own, report)| {
+                (own, report.directory()) == (seat, member) && report.is_intact()
+            })
+    }
+
+    /// The members that answer with intact directories, this keeper included.
+    pub(super) fn members_heard(&self, group: Group, members: &Members) -> Vec<Voter> {
+        let others = self.peers.holders().map(|(seat, report)| Voter {
+            node: self.peers.node_in(seat),
+            report,
+        });
+        let own = self.is_named_in(members).then(|| Voter {
+            node: None,
+            report: self.report(),
+        });
+        let all = others.chain(own);
+        all.filter(|voter| voter.report.group == Some(group) && voter.report.is_intact())
+            .collect()
+    }
+
+    /// The other seats for which no keeper answers.
+    fn absent_seats(&self, seats: u8) -> Vec<u8> {
+        let others = (1..=seats).filter(|seat| *seat != self.config.seat);
+        others
+            .filter(|seat| self.peers.answer_for(*seat).is_none())
+            .collect()
+    }
+
+    pub(super) fn are_gone(&self, seats: &[u8]) -> bool {
+        let is_gone = |seat: &u8| self.peers.silent_ticks_in(*seat) >= ABSENT_TICKS;
+        seats.iter().all(is_gone)
+    }
+
+    fn why_no_majority(&self, group: Group, members: &Members) -> Trouble {
+        let mut answers = (1..=members.seats()).filter_map(|seat| self.peers.answer_for(seat));
+        let absent = self.absent_seats(self.config.seats);
+        if answers.any(|report| report.is_foreign_to(group)) {
+            Trouble::Foreign
+        } else if is_majority(&self.members_heard(group, members), members.seats()) {
+            Trouble::CatchingUp
+        } else if absent.is_empty() {
+            Trouble::NeedsRecovery
+        } else {
+            Trouble::Absent(absent)
+        }
+    }
+
+    fn why_retired(&self, group: Group, members: &Members) -> Trouble {
+        let seat = self.config.seat;
+        let was_recovered = self.store.membership().map(|own| own.group) != Some(group);
+        Trouble::Stopped(if seat > members.seats() {
+            format!(
+                "it is retired, because the store was resized to {}: stop this node, or add its seat again with `rolecast electors resize`",
+                seats_in_words(members.seats())
+            )
+        } else {
+            let cause = if was_recovered {
+                "the store was recovered without it"
+            } else {
+                "another directory has replaced it"
+            };
+            format!(
+                "it is retired, because {cause}: stop this node, or stop the other keeper of its seat and run `rolecast kept readmit {seat}`"
+            )
         })
     }
 
-    /// The best intact log, unless a damaged one has more.
-    fn best_copy(&self) -> Option<(u8, Report)> {
-        let era = |report: &Report| report.group.map(|group| group.era);
-        let entries = |report: &Report| match report.standing {
-            Standing::Damaged { lost_entries } => report
-                .marks
-                .commit_index
-                .saturating_sub(lost_entries.max(1)),
-            _ => report.marks.last_index,
-        };
-        let used = self
-            .reports
-            .iter()
-            .copied()
-            .filter(|(_, report)| report.is_used());
-        let (damaged, intact): (Vec<_>, Vec<_>) =
-            used.partition(|(_, report)| matches!(report.standing, Standing::Damaged { .. }));
-        let intact = intact.into_iter();
-        let intact =
-            intact.max_by_key(|(seat, report)| (era(report), report.marks.rank(), Reverse(*seat)));
-        let all = damaged.into_iter().chain(intact);
-        all.max_by_key(|(seat, report)| (era(report), entries(report), Reverse(*seat)))
+    pub(super) fn participation(&self) -> Participation {
+        match &self.phase {
+            Phase::Comparing(comparing) => comparing.participation,
+            Phase::Behind | Phase::Voting(_) => Participation::Member,
+        }
+    }
+
+    fn set_participation(&mut self, participation: Participation) {
+        if let Phase::Comparing(comparing) = &mut self.phase {
+            comparing.participation = participation;
+        }
+    }
+
+    #[expect(clippy::unnecessary_wraps, reason = "its callers return it")]
+    fn stand_by(&mut self, trouble: Trouble) -> Option<Trouble> {
+        self.set_participation(Participation::Standby);
+        Some(trouble)
     }
 }
 
-/// Whether a directory holds something that did not lead to this group.
-fn is_foreign(report: &Report, group: Group) -> bool {
-    let is_other = |own: Group| own != group && (own.id != group.id || own.era >= group.era);
-    report.is_used() && report.group.is_some_and(is_other)
+pub(super) fn is_majority(voters: &[Voter], seats: u8) -> bool {
+    voters.len() > usize::from(seats) / 2
+}
+
+/// Whether a majority has the entry that began its configuration. Until then, a former member may have the only copy of that.
+fn have_entered(voters: &[Voter], members: &Members) -> bool {
+    let entered = voters
+        .iter()
+        .filter(|own| own.report.members() == Some(*members));
+    entered.count() > usize::from(members.seats()) / 2
+}
+
+fn best_of(voters: &[Voter]) -> Option<&Voter> {
+    voters.iter().max_by_key(|voter| voter.report.marks.rank())
+}
+
+fn seats_in_words(seats: u8) -> String {
+    format!("{seats} {}", if seats == 1 { "seat" } else { "seats" })
 }

@@ -17,13 +17,14 @@ use siphasher::sip::SipHasher13;
 
 use super::admission::Roster;
 use super::clock::Clock;
+use super::peers::Peers;
 use super::reading::Reads;
 use super::scheduler::{Fetched, Scheduler};
 use super::transfer::missing_after;
 use super::{Config, Now, Order, Output, QueryId, store_log};
 use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Format, filter_of};
 use crate::message;
-use crate::peer::{Peers, Relay, Report};
+use crate::peer::{Relay, Report};
 use crate::query::{Query, Recovery, Reply, Start, StoreOptions, Trouble};
 use crate::state::role::Table;
 use crate::state::{Effect, Hold, REMOVED_MAX, SlotId};
@@ -35,6 +36,8 @@ const PURGE_READ_BYTES: usize = 4 << 20;
 /// The state that only a leader has.
 pub(super) struct LeaderState {
     pub(super) term: Term,
+    /// Its first term, which may be one of an earlier configuration.
+    pub(super) elected_in: Term,
     /// What it stamps its entries with.
     pub(super) id: u32,
     /// Its last index when it began to lead.
@@ -42,7 +45,11 @@ pub(super) struct LeaderState {
     /// `None` until that is committed.
     pub(super) clock: Option<Clock>,
     /// Whether [`Command::Upgrade`] waits for its commit. No query is served meanwhile, so each one is judged by the format of its entry.
-    is_upgrading: bool,
+    pub(super) is_upgrading: bool,
+    /// The same for [`Command::Reconfigure`], after which nothing may be appended.
+    pub(super) is_closing: bool,
+    /// Whether the next configuration will not have its seat, so that it begins no attempts.
+    pub(super) is_removed: bool,
     /// The entries that were applied since the last turn.
     pub(super) applied: Vec<(LogIndex, Effect)>,
     proposals: BTreeMap<LogIndex, Proposal>,
@@ -87,6 +94,7 @@ pub(super) enum Proposal {
     GiveUp(QueryId, RoleName, Recovery),
     Renew(QueryId, Recovery),
     Upgrade,
+    Reconfigure,
     Tidy,
     /// The first of two entries for one query.
     Preliminary,
@@ -114,16 +122,20 @@ pub(super) struct Leader<'a> {
     pub(super) now: Now,
     pub(super) config: Config,
     pub(super) is_repair_exhausted: bool,
+    pub(super) is_leaving: bool,
 }
 
 impl LeaderState {
     pub(super) fn new(term: Term, id: u32, last_index: LogIndex) -> Self {
         LeaderState {
             term,
+            elected_in: term,
             id,
             ready_at: last_index,
             clock: None,
             is_upgrading: false,
+            is_closing: false,
+            is_removed: false,
             applied: Vec::new(),
             proposals: BTreeMap::new(),
             is_tidying: false,
@@ -137,7 +149,7 @@ impl LeaderState {
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.clock.is_some() && !self.is_upgrading
+        self.clock.is_some() && !self.is_upgrading && !self.is_closing
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {
@@ -474,21 +486,26 @@ impl Leader<'_> {
         let is_foreign = |report: &Report| {
             report.is_used() && report.group.is_some_and(|group| Some(group.id) != own)
         };
-        if self.peers.reports().any(|(_, report)| is_foreign(&report)) {
+        let mut answers = (1..=self.seats()).filter_map(|seat| self.peers.answer_for(seat));
+        if answers.any(|report| is_foreign(&report)) {
             return Ok(Some(Reply::Unavailable(Trouble::Foreign)));
         }
         let size = self.store.state.size();
         if size.missing > 0 && !self.is_repair_exhausted {
             return Ok(Some(Reply::Unavailable(Trouble::CatchingUp)));
         }
-        let recovery = Recovery {
-            seat: self.config.seat,
-            was_stopped: false,
-            messages: size.messages,
-            unreadable: size.missing,
-            has_gaps: false,
-            lost_since_ms: None,
-        };
+        let recovery =
+            Recovery {
+                seat: self.config.seat,
+                was_stopped: false,
+                messages: size.messages,
+                unreadable: size.missing,
+                has_gaps: false,
+                lost_since_ms: None,
+                follows_resize: self.store.state.members.is_some_and(|members| {
+                    members.was_resized || members.seats() != self.config.seats
+                }),
+            };
         let ids = missing_after(&self.store.state, None);
         if is_dry_run {
             return Ok(Some(Reply::Recovery(recovery)));
@@ -511,7 +528,7 @@ impl Leader<'_> {
         self.change(&command, Proposal::GiveUp(id, role, recovery))
     }
 
-    /// Appends an entry; returns false if too much is uncommitted, or the disk is full.
+    /// Appends an entry; returns false if too much is uncommitted, the disk is full, or the configuration is being closed.
     pub(super) fn propose(
         &mut self,
         command: &Command,
@@ -520,7 +537,8 @@ impl Leader<'_> {
     ) -> io::Result<bool> {
         let stamp = self.stamp();
         let entry = command::encode(stamp, command, body);
-        let is_taken = self.store.make_room(entry.len() as u64)?
+        let is_taken = !self.state.is_closing
+            && self.store.make_room(entry.len() as u64)?
             && self.replica.append([Entry::Command(entry)]) == 1;
         if is_taken {
             if let Some(clock) = &mut self.state.clock {
@@ -549,9 +567,7 @@ impl Leader<'_> {
                 .for_each(Scheduler::assert_invariants);
         }
         self.forget_old_visits();
-        if self.store.state.format < self.peers.common_format(self.config.seats) {
-            self.state.is_upgrading = self.propose(&Command::Upgrade, &[], Proposal::Upgrade)?;
-        }
+        self.reconfigure()?;
         self.tidy()?;
         self.state.has_refused = false;
         Ok(())
@@ -631,6 +647,9 @@ impl Leader<'_> {
             self.answer_waiting(&role);
         }
         self.answer_reads();
+        if self.state.is_removed {
+            self.reconfigure()?;
+        }
         Ok(())
     }
 
@@ -705,6 +724,12 @@ impl Leader<'_> {
             }
             (Proposal::Upgrade, _) => {
                 self.state.is_upgrading = false;
+                return self.reconfigure();
+            }
+            (Proposal::Reconfigure, _) => {
+                self.state.is_closing = false;
+                self.state.is_removed = false;
+                self.note_busy_roles();
                 return Ok(());
             }
             (Proposal::Preliminary, _) => return Ok(()),

@@ -51,6 +51,6 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
         Query::Outcome { role, .. } | Query::Job(role, _) => may_send(role),
         Query::Jobs(id) => may_hold(&id.role),
         Query::Limit(role, _) => may.is_all() && is_plain(role),
-        Query::Recover { .. } | Query::Backup(_) => may.is_all(),
+        Query::Recover { .. } | Query::Backup(_) | Query::Readmit => may.is_all(),
     }
 }

@@ -575,7 +575,7 @@ impl Scheduler {
 fn end_of_excluded(turn: Turn<'_>, state: &State, position: u64, message: &Message) -> Next {
     let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
     let is_unwanted_job = turn.id.name == DEFAULT_CONSUMER && message.job_options().is_some();
-    if state.format == Format::V2 && (is_unwanted_job || consumer.is_revived(position)) {
+    if state.format >= Format::V2 && (is_unwanted_job || consumer.is_revived(position)) {
         let reason = FILTERED_OUT.to_owned();
         Next::Dead { reason }
     } else {

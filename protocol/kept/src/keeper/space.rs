@@ -4,10 +4,12 @@
 //! A keeper at its limit stops the sends, since all keepers hold the same messages.
 //! A full disk is a failure of one machine: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
 
+use rolecast_quorum::SEATS_MAX;
+
 use super::leading::Leader;
+use super::peers::{Peer, Peers};
 use super::{Keeper, Phase};
 use crate::message::{BatchBuilder, PAYLOAD_BYTES_MAX};
-use crate::peer::{Peer, Peers};
 use crate::store::Store;
 
 /// Set in `log_bytes_max` if the disk is the bound. A leader of release 0.1.2 reads it as plenty of room.
@@ -57,7 +59,7 @@ impl Keeper {
             .log_bytes()
             .saturating_add(2 * own + self.store.segment_bytes());
         let better = rooms(&self.peers, &self.store).filter(|room| room.log_bytes_max >= needed);
-        better.count() > usize::from(self.config.seats) / 2
+        better.count() > usize::from(self.seats()) / 2
     }
 }
 
@@ -76,16 +78,15 @@ impl Leader<'_> {
                 return false;
             }
         }
-        !is_any_full || with_room > self.config.seats / 2
+        !is_any_full || with_room > self.seats() / 2
     }
 }
 
 fn rooms<'a>(peers: &'a Peers, store: &Store) -> impl Iterator<Item = Room> + use<'a> {
     let group = store.membership().map(|own| own.group);
-    let reports = peers
-        .reports()
-        .filter(move |(_, report)| report.group == group);
-    let said = reports.map(|(seat, _)| peers.get(seat).log_bytes_max);
+    let holders = (1..=SEATS_MAX).filter_map(|seat| peers.holder(seat));
+    let voters = holders.filter(move |(_, report)| report.group == group);
+    let said = voters.map(|(peer, _)| peer.log_bytes_max);
     said.filter(|said| *said != NOT_VOTING).map(|said| Room {
         log_bytes_max: said & !BOUND_BY_DISK,
         is_bound_by_disk: said & BOUND_BY_DISK != 0,

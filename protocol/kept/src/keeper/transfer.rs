@@ -9,10 +9,12 @@ use std::io;
 
 use bytes::Bytes;
 use rand::RngExt as _;
+use rolecast_membership::NodeId;
 use rolecast_quorum::{LogIndex, Terms};
 
 use super::{Keeper, Phase};
 use crate::backup;
+use crate::command::Format;
 use crate::peer::{Body, Part, Standing, Want};
 use crate::query::{Reply, Trouble};
 use crate::state::pieces::{Piece, Pieces};
@@ -30,8 +32,6 @@ const COPIES_BYTES_MAX: usize = 4 << 20;
 const UNREACHABLE_TICKS: u16 = 16;
 /// How long a keeper without room waits before it fetches the state again.
 const FULL_TICKS: u8 = 8;
-/// The seat under which a backup is served.
-const BACKUP_SEAT: u8 = 0;
 /// A request is repeated after this many ticks, and given up after so many.
 const REPEAT_TICKS: u8 = 4;
 const GIVE_UP_TICKS: u8 = 40;
@@ -40,8 +40,8 @@ const GIVE_UP_TICKS: u8 = 40;
 pub(super) struct Transfers {
     fetch: Option<Fetch>,
     repair: Repair,
-    /// The states that other seats are fetching.
-    served: BTreeMap<u8, Served>,
+    /// The states that other keepers are fetching, and under `None` that of a backup.
+    served: BTreeMap<Option<NodeId>, Served>,
     requests: u64,
     /// Counts down from the last time that there was no room for what was fetched.
     full_ticks: u8,
@@ -49,7 +49,7 @@ pub(super) struct Transfers {
 
 /// A request that awaits its reply.
 struct Request {
-    source: u8,
+    source: NodeId,
     number: u64,
     want: Want,
     silent_ticks: u8,
@@ -101,7 +101,7 @@ impl Transfers {
 
 /// Fetching.
 impl Keeper {
-    pub(super) fn fetch_from(&mut self, source: u8, group: Group) {
+    pub(super) fn fetch_from(&mut self, source: NodeId, group: Group) {
         if self.store.membership().map(|own| own.group) != Some(group) {
             return self.fetch_state(source, group);
         }
@@ -109,21 +109,21 @@ impl Keeper {
         self.continue_fetch(source, group, want, State::default());
     }
 
-    fn fetch_state(&mut self, source: u8, group: Group) {
+    fn fetch_state(&mut self, source: NodeId, group: Group) {
         let transfer = self.rng.random();
         let want = Want::State { transfer, index: 0 };
         self.continue_fetch(source, group, want, State::default());
     }
 
     /// Fetches the state in place of entries that do not fit, but not again and again.
-    fn fetch_state_for_room(&mut self, source: u8, group: Group) {
+    fn fetch_state_for_room(&mut self, source: NodeId, group: Group) {
         if !self.transfers.lacks_room() {
             self.transfers.full_ticks = FULL_TICKS;
             self.fetch_state(source, group);
         }
     }
 
-    fn continue_fetch(&mut self, source: u8, group: Group, want: Want, state: State) {
+    fn continue_fetch(&mut self, source: NodeId, group: Group, want: Want, state: State) {
         let request = self.request(source, group, want);
         self.transfers.fetch = Some(Fetch {
             group,
@@ -132,7 +132,7 @@ impl Keeper {
         });
     }
 
-    fn request(&mut self, source: u8, group: Group, want: Want) -> Request {
+    fn request(&mut self, source: NodeId, group: Group, want: Want) -> Request {
         self.transfers.requests += 1;
         let request = Request {
             source,
@@ -156,7 +156,7 @@ impl Keeper {
         }
         self.transfers.full_ticks = self.transfers.full_ticks.saturating_sub(1);
         let is_at_rest = !self.transfers.is_fetching() && !self.transfers.lacks_room();
-        if matches!(self.phase, Phase::Behind) && is_at_rest {
+        if matches!(self.phase, Phase::Behind) && is_at_rest && !self.hears_of_later_members() {
             self.vote();
         }
         if let Some(group) = self.store.membership().map(|own| own.group)
@@ -181,15 +181,16 @@ impl Keeper {
         if request.silent_ticks < REPEAT_TICKS {
             return true;
         }
-        let is_reachable = self.peers.get(request.source).silent_ticks < UNREACHABLE_TICKS;
+        let source = self.peers.get(request.source);
+        let is_reachable = source.is_some_and(|peer| peer.silent_ticks < UNREACHABLE_TICKS);
         if is_reachable && request.silent_ticks.is_power_of_two() {
             self.send(request.source, request.body(group));
         }
         is_reachable && request.silent_ticks < GIVE_UP_TICKS
     }
 
-    pub(super) fn on_fetched(&mut self, seat: u8, number: u64, part: Part) -> io::Result<()> {
-        let is_awaited = |request: &Request| (request.source, request.number) == (seat, number);
+    pub(super) fn on_fetched(&mut self, from: NodeId, number: u64, part: Part) -> io::Result<()> {
+        let is_awaited = |request: &Request| (request.source, request.number) == (from, number);
         if (self.transfers.repair.request)
             .take_if(|request| is_awaited(request))
             .is_some()
@@ -209,9 +210,9 @@ impl Keeper {
             (Part::Entries(entries) | Part::Rest { entries, .. }, Want::EntriesAfter(_))
                 if !self.store.learn(&entries)? =>
             {
-                self.fetch_state_for_room(seat, group);
+                self.fetch_state_for_room(from, group);
             }
-            (Part::Entries(_), Want::EntriesAfter(_)) => self.fetch_from(seat, group),
+            (Part::Entries(_), Want::EntriesAfter(_)) => self.fetch_from(from, group),
             (
                 Part::Rest {
                     commit_index,
@@ -224,7 +225,7 @@ impl Keeper {
                 Phase::Behind => self.vote(),
                 _ => self.compare()?,
             },
-            (Part::TooOld, Want::EntriesAfter(_)) => self.fetch_state(seat, group),
+            (Part::TooOld, Want::EntriesAfter(_)) => self.fetch_state(from, group),
             (
                 Part::Pieces {
                     commit_index,
@@ -319,12 +320,19 @@ impl Keeper {
         if missing == 0 || repair.request.is_some() || repair.pause_ticks > 0 {
             return;
         }
-        let sources = self.peers.reports().filter(|(_, report)| {
-            report.group == Some(group) && !matches!(report.standing, Standing::Damaged { .. })
-        });
-        let sources = sources.map(|(seat, _)| seat);
-        let next = sources.min_by_key(|seat| (*seat <= repair.last_source, *seat));
+        let mut sources = BTreeMap::new();
+        for (seat, node) in self.sources() {
+            if !sources.contains_key(&seat) || self.peers.node_in(seat) == Some(node) {
+                sources.insert(seat, node);
+            }
+        }
+        let repair = &mut self.transfers.repair;
+        let seats = sources.keys().copied();
+        let next = seats.min_by_key(|seat| (*seat <= repair.last_source, *seat));
         let Some((source, after)) = repair.pass.take().or(next.map(|seat| (seat, None))) else {
+            return;
+        };
+        let Some(&node) = sources.get(&source) else {
             return;
         };
         repair.last_source = source;
@@ -332,8 +340,7 @@ impl Keeper {
         match ids.last() {
             Some(last) => {
                 repair.pass = Some((source, Some(last.clone())));
-                self.transfers.repair.request =
-                    Some(self.request(source, group, Want::Copies(ids)));
+                self.transfers.repair.request = Some(self.request(node, group, Want::Copies(ids)));
             }
             None if repair.tried.insert(source) => {}
             None => repair.pause_ticks = REPEAT_TICKS,
@@ -358,21 +365,29 @@ impl Keeper {
         Ok(())
     }
 
+    /// The keepers to ask for copies, with their seats: the holders, and former members.
+    fn sources(&self) -> impl Iterator<Item = (u8, NodeId)> {
+        let group = self.store.membership().map(|own| own.group);
+        self.peers
+            .heard_at()
+            .filter_map(move |(node, seat, report)| {
+                let has_voted = report.standing == Standing::Voter && report.members().is_some();
+                let is_source = has_voted || self.peers.node_in(seat) == Some(node);
+                (is_source && report.group == group && report.is_intact()).then_some((seat, node))
+            })
+    }
+
     /// Whether every other seat was asked in vain for what is missing, or has no store to ask.
     pub(super) fn is_repair_exhausted(&self) -> bool {
-        let group = self.store.membership().map(|own| own.group);
-        self.other_seats().all(|seat| {
-            let has_nothing = (self.peers.get(seat).report).is_some_and(|report| {
-                report.group != group || matches!(report.standing, Standing::Damaged { .. })
-            });
-            has_nothing || self.transfers.repair.tried.contains(&seat)
-        })
+        let tried = &self.transfers.repair.tried;
+        let is_settled = |seat| tried.contains(&seat) || self.peers.answer_for(seat).is_some();
+        self.other_seats().all(is_settled) && self.sources().all(|(seat, _)| tried.contains(&seat))
     }
 }
 
 /// Serving.
 impl Keeper {
-    pub(super) fn serve_fetch(&mut self, seat: u8, nonce: u64, want: Want) -> Part {
+    pub(super) fn serve_fetch(&mut self, to: Option<NodeId>, nonce: u64, want: Want) -> Part {
         let is_own = self
             .store
             .membership()
@@ -382,19 +397,26 @@ impl Keeper {
         }
         match want {
             Want::EntriesAfter(index) => self.serve_entries(index),
-            Want::State { transfer, index } => self.serve_state(seat, transfer, index),
+            Want::State { transfer, index } => self.serve_state(to, transfer, index),
             Want::Copies(ids) => self.serve_copies(ids),
         }
     }
 
     pub(super) fn serve_backup(&mut self, want: &[u8]) -> Reply {
-        let (Ok(want), Some(own)) = (postcard::from_bytes(want), self.store.membership()) else {
+        let want = postcard::take_from_bytes(want);
+        let (Ok((want, format)), Some(own)) = (want, self.store.membership()) else {
             return Reply::Refused;
         };
         self.store.hold_entries();
-        let mut part = self.serve_fetch(BACKUP_SEAT, own.group.nonce, want);
-        if let Part::Rest { tail, .. } = &mut part {
-            tail.clear();
+        let mut part = self.serve_fetch(None, own.group.nonce, want);
+        // Release 0.1.3 names no format. It skips the entries of format 3, and a restore needs no members.
+        let format = postcard::from_bytes(format).unwrap_or(Format::V2);
+        match &mut part {
+            Part::Rest { tail, .. } => tail.clear(),
+            Part::Pieces { pieces, .. } if format < Format::V3 => {
+                pieces.retain(Piece::is_in_format_2);
+            }
+            _ => {}
         }
         let served = backup::Served {
             group: own.group,
@@ -442,12 +464,12 @@ impl Keeper {
         }
     }
 
-    fn serve_state(&mut self, seat: u8, transfer: u64, index: u64) -> Part {
+    fn serve_state(&mut self, to: Option<NodeId>, transfer: u64, index: u64) -> Part {
         self.store.hold_entries();
         let all = &mut self.transfers.served;
         if index == 0
             && all
-                .get(&seat)
+                .get(&to)
                 .is_none_or(|served| served.transfer != transfer)
         {
             let served = Served {
@@ -457,10 +479,10 @@ impl Keeper {
                 last: None,
                 idle_ticks: 0,
             };
-            all.insert(seat, served);
+            all.insert(to, served);
         }
         let Some(served) = all
-            .get_mut(&seat)
+            .get_mut(&to)
             .filter(|served| served.transfer == transfer)
         else {
             return Part::Nothing;

@@ -9,6 +9,7 @@ use rolecast_membership::{NodeId, RoleName};
 use serde::{Deserialize, Serialize};
 
 use super::consumer::{Consumer, Dead, Progress, Setback};
+use super::members::Members;
 use super::repeats::{KnownId, LastBatch, SHARED};
 use super::role::{Ends, Role, Table, Tags};
 use super::slots::{MISSING, Slot};
@@ -55,6 +56,40 @@ enum Part {
     Tags(RoleName, Vec<(u64, Tags)>),
     Setbacks(ConsumerId, Vec<(u64, Setback)>),
     Assignments(ConsumerId, Vec<(u64, NodeId)>),
+    /// Marks format 3.
+    Members(Option<Members>),
+}
+
+impl Piece {
+    /// The role of which it is a part.
+    pub(crate) fn role(&self) -> Option<&RoleName> {
+        match &self.0 {
+            Part::Head(_)
+            | Part::Ids(_)
+            | Part::Batches(_)
+            | Part::Era(_)
+            | Part::OwnedIds(..)
+            | Part::Members(_) => None,
+            Part::Role(role, ..)
+            | Part::Slots(role, ..)
+            | Part::Keys(role, _)
+            | Part::RoleDetails { role, .. }
+            | Part::EarlierKeys(role, _)
+            | Part::Tags(role, _) => Some(role),
+            Part::Consumer(consumer, _)
+            | Part::Pending(consumer, _)
+            | Part::Progress(consumer, _)
+            | Part::Dead(consumer, _)
+            | Part::ConsumerDetails { consumer, .. }
+            | Part::Setbacks(consumer, _)
+            | Part::Assignments(consumer, _) => Some(&consumer.role),
+        }
+    }
+
+    /// Whether release 0.1.3 can read it.
+    pub(crate) fn is_in_format_2(&self) -> bool {
+        !matches!(self.0, Part::Members(_))
+    }
 }
 
 /// A slot, as the difference to the one before it, which makes its numbers short.
@@ -90,8 +125,11 @@ impl State {
         let batches = lists(self.repeats.batches.into_values()).map(Part::Batches);
         let roles = self.roles.into_iter();
         let roles = roles.flat_map(move |(name, role)| parts_of_role(name, role, with_addresses));
-        let era = (self.format == Format::V2).then_some(Part::Era(self.era));
-        let head = [Part::Head(self.head)].into_iter().chain(era);
+        let era = (self.format >= Format::V2).then_some(Part::Era(self.era));
+        let members = (self.format >= Format::V3).then_some(Part::Members(self.members));
+        let head = [Some(Part::Head(self.head)), era, members]
+            .into_iter()
+            .flatten();
         Box::new(head.chain(ids).chain(batches).chain(roles).map(Piece))
     }
 
@@ -99,8 +137,12 @@ impl State {
         match part {
             Part::Head(head) => self.head = head,
             Part::Era(era) => {
-                self.format = Format::V2;
+                self.format = self.format.max(Format::V2);
                 self.era = era;
+            }
+            Part::Members(members) => {
+                self.format = self.format.max(Format::V3);
+                self.members = members;
             }
             Part::Ids(ids) => self.add_ids(SHARED, ids),
             Part::OwnedIds(owner, ids) => self.add_ids(owner, ids),
@@ -194,18 +236,6 @@ impl State {
                     });
                     copy.map_or(MISSING, |copy| copy.address)
                 });
-            }
-        }
-    }
-
-    /// After pieces were lost: every consumer starts over with the messages that are left.
-    pub(crate) fn forget_progress(&mut self) {
-        for role in self.roles.values_mut() {
-            let pending = role.positions_from(0);
-            role.keys.retain(|position| pending.contains(position));
-            role.tags.retain(|position, _| pending.contains(*position));
-            for consumer in role.consumers.values_mut() {
-                consumer.forget_progress(pending.clone());
             }
         }
     }

@@ -174,7 +174,7 @@ impl Repeats {
         }
     }
 
-    fn forget_sender(&mut self, sender: u64) {
+    pub(super) fn forget_sender(&mut self, sender: u64) {
         if let Some(batch) = self.batches.remove(&sender) {
             self.outcomes -= self.senders.remove(&(batch.stored_ms, sender)).unwrap_or(0);
         }

@@ -478,7 +478,7 @@ impl Role {
             was_unfinished |= consumer.unbury(position).is_some();
         }
         if was_unfinished {
-            let is_done = format == Format::V2 && self.results.get(position).is_some();
+            let is_done = format >= Format::V2 && self.results.get(position).is_some();
             let end = match end {
                 End::Expired if is_done => End::DoneAndExpired,
                 End::Purged if is_done => End::DoneAndPurged,

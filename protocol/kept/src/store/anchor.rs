@@ -1,11 +1,12 @@
 //! The file `store`, which names the format and the current checkpoint.
 //!
 //! It has two blocks with the same contents, which are overwritten one after the other. So one is always valid, and a full disk does not matter.
-//! A block begins with a line that names the format, such as `rolecast store 2`, and ends with a CRC-32 of the rest.
+//! A block begins with a line that names the format, such as `rolecast store 3`, and ends with a CRC-32 of the rest.
 
 use std::io;
 use std::ops::Range;
 
+use rolecast_queue::or_default;
 use serde::{Deserialize, Serialize};
 
 use super::OpenError;
@@ -32,9 +33,20 @@ pub(super) struct Anchor {
     pub(super) checkpoint: Range<u64>,
     /// The first frame with an entry that the checkpoint does not cover.
     pub(super) replay_from: u64,
+    /// The number of the checkpoint's pieces. Earlier releases leave this field and the next at 0.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) pieces: u64,
+    /// The log is known to reach this far, so a shorter one has lost its end.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) synced_end: u64,
 }
 
 impl Anchor {
+    /// The address up to which the log has to be there.
+    pub(super) fn known_end(&self) -> u64 {
+        self.checkpoint.end.max(self.synced_end)
+    }
+
     /// The newest valid block, and whether the other one is the same.
     pub(super) fn read(disk: &mut dyn Disk) -> Result<Option<(Anchor, bool)>, OpenError> {
         let mut anchors = [None, None];
@@ -57,7 +69,7 @@ impl Anchor {
         if checksum != crc32fast::hash(contents).to_le_bytes() {
             return Ok(None);
         }
-        for format in [Format::V1, Format::V2] {
+        for format in [Format::V1, Format::V2, Format::V3] {
             if let Some(encoded) = contents.strip_prefix(first_line(format)) {
                 let anchor = postcard::from_bytes(encoded).ok();
                 return Ok(anchor.map(|anchor| Anchor { format, ..anchor }));
@@ -82,5 +94,6 @@ fn first_line(format: Format) -> &'static [u8] {
     match format {
         Format::V1 => b"rolecast store 1\n",
         Format::V2 => b"rolecast store 2\n",
+        Format::V3 => b"rolecast store 3\n",
     }
 }

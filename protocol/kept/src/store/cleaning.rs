@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 
 use bytes::Bytes;
-use rolecast_quorum::{LogIndex, Terms};
+use rolecast_quorum::LogIndex;
 
 use super::anchor::{self, Anchor};
 use super::journal::kind;
 use super::{Marks, Membership, Store, encode};
 use crate::command::{self, Command};
 use crate::message;
+use crate::state::members::{first_terms, step_of};
 use crate::state::pieces::Pieces;
 use crate::state::slots::MISSING;
 use crate::state::{Size, SlotId, State};
@@ -36,7 +37,7 @@ const HOLD_TICKS: u8 = 8;
 /// After this many ticks, any change is a reason to consider a cycle.
 const PLAN_TICKS: u8 = 8;
 /// What a record takes beyond its contents, at most.
-const RECORD_BYTES: u64 = 16;
+const RECORD_BYTES: u64 = 24;
 /// The room for the marks with which frames end, and for the first and last records of a checkpoint.
 const MARGIN_BYTES: u64 = 4_096;
 
@@ -448,6 +449,7 @@ impl Store {
         let anchor = Anchor {
             checkpoint: self.journal.end..self.journal.end,
             replay_from: self.replay_from(covered),
+            pieces: 0,
             ..self.anchor.clone()
         };
         self.journal
@@ -466,7 +468,11 @@ impl Store {
             return Ok(true);
         };
         let (kind, contents) = match checkpoint.pieces.next() {
-            Some(piece) => (kind::PIECE, encode(&piece)),
+            Some(piece) => {
+                let number = checkpoint.anchor.pieces;
+                checkpoint.anchor.pieces += 1;
+                (kind::PIECE, encode(&(piece, number)))
+            }
             None => (kind::ANCHOR, encode(&checkpoint.anchor)),
         };
         if !self.journal.reserve(contents.len() as u64 + 256)? {
@@ -509,7 +515,7 @@ impl Store {
 
     /// Replaces the state with one at a later index, or of another group, and makes that durable at once.
     ///
-    /// Within a group, the terms and the entries after that index stay.
+    /// Within one configuration of a group, the terms and the entries after that index stay.
     pub(crate) fn install(
         &mut self,
         state: State,
@@ -520,10 +526,11 @@ impl Store {
         self.sync()?;
         let own = self.marks();
         let is_same_group = self.membership.map(|own| own.group) == Some(membership.group);
-        let (terms, last_index) = if is_same_group {
+        let step = step_of(state.members);
+        let (terms, last_index) = if is_same_group && step == self.step() {
             (own.terms, own.last_index.max(commit_index))
         } else {
-            (Terms::default(), commit_index)
+            (first_terms(step), commit_index)
         };
         let marks = Marks {
             terms,
@@ -542,6 +549,8 @@ impl Store {
         let covered = self.tail.len() - (last_index - commit_index) as usize;
         self.tail.drain(..covered);
         self.recent.clear();
+        self.placements.clear();
+        self.placed_until = 0;
         self.state = state;
         self.commit_index = commit_index;
         self.terms = terms;

@@ -8,6 +8,7 @@
 //! Numbers are little-endian. The tag is the frame's address XOR the store's salt, so neither an old frame in a recycled segment nor a payload looks like a frame.
 //! After each sync a *seal*, the header of an empty frame, is written where the next frame will begin.
 //! A bad frame with a tag anywhere after it was once synced, and is damage. Otherwise it is a torn write, which was never confirmed.
+//! The records that are worth saving from a damaged frame each follow a record with their checksum. Every release skips the kinds that it does not know.
 
 use std::io;
 
@@ -17,6 +18,9 @@ use super::segments::Segments;
 
 pub(super) const HEADER_BYTES: u64 = 16;
 const RECORD_HEADER_BYTES: usize = 5;
+/// The header of a record of the kind [`kind::CHECKSUM`], and the size of that record.
+const CHECKSUM_HEADER: [u8; RECORD_HEADER_BYTES] = [kind::CHECKSUM, 4, 0, 0, 0];
+const CHECKSUM_BYTES: usize = RECORD_HEADER_BYTES + 4;
 /// No keeper writes a longer frame.
 const FRAME_BYTES_MAX: u64 = 256 << 20;
 
@@ -32,10 +36,14 @@ pub(super) mod kind {
     pub(crate) const COPY: u8 = 4;
     /// Begins a checkpoint, with the marks and the membership.
     pub(crate) const CHECKPOINT: u8 = 5;
-    /// A piece of a checkpoint.
+    /// A piece of a checkpoint, and its number.
     pub(crate) const PIECE: u8 = 6;
     /// Ends a checkpoint, with a copy of the anchor that names it.
     pub(crate) const ANCHOR: u8 = 7;
+    /// The CRC-32 of the next record's tag and of that record.
+    pub(crate) const CHECKSUM: u8 = 8;
+    /// The positions that the messages of a committed entry got.
+    pub(crate) const PLACEMENT: u8 = 9;
 }
 
 /// Appends frames.
@@ -57,7 +65,7 @@ pub(super) enum Found {
 }
 
 pub(super) struct Frame {
-    pub(super) address: u64,
+    address: u64,
     /// The address of the next frame.
     pub(super) end: u64,
     records: Bytes,
@@ -84,13 +92,35 @@ impl Journal {
         if self.frame.is_empty() {
             self.frame.resize(HEADER_BYTES as usize, 0);
         }
+        // A copy has the checksum of its message, and later frames have marks too.
+        let has_checksum = !matches!(kind, kind::COPY | kind::MARKS);
+        if has_checksum {
+            self.frame.extend_from_slice(&CHECKSUM_HEADER);
+            self.frame.extend_from_slice(&[0; 4]);
+        }
+        let start = self.frame.len();
         self.frame.push(kind);
         let length = (prefix.len() + last.len()) as u32;
         self.frame.extend_from_slice(&length.to_le_bytes());
         self.frame.extend_from_slice(prefix);
         let address = self.position();
         self.frame.extend_from_slice(last);
+        if has_checksum {
+            let checksum = self.checksum(self.end + start as u64, &self.frame[start..]);
+            self.frame[start - checksum.len()..start].copy_from_slice(&checksum);
+        }
         address
+    }
+
+    fn checksum(&self, address: u64, record: &[u8]) -> [u8; 4] {
+        let mut checksum = crc32fast::Hasher::new();
+        checksum.update(&(address ^ self.segments.salt).to_le_bytes());
+        checksum.update(record);
+        checksum.finalize().to_le_bytes()
+    }
+
+    pub(super) fn discard_frame(&mut self) {
+        self.frame.clear();
     }
 
     pub(super) fn is_flushed(&self) -> bool {
@@ -199,6 +229,52 @@ impl Journal {
             address,
             end,
             records: records.into(),
+        })
+    }
+
+    /// The records between two addresses that match their own checksums.
+    pub(super) fn intact_records(&mut self, from: u64, until: u64) -> Vec<Record> {
+        let length = self.segments.length;
+        let numbers = self.segments.numbers.range(from / length..);
+        let numbers = numbers.take_while(|number| *number * length < until);
+        let mut records: Vec<Record> = Vec::new();
+        for number in Vec::from_iter(numbers.copied()) {
+            let first = (number * length).max(from);
+            let end = ((number + 1) * length).min(until);
+            let mut bytes = vec![0; end.saturating_sub(first) as usize];
+            if !self.segments.load(first, &mut bytes) {
+                continue;
+            }
+            for offset in 0..bytes.len() {
+                let address = first + offset as u64;
+                // A header may go on in the next segment.
+                let header = &bytes[offset..bytes.len().min(offset + RECORD_HEADER_BYTES)];
+                let is_within = |last: &Record| address < last.address + last.contents.len() as u64;
+                if CHECKSUM_HEADER.starts_with(header) && !records.last().is_some_and(is_within) {
+                    records.extend(self.checked_record(address, until));
+                }
+            }
+        }
+        records
+    }
+
+    /// The record after the checksum at this address, if it matches.
+    fn checked_record(&mut self, address: u64, until: u64) -> Option<Record> {
+        let mut headers = [0; CHECKSUM_BYTES + RECORD_HEADER_BYTES];
+        self.segments.load(address, &mut headers).then_some(())?;
+        let [.., kind, a, b, c, d] = headers;
+        let start = address + CHECKSUM_BYTES as u64;
+        let bytes = RECORD_HEADER_BYTES as u64 + u64::from(u32::from_le_bytes([a, b, c, d]));
+        if bytes > FRAME_BYTES_MAX || start + bytes > until {
+            return None;
+        }
+        let mut record = vec![0; bytes as usize];
+        let is_intact = self.segments.load(start, &mut record)
+            && self.checksum(start, &record) == headers[RECORD_HEADER_BYTES..CHECKSUM_BYTES];
+        is_intact.then(|| Record {
+            kind,
+            address: start + RECORD_HEADER_BYTES as u64,
+            contents: Bytes::from(record).slice(RECORD_HEADER_BYTES..),
         })
     }
 

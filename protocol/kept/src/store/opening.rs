@@ -9,13 +9,15 @@ use rolecast_quorum::Terms;
 
 use super::anchor::{self, Anchor};
 use super::cleaning::Cleaner;
-use super::journal::{Found, Frame, HEADER_BYTES, Journal, Record, kind};
+use super::journal::{Found, HEADER_BYTES, Journal, Record, kind};
 use super::messages::Unreadable;
+use super::salvage::{LostPieces, Placement, Salvage};
 use super::segments::Segments;
 use super::{Damage, Marks, Membership, OpenError, Store, Uncommitted};
-use crate::command::{self, Format};
-use crate::disk::{Disk, is_full};
+use crate::command::Format;
+use crate::disk::{Disk, SetAside, is_full};
 use crate::message::is_intact;
+use crate::state::pieces::Piece;
 use crate::state::slots::{MISSING, Slot};
 use crate::state::{SlotId, State};
 
@@ -98,12 +100,16 @@ impl Store {
         segments.disk.sync_directory()
     }
 
-    /// Moves the files of a damaged store aside, and starts an empty one.
-    pub(crate) fn start_over(&mut self, salt: u64) -> io::Result<()> {
+    /// Starts an empty store in place of this one, whose files are moved aside if there is a reason to keep them.
+    pub(crate) fn start_over(&mut self, salt: u64, why: Option<SetAside>) -> io::Result<()> {
         let disk = &mut self.journal.segments.disk;
-        let files = disk.list()?.into_iter().map(|(name, _)| name);
-        let own = files.filter(|name| is_own_file(name));
-        disk.set_aside(&own.collect::<Vec<_>>())?;
+        if let Some(why) = why {
+            let files = disk.list()?.into_iter().map(|(name, _)| name);
+            let own = files.filter(|name| is_own_file(name));
+            disk.set_aside(&own.collect::<Vec<_>>(), why)?;
+        } else {
+            disk.rename(anchor::FILE, anchor::DRAFT)?;
+        }
         disk.sync_directory()?;
         self.anchor = new_anchor(salt, self.bytes_max);
         let segments = &mut self.journal.segments;
@@ -112,7 +118,10 @@ impl Store {
         (segments.numbers, segments.misshapen) = Default::default();
         (self.state, self.tail, self.recent) = Default::default();
         (self.terms, self.written, self.cleaner) = Default::default();
+        self.placements.clear();
+        self.placed_until = 0;
         self.commit_index = 0;
+        self.journal.discard_frame();
         self.journal.end = 0;
         self.membership = None;
         self.damage = None;
@@ -130,9 +139,10 @@ impl Store {
         while self.commit_next().is_some() {}
         let mut state = self.state.clone();
         state.format = state.format.max(format);
+        state.members = None;
         state.begin_era(0, wall_ms);
         if self.damage.is_some() {
-            self.journal.end = self.journal.segments.end().max(self.anchor.checkpoint.end);
+            self.journal.end = self.journal.segments.end().max(self.anchor.known_end());
             let disk = &mut self.journal.segments.disk;
             disk.create(anchor::FILE, anchor::FILE_BYTES)?;
             disk.sync_directory()?;
@@ -160,6 +170,8 @@ impl Store {
             commit_index: 0,
             tail: VecDeque::new(),
             recent: VecDeque::new(),
+            placements: VecDeque::new(),
+            placed_until: 0,
             terms: Terms::default(),
             membership: None,
             written: Marks::default(),
@@ -210,7 +222,7 @@ impl Store {
         self.journal.resync(last_frame)
     }
 
-    fn note_damage(&mut self, lost_entries: u64, what: impl FnOnce() -> String) {
+    pub(super) fn note_damage(&mut self, lost_entries: u64, what: impl FnOnce() -> String) {
         let damage = self.damage.get_or_insert_with(|| Damage {
             what: what(),
             lost_entries: 0,
@@ -250,54 +262,64 @@ impl Store {
 
     /// Reads everything; returns the address of the last frame.
     fn load(&mut self, wall_ms: u64) -> u64 {
-        let mut has_gap = !self.load_checkpoint();
-        if has_gap {
-            self.state.forget_progress();
-            self.state.skip_positions(wall_ms);
+        let mut salvage = None;
+        if !self.load_checkpoint() {
+            salvage.insert(Salvage::of(self)).on_loss(&mut self.state);
         }
         let mut address = self.anchor.replay_from;
         let mut last_frame = self.anchor.replay_from;
         loop {
             let found = self.journal.frame_at(address);
             if let Found::Frame(frame) = &found {
-                self.replay(frame, has_gap);
+                for record in frame.records() {
+                    self.replay(address, &record, salvage.as_mut());
+                }
                 last_frame = address;
                 address = frame.end;
                 continue;
             }
             let next = self.journal.next_tag(address);
-            let is_early = address < self.anchor.checkpoint.end;
+            let is_early = address < self.anchor.known_end();
             if next.is_some() || is_early || matches!(found, Found::Unreadable) {
                 self.note_bad_frame(address, 0);
+                let salvage = salvage.get_or_insert_with(|| Salvage::of(self));
+                let until = next.unwrap_or(self.journal.segments.end());
+                for record in self.journal.intact_records(address, until) {
+                    self.replay(address, &record, Some(salvage));
+                }
             }
             let Some(next) = next else { break };
-            if !std::mem::replace(&mut has_gap, true) {
-                while self.commit_next().is_some() {}
-                self.state.skip_positions(wall_ms);
-            }
             address = next;
         }
         self.journal.end = address;
+        if let Some(salvage) = salvage {
+            salvage.finish(self, wall_ms);
+        }
         self.verify_messages();
         last_frame
     }
 
-    /// Returns whether all of the checkpoint was there.
+    /// Returns whether all pieces of the checkpoint were there.
     fn load_checkpoint(&mut self) -> bool {
-        let mut next = Some(self.anchor.checkpoint.start);
+        let mut address = self.anchor.checkpoint.start;
         let end = self.anchor.checkpoint.end;
-        let mut is_whole = true;
-        while let Some(address) = next.filter(|address| *address < end) {
-            let Found::Frame(frame) = self.journal.frame_at(address) else {
-                self.note_bad_frame(address, UNKNOWN_ENTRIES);
-                next = self.journal.next_tag(address);
-                is_whole = false;
-                continue;
+        let mut lost = LostPieces::default();
+        while address < end {
+            let records = if let Found::Frame(frame) = self.journal.frame_at(address) {
+                address = frame.end;
+                frame.records().collect()
+            } else {
+                self.note_bad_frame(address, 0);
+                lost.on_damage();
+                let next = self.journal.next_tag(address).unwrap_or(end);
+                let from = std::mem::replace(&mut address, next);
+                self.journal.intact_records(from, next.min(end))
             };
-            for Record { kind, contents, .. } in frame.records() {
+            for Record { kind, contents, .. } in records {
                 if kind == kind::PIECE
-                    && let Ok(piece) = postcard::from_bytes(&contents)
+                    && let Ok((piece, number)) = postcard::take_from_bytes::<Piece>(&contents)
                 {
+                    lost.on_piece(postcard::from_bytes(number).ok(), piece.role());
                     self.state.add(piece);
                 } else if kind == kind::CHECKPOINT
                     && let Ok((marks, membership)) = postcard::from_bytes::<(Marks, _)>(&contents)
@@ -307,58 +329,61 @@ impl Store {
                     self.membership = membership;
                 }
             }
-            next = Some(frame.end);
         }
-        is_whole
+        let has_lost = lost.finish(self.anchor.pieces, &mut self.state);
+        if has_lost {
+            self.note_damage(UNKNOWN_ENTRIES, String::new);
+            self.state.format = self.state.format.max(self.anchor.format);
+        }
+        !has_lost
     }
 
-    fn replay(&mut self, frame: &Frame, has_gap: bool) {
-        for record in frame.records() {
-            match record.kind {
-                kind::ENTRY => self.replay_entry(frame.address, &record, has_gap),
-                kind::MEMBERSHIP => self.membership = postcard::from_bytes(&record.contents).ok(),
-                kind::MARKS => {
-                    let marks: Marks = postcard::from_bytes(&record.contents).unwrap_or_default();
-                    self.terms = marks.terms;
-                    let length = marks.last_index.saturating_sub(self.commit_index);
-                    self.tail.truncate(length as usize);
-                    while self.commit_index < marks.commit_index && self.commit_next().is_some() {}
+    /// Replays a record of the frame at this address.
+    fn replay(&mut self, frame: u64, record: &Record, salvage: Option<&mut Salvage>) {
+        match record.kind {
+            kind::ENTRY => self.replay_entry(frame, record, salvage),
+            kind::MEMBERSHIP => self.membership = postcard::from_bytes(&record.contents).ok(),
+            kind::PLACEMENT => {
+                if let Ok(placement) = postcard::from_bytes::<Placement>(&record.contents) {
+                    self.placed_until = placement.index;
+                    if let Some(salvage) = salvage {
+                        salvage.on_placement(placement);
+                    }
                 }
-                _ => {}
             }
+            kind::MARKS => {
+                let marks: Marks = postcard::from_bytes(&record.contents).unwrap_or_default();
+                self.terms = marks.terms;
+                if let Some(salvage) = salvage {
+                    return salvage.on_marks(self, marks);
+                }
+                let length = marks.last_index.saturating_sub(self.commit_index);
+                self.tail.truncate(length as usize);
+                while self.commit_index < marks.commit_index && self.commit_next().is_some() {}
+            }
+            _ => {}
         }
     }
 
-    fn replay_entry(&mut self, frame: u64, record: &Record, has_gap: bool) {
-        let Some(index) = record
-            .contents
-            .first_chunk()
-            .copied()
-            .map(u64::from_le_bytes)
-        else {
+    fn replay_entry(&mut self, frame: u64, record: &Record, salvage: Option<&mut Salvage>) {
+        let Some(index) = record.contents.first_chunk().copied() else {
             return;
         };
+        let index = u64::from_le_bytes(index);
         let entry = record.contents.slice(8..);
         let address = record.address + 8;
+        if let Some(salvage) = salvage {
+            return salvage.on_entry(index, entry, address);
+        }
         let Some(before) = index.checked_sub(self.commit_index + 1) else {
             return self.tail.clear();
         };
-        if !has_gap {
-            self.tail.truncate(before as usize);
-            return self.tail.push_back(Uncommitted {
-                entry,
-                address,
-                frame,
-            });
-        }
-        // After a gap, messages get other positions than they had, so an acknowledgement could finish the wrong one.
-        self.note_damage(before, String::new);
-        self.commit_index = index;
-        if let Some((_, command, _)) = command::decode(&entry)
-            && command.only_adds()
-        {
-            self.state.apply(&entry, address);
-        }
+        self.tail.truncate(before as usize);
+        self.tail.push_back(Uncommitted {
+            entry,
+            address,
+            frame,
+        });
     }
 
     /// Checks the messages that lie before the replayed frames, and marks the damaged ones as missing.
@@ -413,6 +438,8 @@ fn new_anchor(salt: u64, bytes_max: u64) -> Anchor {
         segment_bytes: 1 << large.min(bytes_max / 64).max(4_096).ilog2(),
         checkpoint: 0..0,
         replay_from: 0,
+        pieces: 0,
+        synced_end: 0,
     }
 }
 

@@ -3,7 +3,7 @@
 use rand::RngExt as _;
 use rolecast_kept::simulated::{Image, SimDisk};
 use rolecast_kept::{
-    Backup, BackupError, BackupProgress, Config, Keeper, Message, Properties, Query, Reply,
+    Backup, BackupError, BackupProgress, Config, Format, Keeper, Message, Properties, Query, Reply,
 };
 
 use crate::cluster::Cluster;
@@ -38,6 +38,7 @@ impl Cluster {
         let config = Config {
             seat: 1,
             seats: 1,
+            format_max: Format::LATEST,
             bytes_max: BYTES_MAX,
             seed: 1,
         };

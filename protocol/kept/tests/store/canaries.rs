@@ -5,7 +5,7 @@ use std::panic::catch_unwind;
 use rolecast_kept::canary::{Canary, plant};
 
 use crate::world::World;
-use crate::{directed, scheduling};
+use crate::{directed, members, scheduling};
 
 const SEEDS: u64 = 100;
 
@@ -15,6 +15,7 @@ fn the_bugs_of_keepers_are_found() {
         let run: fn(u64) = match canary {
             Canary::AnswersBeforeSync => directed::power_cut_after_an_answer,
             Canary::ForgetsRunningAttempts => scheduling::adoption,
+            Canary::RetiredKeeperReturns => members::retired_machines_return,
             Canary::DirectoryNotSynced => |seed| drop(World::new(1, seed).run()),
         };
         plant(Some(canary));

@@ -9,8 +9,8 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
-    AttemptEvent, Config, ConsumerId, Envelope, Expiry, Keeper, KeeperStatus, Now, OpenError,
-    Order, Output, Query, QueryId, Reply, Trouble,
+    AttemptEvent, Config, ConsumerId, Envelope, Expiry, Format, Keeper, KeeperStatus, Now,
+    OpenError, Order, Output, Query, QueryId, Release, Reply, Trouble,
 };
 use rolecast_membership::{Due, May, NodeId, Schedule, Time};
 use rolecast_queue::AttemptId;
@@ -39,8 +39,14 @@ pub(crate) struct Cluster {
     queries: u64,
 }
 
-/// A machine. Its index is its seat minus one.
+/// A machine. Its seat is its index plus one, unless it is a spare.
 pub(crate) struct Node {
+    pub(crate) seat: u8,
+    /// The number of seats that it asks for.
+    pub(crate) seats: u8,
+    pub(crate) format_max: Format,
+    /// Whether its elector has the seat. That of a spare has not.
+    pub(crate) is_seated: bool,
     pub(crate) disk: SimDisk,
     pub(crate) keeper: Option<Keeper>,
     pub(crate) wall_lead_ms: i64,
@@ -64,14 +70,18 @@ pub(crate) struct Network {
     pub(crate) filter: Option<Box<Filter>>,
     /// How often a keeper was sent another one's state.
     pub(crate) state_transfers: u64,
-    /// Every message between keepers, encoded, with its receiver.
-    pub(crate) tap: Option<Vec<(usize, Vec<u8>)>>,
+    /// Every message between keepers, encoded, after its sender and its receiver.
+    pub(crate) tap: Option<Vec<(usize, usize, Vec<u8>)>>,
 }
 
 pub(crate) type Filter = dyn FnMut(usize, usize, &str) -> bool;
 
 pub(crate) enum Input {
-    Message(Envelope),
+    Message(usize, Envelope),
+    /// What the machine says of its seat has changed.
+    Seat,
+    /// Its node is about to stop.
+    Leaving,
     Query(QueryId, NodeId, Query),
     Workers(ConsumerId, BTreeSet<NodeId>),
     Window(ConsumerId, usize),
@@ -108,12 +118,33 @@ impl Cluster {
         cluster
     }
 
-    /// Changes the number of seats that keepers are started with.
+    /// Changes the number of machines, and the number of seats that their keepers are started with.
     pub(crate) fn resize(&mut self, seats: usize) {
         for node in seats..self.nodes.len() {
             self.schedule.set_timeout(node, None);
         }
-        self.nodes.resize_with(seats, || Node {
+        self.nodes.truncate(seats);
+        while self.nodes.len() < seats {
+            self.add(self.nodes.len() as u8 + 1, 0);
+        }
+        for node in &mut self.nodes {
+            node.seats = seats as u8;
+        }
+    }
+
+    /// Makes a machine ask for a number of seats, at once if its keeper runs.
+    pub(crate) fn ask_for_seats(&mut self, node: usize, seats: u8) {
+        self.nodes[node].seats = seats;
+        self.give(node, Input::Seat);
+    }
+
+    /// Adds a machine with an empty disk, and returns its index.
+    pub(crate) fn add(&mut self, seat: u8, seats: u8) -> usize {
+        self.nodes.push(Node {
+            seat,
+            seats,
+            format_max: Format::LATEST,
+            is_seated: self.nodes.iter().all(|node| node.seat != seat),
             disk: SimDisk::new(self.rng.random()),
             keeper: None,
             wall_lead_ms: 0,
@@ -124,6 +155,8 @@ impl Cluster {
             unanswered: BTreeSet::new(),
             checked_index: 0,
         });
+        self.all().for_each(|node| self.give(node, Input::Seat));
+        self.nodes.len() - 1
     }
 
     pub(crate) fn all(&self) -> std::ops::Range<usize> {
@@ -139,7 +172,7 @@ impl Cluster {
     }
 
     pub(crate) fn status(&self, node: usize) -> Option<KeeperStatus> {
-        self.nodes[node].keeper.as_ref().map(Keeper::status)
+        self.nodes.get(node)?.keeper.as_ref().map(Keeper::status)
     }
 
     pub(crate) fn leader(&self) -> Option<usize> {
@@ -166,8 +199,9 @@ impl Cluster {
             return;
         }
         let config = Config {
-            seat: node as u8 + 1,
-            seats: self.nodes.len() as u8,
+            seat: self.nodes[node].seat,
+            seats: self.nodes[node].seats,
+            format_max: self.nodes[node].format_max,
             bytes_max: self.bytes_max,
             seed: self.rng.random(),
         };
@@ -178,6 +212,7 @@ impl Cluster {
                 own.keeper = Some(keeper);
                 own.wake_ms = self.now_ms;
                 own.checked_index = 0;
+                own.inbox.push(Input::Seat);
             }
             Err(OpenError::Io(error)) => self.on_error(node, &error),
             Err(error) => panic!("node {node} does not start: {error}"),
@@ -197,6 +232,14 @@ impl Cluster {
         let ids = queued.chain(std::mem::take(&mut own.unanswered));
         self.events.extend(ids.map(|id| Event::Reply(id, None)));
         self.events.push_back(Event::Stopped(node));
+    }
+
+    /// Stops a keeper in good order.
+    pub(crate) fn stop(&mut self, node: usize) {
+        if let Some(keeper) = self.nodes[node].keeper.take() {
+            keeper.close().expect("no fault is injected");
+        }
+        self.kill(node);
     }
 
     pub(crate) fn cut_power(&mut self, node: usize) {
@@ -243,6 +286,7 @@ impl Cluster {
     /// Either hands in what has arrived, or ends the flush after that.
     fn turn(&mut self, node: usize) -> io::Result<()> {
         let now = self.now(node);
+        let others = self.all().filter(move |other| *other != node);
         let own = &mut self.nodes[node];
         let keeper = own.keeper.as_mut().expect("it was due");
         if own.flush_ms.take().is_some() {
@@ -255,7 +299,16 @@ impl Cluster {
         own.inbox.reverse();
         while let Some(input) = own.inbox.pop() {
             match input {
-                Input::Message(envelope) => keeper.handle_message(now, envelope)?,
+                Input::Message(from, envelope) => {
+                    keeper.handle_message(now, id_of(from), envelope)?;
+                }
+                Input::Seat => {
+                    keeper.set_seats(own.seats);
+                    keeper.set_seated(own.is_seated);
+                    let others = others.clone().map(|other| (id_of(other), Release::Current));
+                    keeper.set_nodes(&others.collect());
+                }
+                Input::Leaving => keeper.announce_leaving(),
                 Input::Query(id, from, query) => {
                     own.unanswered.insert(id);
                     keeper.handle_query(now, id, from, &May::ALL, query)?;
@@ -274,8 +327,8 @@ impl Cluster {
     fn carry_out(&mut self, node: usize) {
         while let Some(output) = (self.nodes[node].keeper.as_mut()).and_then(Keeper::poll_output) {
             let event = match output {
-                Output::Send(seat, envelope) => {
-                    self.transmit(node, usize::from(seat - 1), envelope);
+                Output::Send(to, envelope) => {
+                    self.transmit(node, to.as_bytes()[0].into(), envelope);
                     continue;
                 }
                 Output::Reply(id, reply) => {
@@ -293,14 +346,18 @@ impl Cluster {
 
     fn transmit(&mut self, from: usize, to: usize, envelope: Envelope) {
         if let Some(tap) = &mut self.network.tap {
-            tap.push((to, postcard::to_stdvec(&envelope).expect("it encodes")));
+            tap.push((
+                from,
+                to,
+                postcard::to_stdvec(&envelope).expect("it encodes"),
+            ));
         }
         if let Some(filter) = &mut self.network.filter
             && !filter(from, to, kind_of(&envelope))
         {
             return;
         }
-        let trouble = (self.nodes[to].keeper.as_ref()).and_then(|keeper| keeper.status().trouble);
+        let trouble = self.status(to).and_then(|status| status.trouble);
         if trouble == Some(Trouble::CatchingUp) && kind_of(&envelope) == "Pieces" {
             self.network.state_transfers += 1;
         }
@@ -310,10 +367,10 @@ impl Cluster {
         }
         if self.rng.random_bool(rate) {
             let delay_ms = self.delay_ms();
-            self.send(to, Input::Message(envelope.clone()), delay_ms);
+            self.send(to, Input::Message(from, envelope.clone()), delay_ms);
         }
         let delay_ms = self.delay_ms();
-        self.send(to, Input::Message(envelope), delay_ms);
+        self.send(to, Input::Message(from, envelope), delay_ms);
     }
 
     pub(crate) fn delay_ms(&mut self) -> u64 {
@@ -387,6 +444,10 @@ impl Node {
             None => 0,
         })
     }
+}
+
+fn id_of(node: usize) -> NodeId {
+    NodeId::from_bytes([node as u8; 32])
 }
 
 /// What a message between keepers is. Only its debug output tells.

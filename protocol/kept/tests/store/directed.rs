@@ -111,7 +111,7 @@ fn founded<const SEATS: usize>(seed: u64) -> (Cluster, [usize; SEATS]) {
 
 impl Cluster {
     /// Cuts these nodes off from the others, and heals all other links.
-    fn split(&mut self, side: &[usize]) {
+    pub(crate) fn split(&mut self, side: &[usize]) {
         let side = side.to_vec();
         let is_within = move |from, to, _: &str| side.contains(&from) == side.contains(&to);
         self.network.filter = Some(Box::new(is_within));
@@ -134,7 +134,7 @@ impl Cluster {
     }
 
     /// Whether one keeper confirms a message within that time.
-    fn offer(&mut self, node: usize, payload: &str, ms: u64) -> bool {
+    pub(crate) fn offer(&mut self, node: usize, payload: &str, ms: u64) -> bool {
         let message = Message::new(&PLAIN, payload.as_bytes());
         let id = self.query(node, store_query(self.now_ms, "a", &[message]), 0);
         let is_stored = |cluster: &Event| matches!(cluster, Event::Reply(of, Some(Reply::Stored(_))) if *of == id);

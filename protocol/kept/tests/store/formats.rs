@@ -9,8 +9,8 @@ use std::path::Path;
 use rand::RngExt as _;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::{
-    AttemptEvent, Config, Envelope, Keeper, Limit, Message, OpenError, Order, Outcome, Properties,
-    Query, Reply, Stored,
+    AttemptEvent, Config, Envelope, Format, Keeper, Limit, Message, OpenError, Order, Outcome,
+    Participation, Properties, Query, Reply, Stored,
 };
 use rolecast_protocol::Headers;
 use rolecast_queue::GRACE_PERIOD;
@@ -192,8 +192,47 @@ fn a_store_of_version_1_is_upgraded_whatever_moment_the_power_fails() {
         assert_eq!(cluster.payloads("logged").len(), 4);
         let image = cluster.nodes[0].disk.lock().image();
         let mut blocks = image["store"].chunks(4_096);
-        assert!(blocks.all(|block| block.starts_with(b"rolecast store 2\n")));
+        assert!(blocks.all(|block| block.starts_with(b"rolecast store 3\n")));
     }
+}
+
+#[test]
+fn one_keeper_keeps_a_store_on_format_2_and_none_goes_back() {
+    let has_format = |cluster: &Cluster, line: &str| {
+        let mut images = cluster.nodes.iter().map(|node| node.disk.lock().image());
+        images.all(|image| image["store"].starts_with(line.as_bytes()))
+    };
+    let mut cluster = Cluster::new(3, BYTES_MAX, 1);
+    cluster.nodes[1].format_max = Format::V2;
+    cluster.start_all();
+    cluster.run_for(5_000);
+    cluster.store("a", b"first");
+    cluster.replace_disk(2, Image::new());
+    cluster.await_health();
+    cluster.churn();
+    cluster.restart_all();
+    assert!(has_format(&cluster, "rolecast store 2\n"));
+
+    cluster.nodes[1].format_max = Format::LATEST;
+    cluster.restart_all();
+    assert!(has_format(&cluster, "rolecast store 3\n"));
+    assert_eq!(cluster.payloads("a"), ["first"]);
+
+    cluster.kill(1);
+    let config = Config {
+        seat: 2,
+        seats: 3,
+        format_max: Format::V2,
+        bytes_max: BYTES_MAX,
+        seed: 1,
+    };
+    let disk = Box::new(cluster.nodes[1].disk.clone());
+    let opened = Keeper::open(cluster.now(1), config, disk);
+    assert!(matches!(opened, Err(OpenError::Upgraded(Format::V3))));
+    cluster.nodes[1].format_max = Format::V2;
+    cluster.replace_disk(1, Image::new());
+    cluster.run_for(5_000);
+    assert_eq!(cluster.participation(1), Some(Participation::Standby));
 }
 
 #[test]
@@ -221,7 +260,7 @@ fn earlier_clients_read_the_beginning_of_a_reply() {
 fn a_store_of_a_later_version_is_refused_and_left_alone() {
     let mut image = stored(1);
     for block in image.get_mut("store").unwrap().chunks_mut(4_096) {
-        block["rolecast store ".len()] = b'3';
+        block["rolecast store ".len()] = b'4';
         let (contents, checksum) = block.split_at_mut(4_092);
         checksum.copy_from_slice(&crc32fast::hash(contents).to_le_bytes());
     }
@@ -231,6 +270,7 @@ fn a_store_of_a_later_version_is_refused_and_left_alone() {
     let config = Config {
         seat: 1,
         seats: 1,
+        format_max: Format::LATEST,
         bytes_max: BYTES_MAX,
         seed: 1,
     };
@@ -258,7 +298,7 @@ fn mangled_messages_panic_no_keeper() {
                 _ => {}
             }
             cluster.step(u64::MAX);
-            for (to, mut bytes) in cluster.network.tap.replace(Vec::new()).unwrap() {
+            for (from, to, mut bytes) in cluster.network.tap.replace(Vec::new()).unwrap() {
                 // The incarnations come first, and a message with another one is not read.
                 let at = cluster
                     .rng
@@ -270,7 +310,7 @@ fn mangled_messages_panic_no_keeper() {
                 };
                 bytes.splice(at..=at, mangled);
                 if let Ok(envelope) = postcard::from_bytes::<Envelope>(&bytes) {
-                    cluster.give(to, Input::Message(envelope));
+                    cluster.give(to, Input::Message(from, envelope));
                 }
             }
         }

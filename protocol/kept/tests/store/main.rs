@@ -14,7 +14,9 @@
 //! | `clocks.rs` | wall clocks that are wrong, and are corrected |
 //! | `world.rs`, `world/` | random clients and faults, and the ledger that checks what clients see |
 //! | `directed.rs` | schedules that chance rarely finds |
-//! | `recovery.rs` | damage to a majority, backups, and another number of seats |
+//! | `members.rs` | replaced, retired and added keepers, and stores that meet |
+//! | `recovery.rs` | damage to a majority, and backups |
+//! | `damage.rs` | what a recovery saves of a damaged log |
 //! | `backups.rs` | copies of a store that keeps running |
 //! | `formats.rs` | a store of each format version, and mangled messages |
 //! | `canaries.rs` | planted bugs, and what finds each |
@@ -24,9 +26,11 @@ mod canaries;
 mod clocks;
 mod cluster;
 mod consumers;
+mod damage;
 mod directed;
 mod formats;
 mod limits;
+mod members;
 mod plain;
 mod recovery;
 mod scarcity;

@@ -1,26 +1,30 @@
-//! Damage to a majority stops a store and never empties it. An operator then recovers it, also to restore a backup or to change the number of seats.
+//! Damage to a majority stops a store and never empties it. An operator then recovers it, also to restore a backup or to resize a store of format 2.
 
 use rolecast_kept::simulated::Image;
-use rolecast_kept::{Message, Properties, Query, Recovery, Reply, Trouble};
+use rolecast_kept::{Format, Message, Properties, Query, Recovery, Reply, Trouble};
 
 use crate::cluster::Cluster;
 use crate::script::{PLAIN, consumer};
 
 const BYTES_MAX: u64 = 1 << 20;
-const PAYLOADS: [&str; 3] = ["apples", "boots", "candles"];
+pub(crate) const PAYLOADS: [&str; 3] = ["apples", "boots", "candles"];
 
-fn filled(seats: usize, seed: u64) -> Cluster {
+pub(crate) fn filled(seats: usize, seed: u64) -> Cluster {
     let mut cluster = Cluster::founded(seats, BYTES_MAX, seed);
+    fill(&mut cluster);
+    cluster
+}
+
+fn fill(cluster: &mut Cluster) {
     cluster.subscribe(&consumer("a", "b"));
     for payload in PAYLOADS {
         cluster.store("a", payload.as_bytes());
     }
     cluster.run_for(1_000);
-    cluster
 }
 
 impl Cluster {
-    fn images(&self) -> Vec<Image> {
+    pub(crate) fn images(&self) -> Vec<Image> {
         Vec::from_iter(self.nodes.iter().map(|node| node.disk.lock().image()))
     }
 
@@ -140,9 +144,13 @@ fn a_backup_is_restored_and_no_position_is_used_twice() {
 }
 
 #[test]
-fn the_number_of_seats_changes_without_a_loss() {
+fn in_format_2_a_recovery_changes_the_number_of_seats_without_a_loss() {
     for (before, after) in [(1, 3), (3, 5), (5, 3)] {
-        let mut cluster = filled(before, 1);
+        let mut cluster = Cluster::new(before, BYTES_MAX, 1);
+        cluster.nodes[0].format_max = Format::V2;
+        cluster.start_all();
+        cluster.run_for(5_000);
+        fill(&mut cluster);
         cluster.cut_all_power();
         cluster.resize(after);
         cluster.start_all();

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::{
-    AttemptEvent, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found,
-    Kind, Message, Order, Properties, Query, Reply, RoleStatus, StoreOptions, Stored, Trouble,
+    AttemptEvent, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Format,
+    Found, Kind, Message, Order, Participation, Properties, Query, Reply, RoleStatus, StoreOptions,
+    Stored, Trouble,
 };
 use rolecast_membership::RoleName;
 use rolecast_queue::Outcome;
@@ -64,6 +65,7 @@ impl Cluster {
     pub(crate) fn founded(seats: usize, bytes_max: u64, seed: u64) -> Self {
         let mut cluster = Cluster::new(seats, bytes_max, seed);
         cluster.start_all();
+        cluster.await_members(seats);
         cluster.await_health();
         cluster
     }
@@ -121,13 +123,31 @@ impl Cluster {
         assert!(is_met, "waited in vain for {what}, {}", self.describe());
     }
 
-    /// Whether there is a leader, and all keepers vote and have all that is committed.
+    pub(crate) fn participation(&self, node: usize) -> Option<Participation> {
+        Some(self.status(node)?.affiliation?.participation)
+    }
+
+    /// Waits for a leader whose log names so many members, which all vote.
+    #[track_caller]
+    pub(crate) fn await_members(&mut self, seats: usize) {
+        self.await_that("the members", |cluster| {
+            let statuses = cluster.all().filter_map(|node| cluster.status(node));
+            let voters = statuses.filter(|status| status.trouble.is_none());
+            let voters = voters
+                .filter(|own| own.affiliation.and_then(|own| own.members) == Some(seats as u8));
+            voters.count() == seats && cluster.leader().is_some()
+        });
+    }
+
+    /// Whether there is a leader, and all keepers vote as members and have all that is committed.
     pub(crate) fn is_healthy(&self) -> bool {
         let leader = self.leader().and_then(|node| self.status(node));
         let index = leader.map(|status| status.commit_index);
+        let is_held_back = self.nodes.iter().any(|node| node.format_max < Format::V3);
         self.all().all(|node| {
             self.status(node).is_some_and(|status| {
                 status.trouble.is_none()
+                    && (is_held_back || status.affiliation.is_some_and(|own| own.members.is_some()))
                     && status.missing == 0
                     && Some(status.commit_index) == index
             })
@@ -268,9 +288,20 @@ impl Cluster {
     /// Takes so many of a consumer's messages, and does not settle them.
     #[track_caller]
     pub(crate) fn take(&mut self, id: &ConsumerId, count: usize) -> Vec<Delivery> {
+        self.take_beside(id, count, 0)
+    }
+
+    /// The same, while so many others are taken.
+    #[track_caller]
+    pub(crate) fn take_beside(
+        &mut self,
+        id: &ConsumerId,
+        count: usize,
+        others: usize,
+    ) -> Vec<Delivery> {
         let leader = self.await_leader();
         let mut taken = Vec::new();
-        self.give(leader, Input::Window(id.clone(), count));
+        self.give(leader, Input::Window(id.clone(), count + others));
         while taken.len() < count {
             self.events.clear();
             self.await_that("a delivery", |cluster| !cluster.events.is_empty());
@@ -288,9 +319,15 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn work(&mut self, id: &ConsumerId, count: usize, end: &Outcome) -> Vec<Delivery> {
         let taken = self.take(id, count);
+        self.end_all(id, &taken, end);
+        taken
+    }
+
+    #[track_caller]
+    pub(crate) fn end_all(&mut self, id: &ConsumerId, taken: &[Delivery], end: &Outcome) {
         let leader = self.await_leader();
         let before = self.status(leader).map(|status| status.commit_index);
-        for delivery in &taken {
+        for delivery in taken {
             for event in [
                 AttemptEvent::Assigned(CLIENT),
                 AttemptEvent::Ended(end.clone()),
@@ -301,7 +338,6 @@ impl Cluster {
         self.await_that("the commit of the ends", |cluster| {
             cluster.status(leader).map(|status| status.commit_index) > before
         });
-        taken
     }
 
     #[track_caller]

@@ -2,6 +2,7 @@
 
 mod faults;
 mod ledger;
+mod machines;
 mod operator;
 mod senders;
 mod workers;
@@ -37,6 +38,7 @@ pub(crate) struct World {
     payload_bytes: usize,
     /// Clients begin nothing more, and workers finish everything.
     is_draining: bool,
+    has_changing_machines: bool,
     asked: BTreeMap<QueryId, Asked>,
     last_reply: Option<Reply>,
     timers: Schedule<Timer>,
@@ -52,13 +54,17 @@ enum Asked {
 enum Timer {
     Fault,
     Operator,
+    Machines,
     Send { sender: usize, round: u64 },
     Work(workers::Attempt),
 }
 
 impl World {
     pub(crate) fn new(seats: usize, seed: u64) -> Self {
-        let mut cluster = Cluster::new(seats, 0, seed);
+        World::of(Cluster::new(seats, 0, seed), Faults::new)
+    }
+
+    fn of(mut cluster: Cluster, faults: fn(&mut Cluster) -> Faults) -> Self {
         let (bytes_max, payload_bytes) = match cluster.rng.random_range(0..16) {
             0 => (BYTES_MIN, 30_000),
             1..5 => (512 << 10, 4_000),
@@ -66,7 +72,7 @@ impl World {
             _ => (256 << 10, 2_000),
         };
         cluster.bytes_max = bytes_max;
-        let faults = Faults::new(&mut cluster);
+        let faults = faults(&mut cluster);
         let mut world = World {
             cluster,
             ledger: Ledger::new(faults.clock_error_ms()),
@@ -77,6 +83,7 @@ impl World {
             subscribed: 0,
             payload_bytes,
             is_draining: false,
+            has_changing_machines: false,
             asked: BTreeMap::new(),
             last_reply: None,
             timers: Schedule::default(),
@@ -114,6 +121,7 @@ impl World {
         self.run_for(ms);
         self.is_draining = true;
         self.end_faults();
+        self.restore_machines();
         self.await_that("healthy keepers", |world| world.cluster.is_healthy());
         self.await_that("a reply to each query", |world| world.asked.is_empty());
     }
@@ -193,6 +201,7 @@ impl World {
             match timer {
                 Timer::Fault => self.inject(),
                 Timer::Operator => self.operate(),
+                Timer::Machines => self.change_machines(),
                 Timer::Send { sender, round } => self.send(sender, round),
                 Timer::Work(attempt) => self.end_attempt(attempt),
             }
@@ -293,14 +302,14 @@ impl World {
 }
 
 /// Asserts that the runs together have met each of these at least once in so many seeds.
-fn sweep(seats: usize, thorough: u64, expected: &[(&str, u64)]) {
+fn sweep(world: impl Fn(u64) -> World, thorough: u64, expected: &[(&str, u64)]) {
     let mut sums = BTreeMap::<&str, u64>::new();
     let seeds = crate::sweep(thorough, |seed| {
-        for (what, count) in World::new(seats, seed).run() {
+        for (what, count) in world(seed).run() {
             *sums.entry(what).or_default() += count;
         }
     });
-    println!("{seats} seats, {seeds} seeds: {sums:#?}");
+    println!("{seeds} seeds: {sums:#?}");
     for (what, seeds_each) in EXPECTED.iter().chain(expected).filter(|_| seeds >= 10) {
         let sum = sums.get(what).copied().unwrap_or(0);
         assert!(sum >= seeds / seeds_each, "only {sum} {what}");
@@ -328,15 +337,27 @@ const EXPECTED_OF_GROUPS: [(&str, u64); 3] = [
 
 #[test]
 fn one_keeper_keeps_its_promises() {
-    sweep(1, 20, &[]);
+    sweep(|seed| World::new(1, seed), 20, &[]);
 }
 
 #[test]
 fn three_keepers_keep_their_promises() {
-    sweep(3, 30, &EXPECTED_OF_GROUPS);
+    sweep(|seed| World::new(3, seed), 30, &EXPECTED_OF_GROUPS);
 }
 
 #[test]
 fn five_keepers_keep_their_promises() {
-    sweep(5, 10, &EXPECTED_OF_GROUPS);
+    sweep(|seed| World::new(5, seed), 10, &EXPECTED_OF_GROUPS);
+}
+
+/// A follower has no room for the messages that it lacks, and misses a change of the members.
+#[test]
+fn a_full_follower_enters_the_next_configuration() {
+    World::new(5, 88).run();
+}
+
+#[test]
+fn keepers_that_come_and_go_keep_their_promises() {
+    let expected = [("resizes", 2), ("readmitted keepers", 1)];
+    sweep(World::with_changing_machines, 10, &expected);
 }

@@ -19,6 +19,7 @@ pub(super) struct Faults {
     /// The mean time between two faults.
     pause_ms: u64,
     has_wrong_clock: bool,
+    damages_disks: bool,
     bad: BTreeMap<usize, Bad>,
     /// The keepers that have been members of the working group.
     joined: BTreeSet<usize>,
@@ -34,13 +35,21 @@ struct Bad {
 
 impl Faults {
     pub(super) fn new(cluster: &mut Cluster) -> Self {
-        let rng = &mut cluster.rng;
-        cluster.network.fault_rate = [0.0, 0.0, 0.01, 0.05][rng.random_range(0..4)];
-        let has_wrong_clock = rng.random();
-        if has_wrong_clock {
+        let mut faults = Faults::without_losses(cluster);
+        faults.damages_disks = true;
+        faults.has_wrong_clock = cluster.rng.random();
+        if faults.has_wrong_clock {
+            let rng = &mut cluster.rng;
             let node = rng.random_range(0..cluster.nodes.len());
             cluster.nodes[node].wall_lead_ms = [-3_600_000, 3_600_000][rng.random_range(0..2)];
         }
+        faults
+    }
+
+    /// For a store in which any one keeper may become the majority.
+    pub(super) fn without_losses(cluster: &mut Cluster) -> Self {
+        let rng = &mut cluster.rng;
+        cluster.network.fault_rate = [0.0, 0.0, 0.01, 0.05][rng.random_range(0..4)];
         let pause_ms = [300, 1_000, 2_000][rng.random_range(0..3)];
         for node in cluster.all() {
             if cluster.rng.random_bool(0.2) {
@@ -50,7 +59,8 @@ impl Faults {
         }
         Faults {
             pause_ms,
-            has_wrong_clock,
+            has_wrong_clock: false,
+            damages_disks: false,
             bad: BTreeMap::new(),
             joined: BTreeSet::new(),
             backups: BTreeMap::new(),
@@ -70,6 +80,10 @@ impl World {
             return;
         }
         self.note_repairs();
+        if self.faults.damages_disks {
+            // A backup may be that of a directory that was replaced since.
+            self.readmit_retired();
+        }
         let now_ms = self.cluster.now_ms;
         let pause_ms = self.below(2 * self.faults.pause_ms).min(2_000);
         self.after(pause_ms, Timer::Fault);
@@ -91,7 +105,8 @@ impl World {
             9..14 => self.crash(node),
             14..17 => self.partition(node),
             17..20 => self.hamper_disk(node),
-            _ => self.damage_disk(node),
+            _ if self.faults.damages_disks => self.damage_disk(node),
+            _ => {}
         }
     }
 

@@ -142,8 +142,12 @@ impl World {
     /// The worker keeps the message, as it may.
     fn on_recall(&mut self, node: usize, consumer: &ConsumerId, position: u64) {
         assert!(self.feeds.open.contains_key(&(node, consumer.clone())));
-        self.ledger
-            .on_recall(Subscription::of(consumer), position, self.cluster.now_ms);
+        // A leader whose seat is about to be removed recalls everything.
+        if !self.has_changing_machines || self.cluster.nodes[node].seat == 1 {
+            let now_ms = self.cluster.now_ms;
+            self.ledger
+                .on_recall(Subscription::of(consumer), position, now_ms);
+        }
         self.count("recalls");
     }
 

@@ -1,0 +1,276 @@
+//! The number of seats that a node asks for, and how it changes while the node runs.
+//!
+//! Electors and keepers each change their members once all of them ask for the same number.
+//! A node asks for the size of its group, unless an operator has asked for another: with a changed `--elector`, or through the role that its node holds for its seat.
+//! The file `elector-seats` in the state directory has the number in the last flag, and the one that the node asks for:
+//!
+//! ```text
+//! rolecast seats 1
+//! flag 3
+//! seats 5
+//! requested
+//! ```
+//!
+//! The last line is there until the group has that size.
+
+use std::time::Duration;
+
+use rolecast_membership::{NodeId, RoleName};
+use serde::{Deserialize, Serialize};
+
+use super::{SeatNumber, Store};
+use crate::node::layer::Core;
+use crate::runtime::{decode, encode};
+use crate::{Inbox, InboxItem};
+
+const HEADER: &str = "rolecast seats 1";
+const REQUESTED: &str = "requested";
+/// The prefix of the role that every node with `--elector` holds, whether it has its seat or waits for it.
+const CLAIM_PREFIX: &str = "rolecast:seat:";
+/// A request may have to wait for a sync.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
+
+/// What a node remembers of the number of seats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Size {
+    /// The number with which the node was started.
+    flag: u8,
+    pub(crate) seats: u8,
+    /// Whether an operator has asked for that number, and the group does not have it yet.
+    is_requested: bool,
+}
+
+/// What a node that claims a seat is asked. Only append variants.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum SizeQuery {
+    /// Whether it could remember another number.
+    Check,
+    Request(u8),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SizeReply {
+    Accepted,
+    NoStateDirectory,
+    CannotWrite(String),
+}
+
+impl Size {
+    /// The size for a node that starts with this flag.
+    pub(crate) fn at_start(number: SeatNumber, store: Option<&Store>) -> Self {
+        let flag = number.seats;
+        match store.and_then(Store::size) {
+            Some(stored) if stored.flag == flag && number.seat <= stored.seats => stored,
+            // A node whose seat was removed waits for it like a new one.
+            Some(stored) if stored.flag == flag => Size {
+                flag,
+                seats: flag,
+                is_requested: false,
+            },
+            stored => Size {
+                flag,
+                seats: flag,
+                // An empty directory has no earlier flag. That of an earlier release may have had another.
+                is_requested: stored.is_some() || store.is_none_or(Store::has_group),
+            },
+        }
+    }
+
+    /// What the elector in a seat asks for. Once its seat is removed it waits like a new one, while its keeper may still have to agree to its own removal.
+    fn of_elector(self, seat: u8) -> u8 {
+        if seat > self.seats && !self.is_requested {
+            self.flag
+        } else {
+            self.seats
+        }
+    }
+
+    pub(super) fn render(self) -> String {
+        let Size { flag, seats, .. } = self;
+        let text = format!("{HEADER}\nflag {flag}\nseats {seats}\n");
+        if self.is_requested {
+            text + REQUESTED + "\n"
+        } else {
+            text
+        }
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Size> {
+        let mut lines = text.strip_suffix('\n')?.lines();
+        lines.next().filter(|line| *line == HEADER)?;
+        let mut number = |key: &str| {
+            let number = lines.next()?.strip_prefix(key)?.parse().ok()?;
+            Some(SeatNumber::new(1, number).ok()?.seats)
+        };
+        Some(Size {
+            flag: number("flag ")?,
+            seats: number("seats ")?,
+            is_requested: lines.next() == Some(REQUESTED),
+        })
+    }
+
+    /// The size once a group is known to have so many seats.
+    fn after(self, group: GroupSize) -> Size {
+        if group.seats == self.seats || group.is_member && !self.is_requested {
+            Size {
+                seats: group.seats,
+                is_requested: false,
+                ..self
+            }
+        } else {
+            self
+        }
+    }
+}
+
+/// The number of seats on which a working group has settled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct GroupSize {
+    pub(super) seats: u8,
+    /// Whether this node's elector votes in that group.
+    pub(super) is_member: bool,
+}
+
+/// The role of the nodes that claim a seat.
+pub(crate) fn claim_role(seat: u8) -> RoleName {
+    RoleName::new(&format!("{CLAIM_PREFIX}{seat}")).expect("it is made of letters and digits")
+}
+
+/// The nodes that claim a seat. Those of release 0.1.3 and earlier do not say so.
+pub(crate) async fn claimants(core: &Core, seat: u8) -> Vec<NodeId> {
+    core.channel(Ok(claim_role(seat))).callable().await
+}
+
+/// Asks one of them; `None` if it does not answer.
+pub(crate) async fn ask_claimant(
+    core: &Core,
+    seat: u8,
+    node: NodeId,
+    query: SizeQuery,
+) -> Option<SizeReply> {
+    let channel = core.channel(Ok(claim_role(seat)));
+    let request = channel.request(encode(&query));
+    let reply = request.to(node).timeout(ANSWERED_WITHIN).await.ok()?;
+    decode(&reply.payload)
+}
+
+/// Keeps this node's size up to date, until the node is closed.
+pub(super) async fn follow(core: Core, seat: u8, size: Size, store: Option<Store>) {
+    if let Ok(inbox) = core.hold(claim_role(seat), 0).await {
+        SizeTask {
+            core,
+            seat,
+            size,
+            store,
+        }
+        .run(inbox)
+        .await;
+    }
+}
+
+struct SizeTask {
+    core: Core,
+    seat: u8,
+    size: Size,
+    store: Option<Store>,
+}
+
+impl SizeTask {
+    async fn run(mut self, mut inbox: Inbox) {
+        let mut groups = self.core.electors().local.group_size.subscribe();
+        if self.store.as_ref().and_then(Store::size) != Some(self.size) {
+            self.adopt(self.size).await;
+        }
+        loop {
+            let group = *groups.borrow_and_update();
+            let size = group.map_or(self.size, |group| self.size.after(group));
+            // Without a directory, the flag is all that a node knows at its next start.
+            if size != self.size && self.store.is_some() {
+                self.adopt(size).await;
+            }
+            tokio::select! {
+                biased;
+                item = inbox.next() => match item {
+                    Some(item) => self.on_item(item).await,
+                    None => return,
+                },
+                _ = groups.changed() => {}
+            }
+        }
+    }
+
+    async fn on_item(&mut self, item: InboxItem) {
+        let InboxItem::Message(message) = item else {
+            return;
+        };
+        let is_allowed = self.core.rights_of(message.origin()).is_all();
+        let (payload, responder) = message.into_parts();
+        // A malformed or forbidden query is refused when its responder is dropped.
+        let (Some(query), Some(responder), true) = (decode(&payload), responder, is_allowed) else {
+            return;
+        };
+        let reply = match (query, &self.store) {
+            (_, None) => SizeReply::NoStateDirectory,
+            (SizeQuery::Check, Some(_)) => SizeReply::Accepted,
+            (SizeQuery::Request(seats), Some(_)) if SeatNumber::new(1, seats).is_err() => return,
+            (SizeQuery::Request(seats), Some(_)) if seats == self.size.seats => SizeReply::Accepted,
+            (SizeQuery::Request(seats), Some(store)) => {
+                let size = Size {
+                    seats,
+                    is_requested: true,
+                    ..self.size
+                };
+                // A power cut must not leave a group whose size no member asks for.
+                match store.write_size(size).await {
+                    Ok(()) => {
+                        self.publish(size);
+                        SizeReply::Accepted
+                    }
+                    Err(error) => SizeReply::CannotWrite(error.to_string()),
+                }
+            }
+        };
+        // The command asks again.
+        let _ = responder.send_reply(encode(&reply));
+    }
+
+    /// Takes a size that the group or the flag would give it again after a restart.
+    async fn adopt(&mut self, size: Size) {
+        self.publish(size);
+        if let Some(store) = &self.store
+            && let Err(error) = store.write_size(size).await
+        {
+            tracing::warn!(%error, "this elector cannot record its number of seats");
+        }
+    }
+
+    fn publish(&mut self, size: Size) {
+        if std::mem::replace(&mut self.size, size).seats != size.seats {
+            let Size { flag, seats, .. } = size;
+            tracing::info!(flag, seats, "this node's number of seats has changed");
+        }
+        let own = &self.core.electors().local.seat;
+        own.send_if_modified(|own| {
+            let before = *own;
+            own.seats = size.seats;
+            own.elector_seats = size.of_elector(self.seat);
+            *own != before
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Format 1, which every later release has to read.
+    const STORED: &str = "rolecast seats 1\nflag 3\nseats 5\nrequested\n";
+
+    #[test]
+    fn the_file_is_read_as_it_was_written() {
+        let size = Size::parse(STORED).expect("it is whole");
+        assert_eq!((size.flag, size.seats, size.is_requested), (3, 5, true));
+        assert_eq!(size.render(), STORED);
+        assert_eq!(Size::parse(&STORED.replace('5', "4")), None);
+    }
+}

@@ -1,0 +1,268 @@
+//! Where the keepers of a mesh are, and which of them leads this node's store.
+//!
+//! A node that knows no leader asks all keepers for their status, which changes nothing. Only one that says it leads gets a query.
+//! So while the keepers are down, a message is known not to be stored.
+//! A node stays with the store that it has used, for as long as the mesh has that store or has seen it beside another.
+
+use std::collections::BTreeMap;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rolecast_kept::{Affiliation, Format, KeeperStatus, Participation, Query, Reply, Trouble};
+use rolecast_membership::NodeId;
+use rolecast_quorum::SEATS_MAX;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::client::ask;
+use super::{KeptError, keeper_channel};
+use crate::error::NotSent;
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::runtime::encode;
+use crate::runtime::future_set::FutureSet;
+
+/// The timeout of a query for a keeper's status.
+const STATUS_WITHIN: Duration = Duration::from_millis(750);
+const SILENT: &str = "no keeper answers";
+const GONE: &str = "the store that this node has used is gone, and the mesh has another one: start the keepers of the former, or restart this node to use the other";
+
+/// How a keeper is reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) node: NodeId,
+    /// The seat under whose role it is asked, if it is of an earlier release.
+    pub(super) seat: Option<u8>,
+}
+
+/// One keeper's answer to a query for its status.
+pub(super) struct Probe {
+    pub(super) address: Address,
+    /// 0 if it is silent, and stands for no seat.
+    pub(super) seat: u8,
+    pub(super) status: Option<KeeperStatus>,
+}
+
+/// What a node knows of the leader.
+#[derive(Default)]
+pub(super) struct KnownLeader {
+    known: std::sync::Mutex<Known>,
+    /// Held during a search. It has the last failure, which answers the queries that have waited for it.
+    search: Mutex<Option<(Instant, KeptError)>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Known {
+    address: Option<Address>,
+    /// The id of the last store that this node has used.
+    store: Option<u64>,
+}
+
+impl KnownLeader {
+    pub(super) async fn find(&self, core: &Core, deadline: Instant) -> Result<Address, KeptError> {
+        let known = || self.known().address;
+        if let Some(address) = known() {
+            return Ok(address);
+        }
+        let began = Instant::now();
+        let find = async {
+            let mut failure = self.search.lock().await;
+            if let Some(address) = known() {
+                return Ok(address);
+            }
+            if let Some((_, error)) = failure.as_ref().filter(|(at, _)| *at > began) {
+                return Err(error.clone());
+            }
+            let own = self.store().or_else(|| store_of_own_keeper(core));
+            match search(core, own).await {
+                Ok(leader) => {
+                    *self.known() = Known {
+                        address: Some(leader.address),
+                        store: leader.store().or(own),
+                    };
+                    Ok(leader.address)
+                }
+                Err(error) => {
+                    *failure = Some((Instant::now(), error.clone()));
+                    Err(error)
+                }
+            }
+        };
+        let found = core.timeout_at(deadline, find).await;
+        found.unwrap_or_else(|| {
+            let last = self.search.try_lock().ok().and_then(|last| last.clone());
+            Err(last.map_or_else(|| KeptError::unavailable(SILENT), |(_, error)| error))
+        })
+    }
+
+    /// The id of the last store that this node has used.
+    pub(super) fn store(&self) -> Option<u64> {
+        self.known().store
+    }
+
+    /// Stops using a keeper, unless another query has found the next leader already.
+    pub(super) fn forget(&self, address: Address) {
+        self.known().address.take_if(|known| *known == address);
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        // Both fields are well-formed at every point.
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Probe {
+    pub(super) fn affiliation(&self) -> Option<Affiliation> {
+        self.status.as_ref()?.affiliation
+    }
+
+    fn store(&self) -> Option<u64> {
+        self.affiliation()?.store
+    }
+
+    fn is_leader(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.is_leader)
+    }
+
+    fn has_held_messages(&self) -> bool {
+        self.affiliation().is_some_and(|own| own.has_held_messages)
+    }
+}
+
+/// The store of a working keeper on this node, if it has held messages.
+fn store_of_own_keeper(core: &Core) -> Option<u64> {
+    let own = core.keepers().own();
+    let status = own.as_ref().filter(|status| status.trouble.is_none())?;
+    status
+        .affiliation
+        .filter(|own| own.has_held_messages)?
+        .store
+}
+
+/// Asks all keepers; returns the leader, or the most telling reason why there is none.
+async fn search(core: &Core, own: Option<u64>) -> Result<Probe, KeptError> {
+    let (mut probes, count) = probe_all(core).await?;
+    let mut answers = Vec::new();
+    while answers.len() < count {
+        for probe in probes.next().await {
+            let seats = probe.status.as_ref().map_or(0, |status| status.seats);
+            let is_own = own.is_some() && probe.store() == own;
+            // A keeper that is down should delay nobody, unless it may be that of another store.
+            let is_alone = count <= usize::from(seats)
+                && probe.affiliation().is_none_or(|own| own.rival.is_none());
+            if probe.is_leader()
+                && (is_own || is_alone && (own.is_none() || probe.store().is_none()))
+            {
+                return Ok(probe);
+            }
+            answers.push(probe);
+        }
+    }
+    choose(answers, own).map_err(KeptError::unavailable)
+}
+
+/// The leader to use among all answers, of which none leads this node's own store.
+fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
+    let is_own = |probe: &Probe| own.is_some() && probe.store() == own;
+    if answers
+        .iter()
+        .any(|one| is_own(one) && one.has_held_messages())
+    {
+        answers.retain(is_own);
+    } else if answers.iter().any(Probe::has_held_messages) {
+        // The keepers of an empty store are about to yield. Those of earlier releases do not say what they hold.
+        let is_mixed = answers
+            .iter()
+            .filter(|one| one.has_held_messages())
+            .any(|one| one.affiliation().is_some_and(|own| own.format < Format::V3));
+        answers.retain(|one| one.has_held_messages() || is_mixed && one.affiliation().is_none());
+    }
+    let leaders = answers.iter().filter(|probe| probe.is_leader());
+    let mut rivals = leaders.filter_map(|leader| leader.affiliation()?.rival);
+    if let Some(rival) = rivals.find(|rival| rival.is_present || Some(rival.store) == own) {
+        return Err(if rival.is_present {
+            Trouble::two_stores()
+        } else {
+            Trouble::Stopped(GONE.to_owned())
+        });
+    }
+    if let Some(index) = answers.iter().position(Probe::is_leader) {
+        return Ok(answers.swap_remove(index));
+    }
+    let is_voter = |probe: &Probe| {
+        probe
+            .affiliation()
+            .is_none_or(|own| own.participation == Participation::Member)
+    };
+    // The reasons of retired keepers and of newcomers are not those of their store.
+    if answers
+        .iter()
+        .any(|one| one.status.is_some() && is_voter(one))
+    {
+        answers.retain(is_voter);
+    }
+    let statuses = answers.into_iter().filter_map(|probe| probe.status);
+    let troubles = statuses.map(|status| status.trouble.unwrap_or(Trouble::Electing));
+    let urgency = |trouble: &Trouble| match trouble {
+        Trouble::Foreign | Trouble::Resized(_) | Trouble::Stopped(_) => 4,
+        Trouble::NeedsRecovery => 3,
+        Trouble::Absent(_) | Trouble::NoMajority => 2,
+        _ => 1,
+    };
+    let worst = troubles.max_by_key(urgency);
+    Err(worst.unwrap_or_else(|| Trouble::Stopped(SILENT.to_owned())))
+}
+
+/// The nodes that have a keeper, each with its address and with the seat for which it stands, or 0.
+pub(super) async fn keepers_in_mesh(core: &Core) -> Vec<(Address, u8)> {
+    let mut keepers = BTreeMap::new();
+    // A keeper takes the role of all before that of its seat, so they are read in the other order.
+    for role in (1..=SEATS_MAX).map(Some).chain([None]) {
+        for node in keeper_channel(core, role).callable().await {
+            let address = Address { node, seat: role };
+            let known = keepers.entry(node).or_insert((address, role.unwrap_or(0)));
+            known.0 = address;
+        }
+    }
+    keepers.into_values().collect()
+}
+
+/// Asks every keeper for its status; returns the answers to come, and their number.
+async fn probe_all(core: &Core) -> Result<(FutureSet<Probe>, usize), KeptError> {
+    let keepers = keepers_in_mesh(core).await;
+    let count = keepers.len();
+    let mut probes = FutureSet::new();
+    for (address, seat) in keepers {
+        let core = core.clone();
+        probes.push(async move {
+            let within = deadline_in(STATUS_WITHIN + core.electors().timing.slack);
+            let status = match ask(&core, address, encode(&Query::Status), within).await {
+                Ok(Reply::Status(status)) => Some(status),
+                _ => None,
+            };
+            Probe {
+                address,
+                seat: status.as_ref().map_or(seat, |status| status.seat),
+                status,
+            }
+        });
+    }
+    match count {
+        0 if *core.watch_closed().borrow() => Err(NotSent::Closed(core.closed_reason()).into()),
+        0 if core.is_joining() => Err(KeptError::unavailable(
+            "this node has not found its mesh: check its seeds and its secret",
+        )),
+        0 => Err(KeptError::NoKeepers),
+        _ => Ok((probes, count)),
+    }
+}
+
+/// The answers of all keepers.
+pub(super) async fn probed(core: &Core) -> Result<Vec<Probe>, KeptError> {
+    let (mut probes, count) = probe_all(core).await?;
+    let mut answers = Vec::new();
+    while answers.len() < count {
+        answers.extend(probes.next().await);
+    }
+    Ok(answers)
+}

@@ -1,0 +1,198 @@
+//! Which messages of other keepers count, and what this one tells them.
+//!
+//! Every keeper of a mesh reports to every other with each tick, whatever their stores.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use rolecast_membership::NodeId;
+use rolecast_quorum::SEATS_MAX;
+
+use super::peers::{Peer, Release};
+use super::{Keeper, Output, Phase};
+use crate::command::Format;
+use crate::peer::{Body, Details, Envelope, Report, Standing, format_of};
+use crate::query::Participation;
+use crate::state::members::step_of;
+
+impl Keeper {
+    /// Reports the other nodes of the mesh that have a keeper.
+    pub fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, Release>) {
+        for node in self.peers.set_nodes(nodes) {
+            self.report_to(node);
+        }
+    }
+
+    /// Reports whether this node's elector has the seat. That decides between two claims where no log does.
+    pub fn set_seated(&mut self, is_seated: bool) {
+        let has_changed = std::mem::replace(&mut self.is_seated, is_seated) != is_seated;
+        // Another process may have had the seat meanwhile.
+        if has_changed && (self.store.state.members.is_none() || !self.is_claiming()) {
+            self.compare_again();
+        }
+    }
+
+    /// Whether a message is from a process that this keeper knows, and for this one.
+    ///
+    /// A process takes a seat over by comparing. An earlier one that is still running is made to compare again.
+    pub(super) fn accepts(&mut self, from: NodeId, envelope: &Envelope) -> bool {
+        let Envelope {
+            seat, incarnation, ..
+        } = *envelope;
+        let Some(&peer) = self.peers.get(from) else {
+            return false;
+        };
+        // A keeper that was downgraded would skip the entries that it does not know.
+        let is_understood = peer.release == Release::Current
+            || self.talks_to_earlier_releases() && format_of(incarnation) >= self.store.format();
+        if !is_understood || !(1..=SEATS_MAX).contains(&seat) {
+            return false;
+        }
+        let is_for_this = envelope.to == Some(self.incarnation);
+        if matches!(envelope.body, Body::Fenced) {
+            if is_for_this && !matches!(self.phase, Phase::Comparing(_)) {
+                self.compare_again();
+            }
+            return false;
+        }
+        let is_known = (peer.seat, peer.incarnation) == (seat, Some(incarnation));
+        let Some(report) = envelope.body.report() else {
+            return is_known && is_for_this;
+        };
+        // A keeper without a vote has relied on no process.
+        if self.participation() == Participation::Member
+            && !envelope.is_comparing
+            && self.peers.is_contested(from, seat, incarnation, &report)
+        {
+            let fenced = Envelope {
+                to: Some(incarnation),
+                ..self.envelope(from, Body::Fenced)
+            };
+            self.held.push(Output::Send(from, fenced));
+            return false;
+        }
+        if !is_known && let Some(own) = self.peers.get_mut(from) {
+            *own = Peer {
+                seat,
+                incarnation: Some(incarnation),
+                ..Peer::new(peer.release)
+            };
+            self.report_to(from);
+        }
+        if seat != self.config.seat {
+            self.peers.seat_if_fit(from, seat, incarnation, &report);
+        }
+        is_for_this
+    }
+
+    pub(super) fn on_report(&mut self, from: NodeId, report: &Report) -> io::Result<()> {
+        let before = self.peers.on_report(from, report, self.now.time);
+        if before.is_none() {
+            self.report_to(from);
+        }
+        self.meet_other_store(report)?;
+        self.note_latest_members();
+        if !matches!(self.phase, Phase::Comparing(_)) {
+            if self.is_superseded_by(report) || !self.is_claiming() {
+                self.compare_again();
+            } else {
+                self.follow_later_members(from, report);
+            }
+        }
+        let step = |report: &Report| step_of(report.members());
+        let has_begun_to_vote = report.is_voting()
+            && before.is_none_or(|before| !before.is_voting() || step(&before) != step(report));
+        if let Some(mut leader) = self.leader() {
+            if has_begun_to_vote {
+                // It has dropped all that was sent before.
+                leader.replica.confirm();
+            }
+            leader.reconfigure()?;
+        }
+        self.compare()
+    }
+
+    /// Whether it acts for its seat. Of two copies of one directory, only that at the seated elector does.
+    pub(super) fn is_claiming(&self) -> bool {
+        let own = (self.config.seat, Some(self.store.directory()));
+        let mut heard = self.peers.heard();
+        self.is_seated
+            || self.latest_members().is_some()
+                && !heard.any(|(seat, report)| (seat, report.directory()) == own)
+    }
+
+    fn talks_to_earlier_releases(&self) -> bool {
+        self.is_seated && self.store.format() < Format::V3
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let membership = self.store.membership();
+        let seats = self.config.seats;
+        let members = self.store.state.members;
+        let standing = match (self.store.damage(), membership) {
+            (Some(damage), _) => Standing::Damaged {
+                lost_entries: damage.lost_entries,
+            },
+            (None, Some(own)) if members.is_none() && own.group.seats != seats => Standing::Resized,
+            (None, Some(own)) if own.seat == Some(self.config.seat) => Standing::Voter,
+            (None, _) => Standing::Learner,
+        };
+        let is_voting = matches!(self.phase, Phase::Voting(_));
+        let details = Details {
+            directory: self.store.directory(),
+            members: members.filter(|_| self.damage().is_none()),
+            format_max: self.config.format_max,
+            has_held_messages: self.store.state.has_held_messages(),
+            is_seated: self.is_seated,
+            is_claiming: self.is_claiming(),
+            is_voting,
+            has_majority: self.has_majority(),
+            has_caught_up: (is_voting || self.participation() == Participation::Ready)
+                && (self.store.size().missing == 0 || self.is_repair_exhausted()),
+            is_leaving: self.is_leaving,
+        };
+        Report {
+            seats,
+            standing,
+            group: membership.map(|own| own.group),
+            marks: self.store.marks(),
+            wall_ms: self.now.wall_ms,
+            details: Some(details),
+        }
+    }
+
+    pub(super) fn report_to_all(&mut self) {
+        for node in self.peers.nodes() {
+            self.report_to(node);
+        }
+    }
+
+    fn report_to(&mut self, node: NodeId) {
+        let report = Box::new(self.report());
+        let release = self.peers.get(node).map(|peer| peer.release);
+        match (release, report.details) {
+            (Some(Release::Current), Some(details)) => {
+                self.send(node, Body::DetailedReport(report, Box::new(details)));
+            }
+            _ if self.talks_to_earlier_releases() => self.send(node, Body::Report(report)),
+            _ => {}
+        }
+    }
+
+    /// Sends a message after the next sync.
+    pub(super) fn send(&mut self, node: NodeId, body: Body) {
+        self.held
+            .push(Output::Send(node, self.envelope(node, body)));
+    }
+
+    pub(super) fn envelope(&self, node: NodeId, body: Body) -> Envelope {
+        Envelope {
+            seat: self.config.seat,
+            incarnation: self.incarnation,
+            to: self.peers.get(node).and_then(|peer| peer.incarnation),
+            is_comparing: matches!(self.phase, Phase::Comparing(_)),
+            log_bytes_max: self.log_bytes_max(),
+            body,
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! How an era begins: with empty directories, or from the best copy when an operator recovers a store.
+//!
+//! Until its log names members, the keepers of an era are those whose electors have the seats. A store that stays in format 2 never gets further.
+//! A directory that has not voted for its seat may then stand for one that has, so it votes only after all other seats have answered.
+
+use std::cmp::Reverse;
+use std::io;
+
+use rand::RngExt as _;
+use rolecast_quorum::Term;
+
+use super::Keeper;
+use super::joining::{Latest, UNSEATED, Voter, is_majority};
+use crate::command::Format;
+use crate::disk::SetAside;
+use crate::peer::{Report, Standing};
+use crate::query::{Recovery, Reply, Trouble};
+use crate::store::{Group, Membership};
+
+/// The seated keepers that answer and have the same number of seats, this one included.
+struct Answers {
+    reports: Vec<(u8, Report)>,
+    absent: Vec<u8>,
+}
+
+impl Keeper {
+    /// Takes the next step towards voting in an era without members. `store` is the one that it has to belong to.
+    pub(super) fn join_by_seats(&mut self, store: Option<u64>) -> io::Result<Option<Trouble>> {
+        let own = self.report();
+        let answers = self.answers();
+        self.adopt_promises(answers.reports.iter().map(|(_, report)| *report));
+        let group = match self.choose_group(&own, &answers) {
+            Err(trouble) => return Ok(Some(trouble)),
+            Ok(group) if store.is_some() && group.map(|group| group.id) != store => {
+                return Ok(Some(Trouble::Foreign));
+            }
+            Ok(Some(group)) => group,
+            Ok(None) if !self.peers.has_heard_all() => return Ok(Some(Trouble::Electing)),
+            Ok(None) => return self.found().map(|()| None),
+        };
+        if self.damage().is_some() {
+            return self.start_over(Some(SetAside::Damaged)).map(|()| None);
+        }
+        let voters = answers.voters(group).map(|(seat, report)| Voter {
+            node: (self.peers.seated_in(seat).map(|(node, _)| node))
+                .filter(|_| seat != self.config.seat),
+            report,
+        });
+        Ok(self.catch_up_and_vote(group, &Vec::from_iter(voters)))
+    }
+
+    fn answers(&self) -> Answers {
+        let seats = self.config.seats;
+        let mut answers = Answers {
+            reports: Vec::new(),
+            absent: Vec::new(),
+        };
+        for seat in (1..=seats).filter(|seat| *seat != self.config.seat) {
+            match self.peers.seated_in(seat) {
+                Some((_, report)) if report.seats == seats => answers.reports.push((seat, report)),
+                _ => answers.absent.push(seat),
+            }
+        }
+        answers.reports.push((self.config.seat, self.report()));
+        answers
+    }
+
+    /// The group that this keeper may join; `None` if it is to found one.
+    fn choose_group(&self, own: &Report, answers: &Answers) -> Result<Option<Group>, Trouble> {
+        let Answers { reports, absent } = answers;
+        let wait = || match own.group {
+            Some(group) if own.standing == Standing::Resized => Trouble::Resized(group.seats),
+            _ if absent.is_empty() => Trouble::NeedsRecovery,
+            _ => Trouble::Absent(absent.clone()),
+        };
+        if self.config.seat > self.config.seats {
+            return Err(Trouble::stopped("its seat was removed: stop this node"));
+        }
+        let Some(group) = answers.best_group() else {
+            let is_blank = absent.is_empty() && reports.iter().all(|(_, report)| !report.is_used());
+            return match (is_blank, self.config.seat) {
+                (true, 1) => Ok(None),
+                (true, _) => Err(Trouble::Electing),
+                (false, _) => Err(wait()),
+            };
+        };
+        if own.is_foreign_to(group) {
+            return Err(Trouble::Foreign);
+        }
+        let has_majority = answers.voters(group).count() > usize::from(self.config.seats) / 2;
+        let may_join = if own.is_voter_of(group) {
+            has_majority && self.are_gone(absent)
+        } else {
+            absent.is_empty() && (has_majority || answers.is_founding(group))
+        };
+        if may_join {
+            Ok(Some(group))
+        } else if absent.is_empty() && answers.is_founding(group) {
+            Err(Trouble::Electing)
+        } else if reports.iter().any(|(_, own)| own.is_foreign_to(group)) {
+            Err(Trouble::Foreign)
+        } else {
+            Err(wait())
+        }
+    }
+
+    fn found(&mut self) -> io::Result<()> {
+        let group = Group {
+            id: self.rng.random(),
+            era: 0,
+            nonce: self.rng.random(),
+            seats: self.config.seats,
+        };
+        let seat = Some(self.config.seat);
+        self.store.set_membership(Membership { group, seat });
+        self.report_to_all();
+        self.compare()
+    }
+
+    /// Founds the next era from this keeper's store, if that is the best one of a group that has stopped.
+    pub(super) fn recover(&mut self, is_dry_run: bool) -> io::Result<Reply> {
+        let answers = self.answers();
+        let seat = match self.seat_to_recover_from(&answers) {
+            Ok(seat) if seat == self.config.seat => seat,
+            Ok(seat) => return Ok(Reply::Elsewhere(seat)),
+            Err(trouble) => return Ok(Reply::Unavailable(trouble)),
+        };
+        let own = self.report();
+        let mut state = self.store.state.clone();
+        for entry in self.store.tail() {
+            state.apply(entry, 0);
+        }
+        let size = state.size();
+        let stamp = state.head.stamp;
+        let is_backup = self
+            .store
+            .membership()
+            .is_some_and(|own| own.seat.is_none());
+        let is_complete = own.group.filter(|_| !is_backup).is_some_and(|group| {
+            let reports = answers.reports.iter();
+            let intact = reports.filter(|(_, report)| {
+                report.standing == Standing::Resized && report.group == own.group
+            });
+            own.standing == Standing::Resized && intact.count() > usize::from(group.seats) / 2
+        });
+        let recovery = Recovery {
+            seat,
+            was_stopped: true,
+            messages: size.messages,
+            unreadable: size.missing,
+            has_gaps: !own.is_intact(),
+            lost_since_ms: (!is_complete)
+                .then(|| self.now.wall_ms.saturating_sub(stamp.believed_wall_ms())),
+            follows_resize: false,
+        };
+        if !is_dry_run {
+            let groups = answers.used_groups();
+            let era = groups.iter().map(|group| group.era).max();
+            let era = era.max(self.latest.map(|latest| latest.group.era));
+            let group = Group {
+                id: groups.first().map_or(self.rng.random(), |group| group.id),
+                era: era.unwrap_or(0).saturating_add(1),
+                nonce: self.rng.random(),
+                seats: self.config.seats,
+            };
+            let others = (1..=self.config.seats).filter(|other| *other != seat);
+            // Format 3 begins with the first members.
+            let format = self.peers.common_format(others).min(Format::V2);
+            self.compare_again();
+            let membership = Membership {
+                group,
+                seat: Some(seat),
+            };
+            let format = format.max(self.store.format());
+            self.store.refound(membership, format, self.now.wall_ms)?;
+        }
+        Ok(Reply::Recovery(recovery))
+    }
+
+    /// The seat with the best copy, if the store has stopped and all seats answer.
+    fn seat_to_recover_from(&self, answers: &Answers) -> Result<u8, Trouble> {
+        if !self.is_seated || self.config.seat > self.config.seats {
+            return Err(Trouble::stopped(UNSEATED));
+        }
+        if !answers.absent.is_empty() {
+            return Err(Trouble::Absent(answers.absent.clone()));
+        }
+        let groups = answers.used_groups();
+        if groups.iter().any(|group| group.id != groups[0].id) {
+            return Err(Trouble::Foreign);
+        }
+        let is_working = match self.latest {
+            Some(Latest {
+                group,
+                members: Some(members),
+            }) => is_majority(&self.members_heard(group, &members), members.seats()),
+            _ => answers.best_group().is_some_and(|group| {
+                answers.voters(group).count() > usize::from(self.config.seats) / 2
+                    || answers.is_founding(group)
+            }),
+        };
+        let best = best_copy(answers.reports.iter().copied());
+        let Some((seat, best)) = best.filter(|_| !is_working) else {
+            return Err(Trouble::Electing);
+        };
+        let store = |report: &Report| report.group.map(|group| group.id);
+        let progress = |own: &Report| (own.group.map(|group| group.era), own.marks.rank());
+        let mut heard = self.peers.heard();
+        let newer = heard.find(|(_, own)| {
+            store(own) == store(&best) && own.is_intact() && progress(own) > progress(&best)
+        });
+        match newer.filter(|(_, own)| answers.reports.iter().all(|(_, other)| other != own)) {
+            None => Ok(seat),
+            Some((newer, _)) => Err(Trouble::Stopped(format!(
+                "a recovery would discard the newer copy of a keeper that claims seat {newer}: give that keeper a seat of its own, or stop it"
+            ))),
+        }
+    }
+}
+
+impl Answers {
+    fn voters(&self, group: Group) -> impl Iterator<Item = (u8, Report)> {
+        let reports = self.reports.iter().copied();
+        reports.filter(move |(_, report)| report.is_voter_of(group))
+    }
+
+    fn used_groups(&self) -> Vec<Group> {
+        let used = self.reports.iter().filter(|(_, report)| report.is_used());
+        used.filter_map(|(_, report)| report.group).collect()
+    }
+
+    /// Of the groups that have a voter and no later era: one that was used, then the largest one.
+    fn best_group(&self) -> Option<Group> {
+        let voters = self
+            .reports
+            .iter()
+            .filter(|(_, report)| report.standing == Standing::Voter);
+        let voters =
+            voters.filter_map(|(seat, report)| Some((*seat, report.is_used(), report.group?)));
+        let is_latest = |group: Group| {
+            let mut all = self.reports.iter().filter_map(|(_, report)| report.group);
+            all.all(|other| other.id != group.id || other.era <= group.era)
+        };
+        let voters = voters.filter(|(_, _, group)| is_latest(*group));
+        let best = voters.max_by_key(|&(seat, is_used, group)| {
+            (is_used, self.voters(group).count(), Reverse(seat))
+        });
+        best.map(|(_, _, group)| group)
+    }
+
+    /// Whether a group has never had an election, and takes nothing from any keeper that joins it.
+    fn is_founding(&self, group: Group) -> bool {
+        self.reports.iter().all(|(_, report)| {
+            if report.group == Some(group) {
+                report.marks.terms.term == Term::default()
+            } else {
+                !report.is_used() || group.era > 0 && !report.is_foreign_to(group)
+            }
+        })
+    }
+}
+
+/// The best intact log, unless a damaged one has more.
+fn best_copy(reports: impl Iterator<Item = (u8, Report)>) -> Option<(u8, Report)> {
+    let era = |report: &Report| report.group.map(|group| group.era);
+    let entries = |report: &Report| match report.standing {
+        Standing::Damaged { lost_entries } => report
+            .marks
+            .commit_index
+            .saturating_sub(lost_entries.max(1)),
+        _ => report.marks.last_index,
+    };
+    let used = reports.filter(|(_, report)| report.is_used());
+    let (intact, damaged): (Vec<_>, Vec<_>) = used.partition(|(_, report)| report.is_intact());
+    let intact = intact.into_iter();
+    let intact =
+        intact.max_by_key(|(seat, report)| (era(report), report.marks.rank(), Reverse(*seat)));
+    let all = damaged.into_iter().chain(intact);
+    all.max_by_key(|(seat, report)| (era(report), entries(report), Reverse(*seat)))
+}

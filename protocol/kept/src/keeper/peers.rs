@@ -1,0 +1,285 @@
+//! What a keeper knows of the other keepers in its mesh, and which of them it counts in each seat.
+//!
+//! Several may claim one seat: its member, a retired one, a spare, or that of another store.
+
+use std::collections::BTreeMap;
+
+use rolecast_membership::{NodeId, Time};
+use rolecast_quorum::SEATS_MAX;
+
+use crate::command::Format;
+use crate::peer::{Report, format_of};
+use crate::state::members::{DirectoryId, Members};
+
+/// A keeper that is silent for this many ticks is unreachable.
+const SILENT_TICKS: u16 = 6;
+
+/// What the record of a keeper's node says that it understands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Release {
+    /// It tells keepers apart by their stores and directories.
+    Current,
+    /// It is of release 0.1.3 or earlier, and takes every keeper that it hears for the one in that seat.
+    Earlier,
+}
+
+/// The keeper at another node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Peer {
+    pub(super) release: Release,
+    /// 0 until it is heard.
+    pub(super) seat: u8,
+    pub(super) incarnation: Option<u64>,
+    /// Its last report that was meant for this incarnation.
+    pub(super) report: Option<Report>,
+    pub(super) silent_ticks: u16,
+    pub(super) log_bytes_max: u64,
+}
+
+/// The process whose votes count for a seat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Holder {
+    node: NodeId,
+    incarnation: u64,
+    directory: Option<DirectoryId>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Seat {
+    /// It stays when its node has gone, so that an earlier process cannot resume.
+    holder: Option<Holder>,
+    silent_ticks: u16,
+    /// The last reading of its wall clock, and when that came. It outlasts the report, so that an isolated leader is not left with its own clock alone.
+    wall_clock: Option<(u64, Time)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Peers {
+    nodes: BTreeMap<NodeId, Peer>,
+    /// By their numbers.
+    seats: [Seat; SEATS_MAX as usize + 1],
+    /// The latest known configuration. Without one, a seat belongs to the keeper whose elector has it.
+    members: Option<Members>,
+}
+
+impl Peer {
+    pub(super) fn new(release: Release) -> Self {
+        Peer {
+            release,
+            seat: 0,
+            incarnation: None,
+            report: None,
+            silent_ticks: 0,
+            log_bytes_max: 0,
+        }
+    }
+
+    /// The latest format to which it lets a store change.
+    fn format_max(&self) -> Option<Format> {
+        let details = self.report?.details;
+        let by_release = self.incarnation.map(format_of);
+        details.map(|details| details.format_max).or(by_release)
+    }
+}
+
+/// Nodes.
+impl Peers {
+    /// Returns the nodes that are new.
+    pub(super) fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, Release>) -> Vec<NodeId> {
+        self.nodes
+            .retain(|node, peer| nodes.get(node) == Some(&peer.release));
+        let mut added = Vec::new();
+        for (&node, &release) in nodes {
+            self.nodes.entry(node).or_insert_with(|| {
+                added.push(node);
+                Peer::new(release)
+            });
+        }
+        added
+    }
+
+    pub(super) fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    pub(super) fn get(&self, node: NodeId) -> Option<&Peer> {
+        self.nodes.get(&node)
+    }
+
+    pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut Peer> {
+        self.nodes.get_mut(&node)
+    }
+
+    /// The reachable keepers, each with its seat.
+    pub(super) fn heard(&self) -> impl Iterator<Item = (u8, Report)> {
+        self.heard_at().map(|(_, seat, report)| (seat, report))
+    }
+
+    /// The same, with their nodes.
+    pub(super) fn heard_at(&self) -> impl Iterator<Item = (NodeId, u8, Report)> {
+        let peers = self.nodes.iter();
+        peers.filter_map(|(node, peer)| Some((*node, peer.seat, peer.report?)))
+    }
+
+    /// Whether every keeper in the mesh has answered, or has had the time for it.
+    pub(super) fn has_heard_all(&self) -> bool {
+        let mut peers = self.nodes.values();
+        peers.all(|peer| peer.report.is_some() || peer.silent_ticks >= SILENT_TICKS)
+    }
+
+    pub(super) fn tick(&mut self) {
+        for peer in self.nodes.values_mut() {
+            peer.silent_ticks = peer.silent_ticks.saturating_add(1);
+            if peer.silent_ticks >= SILENT_TICKS {
+                peer.report = None;
+            }
+        }
+        for seat in &mut self.seats {
+            seat.silent_ticks = seat.silent_ticks.saturating_add(1);
+        }
+    }
+
+    /// Forgets all reports, and begins to count the silence of each seat.
+    pub(super) fn forget_reports(&mut self) {
+        for peer in self.nodes.values_mut() {
+            peer.report = None;
+            peer.silent_ticks = 0;
+        }
+        for seat in &mut self.seats {
+            seat.silent_ticks = 0;
+        }
+    }
+
+    /// Records a report that was meant for this incarnation; returns the one before.
+    pub(super) fn on_report(&mut self, node: NodeId, report: &Report, now: Time) -> Option<Report> {
+        let peer = self.nodes.get_mut(&node)?;
+        let before = peer.report.replace(*report);
+        peer.silent_ticks = 0;
+        let seat = peer.seat;
+        if self.node_in(seat) == Some(node) && self.fits(seat, report) {
+            let seat = &mut self.seats[usize::from(seat)];
+            seat.silent_ticks = 0;
+            seat.wall_clock = Some((report.wall_ms, now));
+        }
+        before
+    }
+}
+
+/// Seats.
+impl Peers {
+    /// Gives each seat to its member in this configuration.
+    pub(super) fn set_members(&mut self, members: Option<Members>) {
+        if std::mem::replace(&mut self.members, members) == members {
+            return;
+        }
+        if let Some(members) = members {
+            for (number, seat) in (0..).zip(&mut self.seats) {
+                let member = members.in_seat(number);
+                seat.holder.take_if(|holder| holder.directory != member);
+                seat.wall_clock.take_if(|_| member.is_none());
+            }
+        }
+        for (node, peer) in self.nodes.clone() {
+            if let Some((report, incarnation)) = peer.report.zip(peer.incarnation)
+                && !self.is_contested(node, peer.seat, incarnation, &report)
+            {
+                self.seat_if_fit(node, peer.seat, incarnation, &report);
+            }
+        }
+    }
+
+    /// Whether a keeper may act for its seat.
+    fn fits(&self, seat: u8, report: &Report) -> bool {
+        match (self.members, report.details) {
+            (None, _) => report.is_seated(),
+            (Some(members), Some(details)) => {
+                details.is_claiming && members.in_seat(seat) == Some(details.directory)
+            }
+            (Some(_), None) => false,
+        }
+    }
+
+    /// Whether a process fits a seat that another process has had.
+    pub(super) fn is_contested(
+        &self,
+        node: NodeId,
+        seat: u8,
+        incarnation: u64,
+        report: &Report,
+    ) -> bool {
+        let holder = self.seats[usize::from(seat)].holder;
+        self.fits(seat, report)
+            && holder.is_some_and(|own| (own.node, own.incarnation) != (node, incarnation))
+    }
+
+    /// Makes a process the holder of its seat, if it fits.
+    pub(super) fn seat_if_fit(
+        &mut self,
+        node: NodeId,
+        seat: u8,
+        incarnation: u64,
+        report: &Report,
+    ) {
+        if self.fits(seat, report) {
+            self.seats[usize::from(seat)].holder = Some(Holder {
+                node,
+                incarnation,
+                directory: report.directory(),
+            });
+        }
+    }
+
+    /// The node of a seat's holder, unless another process runs there.
+    pub(super) fn node_in(&self, seat: u8) -> Option<NodeId> {
+        let holder = self.seats.get(usize::from(seat))?.holder?;
+        let incarnation = self.nodes.get(&holder.node)?.incarnation;
+        (incarnation == Some(holder.incarnation)).then_some(holder.node)
+    }
+
+    /// The holder of a seat, with its report, if it is reachable.
+    pub(super) fn holder(&self, seat: u8) -> Option<(&Peer, Report)> {
+        let peer = self.nodes.get(&self.node_in(seat)?)?;
+        let report = peer.report.filter(|report| self.fits(seat, report))?;
+        Some((peer, report))
+    }
+
+    /// The reports of all reachable holders, with their seats.
+    pub(super) fn holders(&self) -> impl Iterator<Item = (u8, Report)> {
+        (1..=SEATS_MAX).filter_map(|seat| Some((seat, self.holder(seat)?.1)))
+    }
+
+    /// The keeper whose elector has a seat.
+    pub(super) fn seated_in(&self, seat: u8) -> Option<(NodeId, Report)> {
+        let heard = self.heard_at();
+        let seated = heard.filter(|(_, own, report)| *own == seat && report.is_seated());
+        let best = seated.max_by_key(|(node, ..)| self.node_in(seat) == Some(*node));
+        best.map(|(node, _, report)| (node, report))
+    }
+
+    /// The holder of a seat, or else the keeper that has come in its place.
+    pub(super) fn answer_for(&self, seat: u8) -> Option<Report> {
+        let holder = self.holder(seat).map(|(_, report)| report);
+        holder.or_else(|| Some(self.seated_in(seat)?.1))
+    }
+
+    pub(super) fn silent_ticks_in(&self, seat: u8) -> u16 {
+        self.seats[usize::from(seat)].silent_ticks
+    }
+
+    pub(super) fn knows_clock_in(&self, seat: u8) -> bool {
+        self.seats[usize::from(seat)].wall_clock.is_some()
+    }
+
+    /// What the wall clocks of the other seats show by now.
+    pub(super) fn wall_clocks(&self, now: Time) -> impl Iterator<Item = u64> {
+        let readings = self.seats.iter().filter_map(|seat| seat.wall_clock);
+        readings.map(move |(ms, at)| ms.saturating_add(now.since(at).as_millis() as u64))
+    }
+
+    /// The latest format for which the holders of these seats are known to be ready.
+    pub(super) fn common_format(&self, seats: impl Iterator<Item = u8>) -> Format {
+        let formats = seats.map(|seat| self.holder(seat)?.0.format_max());
+        let formats = formats.map(Option::unwrap_or_default);
+        formats.min().unwrap_or(Format::LATEST)
+    }
+}

@@ -1,0 +1,81 @@
+//! What happens when keepers of different stores meet.
+//!
+//! They never copy from each other. A directory that has never held a message gives its store up, and joins the other like an empty one.
+//! That needs no agreement: a message is confirmed only when a majority holds it, and none of those gives up.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::Keeper;
+use crate::peer::Report;
+use crate::query::{Rival, Trouble};
+use crate::store::Group;
+
+impl Keeper {
+    /// The id of the store that this keeper belongs to, or would join.
+    pub(super) fn chosen_store(&self) -> Result<Option<u64>, Trouble> {
+        let own = self.report();
+        if let Some(group) = own.group.filter(|_| own.is_used()) {
+            return Ok(Some(group.id));
+        }
+        let stores_where = |is_so: fn(&Report) -> bool| {
+            let reports = self.peers.heard().map(|(_, report)| report);
+            BTreeSet::from_iter(reports.filter(is_so).filter_map(|own| Some(own.group?.id)))
+        };
+        // A stray directory keeps nobody from joining a store that works.
+        let working = stores_where(|own| own.has_held_messages() && own.has_majority());
+        let with_messages = stores_where(Report::has_held_messages);
+        let found = if working.is_empty() {
+            with_messages
+        } else {
+            working
+        };
+        if found.len() > 1 {
+            return Err(Trouble::two_stores());
+        }
+        let with_members = stores_where(|own| own.members().is_some());
+        Ok(found.last().or(with_members.last()).copied())
+    }
+
+    /// Yields to the store of a peer, or remembers it as a rival.
+    pub(super) fn meet_other_store(&mut self, report: &Report) -> io::Result<()> {
+        let own = self.store.membership().map(|own| own.group);
+        let Some((own, theirs)) = own.zip(report.group) else {
+            return Ok(());
+        };
+        if self.is_rival(report) {
+            self.rival = Some(theirs.id);
+        }
+        // Of two stores without messages, either may go on.
+        let prevails = report.has_held_messages() || report.has_majority() && theirs.id > own.id;
+        if own.id != theirs.id && prevails && self.may_give_up(own) {
+            self.start_over(None)?;
+        }
+        Ok(())
+    }
+
+    fn may_give_up(&self, own: Group) -> bool {
+        let mut reports = self.peers.heard().map(|(_, report)| report);
+        self.damage().is_none()
+            && self.store.has_never_held_messages()
+            && !reports.any(|report| report.group == Some(own) && report.has_held_messages())
+    }
+
+    /// Whether a peer belongs to another store that works, and both have held messages.
+    fn is_rival(&self, report: &Report) -> bool {
+        let own = self.store.membership().map(|own| own.group);
+        let groups = own.zip(report.group);
+        groups.is_some_and(|(own, theirs)| own.is_unrelated_to(theirs))
+            && report.has_majority()
+            && report.has_held_messages()
+            && self.store.state.has_held_messages()
+    }
+
+    /// The last such store that this process has met.
+    pub(super) fn rival(&self) -> Option<Rival> {
+        Some(Rival {
+            store: self.rival?,
+            is_present: self.peers.heard().any(|(_, own)| self.is_rival(&own)),
+        })
+    }
+}
