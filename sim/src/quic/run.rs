@@ -1,6 +1,7 @@
 //! One scenario with whole nodes: started, broken and asked through the public library, until the mesh is at rest.
 
 mod breaking;
+mod machines;
 pub(super) mod operator;
 mod rest;
 mod storekeeper;
@@ -364,9 +365,10 @@ impl<'a> World<'a> {
             process: start.process.clone(),
         };
         let program = Program::start(host, &self.watch, &journal, &self.workload, stream);
-        let held = self.scenario.workload.held[usize::from(slot)].iter();
-        for &role in held.filter(|_| self.scenario.level == Level::Quic) {
-            program.take_up(self.mesh.roles[usize::from(role)].clone());
+        if self.scenario.level == Level::Quic {
+            for &role in &self.scenario.workload.held[usize::from(slot)] {
+                program.take_up(self.mesh.roles[usize::from(role)].clone());
+            }
         }
         self.settle(slot, start, program);
         Ok(())

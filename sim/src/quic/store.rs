@@ -1,11 +1,13 @@
 //! Keepers on simulated disks, and the programs that use them: senders, competing and in-order consumers, clients and workers of kept jobs, and a guest.
 //!
-//! `ledger` records what these programs see, and checks it. `run/storekeeper.rs` is the operator, who goes on after the faults of the plan.
+//! `ledger` records what these programs see, and checks it. `run/storekeeper.rs` and `run/machines.rs` go on after the faults of the plan.
 
 mod guest;
 pub(super) mod ledger;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +21,6 @@ use tokio::time::sleep;
 use self::ledger::{Ledger, Order};
 use super::electorate::ELECTORS;
 use super::process::Process;
-use super::run::operator::directory;
 use super::watch::Watch;
 use super::workforce::OnEnd;
 use crate::check::{Broken, Name};
@@ -51,7 +52,6 @@ pub(crate) struct Store(Arc<Inner>);
 struct Inner {
     watch: Watch,
     seed: u64,
-    keepers: Slot,
     disk: Disk,
     state: Mutex<State>,
     /// Each send holds a clone.
@@ -60,12 +60,28 @@ struct Inner {
 
 pub(super) struct State {
     pub(super) ledger: Ledger,
+    /// The number of keepers in use, which are at the first places.
+    pub(super) keepers: Slot,
+    /// The places whose nodes are started as keepers.
+    machines: BTreeMap<Slot, Machine>,
+    /// How many machines there have been.
+    machine_count: u64,
     /// The last process at each place.
     members: BTreeMap<Slot, Member>,
     pub(super) is_sending: bool,
+    /// The places whose programs send nothing.
+    pub(super) silent: Range<Slot>,
     /// The first place at which workers of the consumer [`AUDIT`] start, if any do.
     audit_from: Option<Slot>,
     power_cuts: Stream,
+}
+
+/// A keeper's configuration and directories.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Machine {
+    pub(super) seat: u8,
+    pub(super) seats: u8,
+    pub(super) number: u64,
 }
 
 #[derive(Clone)]
@@ -83,47 +99,83 @@ impl Store {
             Breakage::Jump { by_us, .. } => Duration::from_micros(by_us.unsigned_abs()),
             _ => Duration::ZERO,
         });
+        let keepers = if has_three { ELECTORS } else { 1 };
         let store = Store(Arc::new(Inner {
             watch: watch.clone(),
             seed: scenario.seed,
-            keepers: if has_three { ELECTORS } else { 1 },
             disk: Disk::default(),
             sends: Arc::default(),
             state: Mutex::new(State {
                 ledger: Ledger::new(jumps.sum()),
+                keepers,
+                machines: BTreeMap::new(),
+                machine_count: 0,
                 members: BTreeMap::new(),
                 is_sending: true,
+                silent: 0..0,
                 audit_from: stream.percent(50).then_some(0),
                 power_cuts: Stream::new(scenario.seed, Purpose::Operator, 3),
             }),
         }));
+        for slot in 0..keepers {
+            store.install(slot, store.new_machine(slot as u8 + 1, keepers as u8));
+        }
         tokio::spawn(store.clone().hamper_disks(stream, scenario.healed_at()));
         store
     }
 
     pub(super) fn keepers(&self) -> Slot {
-        self.0.keepers
+        self.state().keepers
     }
 
+    /// A machine with empty directories.
+    pub(super) fn new_machine(&self, seat: u8, seats: u8) -> Machine {
+        let mut state = self.state();
+        let number = state.machine_count;
+        state.machine_count += 1;
+        Machine {
+            seat,
+            seats,
+            number,
+        }
+    }
+
+    /// Makes the next node at a place a keeper.
+    pub(super) fn install(&self, slot: Slot, machine: Machine) {
+        self.state().machines.insert(slot, machine);
+    }
+
+    pub(super) fn uninstall(&self, slot: Slot) -> Option<Machine> {
+        self.state().machines.remove(&slot)
+    }
+
+    /// The store of the keeper at a place.
     pub(super) fn disk(&self, slot: Slot) -> SimDisk {
-        let seed = self.0.seed ^ u64::from(slot);
-        self.0.disk.store(&directory(slot).join("store"), seed)
+        let machine = self.state().machines[&slot];
+        self.0
+            .disk
+            .store(&machine.store(), self.0.seed ^ machine.number)
+    }
+
+    pub(super) fn empty_state_directory(&self, slot: Slot) {
+        let machine = self.state().machines[&slot];
+        self.0.disk.write(&machine.state_directory(), None);
     }
 
     /// Describes the node at a place. The end of the process before it may have been a power cut.
     pub(crate) fn seat(&self, slot: Slot, builder: NodeBuilder) -> NodeBuilder {
-        if slot >= self.0.keepers {
+        let Some(machine) = self.state().machines.get(&slot).copied() else {
             return builder;
-        }
+        };
         let disk = self.disk(slot);
         if self.state().power_cuts.percent(60) {
             disk.lock().cut_power();
         }
         builder
-            .elector(slot as u8 + 1, self.0.keepers as u8)
-            .state_dir(directory(slot))
+            .elector(machine.seat, machine.seats)
+            .state_dir(machine.state_directory())
             .disk(self.0.disk.clone())
-            .store(directory(slot).join("store"))
+            .store(machine.store())
             .store_max(2 * BYTES_MIN)
     }
 
@@ -163,7 +215,7 @@ impl Store {
 
     /// Keeps restarted keepers from creating that consumer again, if it has workers elsewhere.
     pub(super) fn leave_audit_to_survivors(&self) {
-        let keepers = self.0.keepers;
+        let keepers = self.keepers();
         if self
             .members()
             .iter()
@@ -181,7 +233,7 @@ impl Store {
             if self.0.watch.now() + length >= until {
                 return;
             }
-            let slot = stream.index(self.0.keepers.into()) as Slot;
+            let slot = stream.index(self.keepers().into()) as Slot;
             let disk = self.disk(slot);
             match stream.index(4) {
                 0 => disk.lock().is_stalled = true,
@@ -208,7 +260,7 @@ impl Store {
         let mut stream = Stream::new(self.0.seed, Purpose::Workload, place);
         loop {
             sleep(stream.micros(200_000, 4_000_000)).await;
-            if !self.state().is_sending {
+            if !self.is_sending_at(member.name.slot) {
                 continue;
             }
             for _ in 0..stream.between(1, 3) {
@@ -223,6 +275,34 @@ impl Store {
                     .spawn(self.clone().send(member.clone(), order));
             }
         }
+    }
+
+    fn is_sending_at(&self, slot: Slot) -> bool {
+        let state = self.state();
+        state.is_sending && !state.silent.contains(&slot)
+    }
+
+    /// Sends one message after the other from a place that is not stopped, until one takes too long; returns how long.
+    pub(super) async fn send_until_slow(&self, stopped: Option<Slot>, limit: Duration) -> Duration {
+        let mut members = self.members().into_iter();
+        let member = members.find(|member| Some(member.name.slot) != stopped);
+        let member = member.expect("another node runs");
+        for role in [ORDERS, JOBS, VAULT].into_iter().cycle() {
+            let order = Order {
+                role,
+                time_to_live: LASTING,
+                has_id: false,
+                bytes: 10,
+            };
+            let began = self.0.watch.now();
+            self.clone().send(member.clone(), order).await;
+            let taken = self.0.watch.now().since(began);
+            if taken > limit {
+                return taken;
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        unreachable!("a cycle has no end")
     }
 
     /// Sends a message that lasts, from each member in turn.
@@ -409,6 +489,16 @@ impl Store {
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Machine {
+    fn state_directory(self) -> PathBuf {
+        self.number.to_string().into()
+    }
+
+    fn store(self) -> PathBuf {
+        self.state_directory().join("store")
     }
 }
 

@@ -4,6 +4,7 @@ mod canaries;
 mod electors;
 mod kept;
 mod kept_jobs;
+mod kept_members;
 mod planted;
 mod queues;
 mod quic;

@@ -122,7 +122,7 @@ impl World<'_> {
         true
     }
 
-    fn leave(&mut self, node: Slot) -> bool {
+    pub(super) fn leave(&mut self, node: Slot) -> bool {
         let Some(Running { program, .. }) = self.mesh.current(node) else {
             return false;
         };

@@ -6,21 +6,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rolecast::{Credential, KeeperInfo, KeptError, Node, Ownership, Rights};
+use rolecast::{Credential, KeeperInfo, KeptError, Node, Rights};
 use rolecast_kept::simulated::{Image, SimDisk};
-use rolecast_kept::{Config, Keeper, Now};
+use rolecast_kept::{Config, Format, Keeper, Now};
 use rolecast_membership::Time;
 use tokio::time::{sleep, timeout};
 
 use super::World;
 use crate::check::{Broken, Name, Violation};
-use crate::quic::place::Place;
+use crate::quic::place::{Place, Seat};
 use crate::quic::store::{JOBS, ORDERS, Store, VAULT, scarcity};
 use crate::random::{Purpose, Stream};
 use crate::scenario::plan::Slot;
 
 /// How many incidents a run has.
-const INCIDENTS: u32 = 3;
+const INCIDENTS: usize = 3;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const DAY_MS: i64 = 86_400_000;
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -47,12 +47,11 @@ struct Backup {
 }
 
 impl World<'_> {
-    /// Starts a guest at a place that no fault of the plan touches.
     pub(super) fn start_guest(&self) {
         let Some(store) = self.store.clone() else {
             return;
         };
-        let start = Place::default().next(self.scenario.seed, self.scenario.nodes, &self.network);
+        let start = Place::default().next(self.scenario.seed, self.guest_place(), &self.network);
         let rights = Rights::new([Store::GUEST_ROLE], [Store::GUEST_ROLE]).expect("it is a role");
         let credential = Credential::issue(&self.secret, "guest", rights, 24 * HOUR);
         let builder = Node::builder()
@@ -72,18 +71,24 @@ impl World<'_> {
             return Ok(());
         };
         let mut stream = Stream::new(self.scenario.seed, Purpose::Operator, 1);
+        let places = usize::from(self.spares().end);
+        self.mesh.seats().resize_with(places, Seat::default);
         self.start_keepers(&store).await?;
         self.settle_store(&store).await?;
         // Enough for several segments and a checkpoint.
         store.order(VAULT, 30_000, 10);
         store.order(ORDERS, 60_000, 12);
         self.settle_store(&store).await?;
-        let backup = Backup {
-            messages: store.state().ledger.confirmed(),
-            image: store.disk(0).lock().image(),
-        };
+        let messages = store.state().ledger.confirmed();
+        let image = store.disk(0).lock().image();
+        let backup = Backup { image, messages };
         store.start_audit();
-        for _ in 0..INCIDENTS {
+        let mut actions = Stream::new(self.scenario.seed, Purpose::Operator, 4);
+        let operates_before = actions.index(INCIDENTS);
+        for number in 0..INCIDENTS {
+            if number == operates_before {
+                self.operate_machines(&store, &mut actions).await?;
+            }
             let incident = *stream.pick(&[
                 Incident::Scarcity,
                 Incident::PowerCut,
@@ -176,7 +181,7 @@ impl World<'_> {
         }
         let length = HOUR * stream.between(2, 6) as u32;
         store.state().ledger.on_jump(length);
-        for slot in 0..self.scenario.nodes {
+        for slot in 0..self.spares().end {
             let now = self.network.now();
             self.mesh.seats()[usize::from(slot)]
                 .place
@@ -294,18 +299,7 @@ impl World<'_> {
     /// All disks hang for longer than a lease lasts.
     async fn stall_disks(&mut self, store: &Store) -> Result<(), Violation> {
         self.settle_store(store).await?;
-        let node = self.operator(store);
-        let owned = timeout(self.scenario.bound(), async {
-            let mut role = node.register_unique("master").await.ok()?;
-            loop {
-                if let Ownership::Owner(owner) = role.next().await? {
-                    return Some((role, owner));
-                }
-            }
-        });
-        let Ok(Some((_role, owner))) = owned.await else {
-            return Err(self.broken_store("a unique role gets no owner".to_owned()));
-        };
+        let (_role, owner) = self.lock(store).await?;
         for is_stalled in [true, false] {
             for slot in 0..store.keepers() {
                 store.disk(slot).lock().is_stalled = is_stalled;
@@ -360,7 +354,7 @@ impl World<'_> {
     }
 
     /// Stops the senders, and waits until the keepers are well and the consumers have finished everything.
-    async fn settle_store(&self, store: &Store) -> Result<(), Violation> {
+    pub(super) async fn settle_store(&self, store: &Store) -> Result<(), Violation> {
         store.state().is_sending = false;
         self.await_store(self.scenario.reading_bound(), async || {
             let keepers = self.own_keepers(store);
@@ -406,6 +400,7 @@ impl World<'_> {
             let config = Config {
                 seat: slot as u8 + 1,
                 seats: store.keepers() as u8,
+                format_max: Format::LATEST,
                 bytes_max: u64::MAX,
                 seed: 0,
             };
@@ -427,7 +422,7 @@ impl World<'_> {
     }
 
     /// Waits until a check passes. If it does not in time, its last error is the broken promise.
-    async fn await_store(
+    pub(super) async fn await_store(
         &self,
         within: Duration,
         check: impl AsyncFn() -> Result<(), String>,
@@ -445,7 +440,7 @@ impl World<'_> {
         }
     }
 
-    async fn restart_keepers(&mut self, store: &Store) -> Result<(), Violation> {
+    pub(super) async fn restart_keepers(&mut self, store: &Store) -> Result<(), Violation> {
         store.state().ledger.on_crash(self.network.now());
         for slot in 0..store.keepers() {
             self.crash(slot);
@@ -464,7 +459,7 @@ impl World<'_> {
         Ok(())
     }
 
-    fn own_keepers(&self, store: &Store) -> Vec<KeeperInfo> {
+    pub(super) fn own_keepers(&self, store: &Store) -> Vec<KeeperInfo> {
         let programs = self.mesh.programs(|slot| slot < store.keepers());
         programs
             .iter()
@@ -473,11 +468,11 @@ impl World<'_> {
     }
 
     /// The node from which the operator works.
-    fn operator(&self, store: &Store) -> Node {
+    pub(super) fn operator(&self, store: &Store) -> Node {
         store.members().pop().expect("the keepers run").node
     }
 
-    fn broken_store(&self, what: String) -> Violation {
+    pub(super) fn broken_store(&self, what: String) -> Violation {
         self.violation(Name::default(), Broken::Kept { what })
     }
 }

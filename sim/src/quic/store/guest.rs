@@ -28,7 +28,7 @@ impl Store {
             sleep(stream.micros(200_000, 3_000_000)).await;
             let role = *stream.pick(&[Self::GUEST_ROLE, Self::GUEST_ROLE, ORDERS, JOBS, VAULT]);
             let query = self.any_query(&node, role, &mut stream);
-            let seat = 1 + stream.index(self.0.keepers.into());
+            let seat = 1 + stream.index(self.keepers().into());
             let bytes = postcard::to_stdvec(&query).expect("writing to a Vec cannot fail");
             let keeper = node.channel(format!("{KEEPER_PREFIX}{seat}"));
             let Ok(reply) = keeper.request(bytes).timeout(Duration::from_secs(2)).await else {

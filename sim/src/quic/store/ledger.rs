@@ -66,11 +66,21 @@ pub(in crate::quic) struct Ledger {
     jumps: Duration,
     /// Whether no fault can explain why two messages of a chain run at once, or why one waits.
     pub(in crate::quic) is_calm: bool,
+    unrepeated: Option<Unrepeated>,
     /// The position that each chain has begun since it was calm, and has not ended.
     running: BTreeMap<Chain, u64>,
     /// When each chain last ended an attempt.
     ended_at: BTreeMap<Chain, Time>,
     pub(super) idle_since: BTreeMap<Worker, Time>,
+}
+
+/// The messages that no consumer may get again once it has finished them.
+#[derive(Clone, Copy)]
+struct Unrepeated {
+    /// The number of the first one.
+    first: usize,
+    /// The place whose workers may be stopped before a leader has their acks.
+    stopped: Option<Slot>,
 }
 
 #[derive(Debug)]
@@ -225,6 +235,13 @@ impl Ledger {
         let number = self.on_seen(run.role, run.position, bytes)?;
         self.forgotten.remove(&(run.role, run.consumer));
         let sent = &mut self.messages[number];
+        if let Some(Unrepeated { first, stopped }) = self.unrepeated
+            && number >= first
+            && sent.finished.contains_key(run.consumer)
+            && sent.begun_by.iter().all(|own| Some(own.slot) != stopped)
+        {
+            return Err(format!("message {number} runs twice: {run:?}"));
+        }
         sent.begun_by.insert(Worker {
             role: run.role,
             consumer: run.consumer,
@@ -350,6 +367,16 @@ impl Ledger {
             ));
         }
         Ok(())
+    }
+
+    /// Nothing goes wrong from here on, but the node at one place may be shut down.
+    pub(in crate::quic) fn forbid_repeats(&mut self, stopped: Option<Slot>) {
+        let first = self.messages.len();
+        self.unrepeated = Some(Unrepeated { first, stopped });
+    }
+
+    pub(in crate::quic) fn allow_repeats(&mut self) {
+        self.unrepeated = None;
     }
 
     /// The clocks of all nodes have jumped ahead.

@@ -1,0 +1,157 @@
+//! Keepers whose machines an operator doubles and resizes.
+
+use rolecast::{KeptError, Node, NodeBuilder, ResizeError};
+use rolecast_sim::{Sim, secs};
+
+use crate::check;
+
+async fn keeper(builder: NodeBuilder, seat: u8, seats: u8, machine: usize) -> Node {
+    let builder = builder
+        .elector(seat, seats)
+        .state_dir(format!("state-{machine}"));
+    let builder = builder.store(format!("store-{machine}"));
+    builder.start().await.unwrap()
+}
+
+async fn send(node: &Node, text: &'static str) -> Result<u64, KeptError> {
+    let orders = node.channel("orders").keep(secs(3_600));
+    Ok(orders.multicast(text).timeout(secs(60)).await?.position())
+}
+
+async fn stored(node: &Node) -> Vec<String> {
+    let mut messages = node.kept("orders").read(0);
+    let mut all = Vec::new();
+    while let Some(message) = messages.next().await.unwrap() {
+        all.push(String::from_utf8(message.payload.into()).unwrap());
+    }
+    all
+}
+
+async fn await_seats(sim: &Sim, node: &Node, seats: u8) {
+    sim.until(secs(60), async || {
+        let mut keepers = node.keepers().await;
+        keepers.retain(|keeper| keeper.trouble.is_none() && keeper.seats == seats);
+        keepers.len() == usize::from(seats)
+    })
+    .await;
+}
+
+#[test]
+fn two_stores_with_messages_stay_apart_when_they_meet() {
+    check(|sim| async move {
+        let sides = [(0, "west"), (2, "east")];
+        let sides = sides.map(|(place, text)| (place, text, sim.builder(), sim.builder()));
+        let firewall = sim.partition([0, 1], [2, 3]);
+        let mut clients = Vec::new();
+        for (place, text, first, second) in sides {
+            let node = keeper(first, 1, 1, place).await;
+            let client = second.seeds([node.addr()]).start().await.unwrap();
+            assert_eq!(send(&client, text).await, Ok(1));
+            clients.push((node, client, text));
+        }
+        sim.mend(firewall);
+        sim.until(secs(120), async || {
+            let keepers = clients[0].1.keepers().await;
+            keepers.iter().any(|keeper| !keeper.others.is_empty())
+        })
+        .await;
+        sim.sleep(secs(15)).await;
+        for (_, client, text) in &clients {
+            assert_eq!(send(client, "later").await, Ok(2));
+            assert_eq!(stored(client).await, [text, "later"]);
+        }
+        let newcomer = sim.start(1).await.remove(0);
+        assert!(newcomer.plan_store_recovery().await.is_err());
+        let refusal = send(&newcomer, "lost").await.unwrap_err();
+        assert!(refusal.to_string().contains("two stores"), "{refusal}");
+
+        clients[1].0.shutdown().await;
+        assert_eq!(send(&newcomer, "chosen").await, Ok(3));
+        assert_eq!(stored(&newcomer).await, ["west", "later", "chosen"]);
+    });
+}
+
+#[test]
+fn an_interrupted_resize_is_repeated_and_outlasts_the_former_flags() {
+    check(|sim| async move {
+        let mut nodes = vec![keeper(sim.builder(), 1, 1, 0).await];
+        assert_eq!(send(&nodes[0], "one").await, Ok(1));
+        for seat in 2..=3 {
+            nodes.push(keeper(sim.builder(), seat, 3, usize::from(seat) - 1).await);
+        }
+        let patience = std::time::Duration::from_millis(sim.below(1_500) as u64);
+        tokio::select! {
+            _ = nodes[2].resize_electors(3).into_future() => {}
+            () = sim.sleep(patience) => {}
+        }
+        assert_eq!(nodes[1].resize_electors(3).await.unwrap().seats, 3);
+        assert_eq!(send(&nodes[2], "two").await, Ok(2));
+
+        for (place, seats) in [1, 3, 3].into_iter().enumerate() {
+            nodes[place] = keeper(sim.builder_at(place), place as u8 + 1, seats, place).await;
+        }
+        await_seats(&sim, &nodes[0], 3).await;
+        sim.crash(0);
+        assert_eq!(send(&nodes[1], "three").await, Ok(3));
+    });
+}
+
+#[test]
+fn seats_whose_machines_have_just_died_are_removed() {
+    check(|sim| async move {
+        let mut nodes = Vec::new();
+        for seat in 1..=5 {
+            nodes.push(keeper(sim.builder(), seat, 5, seat.into()).await);
+        }
+        await_seats(&sim, &nodes[0], 5).await;
+        assert_eq!(send(&nodes[0], "one").await, Ok(1));
+        sim.crash(3);
+        sim.crash(4);
+        assert_eq!(nodes[0].resize_electors(3).await.unwrap().seats, 3);
+        sim.crash(0);
+        assert_eq!(send(&nodes[1], "two").await, Ok(2));
+    });
+}
+
+#[test]
+fn seats_that_the_command_has_removed_return_by_restarts() {
+    check(|sim| async move {
+        let mut nodes = Vec::new();
+        for seat in 1..=3 {
+            nodes.push(keeper(sim.builder(), seat, 3, seat.into()).await);
+        }
+        await_seats(&sim, &nodes[0], 3).await;
+        assert_eq!(send(&nodes[0], "one").await, Ok(1));
+        nodes[0].resize_electors(1).await.unwrap();
+        nodes[2] = keeper(sim.builder_at(2), 3, 3, 3).await;
+        for seats in [1, 3] {
+            nodes[0].shutdown().await;
+            nodes[0] = keeper(sim.builder_at(0), 1, seats, 1).await;
+            await_seats(&sim, &nodes[0], seats).await;
+        }
+        sim.until(secs(60), async || {
+            let electors = nodes[1].electors().await;
+            electors.iter().all(|elector| elector.group == [1, 2, 3])
+        })
+        .await;
+        assert_eq!(stored(&nodes[2]).await, ["one"]);
+    });
+}
+
+#[test]
+fn a_resize_that_cannot_last_is_refused() {
+    check(|sim| async move {
+        let node = sim.builder().elector(1, 1).start().await.unwrap();
+        let refusal = async || match node.resize_electors(3).await {
+            Err(error @ ResizeError::Refused { .. }) => error.to_string(),
+            other => panic!("{other:?}"),
+        };
+        assert!(refusal().await.contains("no node runs in seat 2"));
+        let mut others = Vec::new();
+        for seat in 2..=3 {
+            others.push(sim.builder().elector(seat, 3).start().await.unwrap());
+        }
+        assert!(refusal().await.contains("--state-dir"));
+        assert_eq!(node.electors().await[0].group, [1]);
+    });
+}
