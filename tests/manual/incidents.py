@@ -443,7 +443,7 @@ def all_seats_are_gone(machines: list[Machine]) -> None:
     """)
     survivor.start()
     retry(lambda: survivor.get("v1/electors").count('"seat"') == 2)
-    retry(lambda: survivor.get("v1/members").count("rolecast:keeper:") == 2)
+    retry(lambda: survivor.get("v1/members").count("rolecast:keeper:any") == 2)
     for machine in others:
         machine.run("systemctl stop rolecast")
     findings = ["alone", "no-elector-leader", "no-keeper-leader"]

@@ -3,6 +3,7 @@
 pub(crate) mod lock;
 pub(crate) mod owners;
 mod recover;
+mod resize;
 
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use self::recover::RecoverArgs;
+use self::resize::ResizeArgs;
 use crate::mesh::obstacles::refusal;
 use crate::mesh::session::{OnInterrupt, with_node};
 use crate::mesh::view::View;
@@ -45,6 +47,13 @@ pub(crate) struct ElectorsArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
+    /// Change the number of electors and keepers while the mesh keeps working
+    Resize {
+        #[command(flatten)]
+        args: ResizeArgs,
+        #[command(flatten)]
+        mesh: Box<MeshOptions>,
+    },
     /// Form a new group after the majority of the electors is permanently lost. If they still run, a role can get two owners
     Recover {
         #[command(flatten)]
@@ -63,11 +72,11 @@ struct MeshOptions {
     node: NodeOptions,
 }
 
-/// Shows the electors, or recovers them.
+/// Shows, resizes or recovers the electors.
 pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
-    let (recovery, mesh) = match args.action {
-        Some(Action::Recover { args, mesh }) => (Some(args), *mesh),
-        None => (None, args.mesh),
+    let mesh = match &args.action {
+        Some(Action::Resize { mesh, .. } | Action::Recover { mesh, .. }) => mesh,
+        None => &args.mesh,
     };
     let settings = mesh.node.settings(Part::Visitor("electors"), output)?;
     let seeds = settings.seeds.clone();
@@ -78,8 +87,10 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
     };
     with_node(settings, on_interrupt, output, async |node, _| {
         let view = find(node, &seeds, mesh.wait).await?;
-        if let Some(recovery) = &recovery {
-            return recover::run(recovery, node, output).await;
+        match &args.action {
+            Some(Action::Resize { args, .. }) => return resize::run(args, node, output).await,
+            Some(Action::Recover { args, .. }) => return recover::run(args, node, output).await,
+            None => {}
         }
         let electors = Electors::of(node).await;
         if electors.seated.is_empty() {
@@ -279,7 +290,17 @@ impl Electors {
                     human::number_of(size, "seat")
                 )
             });
-        reasons.into_iter().map(line).chain(odd).collect()
+        let waiting = self.each().flat_map(|elector| {
+            let seat = elector.seat;
+            (elector.waiting.iter())
+                .map(move |node| format!("node {node} claims seat {seat} too, and waits for it\n"))
+        });
+        reasons
+            .into_iter()
+            .map(line)
+            .chain(odd)
+            .chain(waiting)
+            .collect()
     }
 
     /// Which elector to start.
@@ -354,6 +375,8 @@ const EXAMPLES: &str = "Examples:
   rolecast electors --json | jq -r 'select(.event == \"electors\") | .leader'
   # A health check
   rolecast electors --check || echo 'no quorum'
+  # Go from three electors to five, once the nodes of seats 4 and 5 run
+  rolecast electors resize 5
 
 The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
 

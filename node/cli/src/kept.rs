@@ -14,7 +14,8 @@ mod tickets;
 use std::time::Duration;
 
 use clap::{Arg, Args, Subcommand};
-use rolecast::{Filter, KeptError, Node, RoleName};
+use rolecast::{Filter, KeptError, Node, ReadmitError, RoleName};
+use rolecast_gateway::describe;
 use serde_json::json;
 
 use self::backup::BackupArgs;
@@ -83,6 +84,13 @@ enum Action {
     Backup(BackupArgs),
     /// Recover a store that was restored or has lost the majority of its directories, and report what may be lost
     Recover(RecoverArgs),
+    /// Add a retired keeper again. It moves its files aside, and copies the store from the others
+    #[command(after_help = READMIT_EXAMPLES)]
+    Readmit {
+        /// The seat of the keeper. No other keeper may run in it
+        #[arg(value_parser = clap::value_parser!(u8).range(1..=7))]
+        seat: Option<u8>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -140,6 +148,8 @@ pub(crate) fn run(args: KeptArgs, output: &Output) -> Result<(), Failure> {
             Some(Action::Limit(args)) => limit::run(node, args, output).await,
             Some(Action::Backup(args)) => backup::run(node, args, output).await,
             Some(Action::Recover(args)) => recover::run(node, args, output).await,
+            Some(Action::Readmit { seat: Some(seat) }) => readmit(node, *seat, output).await,
+            Some(Action::Readmit { seat: None }) => show_namesake(node, "readmit", output).await,
         },
     )
 }
@@ -181,6 +191,22 @@ async fn forget(node: &Node, role: &RoleName, name: &str, output: &Output) -> Re
     ))
 }
 
+async fn readmit(node: &Node, seat: u8, output: &Output) -> Result<(), Failure> {
+    let keeper = node
+        .readmit_keeper(seat)
+        .await
+        .map_err(|error| match error {
+            ReadmitError::Kept(error) => failure(error),
+            other => Failure::failed(other.to_string()),
+        })?;
+    if output.is_json() {
+        return output.object(&describe::readmitted(seat, keeper));
+    }
+    output.line(format_args!(
+        "keeper {seat}, at node {keeper}, copies the store; `rolecast kept` shows when it follows"
+    ))
+}
+
 fn no_consumer(role: &RoleName, name: &str) -> Failure {
     Failure::failed(format!(
         "{role} has no consumer {name}; `rolecast kept {}` lists its consumers",
@@ -202,6 +228,16 @@ async fn show_namesake(node: &Node, subcommand: &str, output: &Output) -> Result
 fn messages(count: u64) -> String {
     human::number_of(usize::try_from(count).unwrap_or(usize::MAX), "message")
 }
+
+const READMIT_EXAMPLES: &str = "Example:
+  # The machine that had replaced keeper 2 is stopped, and the former one runs again
+  rolecast kept readmit 2
+
+A keeper is retired when another directory has replaced it, or its seat was removed. `rolecast doctor` names it.
+Its files are moved to the folder retired-N in its store, which you can delete once it follows.
+To add a removed seat again, run `rolecast electors resize`.
+
+Without SEAT, the command shows the role named readmit.";
 
 const EXAMPLES: &str = "Examples:
   # Show each consumer's backlog, and the keepers: the nodes with a store

@@ -13,8 +13,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rolecast::{
     CredentialInfo, ElectorInfo, ElectorState, Gap, Headers, JobInfo, JobStatus, KeeperInfo,
-    KeptInfo, Lagged, Liveness, LostReason, MemberInfo, Message, OwnerInfo, QueueInfo, Revocation,
-    RoleName, Started, StoreRecovery, VisitorToken,
+    KeptInfo, Lagged, Liveness, LostReason, MemberInfo, Message, NodeId, OwnerInfo, QueueInfo,
+    Resized, Revocation, RoleName, Started, StoreRecovery, VisitorToken,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -86,6 +86,24 @@ pub fn kept(info: &KeptInfo) -> Value {
 #[must_use]
 pub fn keeper(keeper: &KeeperInfo) -> Value {
     value(&kept::Keeper::from(keeper))
+}
+
+/// The id of a store, as operators see it.
+#[must_use]
+pub fn store_id(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+/// A retired keeper that copies the store again.
+#[must_use]
+pub fn readmitted(seat: u8, node: NodeId) -> Value {
+    value(&kept::Readmitted::new(seat, node))
+}
+
+/// A complete change of the number of seats.
+#[must_use]
+pub fn resized(resized: &Resized) -> Value {
+    value(&mesh::Resized::from(resized))
 }
 
 /// What a recovery has kept, or would keep.

@@ -3,6 +3,7 @@
 //! An [`Examiner`] asks the mesh, and the rules are pure functions of the answers.
 //! Their thresholds are those of the alert rules in `contrib`, where those have one.
 
+mod claims;
 mod machine;
 mod members;
 mod seats;
@@ -305,6 +306,8 @@ fn obstacle_in(answers: &Answers) -> Option<String> {
     let mut found = machine::alone(answers);
     found.extend(seats::absent_electors(answers));
     found.extend(seats::absent_keepers(answers));
+    found.extend(claims::two_stores(answers));
+    found.extend(claims::seats_claimed_twice(answers));
     let mut full = seats::full_disks(answers);
     full.retain(|finding| finding.severity == Severity::Critical);
     // If most keepers are full, nothing is stored anyway, and restarts are the way to raise `store-max`.
@@ -324,6 +327,11 @@ fn findings_of(answers: &Answers) -> Vec<Finding> {
         machine::failing_programs,
         seats::absent_electors,
         seats::absent_keepers,
+        claims::two_stores,
+        claims::seats_claimed_twice,
+        claims::retired_keepers,
+        claims::spare_seats,
+        seats::held_back_format,
         seats::full_disks,
         seats::wrong_clocks,
         members::silent,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rolecast::{ConsumerInfo, KeeperInfo, KeptInfo, Node, RoleName};
+use rolecast::{ConsumerInfo, KeeperInfo, KeeperStanding, KeptInfo, Node, RoleName};
 use rolecast_gateway::describe;
 use serde_json::json;
 
@@ -122,41 +122,56 @@ pub(super) fn settings_of(consumer: &ConsumerInfo) -> String {
 }
 
 fn show_keepers(keepers: &[KeeperInfo], output: &Output) -> Result<(), Failure> {
-    let seats = keepers
+    let members = keepers
         .iter()
-        .map(|keeper| keeper.seats.max(keeper.seat))
-        .max();
-    let mut table = Table::with_heads(["keeper", "node", "on disk", "limit", "room", "state"]);
-    for seat in 1..=seats.unwrap_or(0) {
+        .filter(|keeper| keeper.standing == KeeperStanding::Member);
+    let seats = members.map(|keeper| keeper.seats).max().unwrap_or(0);
+    let last = keepers
+        .iter()
+        .map(|keeper| keeper.seat)
+        .fold(seats, u8::max);
+    let mut table = Table::with_heads([
+        "keeper", "node", "store", "on disk", "limit", "room", "state",
+    ]);
+    for seat in 1..=last {
         let keeper = keepers.iter().find(|keeper| keeper.seat == seat);
-        if output.is_json() {
-            let absent = || json!({ "event": "keeper", "seat": seat, "node": null, "state": "absent", "reason": ABSENT });
-            output.object(&keeper.map_or_else(absent, describe::keeper))?;
-            continue;
+        match keeper {
+            None if seat > seats && seats > 0 => {}
+            None if output.is_json() => output.object(
+                &json!({ "event": "keeper", "seat": seat, "node": null, "state": "absent", "reason": ABSENT }),
+            )?,
+            Some(keeper) if output.is_json() => output.object(&describe::keeper(keeper))?,
+            None => table.row(row(seat, None)),
+            Some(keeper) => {
+                for keeper in std::iter::once(keeper).chain(&keeper.others) {
+                    table.row(row(seat, Some(keeper)));
+                }
+            }
         }
-        let answering = keeper.filter(|keeper| keeper.seats > 0);
-        let bytes = |of: fn(&KeeperInfo) -> u64| {
-            Cell::plain(answering.map(of).map(size).unwrap_or_default()).right()
-        };
-        table.row(vec![
-            Cell::plain(seat.to_string()),
-            Cell::styled(
-                keeper
-                    .map(|keeper| keeper.node.to_string())
-                    .unwrap_or_default(),
-                NAME,
-            ),
-            bytes(|keeper| keeper.bytes),
-            bytes(|keeper| keeper.bytes_max),
-            bytes(|keeper| keeper.room_bytes),
-            keeper.map_or_else(|| Cell::styled(ABSENT, BAD), state_of),
-        ]);
     }
     if output.is_json() {
         Ok(())
     } else {
         output.text(&table.render())
     }
+}
+
+fn row(seat: u8, keeper: Option<&KeeperInfo>) -> Vec<Cell> {
+    let answering = keeper.filter(|keeper| keeper.seats > 0);
+    let bytes = |of: fn(&KeeperInfo) -> u64| {
+        Cell::plain(answering.map(of).map(size).unwrap_or_default()).right()
+    };
+    let node = keeper.map(|keeper| keeper.node.to_string());
+    let store = keeper.and_then(|keeper| keeper.store);
+    vec![
+        Cell::plain(seat.to_string()),
+        Cell::styled(node.unwrap_or_default(), NAME),
+        Cell::plain(store.map(describe::store_id).unwrap_or_default()),
+        bytes(|keeper| keeper.bytes),
+        bytes(|keeper| keeper.bytes_max),
+        bytes(|keeper| keeper.room_bytes),
+        keeper.map_or_else(|| Cell::styled(ABSENT, BAD), state_of),
+    ]
 }
 
 fn state_of(keeper: &KeeperInfo) -> Cell {

@@ -17,7 +17,7 @@ use crate::settings::config_text::{decode, line_at, syntax_problem};
 use crate::settings::elector_number::ElectorNumber;
 use crate::settings::http::HttpOptions;
 use crate::settings::node_options::MeshProfile;
-use crate::settings::store_options::StoreOptions;
+use crate::settings::store_options::{StoreOptions, parse_format};
 use crate::settings::trust::TrustFiles;
 use crate::terminal::failure::Failure;
 use crate::terminal::nearest::nearest;
@@ -162,6 +162,11 @@ impl ConfigFile {
                 self.elector = Some(number.map_err(|problem| format!("`{key}`: {problem}"))?);
             }
             "store" => self.store.dir = Some(typed(key, value, TEXT)?),
+            "store-format" => {
+                let number: i64 = typed(key, value, "a number, such as 2")?;
+                let format = parse_format(&number.to_string());
+                self.store.format = Some(format.map_err(|problem| format!("`{key}`: {problem}"))?);
+            }
             "store-max" => {
                 let text = match value.get_ref().as_str() {
                     Some(text) => text.to_owned(),
@@ -259,7 +264,7 @@ const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
 pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 32] = [
+pub(crate) const KEYS: [&str; 33] = [
     "advertise",
     "attach",
     "attach-users",
@@ -291,6 +296,7 @@ pub(crate) const KEYS: [&str; 32] = [
     "site",
     "state-dir",
     "store",
+    "store-format",
     "store-max",
 ];
 

@@ -101,7 +101,7 @@ async fn warn_of_other_numbers(node: &Node, number: ElectorNumber, output: &Outp
         let seat = other.seat;
         let seats = other.seats;
         output.warn(format_args!(
-            "this node was started as elector {number}, and node {} as {seat}/{seats}: there are as many electors as before until all of them are restarted with the same number",
+            "this node was started as elector {number}, and node {} runs as {seat}/{seats}: correct `--elector`, or change the number of electors with `rolecast electors resize`; it also changes once all are restarted with the same number",
             other.node
         ));
     }

@@ -17,6 +17,9 @@ pub(crate) struct StoreOptions {
     /// The maximum size of the store, such as 500M or 10G. A full store refuses new messages, and consumers keep working [default: 4G]
     #[arg(long = "store-max", value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) bytes_max: Option<u64>,
+    /// Keep the store from changing to a later format, so that the keepers can be rolled back. Release 0.1.3 reads format 2 [default: 3]
+    #[arg(long = "store-format", value_name = "N", value_parser = parse_format)]
+    pub(crate) format: Option<u8>,
 }
 
 impl StoreOptions {
@@ -25,6 +28,7 @@ impl StoreOptions {
         StoreOptions {
             dir: self.dir.or(file.dir),
             bytes_max: self.bytes_max.or(file.bytes_max),
+            format: self.format.or(file.format),
         }
     }
 
@@ -36,16 +40,32 @@ impl StoreOptions {
             (None, Some(_)) => Err(Failure::usage(
                 "--store-max limits a store, and there is none: add --store DIR (`store` in the configuration file)",
             )),
+            (None, _) if self.format.is_some() => Err(Failure::usage(
+                "--store-format concerns a store, and there is none: add --store DIR (`store` in the configuration file)",
+            )),
             _ => Ok(()),
         }
     }
 
     pub(crate) fn apply(self, builder: NodeBuilder) -> NodeBuilder {
-        match self.dir {
-            Some(dir) => builder
-                .store(dir)
-                .store_max(self.bytes_max.unwrap_or(DEFAULT_STORE_MAX)),
+        let Some(dir) = self.dir else {
+            return builder;
+        };
+        let builder = builder
+            .store(dir)
+            .store_max(self.bytes_max.unwrap_or(DEFAULT_STORE_MAX));
+        match self.format {
+            Some(format) => builder.store_format(format),
             None => builder,
+        }
+    }
+}
+
+pub(crate) fn parse_format(text: &str) -> Result<u8, String> {
+    match text.parse() {
+        Ok(format @ (2 | 3)) => Ok(format),
+        _ => {
+            Err("a store can stay on format 2, that of release 0.1.3, or have format 3".to_owned())
         }
     }
 }

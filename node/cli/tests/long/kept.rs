@@ -336,6 +336,83 @@ fn a_store_without_its_majority_says_so_and_is_recovered_by_a_script() {
 }
 
 #[test]
+fn keepers_are_added_replaced_readmitted_and_removed_while_the_store_works() {
+    let place = Place::new();
+    place.write("token", "0123456789abcdef");
+    let http = "--http 127.0.0.1:0 --http-token-file token";
+    let store = Store::in_place(place, &format!("--elector 1/1 --state-dir state {http}"));
+    let start = |seat: u8, machine: &str| {
+        let own = format!("--elector {seat}/3 --state-dir state-{machine} --store {machine}");
+        let line = format!("node --listen 127.0.0.1:0 {own} --seed {}", store.seed);
+        store.place.start(&words(&line))
+    };
+    let post = |path: &str| -> Value {
+        let url = format!("{}/v1/{path}", store.page.trim_end_matches('/'));
+        let token = "Authorization: Bearer 0123456789abcdef";
+        serde_json::from_str(&tool("curl", &["-sX", "POST", "-H", token, &url]).unwrap()).unwrap()
+    };
+    let await_member = |node: &Process| {
+        let id = node.event("started")["node"].clone();
+        eventually("the keeper works", || {
+            let mut keepers = store.events("kept", "keeper").into_iter();
+            keepers.any(|keeper| keeper["node"] == id && keeper["reason"].is_null())
+        });
+    };
+    store.ok("send orders shoes --keep 1h", "");
+    store.run("electors resize 2", "").assert_error(2, &["odd"]);
+    let _second = start(2, "second");
+    let third = start(3, "third");
+    let resized = &store.events("electors resize 3", "resized")[0];
+    assert_eq!(
+        (&resized["before"], &resized["seats"]),
+        (&json!(1), &json!(3))
+    );
+    let ids = column(&store.events("kept", "keeper"), "store");
+    assert!(ids[0].is_string() && ids == json!([ids[0], ids[0], ids[0]]));
+
+    let stop = |mut node: Process| {
+        node.signal(Signal::SIGTERM);
+        node.wait();
+    };
+    stop(third);
+    let replacement = start(3, "replacement");
+    await_member(&replacement);
+    let third = start(3, "third");
+    eventually("the finding", || {
+        store.run("doctor", "").stdout.contains("is retired")
+    });
+    assert_eq!(post("keepers/3/readmit")["status"], 409);
+    stop(replacement);
+    assert_eq!(store.events("kept readmit 3", "readmitted")[0]["seat"], 3);
+    await_member(&third);
+
+    let resized = post("electors/resize?seats=1");
+    assert_eq!(resized["removed"].as_array().map(Vec::len), Some(2));
+    let refused = store.run("kept readmit 3", "");
+    refused.assert_error(1, &["electors resize"]);
+    let receipt = &store.events("send orders hats --keep 1h", "receipt")[0];
+    assert_eq!(receipt["position"], 2);
+}
+
+#[test]
+fn a_store_stays_on_format_2_while_the_flag_is_set() {
+    let store = Store::in_place(Place::new(), "--elector 1/1 --store-format 2");
+    store.ok("send orders shoes --keep 1h", "");
+    assert_eq!(store.events("kept", "keeper")[0]["format"], 2);
+    assert!(store.run("doctor", "").stdout.contains("store-format"));
+    let store = store.restart();
+    eventually("the upgrade", || {
+        store.events("kept", "keeper")[0]["format"] == 3
+    });
+    drop(store.keeper);
+    let line = "node --elector 1/1 --store store --store-format 2 --secret-file mesh.secret";
+    let refused = store
+        .place
+        .run(&words(&format!("{line} --listen 127.0.0.1:0")));
+    refused.assert_error(2, &["format 3"]);
+}
+
+#[test]
 fn a_working_store_is_recovered_only_on_request_and_then_skips_positions() {
     let store = Store::new();
     let position = || store.events("send a x --keep 1h", "receipt")[0]["position"].as_u64();
@@ -591,6 +668,7 @@ fn flags_that_cannot_work_are_refused_before_anything_starts() {
             "node --elector 1/1 --store-max 1G --secret-file mesh.secret",
             "--store DIR",
         ),
+        ("node --store-format 1", "format 2"),
         ("send a x --id 1", "--keep"),
         ("send a x --keep 1h --anycast", "cannot be used with"),
         ("send a:* x --keep 1h", "one role"),

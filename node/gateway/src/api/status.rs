@@ -11,8 +11,8 @@ use super::roles::Registrations;
 use super::{Answer, Api, Call, events, object, openapi, page, text, with_type};
 use crate::describe::events::{MeshEvent, MeshEventKind};
 use crate::describe::mesh::{
-    Connections, Elector, Electors, Member, Members, OwnNode, Owners, Recovered, Revocations,
-    Revoked, RoleOwner, Roles, is_internal, shorten_roles,
+    Connections, Elector, Electors, Member, Members, OwnNode, Owners, Recovered, Resized,
+    Revocations, Revoked, RoleOwner, Roles, is_internal, shorten_roles,
 };
 use crate::describe::unix_ms;
 use crate::describe::values::Hex;
@@ -201,6 +201,15 @@ impl Api {
             event: "recovered",
             seats: self.node.recover_electors().await?,
         }))
+    }
+
+    pub(super) async fn resize_electors(&self, call: Call<'_>) -> Answer {
+        self.programs.authorize("electors are resized")?;
+        let seats = call.query.number("seats")?;
+        let seats =
+            seats.ok_or_else(|| Problem::malformed("`seats` is missing: give 1, 3, 5 or 7"))?;
+        let resized = self.node.resize_electors(seats).await?;
+        Ok(object(&Resized::from(&resized)))
     }
 
     pub(super) async fn owners(&self, _: Call<'_>) -> Answer {

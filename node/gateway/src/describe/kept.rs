@@ -1,11 +1,11 @@
 //! Kept messages, their roles and their keepers.
 
-use rolecast::{ConsumerInfo, KeeperInfo, KeptInfo};
+use rolecast::{ConsumerInfo, KeeperInfo, KeeperStanding, KeptInfo, NodeId};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::ms;
 use super::values::{HeaderObject, Hex, Payload};
+use super::{ms, store_id};
 
 /// What a role has on disk.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -125,7 +125,7 @@ pub(crate) struct Keeper {
     /// 0 if it is silent.
     pub(crate) seats: u8,
     pub(crate) node: Hex,
-    #[schemars(extend("enum" = ["leads", "follows", "waits", "silent"]))]
+    #[schemars(extend("enum" = STATES))]
     pub(crate) state: &'static str,
     /// Why it is no member of a working group.
     pub(crate) reason: Option<String>,
@@ -137,7 +137,42 @@ pub(crate) struct Keeper {
     /// The messages of which it has no intact copy yet.
     pub(crate) missing: u64,
     pub(crate) commit_index: u64,
+    /// What it does for its store.
+    #[schemars(extend("enum" = STANDINGS))]
+    pub(crate) standing: &'static str,
+    /// The id of the store in its directory.
+    pub(crate) store: Option<String>,
+    /// The format of its directory.
+    pub(crate) format: Option<u8>,
+    /// Whether it keeps the store from changing to the latest format.
+    pub(crate) holds_format_back: bool,
+    /// The other keepers that claim its seat.
+    pub(crate) others: Vec<OtherKeeper>,
 }
+
+/// A further keeper that claims a seat.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub(crate) struct OtherKeeper {
+    pub(crate) node: Hex,
+    #[schemars(extend("enum" = STATES))]
+    pub(crate) state: &'static str,
+    pub(crate) reason: Option<String>,
+    #[schemars(extend("enum" = STANDINGS))]
+    pub(crate) standing: &'static str,
+    pub(crate) store: Option<String>,
+}
+
+/// A retired keeper that copies the store again.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Readmitted {
+    #[schemars(extend("const" = "readmitted"))]
+    event: &'static str,
+    seat: u8,
+    node: Hex,
+}
+
+const STATES: [&str; 4] = ["leads", "follows", "waits", "silent"];
+const STANDINGS: [&str; 4] = ["member", "newcomer", "standby", "retired"];
 
 /// All keepers.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -246,6 +281,41 @@ impl From<&KeeperInfo> for Keeper {
             room_bytes: keeper.room_bytes,
             missing: keeper.missing,
             commit_index: keeper.commit_index,
+            standing: match keeper.standing {
+                KeeperStanding::Member => "member",
+                KeeperStanding::Newcomer => "newcomer",
+                KeeperStanding::Retired => "retired",
+                _ => "standby",
+            },
+            store: keeper.store.map(store_id),
+            format: keeper.format,
+            holds_format_back: keeper.holds_format_back,
+            others: (keeper.others.iter())
+                .map(|other| Keeper::from(other).as_claimant())
+                .collect(),
+        }
+    }
+}
+
+impl Keeper {
+    /// What it has in common with the others that claim its seat.
+    pub(crate) fn as_claimant(&self) -> OtherKeeper {
+        OtherKeeper {
+            node: self.node,
+            state: self.state,
+            reason: self.reason.clone(),
+            standing: self.standing,
+            store: self.store.clone(),
+        }
+    }
+}
+
+impl Readmitted {
+    pub(crate) fn new(seat: u8, node: NodeId) -> Self {
+        Readmitted {
+            event: "readmitted",
+            seat,
+            node: Hex(node),
         }
     }
 }

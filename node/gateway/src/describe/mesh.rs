@@ -167,7 +167,7 @@ pub(crate) struct Elector {
     pub(crate) event: &'static str,
     /// Its seat, from 1.
     pub(crate) seat: u8,
-    /// How many seats it was told that there are; 0 if it is silent.
+    /// How many seats it asks for; 0 if it is silent.
     pub(crate) seats: u8,
     pub(crate) node: Hex,
     pub(crate) addr: String,
@@ -184,6 +184,8 @@ pub(crate) struct Elector {
     pub(crate) channels: usize,
     /// Why it does not vote with a majority.
     pub(crate) reason: Option<String>,
+    /// The other nodes that claim its seat.
+    pub(crate) waiting: Vec<Hex>,
 }
 
 /// All electors.
@@ -199,6 +201,20 @@ pub(crate) struct Recovered {
     pub(crate) event: &'static str,
     /// The seats of the new group.
     pub(crate) seats: Vec<u8>,
+}
+
+/// A complete change of the number of seats.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Resized {
+    #[schemars(extend("const" = "resized"))]
+    event: &'static str,
+    /// The number of electors when the request came.
+    before: u8,
+    seats: u8,
+    /// Whether they are keepers too.
+    has_store: bool,
+    /// The nodes that claim a seat beyond that number, and can be stopped.
+    removed: Vec<Hex>,
 }
 
 /// A unique role and its owner.
@@ -405,6 +421,19 @@ impl Elector {
             claims: elector.claims,
             channels: elector.channels,
             reason: elector.reason.clone(),
+            waiting: Hex::all(&elector.waiting),
+        }
+    }
+}
+
+impl From<&rolecast::Resized> for Resized {
+    fn from(resized: &rolecast::Resized) -> Self {
+        Resized {
+            event: "resized",
+            before: resized.before,
+            seats: resized.seats,
+            has_store: resized.has_store,
+            removed: Hex::all(&resized.removed),
         }
     }
 }

@@ -153,7 +153,7 @@ pub(super) fn versions(answers: &Answers) -> Vec<Finding> {
         "The nodes run different versions: {}.",
         list(answers, &groups)
     );
-    let remedy = "Finish the upgrade one node at a time, or roll it back. Once all keepers have left 0.1.2, there is no way back.";
+    let remedy = "Finish the upgrade one node at a time, or roll it back. Once all keepers have run a later release together, each keeper needs that release.";
     vec![Finding::warning("versions", problem, remedy)]
 }
 

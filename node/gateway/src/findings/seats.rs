@@ -2,9 +2,11 @@
 
 use rolecast::NodeId;
 
+use super::claims::two_stores;
 use super::members::id;
 use super::{Answers, Finding, duration, number_of};
 use crate::describe::kept::Keeper;
+use crate::describe::mesh::Elector;
 
 /// A guess: clocks that are synchronised differ by far less.
 const CLOCK_OFFSET_MAX_MS: u64 = 2_000;
@@ -13,12 +15,18 @@ const SILENT: &str = "Look for an overloaded or paused machine, or one that UDP 
 const RUNS: &str = "Its node runs, so remove the cause that it names, or read its log. Restart no other one until then.";
 const CATCH_UP: &str = "Restart no other keeper until it has caught up. If it does not, check its disk and its network.";
 
+/// The number of seats as the voting electors say it, or else as any does.
+pub(super) fn elector_seats(answers: &Answers) -> u8 {
+    let named = |elector: &Elector| elector.seat.max(elector.seats);
+    let electors = answers.electors.iter();
+    let voters = (electors.clone()).filter(|elector| matches!(elector.state, "leads" | "votes"));
+    let seats = voters.map(named).max();
+    seats.or(electors.map(named).max()).unwrap_or(0)
+}
+
 pub(super) fn absent_electors(answers: &Answers) -> Vec<Finding> {
     let electors = &answers.electors;
-    let named = electors
-        .iter()
-        .map(|elector| elector.seat.max(elector.seats));
-    let seats = named.max().unwrap_or(0);
+    let seats = elector_seats(answers);
     let mut found = Vec::new();
     if seats == 0 && answers.lost_seats.elector {
         found.push(Finding::critical(
@@ -72,8 +80,10 @@ pub(super) fn cut_link(answers: &Answers) -> Option<String> {
 
 pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
     let keepers = &answers.keepers;
-    let named = keepers.iter().map(|keeper| keeper.seat.max(keeper.seats));
-    let seats = named.max().unwrap_or(0);
+    let named = |keeper: &Keeper| keeper.seat.max(keeper.seats);
+    let working = keepers.iter().filter(|keeper| keeper.reason.is_none());
+    let seats = working.map(named).max();
+    let seats = seats.or(keepers.iter().map(named).max()).unwrap_or(0);
     let mut found = Vec::new();
     if seats == 0 && answers.lost_seats.keeper {
         found.push(Finding::critical(
@@ -89,8 +99,11 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
             "Start a majority of the keepers. `rolecast kept` shows what each one waits for.",
         ));
     }
+    let is_one_store = two_stores(answers).is_empty();
     for seat in 1..=seats {
         let keeper = keepers.iter().find(|keeper| keeper.seat == seat);
+        // Another rule names a retired one.
+        let keeper = keeper.filter(|keeper| keeper.standing != "retired");
         let (kind, what, remedy) = match keeper {
             None => ("keeper-down", "is missing".to_owned(), MISSING),
             Some(Keeper {
@@ -107,7 +120,7 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
                 let what = format!("has no intact copy of {}", number_of(*missing, "message"));
                 ("keeper-behind", what, CATCH_UP)
             }
-            Some(keeper) if keeper.commit_index < answers.earlier_commit_index => {
+            Some(keeper) if is_one_store && keeper.commit_index < answers.earlier_commit_index => {
                 ("keeper-behind", "is behind the leader".to_owned(), CATCH_UP)
             }
             Some(_) => continue,
@@ -118,8 +131,30 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
     found
 }
 
+pub(super) fn held_back_format(answers: &Answers) -> Vec<Finding> {
+    let holding = answers
+        .keepers
+        .iter()
+        .filter(|keeper| keeper.holds_format_back);
+    let seats = Vec::from_iter(holding.clone().map(|keeper| keeper.seat.to_string()));
+    if seats.is_empty() {
+        return Vec::new();
+    }
+    let problem = format!(
+        "The store stays on format 2, because `store-format` is set in {} {}. That format does not retire replaced keepers.",
+        if seats.len() == 1 { "seat" } else { "seats" },
+        seats.join(", ")
+    );
+    let remedy = "Once you need no way back to release 0.1.3, remove `store-format` and restart those nodes one at a time.";
+    let finding = Finding::warning("format-held-back", problem, remedy);
+    vec![finding.at(holding.map(|keeper| keeper.node.0))]
+}
+
 pub(super) fn full_disks(answers: &Answers) -> Vec<Finding> {
-    let answering = answers.keepers.iter().filter(|keeper| keeper.seats > 0);
+    let answering = answers
+        .keepers
+        .iter()
+        .filter(|keeper| keeper.seats > 0 && keeper.standing != "retired");
     let is_short = |keeper: &&Keeper| keeper.room_bytes < keeper.bytes.div_ceil(4);
     let describe = |keeper: &Keeper| {
         let is_full = keeper.room_bytes == 0;
@@ -130,7 +165,8 @@ pub(super) fn full_disks(answers: &Answers) -> Vec<Finding> {
         };
         let problem = format!("The store of keeper {} is {how}.", keeper.seat);
         let remedy = "Let the consumers catch up, run `rolecast kept purge`, free disk space, or raise `store-max`.";
-        let finding = Finding::warning("store-full", problem, remedy).critical_if(is_full);
+        let stops_sends = is_full && keeper.standing == "member";
+        let finding = Finding::warning("store-full", problem, remedy).critical_if(stops_sends);
         finding.about(&keeper.seat).at([keeper.node.0])
     };
     answering.filter(is_short).map(describe).collect()

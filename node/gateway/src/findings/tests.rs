@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::*;
 use crate::describe::jobs::QueueWorker;
+use crate::describe::kept::OtherKeeper;
 use crate::describe::mesh::{Credential, Identity, StuckHolder};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -59,6 +60,7 @@ fn healthy() -> Answers {
         claims: 0,
         channels: 0,
         reason: None,
+        waiting: Vec::new(),
     };
     let keeper = |seat| Keeper {
         event: "keeper",
@@ -72,6 +74,11 @@ fn healthy() -> Answers {
         room_bytes: 20,
         missing: 0,
         commit_index: 50,
+        standing: "member",
+        store: Some("aa".to_owned()),
+        format: Some(3),
+        holds_format_back: false,
+        others: Vec::new(),
     };
     let kept = KeptRole {
         event: "kept",
@@ -165,6 +172,53 @@ fn electors_and_keepers() {
     check(
         |mesh| mesh.clocks.push((3, -180_000)),
         &["Warning: The clock of elector 3 is 3 minutes behind this machine's."],
+    );
+}
+
+#[test]
+fn nodes_that_should_not_be_there() {
+    let other = |standing, store: &str, works: bool| OtherKeeper {
+        node: node(9),
+        state: if works { "leads" } else { "waits" },
+        reason: (!works).then(String::new),
+        standing,
+        store: Some(store.to_owned()),
+    };
+    check(
+        |mesh| mesh.electors[1].waiting.push(node(9)),
+        &["Warning: Seat 2 is claimed by 0202020202, 0909090909. The store is at 0202020202."],
+    );
+    check(
+        |mesh| {
+            mesh.electors[1].waiting.push(node(9));
+            mesh.keepers[1].others.push(other("retired", "aa", false));
+        },
+        &["Warning: The keeper of seat 2 at node 0909090909 is retired, and serves nothing."],
+    );
+    check(
+        |mesh| {
+            mesh.keepers[0].others.push(other("member", "bb", true));
+            mesh.keepers[0].commit_index = 0;
+        },
+        &[
+            "Critical: Two stores have met, so nodes that start cannot use kept messages: store aa at 0101010101, 0202020202, 0303030303; store bb at 0909090909.",
+        ],
+    );
+    check(
+        |mesh| {
+            let mut spare = healthy().electors.remove(2);
+            spare.seat = 5;
+            spare.seats = 5;
+            spare.state = "waits";
+            mesh.electors.push(spare);
+        },
+        &["Warning: Node 0303030303 claims seat 5, and the electors' last seat is 3."],
+    );
+    check(
+        |mesh| mesh.keepers[2].holds_format_back = true,
+        &[
+            "Warning: The store stays on format 2, because `store-format` is set in seat 3. That format does not retire replaced keepers.",
+        ],
     );
 }
 

@@ -6,8 +6,8 @@ use hyper::header::{
 };
 use hyper::{Response, StatusCode};
 use rolecast::{
-    JobError, JobPhase, KeptError, NotSent, OwnersError, RecoverError, Refusal, RegisterError,
-    ReplyError, SendError, Unknown, VisitorTokenError,
+    JobError, JobPhase, KeptError, NotSent, OwnersError, ReadmitError, RecoverError, Refusal,
+    RegisterError, ReplyError, ResizeError, SendError, Unknown, VisitorTokenError,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -421,6 +421,28 @@ impl From<RecoverError> for Problem {
             _ => (StatusCode::CONFLICT, "not-recovered"),
         };
         Problem::new(status, name, error.to_string())
+    }
+}
+
+impl From<ResizeError> for Problem {
+    fn from(error: ResizeError) -> Self {
+        let (status, name) = match error {
+            ResizeError::Invalid { .. } => return Problem::malformed(error.to_string()),
+            ResizeError::Incomplete { .. } => {
+                (StatusCode::SERVICE_UNAVAILABLE, "resize-incomplete")
+            }
+            _ => (StatusCode::CONFLICT, "not-resized"),
+        };
+        Problem::new(status, name, error.to_string())
+    }
+}
+
+impl From<ReadmitError> for Problem {
+    fn from(error: ReadmitError) -> Self {
+        match error {
+            ReadmitError::Kept(error) => error.into(),
+            _ => Problem::new(StatusCode::CONFLICT, "not-readmitted", error.to_string()),
+        }
     }
 }
 

@@ -48,6 +48,12 @@ fn a_limited_token_has_its_rights_and_no_others() {
             Some("right to hold db"),
         ),
         ("POST", "v1/electors/recover", Some("http-token-file")),
+        (
+            "POST",
+            "v1/electors/resize?seats=3",
+            Some("http-token-file"),
+        ),
+        ("POST", "v1/keepers/1/readmit", Some("http-token-file")),
         ("POST", "v1/revocations/1", Some("http-token-file")),
         ("GET", "v1/clients", Some("http-token-file")),
         (

@@ -12,7 +12,7 @@ use crate::api::submitting::set;
 use crate::api::{Answer, Api, Call, accepts, no_content, object, raw};
 use crate::describe::kept::{
     DeadLetter, DeadLetters, Keeper, Keepers, KeptMessage, KeptMessages, KeptRole, KeptRoles,
-    Purged, Rewound, SentAgain, StoreRecovery,
+    Purged, Readmitted, Rewound, SentAgain, StoreRecovery,
 };
 use crate::http::headers;
 use crate::http::problem::Problem;
@@ -62,6 +62,18 @@ impl Api {
         let _caller = self.admit_kept(&call)?;
         let keepers = self.node.keepers().await.iter().map(Keeper::from).collect();
         Ok(object(&Keepers { keepers }))
+    }
+
+    pub(crate) async fn readmit_keeper(&self, call: Call<'_>) -> Answer {
+        let _caller = self.admit_kept(&call)?;
+        self.programs.authorize("a keeper is readmitted")?;
+        let seat = call.names[0]
+            .parse()
+            .ok()
+            .filter(|seat| (1..=7).contains(seat));
+        let seat = seat.ok_or_else(|| Problem::malformed("a seat is a number from 1 to 7"))?;
+        let node = self.node.readmit_keeper(seat).await?;
+        Ok(object(&Readmitted::new(seat, node)))
     }
 
     pub(crate) async fn recover_store(&self, call: Call<'_>) -> Answer {

@@ -5,14 +5,15 @@ use rolecast::Right;
 use super::parameters::KEPT_ROLE;
 use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, path, query};
 use crate::describe::kept::{
-    DeadLetters, Keepers, KeptMessage, KeptMessages, KeptRole, KeptRoles, Purged, Rewound,
-    SentAgain, StoreRecovery,
+    DeadLetters, Keepers, KeptMessage, KeptMessages, KeptRole, KeptRoles, Purged, Readmitted,
+    Rewound, SentAgain, StoreRecovery,
 };
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         kept_roles(),
         keepers(),
+        readmit_keeper(),
         recover_store(),
         kept_role(),
         read_kept(),
@@ -45,6 +46,17 @@ fn keepers() -> Route {
         .named("keepers", "The keepers, and their use of the disk")
         .access(Need::Operator, Scope::Instance)
         .answers(Success::new(200, "The keepers that this node knows").json::<Keepers>())
+        .fails(&[504])
+}
+
+fn readmit_keeper() -> Route {
+    Route::post("/v1/keepers/{seat}/readmit", |api, call| Box::pin(api.readmit_keeper(call)))
+        .named("readmitKeeper", "Add a retired keeper again")
+        .details("It moves its files aside, and copies the store. It needs a token, like a change of programs.")
+        .access(Need::Operator, Scope::Operator)
+        .takes([path("seat", Kind::Integer(1, 7), "Its seat, in which no other keeper may run")])
+        .answers(Success::new(200, "It has begun to copy the store").json::<Readmitted>())
+        .fails_with(409, "The seat has no retired keeper, or another keeper runs in it")
         .fails(&[504])
 }
 

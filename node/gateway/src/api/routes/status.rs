@@ -6,7 +6,7 @@ use crate::api::status::PROGRAM_ACTIONS;
 use crate::api::visitors::VisitorRights;
 use crate::describe::mesh::{
     Connections, Electors, IssuedToken, Members, OwnNode, Owners, Program, Programs, Recovered,
-    Revocations, Revoked,
+    Resized, Revocations, Revoked,
 };
 use crate::findings::Findings;
 use crate::metrics::rates::RateHistory;
@@ -31,6 +31,7 @@ pub(super) fn mesh_routes() -> Vec<Route> {
         findings(),
         mesh_events(),
         electors(),
+        resize_electors(),
         recover_electors(),
         owners(),
         revocations(),
@@ -169,6 +170,16 @@ fn electors() -> Route {
         .named("electors", "Who decides about unique roles")
         .access(Need::Nothing, Scope::Anyone)
         .answers(Success::new(200, "All electors; none if the mesh has none").json::<Electors>())
+}
+
+fn resize_electors() -> Route {
+    Route::post("/v1/electors/resize", |api, call| Box::pin(api.resize_electors(call)))
+        .named("resizeElectors", "Change the number of electors and keepers while the mesh keeps working")
+        .details("It answers when new keepers have copied the store, and can be repeated. It needs a token, like a change of programs.")
+        .access(Need::Operator, Scope::Operator)
+        .takes([query("seats", Kind::Choice(&["1", "3", "5", "7"]), "The new number of seats").required()])
+        .answers(Success::new(200, "The mesh has that many seats").json::<Resized>())
+        .fails_with(409, "The number is unchanged: a seat has no node, or a node cannot take part")
 }
 
 fn recover_electors() -> Route {
