@@ -179,6 +179,12 @@ def keepers(endpoint: Endpoint) -> Steps[list[dict[str, Any]]]:
     return list(endpoint.parse((yield call))["keepers"])
 
 
+def readmit(endpoint: Endpoint, seat: int) -> Steps[str]:
+    """Add the retired keeper of a seat again, and give its node."""
+    call = Call("POST", f"/v1/keepers/{seat:d}/readmit", timeout=_RECOVERED_WITHIN_S)
+    return str(endpoint.parse((yield call))["node"])
+
+
 def recover(endpoint: Endpoint, dry_run: bool) -> Steps[dict[str, Any]]:
     """Make a stopped or restored store go on with what is left."""
     call = Call("POST", "/v1/kept/recover", {"dry_run": dry_run}, timeout=_RECOVERED_WITHIN_S)

@@ -13,7 +13,7 @@ from .client import BaseMesh
 from .event_source import Slow
 from .headers import conditions_of
 from .jobs import ConsumerOptions, WorkerConfig
-from .kept import Kept, keepers, recover
+from .kept import Kept, keepers, readmit, recover
 from .listening import Events, Messages, Ownership
 from .operations import (
     Addressing,
@@ -448,6 +448,13 @@ class Mesh(BaseMesh):
         """
         return self._blocking.run(operations.visitor_token(self._endpoint, subscribe, valid_for))
 
+    def resize_electors(self, seats: int) -> dict[str, Any]:
+        """Change the number of electors and keepers while the mesh keeps working. It needs a token.
+
+        It returns when new keepers have copied the store, and can be repeated after an interruption.
+        """
+        return self._blocking.run(operations.resize_electors(self._endpoint, seats))
+
     def recover_electors(self) -> list[int]:
         """Have the electors in reach found a new group, and give their seats. It needs a token.
 
@@ -466,6 +473,10 @@ class Mesh(BaseMesh):
     def keepers(self) -> list[dict[str, Any]]:
         """List the nodes that store kept messages, with their state and their use of the disk."""
         return self._blocking.run(keepers(self._endpoint))
+
+    def readmit_keeper(self, seat: int) -> str:
+        """Add the retired keeper of a seat again, and give its node. It needs a token."""
+        return self._blocking.run(readmit(self._endpoint, seat))
 
     def recover_kept(self, *, dry_run: bool = False) -> dict[str, Any]:
         """Make a stopped or restored store go on, and say what may be lost. It needs a token."""

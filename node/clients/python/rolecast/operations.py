@@ -605,6 +605,11 @@ def jobs_of(endpoint: Endpoint, queue: str) -> Steps[list[dict[str, Any]]]:
     return list((yield from look_at(endpoint, f"queues/{segment(queue)}/jobs"))["jobs"])
 
 
+def resize_electors(endpoint: Endpoint, seats: int) -> Steps[dict[str, Any]]:
+    """Change the number of electors and keepers. It takes as long as a copy of the store."""
+    return endpoint.parse((yield Call("POST", "/v1/electors/resize", {"seats": seats})))
+
+
 def recover_electors(endpoint: Endpoint) -> Steps[list[int]]:
     """Found a group of electors, and give their seats."""
     answer = yield Call("POST", "/v1/electors/recover", timeout=_RECOVERED_WITHIN_S)

@@ -337,6 +337,25 @@ export class Mesh implements AsyncDisposable {
     return (await this.#caller.json<{ unconfirmed: string[] }>(call)).unconfirmed;
   }
 
+  /** Changes the number of electors and keepers, as `rolecast electors resize` does. It needs a token. */
+  resizeElectors(seats: number, { signal }: Abortable = {}): Promise<ApiObject> {
+    const path = "/v1/electors/resize";
+    return this.#caller.json({
+      method: "POST",
+      path,
+      query: { seats },
+      timeoutMs: Infinity,
+      signal,
+    });
+  }
+
+  /** Adds the retired keeper of a seat again, and returns its node. It needs a token. */
+  async readmitKeeper(seat: number, { signal }: Abortable = {}): Promise<string> {
+    const path = `/v1/keepers/${segment(String(seat))}/readmit`;
+    const call: Call = { method: "POST", path, timeoutMs: STORE_RECOVERED_WITHIN_MS, signal };
+    return (await this.#caller.json<{ node: string }>(call)).node;
+  }
+
   /** Forms a new group of electors after a lost majority, and returns its seats. It needs a token. */
   async recoverElectors({ signal }: Abortable = {}): Promise<number[]> {
     const timeoutMs = ELECTORS_RECOVERED_WITHIN_MS;

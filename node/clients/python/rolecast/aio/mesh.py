@@ -16,7 +16,7 @@ from ..event_source import Cursor, Slow, waits_if
 from ..events import RoleParser, mesh_event
 from ..headers import conditions_of
 from ..jobs import ConsumerOptions, WorkerConfig
-from ..kept import keepers, recover
+from ..kept import keepers, readmit, recover
 from ..operations import (
     Addressing,
     BaseTicket,
@@ -361,6 +361,10 @@ class Mesh(BaseMesh):
         steps = operations.visitor_token(self._endpoint, subscribe, valid_for)
         return await self._caller.run(steps)
 
+    async def resize_electors(self, seats: int) -> dict[str, Any]:
+        """Change the number of electors and keepers; see `rolecast.Mesh.resize_electors`."""
+        return await self._caller.run(operations.resize_electors(self._endpoint, seats))
+
     async def recover_electors(self) -> list[int]:
         """Have the electors in reach found a new group; see `rolecast.Mesh.recover_electors`."""
         return await self._caller.run(operations.recover_electors(self._endpoint))
@@ -376,6 +380,10 @@ class Mesh(BaseMesh):
     async def keepers(self) -> list[dict[str, Any]]:
         """List the nodes that store kept messages, with their state and their use of the disk."""
         return await self._caller.run(keepers(self._endpoint))
+
+    async def readmit_keeper(self, seat: int) -> str:
+        """Add the retired keeper of a seat again, and give its node. It needs a token."""
+        return await self._caller.run(readmit(self._endpoint, seat))
 
     async def recover_kept(self, *, dry_run: bool = False) -> dict[str, Any]:
         """Make a stopped or restored store go on, and say what may be lost. It needs a token."""
