@@ -10,6 +10,7 @@
 //! | `anchor.rs` | the file that names the current checkpoint |
 //! | `opening.rs` | creating a store, and reading it back |
 //! | `salvage.rs` | what a damaged log still says |
+//! | `parity.rs` | rebuilding a damaged record of a checkpoint |
 //! | `messages.rs` | reading single messages, and keeping those that are unreadable |
 //! | `cleaning.rs` | checkpoints, and how space is bounded and reused |
 
@@ -18,6 +19,7 @@ mod cleaning;
 mod journal;
 mod messages;
 mod opening;
+mod parity;
 mod salvage;
 mod segments;
 

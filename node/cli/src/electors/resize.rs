@@ -81,9 +81,9 @@ fn show(resized: &Resized, output: &Output) -> Result<(), Failure> {
         what = format!("{what} and {}", human::number_of(seats, "keeper"));
     }
     output.line(format_args!("the mesh has {what}"))?;
-    if resized.before < resized.seats {
+    if resized.before != resized.seats {
         output.note(format_args!(
-            "correct `--elector` of the earlier nodes before you replace a disk: with the former number, empty directories can form a group of their own"
+            "put the new number into `--elector` of each node; that needs no restart, but a node with a new disk knows only that flag"
         ));
     }
     for node in &resized.removed {

@@ -13,6 +13,7 @@ use rolecast_quorum::LogIndex;
 
 use super::anchor::{self, Anchor};
 use super::journal::kind;
+use super::parity::Parity;
 use super::{Marks, Membership, Store, encode};
 use crate::command::{self, Command};
 use crate::message;
@@ -71,6 +72,8 @@ enum Cycle {
 
 struct Checkpoint {
     pieces: Pieces,
+    /// `None` once it is written.
+    parity: Option<Parity>,
     anchor: Anchor,
     /// The segments to which it refers.
     live: BTreeSet<u64>,
@@ -452,11 +455,14 @@ impl Store {
             pieces: 0,
             ..self.anchor.clone()
         };
-        self.journal
-            .push(kind::CHECKPOINT, &[], &encode(&(marks, membership)));
+        let first = encode(&(marks, membership));
+        self.journal.push(kind::CHECKPOINT, &[], &first);
+        let mut parity = Parity::default();
+        parity.add(kind::CHECKPOINT, &first);
         self.cleaner.cycle = Cycle::Writing(Checkpoint {
             live: self.costs(&state).into_keys().collect(),
             pieces: state.into_pieces(true),
+            parity: Some(parity),
             anchor,
         });
         Ok(())
@@ -467,13 +473,17 @@ impl Store {
         let Cycle::Writing(checkpoint) = &mut self.cleaner.cycle else {
             return Ok(true);
         };
-        let (kind, contents) = match checkpoint.pieces.next() {
-            Some(piece) => {
-                let number = checkpoint.anchor.pieces;
-                checkpoint.anchor.pieces += 1;
-                (kind::PIECE, encode(&(piece, number)))
+        let (kind, contents) = if let Some(piece) = checkpoint.pieces.next() {
+            let contents = encode(&(piece, checkpoint.anchor.pieces));
+            checkpoint.anchor.pieces += 1;
+            if let Some(parity) = &mut checkpoint.parity {
+                parity.add(kind::PIECE, &contents);
             }
-            None => (kind::ANCHOR, encode(&checkpoint.anchor)),
+            (kind::PIECE, contents)
+        } else if let Some(parity) = checkpoint.parity.take() {
+            return self.write_parity(&parity.into_bytes()).map(|()| true);
+        } else {
+            (kind::ANCHOR, encode(&checkpoint.anchor))
         };
         if !self.journal.reserve(contents.len() as u64 + 256)? {
             return Ok(false);
@@ -484,6 +494,15 @@ impl Store {
             self.cleaner.cycle = Cycle::Written(checkpoint.anchor.clone(), live);
         }
         Ok(true)
+    }
+
+    /// The reserve does not count on a parity, so one is left out if it could keep a cycle from gaining space.
+    fn write_parity(&mut self, parity: &[u8]) -> io::Result<()> {
+        let bytes = parity.len() as u64;
+        if bytes <= self.anchor.segment_bytes / 2 && self.make_room(bytes)? {
+            self.journal.push(kind::PARITY, &[], parity);
+        }
+        Ok(())
     }
 
     /// Makes a synced checkpoint the current one, and recycles the segments that it does not need.

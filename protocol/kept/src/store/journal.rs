@@ -44,6 +44,8 @@ pub(super) mod kind {
     pub(crate) const CHECKSUM: u8 = 8;
     /// The positions that the messages of a committed entry got.
     pub(crate) const PLACEMENT: u8 = 9;
+    /// The parity of a checkpoint's first record and its pieces.
+    pub(crate) const PARITY: u8 = 10;
 }
 
 /// Appends frames.

@@ -11,6 +11,7 @@ use super::anchor::{self, Anchor};
 use super::cleaning::Cleaner;
 use super::journal::{Found, HEADER_BYTES, Journal, Record, kind};
 use super::messages::Unreadable;
+use super::parity::{Parity, place_of};
 use super::salvage::{LostPieces, Placement, Salvage};
 use super::segments::Segments;
 use super::{Damage, Marks, Membership, OpenError, Store, Uncommitted};
@@ -304,6 +305,11 @@ impl Store {
         let mut address = self.anchor.checkpoint.start;
         let end = self.anchor.checkpoint.end;
         let mut lost = LostPieces::default();
+        let mut parity = Parity::default();
+        let mut count = 0;
+        let mut stored_parity = None;
+        // These wait for a record that may be rebuilt, and belong before them.
+        let mut after_damage = None;
         while address < end {
             let records = if let Found::Frame(frame) = self.journal.frame_at(address) {
                 address = frame.end;
@@ -311,24 +317,32 @@ impl Store {
             } else {
                 self.note_bad_frame(address, 0);
                 lost.on_damage();
+                after_damage.get_or_insert_with(Vec::new);
                 let next = self.journal.next_tag(address).unwrap_or(end);
                 let from = std::mem::replace(&mut address, next);
                 self.journal.intact_records(from, next.min(end))
             };
             for Record { kind, contents, .. } in records {
-                if kind == kind::PIECE
-                    && let Ok((piece, number)) = postcard::take_from_bytes::<Piece>(&contents)
-                {
-                    lost.on_piece(postcard::from_bytes(number).ok(), piece.role());
-                    self.state.add(piece);
-                } else if kind == kind::CHECKPOINT
-                    && let Ok((marks, membership)) = postcard::from_bytes::<(Marks, _)>(&contents)
-                {
-                    self.terms = marks.terms;
-                    self.commit_index = marks.commit_index;
-                    self.membership = membership;
+                if kind == kind::PARITY {
+                    stored_parity = Some(contents);
+                } else if matches!(kind, kind::CHECKPOINT | kind::PIECE) {
+                    parity.add(kind, &contents);
+                    count += 1;
+                    match &mut after_damage {
+                        Some(waiting) => waiting.push((kind, contents)),
+                        None => self.load_record(kind, &contents, &mut lost),
+                    }
                 }
             }
+        }
+        let mut waiting = after_damage.unwrap_or_default();
+        // A whole checkpoint has one record more than it has pieces.
+        if let Some(stored) = stored_parity.filter(|_| count == self.anchor.pieces) {
+            waiting.extend(parity.lacking(&stored));
+            waiting.sort_by_cached_key(|(kind, contents)| place_of(*kind, contents));
+        }
+        for (kind, contents) in waiting {
+            self.load_record(kind, &contents, &mut lost);
         }
         let has_lost = lost.finish(self.anchor.pieces, &mut self.state);
         if has_lost {
@@ -336,6 +350,21 @@ impl Store {
             self.state.format = self.state.format.max(self.anchor.format);
         }
         !has_lost
+    }
+
+    fn load_record(&mut self, kind: u8, contents: &[u8], lost: &mut LostPieces) {
+        if kind == kind::PIECE
+            && let Ok((piece, number)) = postcard::take_from_bytes::<Piece>(contents)
+        {
+            lost.on_piece(postcard::from_bytes(number).ok(), piece.role());
+            self.state.add(piece);
+        } else if kind == kind::CHECKPOINT
+            && let Ok((marks, membership)) = postcard::from_bytes::<(Marks, _)>(contents)
+        {
+            self.terms = marks.terms;
+            self.commit_index = marks.commit_index;
+            self.membership = membership;
+        }
     }
 
     /// Replays a record of the frame at this address.

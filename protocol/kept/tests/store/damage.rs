@@ -134,11 +134,12 @@ fn a_log_that_has_lost_its_end_is_damaged() {
     }
 }
 
-#[test]
-fn a_bad_byte_in_a_checkpoint_affects_only_the_roles_around_it() {
+const NAMES: [&str; 4] = ["a-first", "b-second", "c-damaged", "d-fourth"];
+
+/// A single keeper, stopped, whose checkpoint has a message for each of these roles.
+fn checkpointed() -> Cluster {
     let mut cluster = Cluster::founded(1, 256 << 10, 1);
-    let names = ["a-first", "b-second", "c-damaged", "d-fourth"];
-    for name in names {
+    for name in NAMES {
         // The second consumer keeps what the first has finished.
         cluster.subscribe(&consumer(name, "fast"));
         cluster.subscribe(&consumer(name, "slow"));
@@ -147,6 +148,34 @@ fn a_bad_byte_in_a_checkpoint_affects_only_the_roles_around_it() {
     }
     cluster.churn();
     cluster.stop(0);
+    cluster
+}
+
+#[test]
+fn one_bad_byte_in_a_checkpoint_costs_nothing() {
+    let image = checkpointed().images().remove(0);
+    let mut recoveries = 0;
+    for (file, bytes) in &image {
+        for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"c-damaged")) {
+            let mut cluster = Cluster::new(1, 256 << 10, 1);
+            let mut image = image.clone();
+            image.get_mut(file).unwrap()[at] ^= 1;
+            cluster.replace_disk(0, image);
+            cluster.run_for(1_000);
+            if cluster.troubles() == [Some(Trouble::NeedsRecovery)] {
+                recoveries += 1;
+                cluster.recover();
+            }
+            assert_eq!(cluster.payloads("c-damaged"), ["order"]);
+            assert_eq!(cluster.consumer_of("c-damaged").waiting, 0);
+        }
+    }
+    assert!(recoveries >= 5, "{recoveries}");
+}
+
+#[test]
+fn more_damage_to_a_checkpoint_affects_only_the_roles_around_it() {
+    let mut cluster = checkpointed();
     let mut image = cluster.images().remove(0);
     // This hits the consumer's pieces in every checkpoint.
     let text = b"c-damaged\x04fast";
@@ -159,7 +188,7 @@ fn a_bad_byte_in_a_checkpoint_affects_only_the_roles_around_it() {
     }
     cluster.replace_disk(0, image);
     assert!(cluster.recover().has_gaps);
-    for name in names {
+    for name in NAMES {
         assert_eq!(cluster.payloads(name), ["order"]);
         if name != "c-damaged" {
             assert_eq!(cluster.consumer_of(name).waiting, 0);
