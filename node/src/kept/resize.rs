@@ -379,7 +379,8 @@ impl Survey {
             Err(format!(
                 "no node runs in seat {seat}: start one with `--elector {seat}/{seats} --state-dir DIR{store}`"
             ))
-        } else if self.group().is_none() {
+        } else if self.group().is_none() && self.electors.iter().all(|own| own.seats != seats) {
+            // Electors that were restarted during a resize may wait for the rest to ask for that number.
             Err("no elector leads: `rolecast electors` says why".to_owned())
         } else {
             Ok(())
@@ -421,7 +422,8 @@ impl Survey {
     }
 
     async fn ask_all(&self, core: &Core, seats: u8, query: SizeQuery) -> Result<(), String> {
-        for &(seat, node) in &self.claims {
+        // A single elector that restarts with a request waits for the new seats, so it is asked last.
+        for &(seat, node) in self.claims.iter().rev() {
             let problem = match ask_claimant(core, seat, node, query).await {
                 Some(SizeReply::Accepted) => continue,
                 Some(SizeReply::NoStateDirectory) => {

@@ -150,6 +150,8 @@ pub struct Keeper {
     latest: Option<Latest>,
     /// The id of the last rival store that it has met.
     rival: Option<u64>,
+    /// Whether a peer has ever reported a store that has held messages.
+    has_seen_messages: bool,
     phase: Phase,
     /// The step of the configuration in which it last voted.
     replica_step: u64,
@@ -192,6 +194,7 @@ impl Keeper {
             is_leaving: false,
             latest: None,
             rival: None,
+            has_seen_messages: false,
             phase: Phase::Behind,
             replica_step: 0,
             transfers: Transfers::default(),

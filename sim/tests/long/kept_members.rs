@@ -84,7 +84,13 @@ fn an_interrupted_resize_is_repeated_and_outlasts_the_former_flags() {
             _ = nodes[2].resize_electors(3).into_future() => {}
             () = sim.sleep(patience) => {}
         }
-        assert_eq!(nodes[1].resize_electors(3).await.unwrap().seats, 3);
+        if sim.below(2) == 0 {
+            nodes[0] = keeper(sim.builder_at(0), 1, 1, 0).await;
+        }
+        sim.until(secs(120), async || {
+            nodes[1].resize_electors(3).await.is_ok()
+        })
+        .await;
         assert_eq!(send(&nodes[2], "two").await, Ok(2));
 
         for (place, seats) in [1, 3, 3].into_iter().enumerate() {

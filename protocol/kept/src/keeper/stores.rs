@@ -2,6 +2,7 @@
 //!
 //! They never copy from each other. A directory that has never held a message gives its store up, and joins the other like an empty one.
 //! That needs no agreement: a message is confirmed only when a majority holds it, and none of those gives up.
+//! An empty keeper that has seen a store with messages founds no other while it runs.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,6 +11,8 @@ use super::Keeper;
 use crate::peer::Report;
 use crate::query::{Rival, Trouble};
 use crate::store::Group;
+
+const GONE: &str = "the keepers of the mesh's store are gone: start them, or restart this node to create a new, empty store";
 
 impl Keeper {
     /// The id of the store that this keeper belongs to, or would join.
@@ -34,11 +37,15 @@ impl Keeper {
             return Err(Trouble::two_stores());
         }
         let with_members = stores_where(|own| own.members().is_some());
-        Ok(found.last().or(with_members.last()).copied())
+        match found.last().or(with_members.last()) {
+            None if self.has_seen_messages => Err(Trouble::stopped(GONE)),
+            store => Ok(store.copied()),
+        }
     }
 
     /// Yields to the store of a peer, or remembers it as a rival.
     pub(super) fn meet_other_store(&mut self, report: &Report) -> io::Result<()> {
+        self.has_seen_messages |= report.has_held_messages();
         let own = self.store.membership().map(|own| own.group);
         let Some((own, theirs)) = own.zip(report.group) else {
             return Ok(());

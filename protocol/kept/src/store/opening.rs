@@ -265,7 +265,8 @@ impl Store {
     fn load(&mut self, wall_ms: u64) -> u64 {
         let mut salvage = None;
         if !self.load_checkpoint() {
-            salvage.insert(Salvage::of(self)).on_loss(&mut self.state);
+            let begun = salvage.insert(Salvage::of(self, self.anchor.replay_from));
+            begun.on_loss(&mut self.state);
         }
         let mut address = self.anchor.replay_from;
         let mut last_frame = self.anchor.replay_from;
@@ -283,7 +284,7 @@ impl Store {
             let is_early = address < self.anchor.known_end();
             if next.is_some() || is_early || matches!(found, Found::Unreadable) {
                 self.note_bad_frame(address, 0);
-                let salvage = salvage.get_or_insert_with(|| Salvage::of(self));
+                let salvage = salvage.get_or_insert_with(|| Salvage::of(self, address));
                 let until = next.unwrap_or(self.journal.segments.end());
                 for record in self.journal.intact_records(address, until) {
                     self.replay(address, &record, Some(salvage));

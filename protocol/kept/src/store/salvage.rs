@@ -13,7 +13,7 @@ use rolecast_membership::RoleName;
 use rolecast_quorum::LogIndex;
 use serde::{Deserialize, Serialize};
 
-use super::journal::kind;
+use super::journal::{Found, kind};
 use super::{Marks, Store, encode};
 use crate::command;
 use crate::message;
@@ -89,13 +89,28 @@ impl Store {
 }
 
 impl Salvage {
-    /// Takes over the uncommitted entries of a store.
-    pub(super) fn of(store: &mut Store) -> Self {
+    /// Takes over the uncommitted entries of a store, whose replay goes on at this address.
+    ///
+    /// It reads all placements first, because those of entries that release 0.1.3 wrote follow much later.
+    pub(super) fn of(store: &mut Store, address: u64) -> Self {
         let tail = store.tail.drain(..).map(|own| (own.entry, own.address));
-        Salvage {
+        let mut salvage = Salvage {
             entries: (store.commit_index + 1..).zip(tail).collect(),
             ..Salvage::default()
+        };
+        let mut next = Some(address);
+        while let Some(address) = next {
+            let Found::Frame(frame) = store.journal.frame_at(address) else {
+                next = store.journal.next_tag(address);
+                continue;
+            };
+            let records = frame.records().filter(|own| own.kind == kind::PLACEMENT);
+            for placement in records.filter_map(|own| postcard::from_bytes(&own.contents).ok()) {
+                salvage.on_placement(placement);
+            }
+            next = Some(frame.end);
         }
+        salvage
     }
 
     pub(super) fn on_entry(&mut self, index: LogIndex, entry: Bytes, address: u64) {

@@ -179,6 +179,28 @@ fn a_store_of_release_0_1_3_opens_whole() {
 }
 
 #[test]
+fn later_damage_to_what_release_0_1_3_wrote_moves_no_message() {
+    let mut cluster = Cluster::new(1, 4 << 20, 1);
+    cluster.replace_disk(0, stored("2-of-0.1.3"));
+    cluster.await_leader();
+    cluster.stop(0);
+    let mut image = cluster.images().remove(0);
+    let find = |bytes: &[u8], text: &[u8]| bytes.windows(text.len()).position(|own| own == text);
+    let key = image.values_mut().find_map(|file| {
+        let role = find(file, b"logged")?;
+        let key = find(&file[role..], b"shoes")?;
+        file.get_mut(role + key)
+    });
+    *key.unwrap() ^= 1;
+    cluster.states = None;
+    cluster.replace_disk(0, image);
+    assert!(cluster.recover().has_gaps);
+    let jobs = cluster.read("logged-jobs");
+    let positions = Vec::from_iter(jobs.iter().map(|found| found.position));
+    assert_eq!(positions, [1, 2, 3, 4]);
+}
+
+#[test]
 fn a_store_of_version_1_is_upgraded_whatever_moment_the_power_fails() {
     for changes in 0..24 {
         let mut cluster = Cluster::new(1, BYTES_MAX, changes.into());

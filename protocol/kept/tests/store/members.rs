@@ -222,6 +222,18 @@ fn a_store_without_messages_yields() {
 }
 
 #[test]
+fn spares_found_no_store_while_the_members_are_away() {
+    let mut cluster = filled(3, 1);
+    let spares = [1, 2, 3].map(|seat| cluster.boot(seat, 3, Image::new()));
+    cluster.run_for(2_000);
+    (0..3).for_each(|node| cluster.kill(node));
+    cluster.run_for(30_000);
+    assert_eq!(spares.map(|node| cluster.store_id(node)), [None; 3]);
+    (0..3).for_each(|node| cluster.start(node));
+    assert_eq!(cluster.payloads("a"), PAYLOADS);
+}
+
+#[test]
 fn of_two_stores_without_messages_one_goes_on() {
     let mut cluster = Cluster::founded(3, 1 << 20, 1);
     meet(&mut cluster, &Cluster::founded(3, 1 << 20, 2));
