@@ -95,7 +95,11 @@ impl KeeperTask {
         loop {
             tokio::select! {
                 biased;
-                () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => return None,
+                () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => {
+                    // With only this role left, it would pass for a keeper of an earlier release.
+                    self.seat_inbox = None;
+                    return None;
+                }
                 changed = changes.next() => {
                     for holders in changed {
                         changes.push(next_change(holders?));

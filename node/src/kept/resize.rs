@@ -288,10 +288,12 @@ impl Survey {
             let nodes = claimants(&core, seat).await;
             claims.extend(nodes.into_iter().map(|node| (seat, node)));
         }
+        let mut keepers = keepers.unwrap_or_default();
+        keepers.sort_by_key(|probe| probe.seat);
         Survey {
             electors,
             claims,
-            keepers: keepers.unwrap_or_default(),
+            keepers,
         }
     }
 

@@ -55,6 +55,8 @@ pub(crate) struct State {
     pub(crate) era: Era,
     /// `None` before format 3, and from a recovery until all seats have caught up.
     pub(crate) members: Option<Members>,
+    /// Whether the number of seats has changed since the last recovery.
+    pub(crate) was_resized: bool,
     pub(crate) roles: BTreeMap<RoleName, Role>,
     repeats: Repeats,
 }
@@ -211,7 +213,8 @@ impl State {
             }
             Command::Upgrade => 0,
             Command::Reconfigure(members) => {
-                self.members = Some(members);
+                let former = self.members.replace(members);
+                self.was_resized |= former.is_some_and(|own| own.seats() != members.seats());
                 0
             }
             Command::Renew { nonce, wall_ms } => {
@@ -574,9 +577,7 @@ impl State {
             self.era.first_position = self.head.last_forgotten.saturating_add(1);
         }
         self.begin_hold();
-        if let Some(members) = &mut self.members {
-            members.was_resized = false;
-        }
+        self.was_resized = false;
     }
 
     /// Makes all roles continue above the positions that lost entries may have given out: at the wall clock's microseconds.

@@ -341,6 +341,7 @@ mod tests {
             links-max = 64
             elector = "2/3"
             store = "store"
+            store-format = 2
             store-max = "10G"
             roles = ["db:master"]
             http = "127.0.0.1:7480"

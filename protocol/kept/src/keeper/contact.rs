@@ -75,6 +75,7 @@ impl Keeper {
             *own = Peer {
                 seat,
                 incarnation: Some(incarnation),
+                gone_ticks: peer.gone_ticks,
                 ..Peer::new(peer.release)
             };
             self.report_to(from);

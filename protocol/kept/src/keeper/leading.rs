@@ -494,18 +494,15 @@ impl Leader<'_> {
         if size.missing > 0 && !self.is_repair_exhausted {
             return Ok(Some(Reply::Unavailable(Trouble::CatchingUp)));
         }
-        let recovery =
-            Recovery {
-                seat: self.config.seat,
-                was_stopped: false,
-                messages: size.messages,
-                unreadable: size.missing,
-                has_gaps: false,
-                lost_since_ms: None,
-                follows_resize: self.store.state.members.is_some_and(|members| {
-                    members.was_resized || members.seats() != self.config.seats
-                }),
-            };
+        let recovery = Recovery {
+            seat: self.config.seat,
+            was_stopped: false,
+            messages: size.messages,
+            unreadable: size.missing,
+            has_gaps: false,
+            lost_since_ms: None,
+            follows_resize: self.store.state.was_resized || self.seats() != self.config.seats,
+        };
         let ids = missing_after(&self.store.state, None);
         if is_dry_run {
             return Ok(Some(Reply::Recovery(recovery)));

@@ -13,6 +13,8 @@ use crate::state::members::{DirectoryId, Members};
 
 /// A keeper that is silent for this many ticks is unreachable.
 const SILENT_TICKS: u16 = 6;
+/// A leader that stops gives up its role before it hands over, so its last messages still count for this many ticks.
+const GONE_TICKS: u8 = 2;
 
 /// What the record of a keeper's node says that it understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub(super) struct Peer {
     pub(super) report: Option<Report>,
     pub(super) silent_ticks: u16,
     pub(super) log_bytes_max: u64,
+    /// The ticks since its node has stopped claiming a keeper.
+    pub(super) gone_ticks: Option<u8>,
 }
 
 /// The process whose votes count for a seat.
@@ -71,6 +75,7 @@ impl Peer {
             report: None,
             silent_ticks: 0,
             log_bytes_max: 0,
+            gone_ticks: None,
         }
     }
 
@@ -86,8 +91,11 @@ impl Peer {
 impl Peers {
     /// Returns the nodes that are new.
     pub(super) fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, Release>) -> Vec<NodeId> {
-        self.nodes
-            .retain(|node, peer| nodes.get(node) == Some(&peer.release));
+        self.nodes.retain(|node, peer| {
+            let release = nodes.get(node);
+            peer.gone_ticks = peer.gone_ticks.or(Some(0)).filter(|_| release.is_none());
+            release.is_none_or(|release| *release == peer.release)
+        });
         let mut added = Vec::new();
         for (&node, &release) in nodes {
             self.nodes.entry(node).or_insert_with(|| {
@@ -128,6 +136,10 @@ impl Peers {
     }
 
     pub(super) fn tick(&mut self) {
+        self.nodes.retain(|_, peer| {
+            peer.gone_ticks = peer.gone_ticks.map(|ticks| ticks + 1);
+            peer.gone_ticks.is_none_or(|ticks| ticks < GONE_TICKS)
+        });
         for peer in self.nodes.values_mut() {
             peer.silent_ticks = peer.silent_ticks.saturating_add(1);
             if peer.silent_ticks >= SILENT_TICKS {

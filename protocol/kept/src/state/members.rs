@@ -20,8 +20,6 @@ pub(crate) struct Members {
     pub(crate) step: u64,
     seats: u8,
     directories: [DirectoryId; SEATS_MAX as usize],
-    /// Whether the number of seats has changed since the last recovery.
-    pub(crate) was_resized: bool,
 }
 
 impl Members {
@@ -34,7 +32,6 @@ impl Members {
             step: step_of(former).saturating_add(1),
             seats,
             directories,
-            was_resized: former.is_some_and(|former| former.was_resized || former.seats != seats),
         }
     }
 

@@ -56,8 +56,8 @@ enum Part {
     Tags(RoleName, Vec<(u64, Tags)>),
     Setbacks(ConsumerId, Vec<(u64, Setback)>),
     Assignments(ConsumerId, Vec<(u64, NodeId)>),
-    /// Marks format 3.
-    Members(Option<Members>),
+    /// Marks format 3. The flag says whether they were resized.
+    Members(Option<Members>, bool),
 }
 
 impl Piece {
@@ -69,7 +69,7 @@ impl Piece {
             | Part::Batches(_)
             | Part::Era(_)
             | Part::OwnedIds(..)
-            | Part::Members(_) => None,
+            | Part::Members(..) => None,
             Part::Role(role, ..)
             | Part::Slots(role, ..)
             | Part::Keys(role, _)
@@ -88,7 +88,7 @@ impl Piece {
 
     /// Whether release 0.1.3 can read it.
     pub(crate) fn is_in_format_2(&self) -> bool {
-        !matches!(self.0, Part::Members(_))
+        !matches!(self.0, Part::Members(..))
     }
 }
 
@@ -126,7 +126,8 @@ impl State {
         let roles = self.roles.into_iter();
         let roles = roles.flat_map(move |(name, role)| parts_of_role(name, role, with_addresses));
         let era = (self.format >= Format::V2).then_some(Part::Era(self.era));
-        let members = (self.format >= Format::V3).then_some(Part::Members(self.members));
+        let members = Part::Members(self.members, self.was_resized);
+        let members = (self.format >= Format::V3).then_some(members);
         let head = [Some(Part::Head(self.head)), era, members]
             .into_iter()
             .flatten();
@@ -140,9 +141,10 @@ impl State {
                 self.format = self.format.max(Format::V2);
                 self.era = era;
             }
-            Part::Members(members) => {
+            Part::Members(members, was_resized) => {
                 self.format = self.format.max(Format::V3);
                 self.members = members;
+                self.was_resized = was_resized;
             }
             Part::Ids(ids) => self.add_ids(SHARED, ids),
             Part::OwnedIds(owner, ids) => self.add_ids(owner, ids),

@@ -134,6 +134,14 @@ fn removed_keepers_return_when_all_members_ask_for_their_seats() {
 }
 
 #[test]
+fn a_spare_joins_after_a_resize_and_a_recovery() {
+    let mut cluster = filled(3, 1);
+    cluster.resize_to(1);
+    cluster.ask(Query::Recover { is_dry_run: false });
+    cluster.resize_to(3);
+}
+
+#[test]
 fn a_leader_that_stays_keeps_its_attempts() {
     let mut cluster = filled(1, 1);
     let billing = consumer("a", "b");

@@ -204,6 +204,11 @@ impl World<'_> {
             })
             .await?;
             store.state().keepers = seats;
+            // Scripts for release 0.1.3 do this.
+            if stream.percent(25) {
+                let recovered = self.operator(store).recover_store().await;
+                recovered.map_err(|error| self.broken_store(error.to_string()))?;
+            }
         }
         if !owner.is_owner() {
             return Err(self.broken_store("a resize has ended a lease".to_owned()));
