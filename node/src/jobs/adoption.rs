@@ -65,6 +65,8 @@ struct Table {
 
 struct Running {
     era: u64,
+    /// The leader that follows it.
+    leader: Fence,
     /// The request of the leader that follows it.
     responder: Responder,
     /// Since when that request is known to be over.
@@ -77,7 +79,9 @@ struct Ended {
     era: u64,
     at: Instant,
     reply: Bytes,
-    /// Whether a leader has asked for the outcome since then.
+    /// If the worker is leaving, the last leader that it has told so. Only that one's next request confirms the outcome.
+    told: Option<Fence>,
+    /// Whether a leader has asked for the outcome since then, or has confirmed it.
     is_followed: bool,
 }
 
@@ -114,6 +118,7 @@ impl KeptAttempts {
         }
         let running = Running {
             era: table.leader.era,
+            leader: table.leader,
             responder,
             orphaned_at: None,
             is_cancelled: false,
@@ -136,7 +141,8 @@ impl KeptAttempts {
         let ended = ended.filter(|ended| is_known(&ended.id, ended.era));
         let ended = ended.map(|ended| FoundAttempt {
             id: ended.id,
-            is_running: false,
+            // A leader that does not need the outcome then cancels the attempt, which lets the worker leave.
+            is_running: ended.told.is_some() && !ended.is_followed,
         });
         running.chain(ended).collect()
     }
@@ -144,7 +150,9 @@ impl KeptAttempts {
     /// Sends the outcome of an attempt to another leader, at once or when there is one.
     pub(super) fn follow(&self, id: AttemptId, responder: Responder) {
         let mut table = self.table();
+        let leader = table.leader;
         if let Some(running) = table.running.get_mut(&id) {
+            running.leader = leader;
             running.orphaned_at = None;
             let former = std::mem::replace(&mut running.responder, responder);
             // The former leader has mostly gone.
@@ -152,6 +160,10 @@ impl KeptAttempts {
         } else {
             let ended = table.ended.iter_mut().rfind(|ended| ended.id == id);
             let reply = ended.map(|ended| {
+                if ended.told.is_some_and(|told| told != leader) && !ended.is_followed {
+                    ended.told = Some(leader);
+                    return pack(&JobReply::Leaving, &ended.reply);
+                }
                 ended.is_followed = true;
                 ended.reply.clone()
             });
@@ -166,6 +178,8 @@ impl KeptAttempts {
         let mut table = self.table();
         if let Some(running) = table.running.get_mut(&id) {
             running.is_cancelled = true;
+        } else if let Some(ended) = table.ended.iter_mut().rfind(|ended| ended.id == id) {
+            ended.is_followed = true;
         } else {
             table.early_cancels.push_front(id);
             table.early_cancels.truncate(EARLY_CANCELS_MAX);
@@ -226,6 +240,7 @@ impl KeptAttempts {
                 era: running.era,
                 at,
                 reply: reply.clone(),
+                told: None,
                 is_followed: false,
             });
             table.forget_old(at);
@@ -235,7 +250,7 @@ impl KeptAttempts {
 
     /// Sends an outcome. If its leader has gone, waits for the next one to ask.
     ///
-    /// A worker that `is_leaving` cannot remember the outcome for a later leader, so it also waits until this one confirms it.
+    /// A worker that `is_leaving` cannot remember the outcome for a later leader, so it also waits until a leader confirms that it is stored.
     pub(super) async fn deliver(
         &self,
         core: &Core,
@@ -251,6 +266,9 @@ impl KeptAttempts {
         let awaits_confirmation = is_leaving && !*core.watch_stopping().borrow();
         if awaits_confirmation {
             reply = pack(&JobReply::Leaving, &reply);
+            if let Some(ended) = self.table().ended.iter_mut().rfind(|ended| ended.id == id) {
+                ended.told = Some(running.leader);
+            }
         }
         match running.responder.reply(reply).await {
             _ if running.is_cancelled => return Err(ReplyError::Gone),

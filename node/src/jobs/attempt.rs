@@ -2,7 +2,7 @@
 //!
 //! Plain, detached and kept jobs all travel this way.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -64,6 +64,8 @@ pub(crate) enum Holder<'a> {
         fence: Fence,
         /// Whether the slot may go to the next message without a grant.
         may_reuse_slot: bool,
+        /// Set to the worker if it waits for [`KeptWorker::confirm`].
+        leaving: &'a OnceLock<NodeId>,
     },
 }
 
@@ -104,15 +106,10 @@ impl Attempt<'_> {
     }
 
     fn conclude(&self, mut reply: Result<Bytes, SendError>) -> Outcome {
-        if let Holder::Keepers { attempt, fence, .. } = self.holder
+        if let Holder::Keepers { leaving, .. } = self.holder
             && strip_leaving(&mut reply)
         {
-            let worker = KeptWorker {
-                workers: self.backlog.workers.clone(),
-                node: self.slot.worker,
-                fence,
-            };
-            worker.confirm(attempt);
+            leaving.get_or_init(|| self.slot.worker);
         }
         outcome_of(reply)
     }
@@ -215,27 +212,24 @@ impl KeptWorker {
         }
     }
 
-    /// Waits for the outcome of an attempt.
-    pub(crate) async fn follow(&self, attempt: AttemptId) -> Outcome {
+    /// Waits for the outcome of an attempt. Returns also whether the worker waits for [`confirm`](Self::confirm).
+    pub(crate) async fn follow(&self, attempt: AttemptId) -> (Outcome, bool) {
         let request = WorkerRequest::Follow(self.fence, attempt);
         let mut reply = self.ask(&request, Duration::MAX).await;
-        if strip_leaving(&mut reply) {
-            self.clone().confirm(attempt);
-        }
-        match reply {
+        let is_leaving = strip_leaving(&mut reply);
+        let outcome = match reply {
             // The attempt has begun, whatever becomes of this request.
             Err(error) if !error.may_have_arrived() => Outcome::Lost,
             reply => outcome_of(reply),
-        }
+        };
+        (outcome, is_leaving)
     }
 
-    /// Tells a worker that is about to leave that the outcome of an attempt has arrived.
-    fn confirm(self, attempt: AttemptId) {
-        self.workers.core().spawn(async move {
-            let request = WorkerRequest::Follow(self.fence, attempt);
-            // A worker that hears nothing leaves after the grace period.
-            let _ = self.ask(&request, ANSWERED_WITHIN).await;
-        });
+    /// Tells a worker that is about to leave that the outcome of an attempt is stored.
+    pub(crate) async fn confirm(&self, attempt: AttemptId) {
+        let request = WorkerRequest::Follow(self.fence, attempt);
+        // A worker that hears nothing leaves after the grace period.
+        let _ = self.ask(&request, ANSWERED_WITHIN).await;
     }
 
     /// Tells it to stop an attempt. A worker that cannot be reached stops by itself, or is told after the next census.

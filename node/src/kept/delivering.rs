@@ -4,8 +4,8 @@
 //! Each message that it holds has a counted attempt, which a crash of the leader leaves in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
@@ -82,6 +82,8 @@ struct Offer {
     priority: u8,
     /// Its place in the queue's backlog.
     offered_at: Instant,
+    /// Its worker, if that waits for the commit of the outcome.
+    leaving: OnceLock<NodeId>,
 }
 
 /// Counts a message as running, until it is dropped.
@@ -172,9 +174,15 @@ impl DeliveryTask {
                 let context = Arc::clone(&self.context);
                 self.attempts.spawn(async move {
                     let _running = Running::begin(&context.running);
-                    let outcome = worker.follow(attempt).await;
-                    context.report(attempt, AttemptEvent::Ended(outcome));
+                    let (outcome, is_leaving) = worker.follow(attempt).await;
+                    context.report_end(attempt, outcome, is_leaving.then_some(worker.node));
                 });
+            }
+            Order::Confirm(attempt, worker) => {
+                let worker = self.worker(worker);
+                self.context
+                    .core
+                    .spawn(async move { worker.confirm(attempt).await });
             }
             Order::Cancel(attempt, worker) => {
                 let worker = self.worker(worker);
@@ -278,6 +286,7 @@ impl DeliveryTask {
         let offer = Offer {
             priority: delivery.message.job_options().map_or(0, |job| job.priority),
             offered_at: self.last_offered,
+            leaving: OnceLock::new(),
             delivery,
         };
         let (recall, recalled) = oneshot::channel();
@@ -292,7 +301,7 @@ impl DeliveryTask {
         let context = Arc::clone(&self.context);
         self.attempts.spawn(async move {
             let outcome = offer.run(&context, queued, recalled, cleared).await;
-            context.report(offer.delivery.attempt, AttemptEvent::Ended(outcome));
+            context.report_end(offer.delivery.attempt, outcome, offer.leaving.into_inner());
         });
     }
 
@@ -405,6 +414,7 @@ impl Offer {
                 attempt: *attempt,
                 fence: self.delivery.fence,
                 may_reuse_slot,
+                leaving: &self.leaving,
             },
             payload: &message.payload(),
             headers: &properties.decoded_headers(),
@@ -416,6 +426,13 @@ impl Offer {
 }
 
 impl AttemptContext {
+    fn report_end(&self, attempt: AttemptId, outcome: Outcome, leaving: Option<NodeId>) {
+        self.report(attempt, AttemptEvent::Ended(outcome));
+        if let Some(worker) = leaving {
+            self.report(attempt, AttemptEvent::Leaving(worker));
+        }
+    }
+
     fn report(&self, attempt: AttemptId, event: AttemptEvent) {
         // The consumer's task ends its attempts when it goes.
         let _ = self.events.send((attempt, event));

@@ -123,6 +123,8 @@ pub enum Order {
     Recall(u64),
     /// Tell this worker to stop an attempt.
     Cancel(AttemptId, NodeId),
+    /// Tell this [leaving](AttemptEvent::Leaving) worker that the outcome of an attempt is stored, or is not needed.
+    Confirm(AttemptId, NodeId),
     /// Drop its attempts, and stop watching: it was removed, or this keeper no longer leads.
     Retire,
 }

@@ -59,6 +59,8 @@ pub enum AttemptEvent {
     Unassigned,
     /// It is over.
     Ended(Outcome),
+    /// It has ended at this worker, which leaves as soon as it gets [`Order::Confirm`], and cannot tell a later leader.
+    Leaving(NodeId),
     /// This worker says that it has the attempt, or has had it lately.
     Found {
         /// The worker.
@@ -180,6 +182,9 @@ impl Leader<'_> {
         self.with_scheduler(id, |leader, turn, scheduler| {
             for &position in positions {
                 scheduler.release(turn, &leader.store.state, position);
+                if let Some((attempt, worker)) = scheduler.leaving.remove(&position) {
+                    leader.order(id, Order::Confirm(attempt, worker));
+                }
             }
         });
         self.state.changed.insert(id.role.clone());
@@ -456,6 +461,10 @@ impl Leader<'_> {
                     self.order(turn.id, Order::Cancel(attempt, worker));
                 }
             }
+            AttemptEvent::Leaving(worker) if matches!(stage, Some(Stage::Ending { .. })) => {
+                scheduler.leaving.insert(position, (attempt, worker));
+            }
+            AttemptEvent::Leaving(worker) => self.order(turn.id, Order::Confirm(attempt, worker)),
             _ if !is_own => {}
             AttemptEvent::Assigned(worker) => {
                 let selected = scheduler.get_mut(position).expect("it has a stage");

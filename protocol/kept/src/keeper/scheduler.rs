@@ -65,6 +65,8 @@ pub(super) struct Scheduler {
     reserved_until: u64,
     /// The assignments that are not proposed yet.
     pub(super) assignments: Vec<(AttemptId, NodeId)>,
+    /// The workers that wait for the commit of an end, by its position.
+    pub(super) leaving: BTreeMap<u64, (AttemptId, NodeId)>,
     /// The ends that are not proposed yet.
     pub(super) ends: Vec<End>,
     /// The size of their results and reasons.

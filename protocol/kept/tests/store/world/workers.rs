@@ -63,7 +63,7 @@ impl World {
             Order::Recall(position) => self.on_recall(node, consumer, position),
             Order::Proceed(_) => self.count("recorded attempts"),
             // The worker goes on, as it may.
-            Order::Cancel(..) => {}
+            Order::Cancel(..) | Order::Confirm(..) => {}
             Order::Retire => self.feeds.retire(node, consumer),
         }
     }
