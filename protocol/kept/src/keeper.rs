@@ -500,10 +500,11 @@ impl Keeper {
     /// Campaigns at once, if the leader that asks for it is still this keeper's.
     fn take_over(&mut self, configuration: u64, term: Term) {
         let is_own = configuration == self.configuration();
+        let has_room = !self.should_leave_the_lead();
         if let Phase::Voting(replica) = &mut self.phase
             && is_own
             && replica.terms().term == term
-            && self.abstaining_ticks == 0
+            && has_room
         {
             replica.campaign();
         }

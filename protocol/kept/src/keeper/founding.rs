@@ -193,7 +193,16 @@ impl Keeper {
             Some(Latest {
                 group,
                 members: Some(members),
-            }) => is_majority(&self.members_heard(group, &members), members.seats()),
+            }) => {
+                // The only copy of the entry that names them may have gone with a former member.
+                let mut reports = self
+                    .peers
+                    .heard()
+                    .map(|(_, own)| own)
+                    .chain([self.report()]);
+                reports.any(|own| (own.group, own.members()) == (Some(group), Some(members)))
+                    && is_majority(&self.members_heard(group, &members), members.seats())
+            }
             _ => answers.best_group().is_some_and(|group| {
                 answers.voters(group).count() > usize::from(self.config.seats) / 2
                     || answers.is_founding(group)

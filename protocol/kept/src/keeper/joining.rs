@@ -443,7 +443,7 @@ pub(super) fn is_majority(voters: &[Voter], seats: u8) -> bool {
 }
 
 /// Whether a majority has the entry that began its configuration. Until then, a former member may have the only copy of that.
-fn have_entered(voters: &[Voter], members: &Members) -> bool {
+pub(super) fn have_entered(voters: &[Voter], members: &Members) -> bool {
     let entered = voters
         .iter()
         .filter(|own| own.report.members() == Some(*members));

@@ -7,6 +7,7 @@ use std::io;
 
 use rolecast_quorum::{SEATS_MAX, Term};
 
+use super::joining::{Latest, have_entered};
 use super::leading::{Leader, Proposal};
 use super::{Keeper, Phase};
 use crate::command::{Command, Format};
@@ -31,15 +32,22 @@ impl Keeper {
         self.report_to_all();
     }
 
-    /// Whether a member wants fewer seats than include this one, and none of them knows yet that it was removed.
+    /// Whether a member wants fewer seats than include this one, or the remaining members may have to fetch its removal from here.
     #[must_use]
     pub fn is_needed_to_shrink(&self) -> bool {
         let seat = self.config.seat;
+        let Some(Latest {
+            group,
+            members: Some(members),
+        }) = self.latest
+        else {
+            return false;
+        };
+        if seat > members.seats() {
+            return !have_entered(&self.members_heard(group, &members), &members);
+        }
         let mut remaining = self.peers.holders().filter(|(other, _)| *other < seat);
-        let mut known = self.peers.holders().filter_map(|(_, own)| own.members());
-        self.latest_members().is_some()
-            && remaining.any(|(_, report)| report.seats < seat)
-            && known.all(|members| seat <= members.seats())
+        remaining.any(|(_, report)| report.seats < seat)
     }
 
     /// Votes in the configuration that the last committed entry has named.

@@ -1,7 +1,7 @@
 //! The log names its members: replaced machines stay out, seats come and go while the store works, and stores that meet stay apart.
 
 use rolecast_kept::simulated::Image;
-use rolecast_kept::{Order, Participation, Query, Reply, Trouble};
+use rolecast_kept::{Keeper, Order, Participation, Query, Reply, Trouble};
 use rolecast_queue::Outcome;
 
 use crate::cluster::{Cluster, Event, Input};
@@ -176,6 +176,52 @@ fn one_keeper_that_asks_for_one_seat_gets_it_only_when_the_others_leave() {
     assert_eq!(cluster.payloads("a").len(), PAYLOADS.len() + 1);
 }
 
+/// Seat 3 leads, and removes seats 2 and 3. Seat 1 has the entry, but cannot fetch its commit.
+fn removed_with_the_only_commit() -> Cluster {
+    let mut cluster = filled(3, 1);
+    while cluster.await_leader() != 2 {
+        let leader = cluster.await_leader();
+        cluster.kill(leader);
+        cluster.await_leader();
+        cluster.start(leader);
+        cluster.await_health();
+    }
+    cluster.network.filter = Some(Box::new(|_, _, kind| kind != "Fetch"));
+    cluster.kill(1);
+    cluster.ask_for_seats(0, 1);
+    cluster.give(2, Input::Leaving);
+    cluster.await_that("the removal", |cluster| {
+        cluster.participation(2) == Some(Participation::Retired)
+    });
+    cluster
+}
+
+#[test]
+fn a_removed_keeper_stays_until_the_others_know_of_that() {
+    let mut cluster = removed_with_the_only_commit();
+    let is_needed = |cluster: &Cluster| {
+        let keeper = cluster.nodes[2].keeper.as_ref();
+        keeper.is_some_and(Keeper::is_needed_to_shrink)
+    };
+    assert!(!cluster.run_until(500, |cluster| !is_needed(cluster)));
+    cluster.network.filter = None;
+    cluster.await_that("the next configuration", |cluster| !is_needed(cluster));
+    cluster.kill(2);
+    assert_eq!(cluster.payloads("a"), PAYLOADS);
+}
+
+#[test]
+fn a_store_is_recovered_whose_last_resize_only_a_removed_keeper_knew() {
+    let mut cluster = removed_with_the_only_commit();
+    cluster.kill(2);
+    cluster.network.filter = None;
+    cluster.run_for(5_000);
+    cluster.states = None;
+    let reply = cluster.ask_node(0, Query::Recover { is_dry_run: false });
+    assert!(matches!(reply, Some(Reply::Recovery(_))), "{reply:?}");
+    assert_eq!(cluster.payloads("a"), PAYLOADS);
+}
+
 #[test]
 fn a_recovery_discards_no_newer_copy_that_answers() {
     let mut cluster = filled(3, 1);
@@ -235,6 +281,10 @@ fn spares_found_no_store_while_the_members_are_away() {
     let spares = [1, 2, 3].map(|seat| cluster.boot(seat, 3, Image::new()));
     cluster.run_for(2_000);
     (0..3).for_each(|node| cluster.kill(node));
+    for node in spares {
+        cluster.nodes[node].is_seated = true;
+        cluster.give(node, Input::Seat);
+    }
     cluster.run_for(30_000);
     assert_eq!(spares.map(|node| cluster.store_id(node)), [None; 3]);
     (0..3).for_each(|node| cluster.start(node));

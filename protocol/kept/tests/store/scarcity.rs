@@ -3,7 +3,7 @@
 use rolecast_kept::simulated::{Image, Scarcity};
 use rolecast_kept::{Message, Query, Reply, Trouble};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Input};
 use crate::script::{PLAIN, consumer, role};
 use crate::sweep;
 
@@ -100,6 +100,25 @@ fn one_full_disk_stops_no_send() {
         cluster.kill((full + 1) % 3);
         assert_eq!(cluster.finish_all("a"), 500);
     });
+}
+
+#[test]
+fn a_keeper_whose_disk_was_full_a_moment_ago_takes_over() {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+    let leader = cluster.await_leader();
+    // Of equal followers, the last one is asked.
+    let successor = cluster.all().rfind(|node| *node != leader).unwrap();
+    cluster.nodes[successor].disk.lock().capacity = 0;
+    cluster.run_for(8_000);
+    cluster.nodes[successor].disk.lock().capacity = u64::MAX;
+    cluster.run_for(2_000);
+    let keeper = cluster.nodes[leader].keeper.as_mut().unwrap();
+    keeper.hand_over().unwrap();
+    cluster.give(leader, Input::Seat);
+    cluster.run_for(100);
+    cluster.stop(leader);
+    cluster.run_for(200);
+    assert_eq!(cluster.leader(), Some(successor));
 }
 
 #[test]

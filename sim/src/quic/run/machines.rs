@@ -61,6 +61,8 @@ impl World<'_> {
         };
         let action = *stream.pick(actions);
         self.await_electors(store).await?;
+        // The only workers that a restore has left to this consumer may be at places that are stopped below.
+        store.start_audit();
         store.state().is_sending = true;
         self.watch.line(format_args!("FAULT {action:?}"));
         match action {
