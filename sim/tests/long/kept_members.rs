@@ -41,7 +41,7 @@ fn two_stores_with_messages_stay_apart_when_they_meet() {
     check(|sim| async move {
         let sides = [(0, "west"), (2, "east")];
         let sides = sides.map(|(place, text)| (place, text, sim.builder(), sim.builder()));
-        let firewall = sim.partition([0, 1], [2, 3]);
+        sim.partition([0, 1], [2, 3]);
         let mut clients = Vec::new();
         for (place, text, first, second) in sides {
             let node = keeper(first, 1, 1, place).await;
@@ -49,7 +49,7 @@ fn two_stores_with_messages_stay_apart_when_they_meet() {
             assert_eq!(send(&client, text).await, Ok(1));
             clients.push((node, client, text));
         }
-        sim.mend(firewall);
+        sim.heal();
         sim.until(secs(120), async || {
             let keepers = clients[0].1.keepers().await;
             keepers.iter().any(|keeper| !keeper.others.is_empty())
