@@ -7,12 +7,14 @@
 //! | `clock.rs` | the only clock reads of this crate, and timeouts |
 //! | `entropy.rs` | the only source of entropy of this crate |
 //! | `queue.rs` | a queue from the driver to one consumer |
+//! | `line.rs` | a line in which sends wait for their turn |
 //! | `watch.rs` | a watch channel that wakes its receivers in a fixed order |
 //! | `future_set.rs` | a small set of futures that one task polls |
 
 pub(crate) mod clock;
 pub(crate) mod entropy;
 pub(crate) mod future_set;
+pub(crate) mod line;
 pub(crate) mod queue;
 pub(crate) mod watch;
 

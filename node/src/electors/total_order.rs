@@ -18,6 +18,7 @@ use super::queries::may_have_electors;
 use crate::error::{NotSent, SendError, Unknown};
 use crate::node::layer::{Core, Draft, header_setters};
 use crate::runtime::clock::deadline_in;
+use crate::runtime::line::{Line, Turn};
 use crate::{Channel, Headers};
 
 impl Channel {
@@ -50,6 +51,7 @@ impl Channel {
         TotalOrder {
             core: self.core(),
             role: self.checked_role(),
+            plain: self,
         }
     }
 }
@@ -59,6 +61,7 @@ impl Channel {
 pub struct TotalOrder {
     core: Core,
     role: Result<RoleName, RoleNameError>,
+    plain: Channel,
 }
 
 impl TotalOrder {
@@ -128,6 +131,7 @@ impl<'a> OrderedMulticast<'a> {
     fn begin(self) -> Progress<'a> {
         let core = &self.channel.core;
         let is_usual = self.timeout.is_none()
+            && self.channel.plain.ordered_line().is_ok_and(Line::is_empty)
             && core.electors().were_seen()
             && self.payload.len() <= MESSAGE_BYTES_MAX;
         let role = self.channel.ordered_role().ok();
@@ -164,11 +168,13 @@ impl<'a> OrderedMulticast<'a> {
         }
         let headers = self.headers.get().map_err(NotSent::from)?.clone();
         let stage = Arc::new(Stage::default());
+        let line = self.channel.plain.ordered_line().map_err(NotSent::from)?;
         let send = async {
+            let turn = line.enter().await;
             if core.is_startable(&role) {
                 Box::pin(core.ensure_holder(role.clone())).await;
             }
-            send_if_possible(core, role, self.payload, headers, &stage).await
+            send_if_possible(core, role, self.payload, headers, &stage, turn).await
         };
         let position = match self.timeout {
             None => send.await,
@@ -196,10 +202,17 @@ async fn send_if_possible(
     payload: Bytes,
     headers: Headers,
     stage: &Arc<Stage>,
+    turn: Turn<'_>,
 ) -> Result<u64, SendError> {
-    let mut sent = pin!(send(core, channel, payload, headers, Arc::clone(stage)));
+    let mut sent = pin!(send(
+        core,
+        channel,
+        payload,
+        headers,
+        Arc::clone(stage),
+        turn
+    ));
     tokio::select! {
-        // The message takes its place in the order before the first wait.
         biased;
         sent = &mut sent => return sent,
         found = may_have_electors(core) => {
@@ -218,6 +231,7 @@ async fn send(
     payload: Bytes,
     headers: Headers,
     stage: Arc<Stage>,
+    turn: Turn<'_>,
 ) -> Result<u64, SendError> {
     let cost = core
         .electors()
@@ -242,6 +256,7 @@ async fn send(
     {
         return Err(NotSent::Closed(closed()).into());
     }
+    drop(turn);
     position.await.unwrap_or_else(|_| {
         if stage.withdraw() {
             Err(NotSent::Closed(closed()).into())

@@ -19,6 +19,7 @@ use crate::error::NotSent;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
+use crate::runtime::line::{Line, Turn};
 
 /// The bytes of messages that may wait, and the overhead of each.
 const WAITING_BYTES: usize = 16 << 20;
@@ -32,8 +33,8 @@ const EVICTIONS_LOGGED_EVERY: Duration = Duration::from_secs(600);
 pub(super) struct Unsent {
     task: OnceLock<mpsc::UnboundedSender<Outgoing>>,
     room: Arc<Semaphore>,
-    /// Held while a message waits for room, so that no later one passes it.
-    turn: tokio::sync::Mutex<()>,
+    /// The messages that wait for room, which no later one may pass.
+    line: Line,
 }
 
 /// Where a message is stored.
@@ -60,7 +61,7 @@ impl Default for Unsent {
         Unsent {
             task: OnceLock::new(),
             room: Arc::new(Semaphore::new(WAITING_BYTES)),
-            turn: tokio::sync::Mutex::new(()),
+            line: Line::default(),
         }
     }
 }
@@ -77,15 +78,13 @@ pub(super) async fn store(
     let began = Instant::now();
     let cost = (message.as_bytes().len() + MESSAGE_BYTES) as u32;
     let closed = || KeptError::from(NotSent::Closed(core.closed_reason()));
-    let turn = unsent.turn(core, deadline).await?;
-    let room = match Arc::clone(&unsent.room).try_acquire_many_owned(cost) {
-        Ok(room) => room,
-        Err(_) => {
-            let room = core.timeout_at(deadline, Arc::clone(&unsent.room).acquire_many_owned(cost));
-            Box::pin(room)
-                .await
-                .and_then(Result::ok)
-                .ok_or_else(crowded)?
+    let at_once = Arc::clone(&unsent.room).try_acquire_many_owned(cost);
+    let (room, turn) = match at_once.ok().filter(|_| unsent.line.is_empty()) {
+        Some(room) => (room, None),
+        None => {
+            let waited = core.timeout_at(deadline, unsent.wait_for_room(cost));
+            let (room, turn) = Box::pin(waited).await.flatten().ok_or_else(crowded)?;
+            (room, Some(turn))
         }
     };
     let task = unsent.task.get_or_init(|| {
@@ -111,17 +110,10 @@ pub(super) async fn store(
 }
 
 impl Unsent {
-    async fn turn(
-        &self,
-        core: &Core,
-        deadline: Instant,
-    ) -> Result<tokio::sync::MutexGuard<'_, ()>, KeptError> {
-        match self.turn.try_lock() {
-            Ok(turn) => Ok(turn),
-            Err(_) => Box::pin(core.timeout_at(deadline, self.turn.lock()))
-                .await
-                .ok_or_else(crowded),
-        }
+    async fn wait_for_room(&self, cost: u32) -> Option<(OwnedSemaphorePermit, Turn<'_>)> {
+        let turn = self.line.enter().await;
+        let room = Arc::clone(&self.room).acquire_many_owned(cost).await;
+        Some((room.ok()?, turn))
     }
 }
 

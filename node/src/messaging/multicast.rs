@@ -43,11 +43,14 @@ use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::on_demand::start_holder;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
+use crate::runtime::line::Turn;
 
 pub(crate) use outbox::{Content, Outbox, OutboxEntry, QueuedRequestAll};
 
 /// A multicast, to be awaited; see [`Channel::multicast`] and [`Channel::publish`].
 /// Cancel safe: if it is dropped before it resolved, nothing was sent. A payload above 64 KiB is cut short, unless its last chunk has left.
+///
+/// It takes its place in the channel's order when it is first polled. If it has to wait, the later ones wait behind it, so keep polling it or drop it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -99,21 +102,11 @@ impl<'a> Multicast<'a> {
         }
     }
 
-    /// Runs `send`, but a published message first waits while the node may not know its receivers yet.
-    fn once_informed<F, S>(&self, send: S) -> Pin<Box<dyn Future<Output = F::Output> + Send + 'a>>
-    where
-        S: FnOnce() -> F + Send + 'a,
-        F: Future + Send + 'a,
-    {
-        let shared = &self.channel.shared;
-        let must_wait = !self.needs_receiver && !shared.join_state.is_informed();
-        let timeout = self.timeout;
-        Box::pin(async move {
-            if must_wait {
-                shared.wait_until_informed(timeout).await;
-            }
-            send().await
-        })
+    fn waits(&self) -> Waits {
+        Waits {
+            timeout: self.timeout.or(self.channel.slow.deadline()),
+            for_mesh: !self.needs_receiver,
+        }
     }
 
     /// Explains a failure, or turns it into a success if no receiver is needed.
@@ -214,8 +207,10 @@ pub struct Multicasting<'a> {
 
 type SendBoxed<'a> = Pin<Box<dyn Future<Output = Result<Receipt, SendError>> + Send + 'a>>;
 
-type WaitForRoom<'a> =
-    Pin<Box<dyn Future<Output = Result<SemaphorePermit<'a>, NotSent>> + Send + 'a>>;
+type WaitForRoom<'a> = Pin<Box<dyn Future<Output = Result<Room<'a>, NotSent>> + Send + 'a>>;
+
+/// Room in an outbox, and the turn that lasts until the message is appended.
+type Room<'a> = (SemaphorePermit<'a>, Turn<'a>);
 
 impl Future for Multicasting<'_> {
     type Output = Result<Receipt, SendError>;
@@ -263,12 +258,19 @@ impl<'a> Multicasting<'a> {
         if bytes > max {
             return Poll::Ready(Ok(Step::Large));
         }
-        let room = match &mut self.room {
-            Some(room) => ready!(room.as_mut().poll(cx))?,
-            None => match try_reserve(shared, outbox, self.multicast.room_bytes()) {
-                Some(room) => room,
-                None => ready!(self.poll_wait(cx, outbox))?,
-            },
+        let at_once = if self.room.is_none() {
+            try_reserve(shared, outbox, self.multicast.room_bytes())
+        } else {
+            None
+        };
+        let mut _turn = None;
+        let room = match at_once {
+            Some(room) => room,
+            None => {
+                let (room, turn) = ready!(self.poll_wait(cx, outbox))?;
+                _turn = Some(turn);
+                room
+            }
         };
         let payload = self.multicast.payload()?;
         let key = &self.multicast.key;
@@ -288,61 +290,83 @@ impl<'a> Multicasting<'a> {
         let headers = self.multicast.checked_headers()?;
         let begin = || -> SendBoxed<'a> {
             let stream = MulticastStream::from_bytes(channel, payload.clone(), timeout);
-            let stream = stream.headers(headers);
-            self.multicast.once_informed(|| stream.run())
+            Box::pin(stream.headers(headers).run(self.multicast.waits().for_mesh))
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
 
     /// A pattern stands for roles that have outboxes of their own.
     fn poll_pattern(&mut self, cx: &mut Context<'_>) -> Poll<Result<Receipt, SendError>> {
-        let Multicast {
-            channel,
-            key,
-            timeout,
-            ..
-        } = &self.multicast;
+        let channel = self.multicast.channel;
         let payload = self.multicast.payload()?;
         let headers = self.multicast.checked_headers()?;
-        let channel = *channel;
-        let deadline = timeout.or(channel.slow.deadline());
         let begin = || -> SendBoxed<'a> {
             let bytes = payload.clone();
             let headers = headers.clone();
-            let key = key.clone();
+            let key = self.multicast.key.clone();
             let payload = Payload { bytes, headers };
-            let send = move || pattern::multicast(channel, payload, key, deadline.map(deadline_in));
-            self.multicast.once_informed(send)
+            let waits = self.multicast.waits();
+            Box::pin(pattern::multicast(channel, payload, key, waits))
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
 
-    /// Starts to wait for room.
+    /// Waits behind the earlier senders, and then for room.
     fn poll_wait(
         &mut self,
         cx: &mut Context<'_>,
         outbox: &'a Arc<Outbox>,
-    ) -> Poll<Result<SemaphorePermit<'a>, NotSent>> {
-        let Multicast {
-            channel, timeout, ..
-        } = &self.multicast;
-        let shared = &channel.shared;
-        let timeout = timeout.or(channel.slow.deadline());
-        let bytes = self.multicast.room_bytes();
-        let wait = move || reserve(shared, outbox, bytes, timeout.map(deadline_in));
-        let wait = self.multicast.once_informed(wait);
-        self.room.insert(wait).as_mut().poll(cx)
+    ) -> Poll<Result<Room<'a>, NotSent>> {
+        let begin = || -> WaitForRoom<'a> {
+            let shared = &self.multicast.channel.shared;
+            let bytes = self.multicast.room_bytes();
+            let waits = self.multicast.waits();
+            Box::pin(async move {
+                let (turn, deadline) = take_turn(shared, outbox, waits).await?;
+                Ok((reserve(shared, outbox, bytes, deadline).await?, turn))
+            })
+        };
+        self.room.get_or_insert_with(begin).as_mut().poll(cx)
     }
 }
 
-/// Reserves room without waiting, if the outbox is open and has some, and the role has enough holders.
+/// How long a send may wait, and for what besides room.
+#[derive(Clone, Copy)]
+pub(crate) struct Waits {
+    pub(crate) timeout: Option<Duration>,
+    /// Whether it waits while a node that has just started may not know the receivers. Its timeout then begins again.
+    pub(crate) for_mesh: bool,
+}
+
+/// Waits until the sends that began earlier are in the outbox, or have ended. Returns the deadline for the rest of the send too.
+pub(crate) async fn take_turn<'a>(
+    shared: &Shared,
+    outbox: &'a Outbox,
+    waits: Waits,
+) -> Result<(Turn<'a>, Option<Instant>), NotSent> {
+    let mut deadline = waits.timeout.map(deadline_in);
+    let turn = match deadline {
+        None => outbox.line.enter().await,
+        Some(deadline) => {
+            let turn = shared.timeout_at(deadline, outbox.line.enter()).await;
+            turn.ok_or(NotSent::TimedOut)?
+        }
+    };
+    if waits.for_mesh && !shared.join_state.is_informed() {
+        shared.wait_until_informed(waits.timeout).await;
+        deadline = waits.timeout.map(deadline_in);
+    }
+    Ok((turn, deadline))
+}
+
+/// Reserves room without waiting, if the outbox is open and has some, no earlier sender waits, and the role has enough holders.
 #[inline(always)]
 fn try_reserve<'a>(
     shared: &Shared,
     outbox: &'a Outbox,
     bytes: usize,
 ) -> Option<SemaphorePermit<'a>> {
-    if !outbox.is_open() || check_holders(shared, outbox).is_err() {
+    if !outbox.is_open() || !outbox.line.is_empty() || check_holders(shared, outbox).is_err() {
         return None;
     }
     outbox.try_reserve(bytes)

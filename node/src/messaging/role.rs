@@ -9,6 +9,7 @@ use rolecast_protocol::Holder;
 use crate::error::ClosedReason;
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
+use crate::runtime::line::Line;
 use crate::runtime::watch;
 
 /// A role that some handle sends to or waits for, with its holders as the driver last saw them.
@@ -22,6 +23,8 @@ pub(crate) struct Role {
     callable: AtomicUsize,
     /// Whether a task is asking a daemon to start a holder.
     pub(crate) is_starting: AtomicBool,
+    /// The messages in total order that could not be handed over at once.
+    pub(crate) ordered_line: Line,
     list: watch::Sender<Option<HolderList>>,
 }
 
@@ -79,6 +82,7 @@ impl Role {
             holders: AtomicUsize::new(NOT_FOLLOWED),
             callable: AtomicUsize::new(NOT_FOLLOWED),
             is_starting: AtomicBool::new(false),
+            ordered_line: Line::default(),
             list: watch::Sender::new(None),
         }
     }

@@ -31,6 +31,7 @@ pub(crate) use crate::messaging::headers::{Draft, header_getter, header_setters}
 use crate::messaging::inbox::{Arrival, Inbox, InboxQueue};
 use crate::messaging::on_demand::{ensure_holder, request_start};
 use crate::runtime::clock::Clock;
+use crate::runtime::line::Line;
 use crate::runtime::watch;
 
 /// A layer's handle on its node. Unlike a [`Node`], it does not keep the node running.
@@ -129,6 +130,12 @@ impl Channel {
             (Ok(_), Ok(outbox)) => outbox.role.callable_nodes(),
             _ => Vec::new(),
         }
+    }
+
+    /// Where this node's ordered messages to the role wait for each other.
+    pub(crate) fn ordered_line(&self) -> Result<&Line, RoleNameError> {
+        let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
+        Ok(&outbox.role.ordered_line)
     }
 
     /// The channel's role, or why its name is invalid.

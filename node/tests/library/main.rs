@@ -23,6 +23,7 @@ mod misuse;
 mod multicast;
 mod names;
 mod observe;
+mod order;
 mod outcomes;
 mod own_thread;
 mod patterns;

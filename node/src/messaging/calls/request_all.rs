@@ -19,9 +19,8 @@ use super::{CallSlot, CallState, CancelOnDrop, ResultSender};
 use crate::error::{NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, header_getters, header_setters};
-use crate::messaging::multicast::{Outbox, pattern, reserve};
+use crate::messaging::multicast::{Outbox, Waits, pattern, reserve, take_turn};
 use crate::node::shared::{CallPermit, Shared};
-use crate::runtime::clock::deadline_in;
 use crate::runtime::queue::Queue;
 
 /// A request to every holder, to be awaited; see [`Channel::request_all`].
@@ -89,14 +88,20 @@ impl<'a> RequestAll<'a> {
             bytes: self.payload?,
             headers: self.headers.get().map_err(NotSent::from)?.clone(),
         };
-        let deadline = deadline_in(self.timeout);
+        let waits = Waits {
+            timeout: Some(self.timeout),
+            for_mesh: false,
+        };
+        let (turn, deadline) = take_turn(shared, outbox, waits).await?;
+        let deadline = deadline.expect("it has a timeout");
         if outbox.role.name.is_pattern() {
-            return pattern::request_all(self.channel, payload, deadline).await;
+            return pattern::request_all(self.channel, payload, deadline, turn).await;
         }
         shared.check_payload(payload.bytes.len())?;
         let room = reserve(shared, outbox, payload.bytes.len(), Some(deadline)).await?;
         let permit = shared.begin_call()?;
         let pending = PendingRequestAll::begin(shared, outbox, payload, deadline, room, permit)?;
+        drop(turn);
         pending.sent(shared, deadline).await
     }
 }

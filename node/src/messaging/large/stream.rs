@@ -18,7 +18,7 @@ use crate::error::{CutShort, NotSent, SendError};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, header_setters};
 use crate::messaging::multicast::receipt::Receipt;
-use crate::messaging::multicast::{Outbox, reserve};
+use crate::messaging::multicast::{Outbox, Waits, reserve, take_turn};
 use crate::runtime::clock::deadline_in;
 
 /// A multicast whose payload is read while it is sent, to be awaited; see [`Channel::multicast_reader`] and [`Channel::multicast_stream`].
@@ -131,14 +131,18 @@ impl<'a> MulticastStream<'a> {
         MulticastStream { timeout, ..self }
     }
 
-    pub(crate) async fn run(mut self) -> Result<Receipt, SendError> {
-        let deadline = self.timeout.map(deadline_in);
+    pub(crate) async fn run(mut self, waits_for_mesh: bool) -> Result<Receipt, SendError> {
         let outbox = match &self.channel.outbox {
             Ok(outbox) => Arc::clone(outbox),
             Err(error) => return Err(NotSent::from(error.clone()).into()),
         };
-        let reserve_deadline = deadline.or(self.channel.slow.deadline().map(deadline_in));
         let headers = self.headers.get().map_err(NotSent::from)?.clone();
+        let waits = Waits {
+            timeout: self.timeout.or(self.channel.slow.deadline()),
+            for_mesh: waits_for_mesh,
+        };
+        let (turn, reserve_deadline) = take_turn(&self.channel.shared, &outbox, waits).await?;
+        let deadline = reserve_deadline.filter(|_| self.timeout.is_some());
         let begin = begin(
             self.channel,
             &outbox,
@@ -149,6 +153,7 @@ impl<'a> MulticastStream<'a> {
         let (upload, receipt) = within(self.channel, reserve_deadline, begin)
             .await
             .unwrap_or(Err(NotSent::TimedOut))?;
+        drop(turn);
         let chunk_timeout = self.channel.slow.deadline();
         let sending = Sending {
             channel: self.channel,
@@ -323,11 +328,10 @@ impl<'a> IntoFuture for MulticastStream<'a> {
         let channel = self.channel;
         Box::pin(async move {
             if self.needs_receiver {
-                let sent = self.run().await;
+                let sent = self.run(false).await;
                 return sent.map_err(|error| channel.shared.explain(error));
             }
-            channel.shared.wait_until_informed(self.timeout).await;
-            let sent = self.run().await;
+            let sent = self.run(true).await;
             sent.or_else(|error| Receipt::for_nobody(channel, error))
         })
     }

@@ -26,6 +26,7 @@ use crate::messaging::large::upload::{Announcement, Upload};
 use crate::messaging::role::Role;
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
+use crate::runtime::line::Line;
 
 /// The way to the driver for all channels with one role, mode and policy. It outlives the engine's flows.
 pub(crate) struct Outbox {
@@ -34,6 +35,8 @@ pub(crate) struct Outbox {
     pub(crate) policy: SlowMembers,
     /// The node's shared state, through which commands reach the driver.
     node: Weak<Shared>,
+    /// The senders that could not append their messages at once.
+    pub(crate) line: Line,
     room: Semaphore,
     /// One permit for each large payload that may be in flight.
     large_permits: Arc<Semaphore>,
@@ -97,6 +100,7 @@ impl Outbox {
             mode,
             policy,
             node,
+            line: Line::default(),
             room: Semaphore::new(CAPACITY_BYTES),
             large_permits: Arc::new(Semaphore::new(LARGE_OPEN_MAX)),
             large_waiters: AtomicUsize::new(0),

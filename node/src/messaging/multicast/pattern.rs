@@ -12,20 +12,21 @@ use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::receipt::Receipt;
-use super::{Outbox, check_key, reserve};
+use super::{Outbox, Waits, check_key, reserve, take_turn};
 use crate::error::{ClosedReason, NotSent, SendError, Unknown};
 use crate::messaging::calls::request_all::Answers;
 use crate::messaging::calls::request_all::PendingRequestAll;
 use crate::messaging::channel::Channel;
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
+use crate::runtime::line::Turn;
 
 /// Sends to all holders of all matching roles. If one role has no room in time, nothing is sent.
 pub(crate) async fn multicast(
     channel: &Channel,
     payload: Payload,
     key: Bytes,
-    deadline: Option<Instant>,
+    waits: Waits,
 ) -> Result<Receipt, SendError> {
     let shared = &channel.shared;
     check_key(&key)?;
@@ -35,6 +36,9 @@ pub(crate) async fn multicast(
         return Err(NotSent::TooLarge { bytes, max }.into());
     }
     let bytes = bytes + key.len() + payload.headers.encoded().len();
+    let own = channel.outbox.as_ref();
+    let own = own.map_err(|error| NotSent::from(error.clone()))?;
+    let (_turn, deadline) = take_turn(shared, own, waits).await?;
     let outboxes = outboxes_with_room(channel, bytes, deadline).await?;
     let reservations = reserve_all(channel, &outboxes, bytes, deadline).await?;
     let mut receipts = Vec::with_capacity(reservations.len());
@@ -58,6 +62,7 @@ pub(crate) async fn request_all(
     channel: &Channel,
     payload: Payload,
     deadline: Instant,
+    turn: Turn<'_>,
 ) -> Result<Answers, SendError> {
     let shared = &channel.shared;
     shared.check_payload(payload.bytes.len())?;
@@ -76,6 +81,7 @@ pub(crate) async fn request_all(
             Err(_) => return Err(Unknown::Closed(shared.closed_reason()).into()),
         }
     }
+    drop(turn);
     let mut all = Vec::new();
     let mut failure = None::<SendError>;
     for pending in pending {

@@ -197,7 +197,8 @@ impl Channel {
             start_holder_soon(&self.shared, &outbox.role);
         }
         check_holders(&self.shared, outbox).map_err(not_sent)?;
-        let Some(room) = outbox.try_reserve(payload.len() + key.len()) else {
+        let room = outbox.try_reserve(payload.len() + key.len());
+        let Some(room) = room.filter(|_| outbox.line.is_empty()) else {
             return Err(TrySendError::Full {
                 slowest: outbox.slowest(),
                 payload,
