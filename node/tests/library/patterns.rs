@@ -282,3 +282,26 @@ async fn a_subscriber_gets_the_ordered_messages_of_old_and_new_roles() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_request_to_a_pattern_names_the_holder_of_a_stalled_role() {
+    within(async {
+        let mesh = narrow_mesh().await;
+        let _stalled = mesh[1].register("shard:2").await.unwrap();
+        let healthy = mesh[1].register("shard:1").await.unwrap();
+        healthy.announced().await.unwrap();
+        answer(healthy, |_| b"17".to_vec());
+        let updates = mesh[0].channel("shard:2");
+        for _ in 0..3 {
+            updates.multicast(vec![0; 50_000]).await.unwrap();
+        }
+        let shards = mesh[0].channel("shard:*");
+        let asking = shards.request_all("count").timeout(Duration::from_secs(1));
+        let answers = asking.await.unwrap();
+        assert_eq!(answers.holders(), 2);
+        let answers = answers.collect().await;
+        assert_eq!(answers.len(), 2);
+        assert!(answers.iter().any(|answer| answer.result.is_err()));
+    })
+    .await;
+}

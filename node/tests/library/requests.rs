@@ -301,3 +301,26 @@ async fn a_request_that_is_larger_than_an_inbox_finds_an_empty_one() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn the_first_request_of_a_node_waits_for_its_mesh() {
+    within(async {
+        let secret = rolecast::MeshSecret::generate();
+        let service = crate::mesh::builder(&secret).start().await.unwrap();
+        crate::mesh::answer(service.register("time").await.unwrap(), |_| {
+            b"noon".to_vec()
+        });
+        let client = || {
+            crate::mesh::builder(&secret)
+                .seeds([service.addr()])
+                .start()
+        };
+        let first = client().await.unwrap();
+        let reply = first.channel("time").request("now?").await.unwrap();
+        assert_eq!(reply.payload, "noon");
+        let second = client().await.unwrap();
+        let answers = second.channel("time").request_all("now?").await.unwrap();
+        assert_eq!(answers.holders(), 1);
+    })
+    .await;
+}

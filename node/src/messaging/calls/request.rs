@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, RoleName};
+use rolecast_membership::{Epoch, INTERNAL_PREFIX, NodeId, RoleName};
 use rolecast_protocol::{
     Answer as EngineAnswer, CallId, CallKind, Headers, Origin, Payload, Pick, Refusal, Target,
 };
@@ -337,6 +337,8 @@ impl<'a> OneCall<'a> {
             Box::pin(replace_retiring(self.channel, call.role, call.deadline)).await;
         }
         let mut is_retry = false;
+        let mut awaits_mesh = !shared.join_state.is_informed()
+            && !call.role.name.as_str().starts_with(INTERNAL_PREFIX);
         loop {
             let ended = if self.idempotent {
                 Box::pin(call.repeat()).await
@@ -347,6 +349,11 @@ impl<'a> OneCall<'a> {
                 Err(error) => Box::new(error),
                 answered => return answered,
             };
+            if is_no_holder_error(&error) && std::mem::take(&mut awaits_mesh) {
+                let left = call.deadline.saturating_duration_since(Instant::now());
+                Box::pin(shared.wait_until_informed(Some(left))).await;
+                continue;
+            }
             if !is_no_holder_error(&error) || !Box::pin(call.await_retry(is_retry)).await {
                 return Err(shared.explain(*error));
             }

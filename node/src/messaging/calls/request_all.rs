@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use rolecast_membership::NodeId;
+use rolecast_membership::{INTERNAL_PREFIX, NodeId};
 use rolecast_protocol::{Headers, Payload};
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
@@ -90,7 +90,7 @@ impl<'a> RequestAll<'a> {
         };
         let waits = Waits {
             timeout: Some(self.timeout),
-            for_mesh: false,
+            for_mesh: !outbox.role.name.as_str().starts_with(INTERNAL_PREFIX),
         };
         let (turn, deadline) = take_turn(shared, outbox, waits).await?;
         let deadline = deadline.expect("it has a timeout");
@@ -267,6 +267,16 @@ impl Answers {
             answers.push(answer);
         }
         answers
+    }
+
+    /// Adds a holder to which the request has failed.
+    pub(crate) fn add_failure(&mut self, node: NodeId, why: NoAnswer) {
+        self.holders += 1;
+        self.taken.push_back(Answer {
+            node,
+            result: Err(why),
+            headers: Headers::new(),
+        });
     }
 
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Option<Answer>> {

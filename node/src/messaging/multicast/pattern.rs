@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::receipt::Receipt;
 use super::{Outbox, Waits, check_key, reserve, take_turn};
-use crate::error::{ClosedReason, NotSent, SendError, Unknown};
+use crate::error::{ClosedReason, NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::calls::request_all::Answers;
 use crate::messaging::calls::request_all::PendingRequestAll;
 use crate::messaging::channel::Channel;
@@ -75,7 +75,7 @@ pub(crate) async fn request_all(
     let mut pending = Vec::with_capacity(reservations.len());
     for ((outbox, room), permit) in reservations.into_iter().zip(permits) {
         match PendingRequestAll::begin(shared, outbox, payload.clone(), deadline, room, permit) {
-            Ok(asked) => pending.push(asked),
+            Ok(asked) => pending.push((outbox, asked)),
             Err(why) if pending.is_empty() => return Err(why.into()),
             // The others may have gone out before the node was closed.
             Err(_) => return Err(Unknown::Closed(shared.closed_reason()).into()),
@@ -84,15 +84,29 @@ pub(crate) async fn request_all(
     drop(turn);
     let mut all = Vec::new();
     let mut failure = None::<SendError>;
-    for pending in pending {
+    let mut unanswered = Vec::new();
+    for (outbox, pending) in pending {
         match pending.sent(shared, deadline).await {
             Ok(answers) => all.push(answers),
             // That role has lost its holders, or had no room in time; other roles may have answered.
-            Err(why) => failure = Some(why),
+            Err(error) => {
+                let why = match error {
+                    SendError::Unknown(why) => NoAnswer::Unknown(why),
+                    _ => NoAnswer::NotSent,
+                };
+                let holders = outbox.role.callable_nodes().into_iter();
+                unanswered.extend(holders.map(|node| (node, why)));
+                failure.take_if(|earlier| !earlier.may_have_arrived());
+                failure.get_or_insert(error);
+            }
         }
     }
     let none = || no_holder(channel).into();
-    Answers::merge(all).ok_or_else(|| failure.unwrap_or_else(none))
+    let mut answers = Answers::merge(all).ok_or_else(|| failure.unwrap_or_else(none))?;
+    for (node, why) in unanswered {
+        answers.add_failure(node, why);
+    }
+    Ok(answers)
 }
 
 /// The outboxes of the roles that the channel's pattern stands for.
