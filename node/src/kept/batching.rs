@@ -89,7 +89,7 @@ pub(super) async fn store(
     };
     let task = unsent.task.get_or_init(|| {
         let (sender, receiver) = mpsc::unbounded_channel();
-        core.spawn(run(core.clone(), receiver));
+        core.spawn_without_span(run(core.clone(), receiver));
         sender
     });
     let (done, placed) = oneshot::channel();

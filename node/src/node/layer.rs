@@ -198,6 +198,11 @@ impl Core {
         self.0.spawn(task);
     }
 
+    /// The same for a task that outlives its caller's tracing span.
+    pub(crate) fn spawn_without_span(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.spawn_without_span(task);
+    }
+
     /// Bounds a wait, also outside of a runtime; `None` on timeout.
     pub(crate) fn timeout_at<T>(
         &self,

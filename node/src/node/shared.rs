@@ -194,6 +194,13 @@ impl Shared {
         }
     }
 
+    /// The same for a task that serves later callers too, and so must not keep the present one's span open.
+    pub(crate) fn spawn_without_span(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(Spawner(tasks)) = self.executor.tasks.get() {
+            tasks.spawn(task);
+        }
+    }
+
     /// Bounds a wait; `None` on timeout.
     ///
     /// The timer runs in the caller's runtime or, if there is none, in the node's own.

@@ -394,3 +394,24 @@ async fn what_cannot_be_kept_is_refused_with_its_cause() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn the_first_send_leaves_no_span_open() {
+    use tracing::Instrument as _;
+    use tracing_subscriber::layer::{Identity, SubscriberExt as _};
+    use tracing_subscriber::registry::{LookupSpan as _, Registry};
+
+    within(async {
+        let node = crate::mesh::mesh(1).await.remove(0);
+        let dispatch = tracing::Dispatch::new(Registry::default().with(Identity::new()));
+        let _default = tracing::dispatcher::set_default(&dispatch);
+        let span = tracing::error_span!("request");
+        let id = span.id().unwrap();
+        let orders = node.channel("orders").keep(Duration::from_secs(1));
+        let send = orders.multicast("shoes").timeout(Duration::from_millis(1));
+        send.into_future().instrument(span).await.unwrap_err();
+        let registry = dispatch.downcast_ref::<Registry>().unwrap();
+        assert!(registry.span(&id).is_none());
+    })
+    .await;
+}
