@@ -312,6 +312,15 @@ pub enum ReplyError {
     /// A header is invalid, or there are too many.
     #[error(transparent)]
     Header(#[from] HeaderError),
+    /// The value leaves a field out, as `skip_serializing_if` does, and its receiver would read another value.
+    #[error("the value leaves out its field `{field}`, {SKIPPED_FIELD}")]
+    SkippedField {
+        /// The field's name.
+        field: &'static str,
+    },
+    /// The value nests deeper than a receiver decodes.
+    #[error("the value nests deeper than {DEPTH_MAX} levels")]
+    TooDeep,
 }
 
 /// This process may not use the role: its credential lacks the right, or its daemon has restricted it with `may`.
@@ -353,6 +362,11 @@ fn refusal_text(refusal: Refusal) -> &'static str {
         Refusal::Dropped => "its program dropped the message without a reply",
     }
 }
+
+/// How deeply a value in postcard may nest. Each struct, collection, `Some` and enum variant with data is a level.
+pub(crate) const DEPTH_MAX: usize = 256;
+const SKIPPED_FIELD: &str =
+    "which postcard cannot express: remove `skip_serializing_if`, or send JSON with `.json()`";
 
 /// Says that a node holds a role, in the words of the program that has asked for it.
 fn already_held(role: &str) -> String {

@@ -5,7 +5,7 @@ use std::io;
 use rolecast_membership::{NodeId, RoleNameError};
 use rolecast_protocol::{CallError, HeaderError, MulticastError, OpenFlowError, Refusal};
 
-use super::{ClosedReason, Forbidden, refusal_text};
+use super::{ClosedReason, DEPTH_MAX, Forbidden, SKIPPED_FIELD, refusal_text};
 use super::{JoinError, NO_ELECTORS};
 
 /// Why a message was not sent, or is not known to have arrived.
@@ -231,6 +231,15 @@ pub enum NotSent {
         /// The bound.
         max: usize,
     },
+    /// The value leaves a field out, as `skip_serializing_if` does, and its receiver would read another value.
+    #[error("the value leaves out its field `{field}`, {SKIPPED_FIELD}")]
+    SkippedField {
+        /// The field's name.
+        field: &'static str,
+    },
+    /// The value nests deeper than a receiver decodes.
+    #[error("the value nests deeper than {DEPTH_MAX} levels")]
+    TooDeep,
 }
 
 impl From<Forbidden> for NotSent {

@@ -1,5 +1,8 @@
 //! How values become payloads, and which header says so.
 
+mod reading;
+mod writing;
+
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -7,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::Headers;
-use crate::error::{NotSent, ReplyError};
+use crate::error::{DEPTH_MAX, NotSent, ReplyError};
 use crate::messaging::headers::CONTENT_TYPE;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +35,8 @@ enum Why {
     #[cfg(feature = "json")]
     #[error("{0}")]
     MalformedJson(String),
+    #[error("it nests deeper than {DEPTH_MAX} levels")]
+    TooDeep,
     #[error("{0} bytes are left over, as when the sender knows more fields")]
     LeftOver(usize),
     #[error("its content-type is {0:?}, and this receiver reads {1}")]
@@ -41,6 +46,8 @@ enum Why {
 /// A value that cannot be encoded.
 pub(super) enum EncodeError {
     Postcard(postcard::Error),
+    SkippedField(&'static str),
+    TooDeep,
     #[cfg(feature = "json")]
     Json(String),
 }
@@ -57,7 +64,7 @@ impl Encoding {
 
     pub(super) fn encode<T: Serialize>(self, value: &T) -> Result<Bytes, EncodeError> {
         let encoded = match self {
-            Encoding::Postcard => postcard::to_stdvec(value).map_err(EncodeError::Postcard),
+            Encoding::Postcard => writing::to_vec(value),
             #[cfg(feature = "json")]
             Encoding::Json => {
                 serde_json::to_vec(value).map_err(|error| EncodeError::Json(error.to_string()))
@@ -81,7 +88,6 @@ impl Encoding {
         }
     }
 
-    /// A value must use up all of the payload: left-over bytes mean another type.
     pub(super) fn decode<T: DeserializeOwned>(
         self,
         payload: &[u8],
@@ -91,11 +97,7 @@ impl Encoding {
             (_, Some(other)) if !self.may_read(other) => {
                 Err(Why::OtherEncoding(other.to_owned(), self.name()))
             }
-            (Encoding::Postcard, _) => match postcard::take_from_bytes(payload) {
-                Ok((value, [])) => Ok(value),
-                Ok((_, rest)) => Err(Why::LeftOver(rest.len())),
-                Err(error) => Err(Why::Malformed(error)),
-            },
+            (Encoding::Postcard, _) => reading::from_bytes(payload),
             #[cfg(feature = "json")]
             (Encoding::Json, _) => {
                 // A function in Python that returns nothing has an empty result.
@@ -139,6 +141,8 @@ impl From<EncodeError> for NotSent {
     fn from(error: EncodeError) -> Self {
         match error {
             EncodeError::Postcard(error) => NotSent::Encode(error),
+            EncodeError::SkippedField(field) => NotSent::SkippedField { field },
+            EncodeError::TooDeep => NotSent::TooDeep,
             #[cfg(feature = "json")]
             EncodeError::Json(reason) => NotSent::EncodeJson(reason),
         }
@@ -149,6 +153,8 @@ impl From<EncodeError> for ReplyError {
     fn from(error: EncodeError) -> Self {
         match error {
             EncodeError::Postcard(error) => ReplyError::Encode(error),
+            EncodeError::SkippedField(field) => ReplyError::SkippedField { field },
+            EncodeError::TooDeep => ReplyError::TooDeep,
             #[cfg(feature = "json")]
             EncodeError::Json(reason) => ReplyError::EncodeJson(reason),
         }

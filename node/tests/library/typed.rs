@@ -217,3 +217,67 @@ async fn holders_that_begin_with_different_large_values_do_not_wait_for_each_oth
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_value_that_leaves_a_field_out_is_not_sent() {
+    #[derive(Serialize)]
+    struct Order {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        discount: Option<u32>,
+        quantity: u32,
+    }
+
+    within(async {
+        let node = mesh(1).await.remove(0);
+        let orders = node.channel_of::<Vec<Order>>("orders");
+        let order = |discount| {
+            vec![Order {
+                discount,
+                quantity: 1,
+            }]
+        };
+        orders.publish(&order(Some(5))).await.unwrap();
+        let error = orders.publish(&order(None)).await.unwrap_err();
+        let field = "discount";
+        assert_eq!(error, SendError::NotSent(NotSent::SkippedField { field }));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn senders_and_receivers_have_the_same_limit_for_nesting() {
+    /// Every variant but the first adds one level.
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Tree {
+        Leaf,
+        Newtype(Box<Tree>),
+        Tuple(Box<Tree>, ()),
+        Struct { child: Box<Tree> },
+    }
+
+    within(async {
+        let node = mesh(1).await.remove(0);
+        let mut inbox = node.register_of::<Tree>("trees").await.unwrap();
+        let trees = node.channel_of::<Tree>("trees");
+        let wraps = [
+            Tree::Newtype,
+            |child| Tree::Tuple(child, ()),
+            |child| Tree::Struct { child },
+        ];
+        for (variant, wrap) in (1..).zip(wraps) {
+            let nested = |depth| (0..depth).fold(Tree::Leaf, |tree, _| wrap(Box::new(tree)));
+            trees.multicast(&nested(256)).await.unwrap();
+            let message = inbox.next().await.and_then(TypedItem::into_message);
+            assert_eq!(message.unwrap().value, nested(256));
+            let error = trees.multicast(&nested(257)).await.unwrap_err();
+            assert_eq!(error, SendError::NotSent(NotSent::TooDeep));
+            let payload = [vec![variant; 257], vec![0]].concat();
+            trees.untyped().multicast(payload).await.unwrap();
+            let Some(TypedItem::Undecodable { error, .. }) = inbox.next().await else {
+                panic!("257 levels are decoded");
+            };
+            assert!(error.to_string().contains("deeper than 256"), "{error}");
+        }
+    })
+    .await;
+}
