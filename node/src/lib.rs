@@ -141,5 +141,5 @@ pub use rolecast_transport::{
 pub use typed::{
     DecodeError, TypedAnswer, TypedAnswers, TypedChannel, TypedInbox, TypedItem, TypedJob,
     TypedJobError, TypedKeptChannel, TypedMessage, TypedNoAnswer, TypedQueue, TypedReply,
-    TypedRequest, TypedRequestAll, TypedRequestError, TypedSubmit, TypedWorker,
+    TypedRequest, TypedRequestAll, TypedRequestError, TypedSubmit, TypedTotalOrder, TypedWorker,
 };

@@ -18,7 +18,7 @@ use self::encoding::Encoding;
 use crate::Node;
 use crate::error::RegisterError;
 
-pub use channel::{TypedChannel, TypedKeptChannel};
+pub use channel::{TypedChannel, TypedKeptChannel, TypedTotalOrder};
 pub use encoding::DecodeError;
 pub use inbox::{TypedInbox, TypedItem, TypedMessage};
 pub use queue::{TypedJob, TypedJobError, TypedQueue, TypedSubmit, TypedWorker};

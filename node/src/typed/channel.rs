@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 use super::Encoding;
 use super::request::{TypedRequest, TypedRequestAll};
 use crate::{
-    Anycast, Channel, KeptChannel, KeptMulticast, Multicast, NotSent, Request, RequestAll,
-    WaitForHolders,
+    Anycast, Channel, KeptChannel, KeptMulticast, Multicast, NotSent, OrderedMulticast, Request,
+    RequestAll, TotalOrder, WaitForHolders,
 };
 
 /// A [`Channel`] for values of type `T`.
@@ -39,6 +39,16 @@ impl<T: Serialize> TypedChannel<T> {
     pub fn keep(self, time_to_live: Duration) -> TypedKeptChannel<T> {
         TypedKeptChannel {
             channel: self.channel.keep(time_to_live),
+            encoding: self.encoding,
+            marker: PhantomData,
+        }
+    }
+
+    /// A channel with one order for the values of all senders; see [`Channel::total_order`].
+    #[must_use]
+    pub fn total_order(self) -> TypedTotalOrder<T> {
+        TypedTotalOrder {
+            channel: self.channel.total_order(),
             encoding: self.encoding,
             marker: PhantomData,
         }
@@ -157,6 +167,39 @@ impl<T: Serialize> TypedChannel<T> {
             encoding: self.encoding,
             marker: PhantomData,
         }
+    }
+}
+
+/// A [`TotalOrder`] for values of type `T`.
+pub struct TypedTotalOrder<T> {
+    channel: TotalOrder,
+    encoding: Encoding,
+    marker: PhantomData<fn(&T)>,
+}
+
+impl<T: Serialize> TypedTotalOrder<T> {
+    /// Encodes a value, which is sent when the result is awaited; see [`TotalOrder::multicast`].
+    ///
+    /// # Errors
+    /// The value cannot be encoded.
+    pub fn multicast(&self, value: &T) -> Result<OrderedMulticast<'_>, NotSent> {
+        let message = self.channel.multicast(self.encoding.encode(value)?);
+        Ok(message.encoded_as(self.encoding.headers()))
+    }
+}
+
+impl<T> Clone for TypedTotalOrder<T> {
+    fn clone(&self) -> Self {
+        TypedTotalOrder {
+            channel: self.channel.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<T> fmt::Debug for TypedTotalOrder<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.channel.fmt(f)
     }
 }
 

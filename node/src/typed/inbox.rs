@@ -239,6 +239,20 @@ impl<T: DeserializeOwned> TypedInbox<T> {
         self.inbox.item_role()
     }
 
+    /// As [`Inbox::announced`].
+    /// Cancel safe: it only waits.
+    ///
+    /// # Errors
+    /// As [`Inbox::announced`].
+    pub fn announced(&self) -> impl Future<Output = Result<(), ClosedReason>> + Send + use<T> {
+        self.inbox.announced()
+    }
+
+    /// As [`Inbox::set_ready`].
+    pub fn set_ready(&self, is_ready: bool) {
+        self.inbox.set_ready(is_ready);
+    }
+
     /// As [`Inbox::unregister`].
     /// Cancel safe: the role is given up even if the future is dropped.
     ///

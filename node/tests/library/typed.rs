@@ -281,3 +281,21 @@ async fn senders_and_receivers_have_the_same_limit_for_nesting() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn values_are_sent_in_total_order_and_their_messages_are_cloned() {
+    within(async {
+        let node = crate::mesh::builder(&rolecast::MeshSecret::generate()).elector(1, 1);
+        let node = node.start().await.unwrap();
+        let mut inbox = node.register_of::<u32>("ledger").await.unwrap();
+        inbox.announced().await.unwrap();
+        let ledger = node.channel_of::<u32>("ledger").total_order();
+        let receipt = ledger.multicast(&5).unwrap().await.unwrap();
+        let message = inbox.next().await.and_then(TypedItem::into_message);
+        let (value, message) = message.unwrap().into_parts();
+        let clone = message.try_clone().unwrap();
+        assert_eq!((value, clone.position()), (5, Some(receipt.position())));
+        assert_eq!(clone.payload().as_ptr(), message.payload().as_ptr());
+    })
+    .await;
+}

@@ -148,6 +148,17 @@ impl Message {
         (self.payload, self.responder)
     }
 
+    /// Another handle on the same message, without a copy of its payload; `None` for a request, which has only one reply.
+    #[must_use]
+    pub fn try_clone(&self) -> Option<Message> {
+        self.responder.is_none().then(|| Message {
+            payload: self.payload.clone(),
+            source: Arc::clone(&self.source),
+            seq: self.seq,
+            responder: None,
+        })
+    }
+
     /// The node that sent it.
     #[must_use]
     pub fn origin(&self) -> NodeId {
