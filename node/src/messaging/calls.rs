@@ -8,7 +8,9 @@
 //! | `request.rs` | calls to one holder: requests, anycasts and unicasts |
 //! | `request_all.rs` | requests to every holder, and the stream of their answers |
 //! | `responder.rs` | the holder's side: replying to a request |
+//! | `cancelled.rs` | the received requests that no sender awaits |
 
+pub(crate) mod cancelled;
 pub(crate) mod request;
 pub(crate) mod request_all;
 pub(crate) mod responder;

@@ -144,6 +144,7 @@ impl Driver {
             .take_up(now, RoleName::everyone())
             .expect("a node that holds nothing can take up a role");
         let counters = Counters::new(shared.id);
+        let calls = Calls::new(Arc::clone(&shared.cancelled_requests));
         network
             .witnessed
             .saw(&engine, || Sight::Started { everyone });
@@ -163,7 +164,7 @@ impl Driver {
             flows: Flows::default(),
             blocked: Blocked::default(),
             uploads: Uploads::default(),
-            calls: Calls::default(),
+            calls,
             incarnations: IncarnationWatches::default(),
             dials: Dials::default(),
             access: Access::default(),

@@ -23,6 +23,7 @@ use super::driver::command::Command;
 use super::driver::work::OtherWork;
 use super::layer::Layers;
 use crate::error::{ClosedReason, NotSent};
+use crate::messaging::calls::cancelled::CancelledRequests;
 use crate::messaging::large::upload::Upload;
 use crate::messaging::multicast::Outbox;
 use crate::messaging::multicast::opening::Openings;
@@ -50,6 +51,7 @@ pub(crate) struct Shared {
     pub(crate) startable: Startable,
     pub(crate) openings: Openings,
     pub(crate) other_work: OtherWork,
+    pub(crate) cancelled_requests: Arc<CancelledRequests>,
     /// Whether the log has a warning that the program dropped a large payload unread.
     pub(crate) warned_of_unread_payload: AtomicBool,
     pub(crate) layers: Layers,
@@ -162,6 +164,7 @@ impl Shared {
             startable: Startable::default(),
             openings: Openings::default(),
             other_work: OtherWork::default(),
+            cancelled_requests: Arc::default(),
             warned_of_unread_payload: AtomicBool::new(false),
             layers,
         })

@@ -134,6 +134,12 @@ impl<T> TypedMessage<T> {
         replying.encoded_as(self.encoding.headers()).await
     }
 
+    /// As [`Message::is_cancelled`].
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.message.is_cancelled()
+    }
+
     /// As [`Message::cancelled`].
     /// Cancel safe.
     pub async fn cancelled(&self) {

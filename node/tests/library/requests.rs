@@ -324,3 +324,21 @@ async fn the_first_request_of_a_node_waits_for_its_mesh() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_request_that_timed_out_in_the_inbox_is_known_as_cancelled() {
+    within(async {
+        let mesh = mesh(2).await;
+        let mut inbox = register_on(&mesh, &[1], "render").await.remove(0);
+        let render = mesh[0].channel("render");
+        let asking = render.request("late").timeout(Duration::from_millis(300));
+        asking.await.unwrap_err();
+        // This follows the cancellation in the same session.
+        render.anycast("next").timeout(LONG).await.unwrap();
+        let late = message(&mut inbox).await;
+        assert_eq!(late.is_cancelled(), late.payload() == "late");
+        let is_told_at_once = futures_util::FutureExt::now_or_never(late.cancelled());
+        assert_eq!(is_told_at_once.is_some(), late.is_cancelled());
+    })
+    .await;
+}

@@ -144,10 +144,22 @@ impl Responder {
     /// # }
     /// ```
     pub async fn cancelled(&self) {
+        if self.is_cancelled() {
+            return;
+        }
         // A closed node answers no requests.
         if let Some(cancelled) = self.on_cancel() {
             let _ = cancelled.await;
         }
+    }
+
+    /// Whether this node knows that the answer is no longer awaited, for example because the request has timed out.
+    ///
+    /// Check it before expensive work on a request that may have waited.
+    #[must_use]
+    #[inline]
+    pub fn is_cancelled(&self) -> bool {
+        self.source.shared().cancelled_requests.contains(&self.to())
     }
 
     /// A receiver that fires when the request is cancelled or answered; `None` if the node is closed.

@@ -243,6 +243,13 @@ impl Message {
         }
     }
 
+    /// As [`Responder::is_cancelled`]; false for a message that is not a request.
+    #[must_use]
+    #[inline]
+    pub fn is_cancelled(&self) -> bool {
+        self.responder.as_ref().is_some_and(Responder::is_cancelled)
+    }
+
     /// As [`Responder::cancelled`].
     ///
     /// Never resolves for a message that is not a request.

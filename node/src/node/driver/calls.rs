@@ -2,6 +2,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use super::Driver;
 use super::command::Reply;
 use super::shutdown::Phase;
 use crate::error::{ClosedReason, NoAnswer, NotSent, ReplyError, Unknown};
+use crate::messaging::calls::cancelled::CancelledRequests;
 use crate::messaging::calls::request_all::Answer;
 use crate::messaging::calls::{CallResult, CallSlot, ResultSender};
 use crate::node::simulation::Sight;
@@ -32,13 +34,19 @@ pub(super) struct Calls {
     watched: BTreeMap<ReplyTo, Vec<oneshot::Sender<()>>>,
     /// Replies that wait for room on the route to each caller, in order. No list is empty.
     waiting: BTreeMap<NodeId, VecDeque<Reply>>,
-    /// The requests that were cancelled, and that the program has not ended yet.
-    abandoned: BTreeSet<ReplyTo>,
+    abandoned: Arc<CancelledRequests>,
     /// The requests that the program has ended in this turn, after the engine had cancelled them and before it said so.
     pub(super) ended_early: BTreeSet<ReplyTo>,
 }
 
 impl Calls {
+    pub(super) fn new(abandoned: Arc<CancelledRequests>) -> Self {
+        Calls {
+            abandoned,
+            ..Calls::default()
+        }
+    }
+
     /// Whether further commands will probably follow these at once: each call or answer wakes a task, which mostly replies or calls again.
     pub(super) fn expects_more(&mut self, commands: usize) -> bool {
         commands > 0 && (commands as u64) < std::mem::take(&mut self.arrivals)
@@ -46,11 +54,11 @@ impl Calls {
 
     /// The caller has stopped waiting for the answer to this request.
     pub(super) fn cancelled(&mut self, to: ReplyTo) {
-        for done in self.watched.remove(&to).into_iter().flatten() {
-            let _ = done.send(());
-        }
         if !self.ended_early.remove(&to) {
             self.abandoned.insert(to);
+        }
+        for done in self.watched.remove(&to).into_iter().flatten() {
+            let _ = done.send(());
         }
         let Entry::Occupied(mut waiting) = self.waiting.entry(to.origin.node) else {
             return;
@@ -346,7 +354,7 @@ mod tests {
         });
         let mut calls = Calls::default();
         calls.cancelled(first);
-        assert_eq!(calls.abandoned.len(), 1);
+        assert!(calls.abandoned.contains(&first));
         calls.on_ended(first, true);
         calls.on_ended(second, true);
         calls.cancelled(second);
