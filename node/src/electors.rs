@@ -10,6 +10,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `unique.rs` | the API of roles with one owner |
+//! | `lock.rs` | the API of locks |
 //! | `total_order.rs` | the API of totally ordered multicasts |
 //! | `info.rs` | the API that lists the electors |
 //! | `owners.rs` | the API that lists the owners |
@@ -29,6 +30,7 @@ mod agent;
 mod feeds;
 pub(crate) mod info;
 mod local;
+pub(crate) mod lock;
 mod orders;
 pub(crate) mod owners;
 mod queries;

@@ -196,6 +196,9 @@ pub enum RegisterError {
         /// The member.
         node: NodeId,
     },
+    /// The electors refuse a further claim.
+    #[error("the mesh has 65,536 claims already; each lock and each worker of a queue counts")]
+    TooManyClaims,
 }
 
 impl RegisterError {

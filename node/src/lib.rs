@@ -76,6 +76,7 @@ mod typed;
 
 pub use bytes::Bytes;
 pub use electors::info::{ElectorInfo, ElectorState, OwnElector};
+pub use electors::lock::{Lock, LockGuard};
 pub use electors::owners::{OwnerInfo, OwnersError};
 pub use electors::recovery::RecoverError;
 pub use electors::total_order::{

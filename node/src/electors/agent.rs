@@ -55,6 +55,8 @@ pub(crate) enum AgentCommand {
         events: Arc<LeaseEvents>,
         done: Option<oneshot::Sender<()>>,
     },
+    /// Report when the driver has been told to give up the roles of all claims that were released.
+    Settle(oneshot::Sender<()>),
     /// The program dropped the inbox of a role that the node owned under this lease.
     Requeue(Arc<Lease>),
     /// Put a message in total order.
@@ -100,6 +102,8 @@ pub(crate) struct Agent {
     queries: FutureSet<Replied>,
     /// Callers that wait until the electors confirm a release.
     releasing: Vec<oneshot::Sender<()>>,
+    /// Callers that wait until no granted role is being registered.
+    settling: Vec<oneshot::Sender<()>>,
     is_stopping: bool,
     limit_unlogged_until: Time,
 }
@@ -116,6 +120,7 @@ impl Agent {
             feeds: Feeds::default(),
             queries: FutureSet::new(),
             releasing: Vec::new(),
+            settling: Vec::new(),
             is_stopping: false,
             limit_unlogged_until: Time::ZERO,
         }
@@ -271,6 +276,7 @@ impl Agent {
                 }
                 self.releasing.extend(done);
             }
+            AgentCommand::Settle(done) => self.settling.push(done),
             AgentCommand::Requeue(lease) => self.claims.requeue(now, &lease),
             AgentCommand::Order(order) => self.orders.push(order),
             AgentCommand::Begin {
@@ -317,6 +323,12 @@ impl Agent {
         }
         while let Some(ask) = self.receiver.poll_query() {
             self.ask(Requester::Receiver, ask);
+        }
+        if self.claims.registering.is_empty() {
+            for done in self.settling.drain(..) {
+                // The caller may have gone.
+                let _ = done.send(());
+            }
         }
         if self.claims.are_done() {
             for done in self.releasing.drain(..) {
@@ -386,17 +398,27 @@ pub(crate) async fn ask(
 pub(crate) struct Claim {
     events: Arc<LeaseEvents>,
     lease: LeaseLength,
-    /// The role is not released when the node shuts down.
-    outlasts_node: bool,
+    kind: ClaimKind,
     owned: Option<HeldLease>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClaimKind {
+    /// Its owner holds the role, and waits for it again after a loss.
+    Role {
+        /// The role is not released when the node shuts down.
+        outlasts_node: bool,
+    },
+    /// Its owner holds no role, and the claim ends with its first lease.
+    Lock,
+}
+
 impl Claim {
-    pub(super) fn new(events: Arc<LeaseEvents>, lease: LeaseLength, outlasts_node: bool) -> Self {
+    pub(super) fn new(events: Arc<LeaseEvents>, lease: LeaseLength, kind: ClaimKind) -> Self {
         Claim {
             events,
             lease,
-            outlasts_node,
+            kind,
             owned: None,
         }
     }
@@ -552,7 +574,13 @@ impl Claims {
     fn release_all(&mut self, now: Time) {
         for (role, mut claim) in std::mem::take(&mut self.claims) {
             let owned = claim.owned.take();
-            let runs_out = claim.outlasts_node && owned.is_some();
+            let outlasts_node = matches!(
+                claim.kind,
+                ClaimKind::Role {
+                    outlasts_node: true
+                }
+            );
+            let runs_out = outlasts_node && owned.is_some();
             self.end(owned, LostReason::Closed);
             if !runs_out {
                 self.claimant(now, claim.lease).release(now, &role);
@@ -600,12 +628,19 @@ impl Claims {
             ClientEvent::Owner(grant) => self.on_granted(lease, grant),
             ClientEvent::Lost(grant) => {
                 let claim = self.claims.get_mut(&grant.role);
+                let is_lock = claim
+                    .as_ref()
+                    .is_some_and(|own| own.kind == ClaimKind::Lock);
                 let owned =
                     claim.and_then(|claim| claim.owned.take_if(|owned| owned.fence == grant.fence));
-                if owned.is_some() {
+                let is_lost = owned.is_some();
+                if is_lost {
                     tracing::warn!(role = %grant.role, fence = grant.fence, "this node has lost a role: its lease was not renewed");
                 }
                 self.end(owned, LostReason::Lease);
+                if is_lost && is_lock {
+                    self.release(self.core.clock().now_with_sleep(), &grant.role);
+                }
             }
             ClientEvent::Taken(grant) => {
                 if let Some(claim) = self.claims.get(&grant.role) {
@@ -624,7 +659,9 @@ impl Claims {
             }
             ClientEvent::Refused(role) => {
                 tracing::error!(%role, "the electors refuse this claim, because the mesh has 65,536 already; each lock and each worker of a queue counts");
-                self.claims.remove(&role);
+                if let Some(claim) = self.claims.remove(&role) {
+                    claim.events.note_refusal();
+                }
             }
             ClientEvent::LongLease(is_lease_accepted) => {
                 self.on_long_lease(lease, is_lease_accepted);
@@ -648,7 +685,7 @@ impl Claims {
         client.is_refused = !is_lease_accepted;
     }
 
-    /// Starts to register a granted role as `Node::register` would. Its inbox arrives in [`on_registered`](Self::on_registered).
+    /// Hands a lock to the program, or starts to register a granted role as `Node::register` would. Its inbox arrives in [`on_registered`](Self::on_registered).
     fn on_granted(&mut self, length: LeaseLength, grant: Grant) {
         let claim = self.claims.get_mut(&grant.role);
         let claim = claim.filter(|claim| claim.lease == length);
@@ -662,6 +699,10 @@ impl Claims {
             inbox: None,
             _owned: None,
         });
+        if claim.kind == ClaimKind::Lock {
+            let owner = OwnerState::new(&self.core, grant.role, None, grant.fence, lease);
+            return claim.events.push(Ownership::Owner(Arc::new(owner).into()));
+        }
         let core = self.core.clone();
         self.registering.push(async move {
             let inbox = register_role(
@@ -704,7 +745,8 @@ impl Claims {
         };
         tracing::info!(%role, fence = owned.fence, "this node owns a role");
         owned.inbox = Some(inbox.id());
-        let ownership = Arc::new(OwnerState::new(&self.core, inbox, owned.fence, lease));
+        let ownership = OwnerState::new(&self.core, role.base(), Some(inbox), owned.fence, lease);
+        let ownership = Arc::new(ownership);
         owned._owned = Some(Arc::clone(&ownership));
         events.push(Ownership::Owner(ownership.into()));
     }

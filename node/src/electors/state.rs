@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::agent::AgentCommand;
 use super::feeds::register_role;
 use super::local::{KeeperNeeds, LocalElector, OwnSeat};
+use super::lock::LockLines;
 use super::queries::wait_for_owner;
 use super::seat_of;
 use crate::error::{ClosedReason, RegisterError};
@@ -35,6 +36,7 @@ pub(crate) struct Electors {
     pub(super) agent: mpsc::UnboundedSender<AgentCommand>,
     /// The unique roles that the program has claimed.
     pub(super) claimed: tokio::sync::watch::Sender<Vec<RoleName>>,
+    pub(super) lock_lines: LockLines,
     /// The seats that are taken, one bit for each.
     seats: watch::Sender<u8>,
     /// Whether any seat was ever taken.
@@ -60,6 +62,7 @@ impl Electors {
             local: LocalElector::default(),
             agent,
             claimed: tokio::sync::watch::Sender::default(),
+            lock_lines: LockLines::default(),
             seats: watch::Sender::new(0),
             were_seen: AtomicBool::new(false),
             order_permits: Semaphore::new(ORDER_PERMITS_BYTES),

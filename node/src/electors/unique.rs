@@ -13,13 +13,13 @@ use rolecast_membership::{NodeId, Place, RoleName, RoleNameError, Time};
 use rolecast_quorum::LeaseLength;
 use tokio::sync::{mpsc, oneshot};
 
-use super::agent::{AgentCommand, Claim};
+use super::agent::{AgentCommand, Claim, ClaimKind};
 use super::queries::may_have_electors;
 use crate::error::RegisterError;
 use crate::node::layer::{Core, InboxLease};
 use crate::runtime::clock::{Clock, deadline_in};
 use crate::runtime::watch;
-use crate::{Inbox, Node};
+use crate::{Inbox, MemberInfo, Node};
 
 impl Node {
     /// Claims a role that has only one owner in the mesh.
@@ -142,12 +142,17 @@ impl RegisterUnique<'_> {
     async fn run(self) -> Result<UniqueRole, RegisterError> {
         let lease = self.lease.ok_or(RegisterError::LeaseOutOfRange)?;
         let core = &self.node.core();
-        let mut role = self.role?;
+        let mut role = self.role.clone()?;
         core.check_holding(&role)?;
-        let wanted = role.clone();
-        let members = self.node.members_with(move |_, role| *role == wanted).await;
-        let own = members.into_iter().find(|member| member.id == core.id());
-        let own = own.ok_or_else(|| RegisterError::Closed(core.closed_reason()))?;
+        let mut own = self.own_member(&role).await?;
+        if own.roles.contains(&role) {
+            // A claim that was just dropped gives its role up through the agent.
+            let (done, settled) = oneshot::channel();
+            // A closed node is noticed below.
+            let _ = core.electors().agent.send(AgentCommand::Settle(done));
+            let _ = settled.await;
+            own = self.own_member(&role).await?;
+        }
         if own.roles.contains(&role) {
             return Err(RegisterError::Held {
                 role: role.to_string(),
@@ -163,27 +168,41 @@ impl RegisterUnique<'_> {
         if !may_have_electors(core).await {
             return Err(RegisterError::NoElectors);
         }
-        claim_with(core, role, lease, self.outlasts_node).await
+        let kind = ClaimKind::Role {
+            outlasts_node: self.outlasts_node,
+        };
+        claim_with(core, role, lease, kind).await
+    }
+
+    /// This node as a member, with this role if it holds that.
+    async fn own_member(&self, role: &RoleName) -> Result<MemberInfo, RegisterError> {
+        let wanted = role.clone();
+        let members = self.node.members_with(move |_, role| *role == wanted).await;
+        let own = members.into_iter().find(|own| own.id == self.node.id());
+        own.ok_or_else(|| self.node.core().closed_reason().into())
     }
 }
 
 /// Queues this node's claim of a role at the electors.
 pub(crate) async fn claim(core: &Core, role: RoleName) -> Result<UniqueRole, RegisterError> {
-    claim_with(core, role, LeaseLength::DEFAULT, false).await
+    let kind = ClaimKind::Role {
+        outlasts_node: false,
+    };
+    claim_with(core, role, LeaseLength::DEFAULT, kind).await
 }
 
-async fn claim_with(
+pub(super) async fn claim_with(
     core: &Core,
     role: RoleName,
     lease: LeaseLength,
-    outlasts_node: bool,
+    kind: ClaimKind,
 ) -> Result<UniqueRole, RegisterError> {
     let events = Arc::new(LeaseEvents::default());
     let (done, claimed) = oneshot::channel();
     let (long_lease_verdict, is_lease_accepted) = oneshot::channel();
     let command = AgentCommand::Claim {
         role: role.clone(),
-        claim: Claim::new(Arc::clone(&events), lease, outlasts_node),
+        claim: Claim::new(Arc::clone(&events), lease, kind),
         done,
         long_lease_verdict,
     };
@@ -289,6 +308,15 @@ impl UniqueRole {
     ///
     /// Cancel safe: the role is given up even if the future is dropped.
     pub async fn release(self) {
+        self.confirm_release().await;
+    }
+
+    /// Whether the claim has ended because the electors refused it.
+    pub(super) fn is_refused(&self) -> bool {
+        self.events.lock().is_refused
+    }
+
+    pub(super) async fn confirm_release(&self) {
         let (done, released) = oneshot::channel();
         let core = self.core.clone();
         let command = AgentCommand::Release {
@@ -489,18 +517,24 @@ pub(crate) struct OwnerState {
     role: RoleName,
     fence: u64,
     lease: Arc<Lease>,
-    /// Until the program takes it.
+    /// Until the program takes it. A lock has none.
     inbox: Mutex<Option<Inbox>>,
 }
 
 impl OwnerState {
-    pub(crate) fn new(core: &Core, inbox: Inbox, fence: u64, lease: Arc<Lease>) -> Self {
+    pub(crate) fn new(
+        core: &Core,
+        role: RoleName,
+        inbox: Option<Inbox>,
+        fence: u64,
+        lease: Arc<Lease>,
+    ) -> Self {
         OwnerState {
             core: core.clone(),
-            role: inbox.role().clone(),
+            role,
             fence,
             lease,
-            inbox: Mutex::new(Some(inbox)),
+            inbox: Mutex::new(inbox),
         }
     }
 
@@ -578,6 +612,7 @@ pub(crate) struct LeaseEvents {
 struct Pending {
     last: Option<Ownership>,
     is_closed: bool,
+    is_refused: bool,
     program: Option<Waker>,
 }
 
@@ -586,6 +621,10 @@ impl LeaseEvents {
         let before = self.change(|pending| pending.last.replace(event));
         // An inbox that the program did not take is dropped outside the lock.
         drop(before);
+    }
+
+    pub(crate) fn note_refusal(&self) {
+        self.lock().is_refused = true;
     }
 
     /// Ends the stream of changes.

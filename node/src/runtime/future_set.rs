@@ -22,6 +22,10 @@ impl<T> FutureSet<T> {
         self.running.push(Box::pin(future));
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
     /// The next results, at least one, in the order in which the futures were handed in. Waits for ever if there are none. Cancel safe.
     pub(crate) async fn next(&mut self) -> Vec<T> {
         poll_fn(|cx| self.poll_next(cx)).await

@@ -17,6 +17,7 @@ mod kept;
 mod keyed;
 mod large;
 mod lifecycle;
+mod locks;
 mod may;
 mod mesh;
 mod misuse;

@@ -1,0 +1,246 @@
+//! Locks: unique roles without an inbox, for which the tasks of one node wait in line too.
+//!
+//! The electors know one claim for each node and name, so only the first task of the line has one.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::IntoFuture;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rolecast_membership::{RoleName, RoleNameError};
+use rolecast_quorum::LeaseLength;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::unconstrained;
+
+use super::agent::ClaimKind;
+use super::queries::may_have_electors;
+use super::unique::{Lost, Owner, Ownership, UniqueRole, claim_with};
+use crate::Node;
+use crate::error::RegisterError;
+use crate::node::layer::{BoxFuture, Core};
+
+impl Node {
+    /// Waits for a lock that only one task in the whole mesh has at a time, and returns its guard.
+    ///
+    /// Any number of tasks may wait, on this node and on others. Those of one node get it in the order in which they began to wait.
+    /// A lock is not reentrant: a task that has it, and asks again, waits for ever.
+    /// It excludes the owner of the [unique role](Node::register_unique) with the same name, and `rolecast lock`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// # async fn transfer(_fence: u64) {}
+    /// let guard = node.lock("account:17").await?;
+    /// tokio::select! {
+    ///     () = transfer(guard.fence()) => {}
+    ///     reason = guard.lost() => println!("the lock is lost: {reason}"),
+    /// }
+    /// drop(guard);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Node::register_unique`]. [`RegisterError::Held`] means that this node has claimed the unique role with this name.
+    pub fn lock(&self, name: impl AsRef<str>) -> Lock {
+        Lock {
+            core: self.core(),
+            name: RoleName::new(name.as_ref()),
+            lease: Some(LeaseLength::DEFAULT),
+        }
+    }
+}
+
+/// A lock that is being taken, to be awaited; see [`Node::lock`].
+///
+/// Cancel safe: dropped before it resolved, it leaves the line. Use that to wait with a timeout.
+#[must_use = "no lock is taken before this is awaited"]
+pub struct Lock {
+    core: Core,
+    name: Result<RoleName, RoleNameError>,
+    /// `None` if it is out of range.
+    lease: Option<LeaseLength>,
+}
+
+impl Lock {
+    /// Chooses how long the lock lasts without a reply from the electors; see [`RegisterUnique::lease`](crate::RegisterUnique::lease).
+    pub fn lease(self, lease: Duration) -> Self {
+        Lock {
+            lease: LeaseLength::new(lease),
+            ..self
+        }
+    }
+
+    async fn run(self) -> Result<LockGuard, RegisterError> {
+        let core = &self.core;
+        let lease = self.lease.ok_or(RegisterError::LeaseOutOfRange)?;
+        let name = self.name?;
+        core.check_holding(&name)?;
+        let mut place = PlaceInLine::new(core, name.clone());
+        let mut stopping = core.watch_stopping();
+        let mut closed = core.watch_closed();
+        tokio::select! {
+            biased;
+            () = place.wait() => {}
+            _ = stopping.wait_for(|stopping| *stopping) => return Err(core.closed_reason().into()),
+            _ = closed.wait_for(|closed| *closed) => return Err(core.closed_reason().into()),
+        }
+        if !may_have_electors(core).await {
+            let is_closed = *closed.borrow();
+            return Err(if is_closed {
+                core.closed_reason().into()
+            } else {
+                RegisterError::NoElectors
+            });
+        }
+        loop {
+            let mut claim = claim_with(core, name.clone(), lease, ClaimKind::Lock).await?;
+            let owner = loop {
+                match claim.next().await {
+                    Some(Ownership::Owner(owner)) => break owner,
+                    Some(Ownership::Taken { .. } | Ownership::NoQuorum) => {}
+                    None if claim.is_refused() => return Err(RegisterError::TooManyClaims),
+                    None => return Err(core.closed_reason().into()),
+                }
+            };
+            // The lease may have ended before this task ran again.
+            if owner.is_owner() {
+                return Ok(LockGuard {
+                    owner,
+                    claim,
+                    _place: place,
+                });
+            }
+        }
+    }
+}
+
+impl IntoFuture for Lock {
+    type Output = Result<LockGuard, RegisterError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl fmt::Debug for Lock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lock")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A lock that this task has; see [`Node::lock`]. Dropping it releases the lock.
+///
+/// A lock that was [lost](LockGuard::lost) does not come back. Other nodes can take it at once, and the tasks of this node when the guard is dropped.
+#[must_use = "dropped, it releases the lock"]
+pub struct LockGuard {
+    owner: Owner,
+    /// It is dropped before the place, so that the next task finds no claim.
+    claim: UniqueRole,
+    _place: PlaceInLine,
+}
+
+impl LockGuard {
+    /// The fencing token: larger than that of every earlier owner. Pass it with every write that a former owner must not make.
+    #[must_use]
+    pub fn fence(&self) -> u64 {
+        self.owner.fence()
+    }
+
+    /// Whether the lock still lasts, by this node's clock; see [`Owner::is_owner`].
+    #[must_use]
+    pub fn is_owner(&self) -> bool {
+        self.owner.is_owner()
+    }
+
+    /// How long the lock lasts unless its lease is renewed; zero once it is lost.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.owner.remaining()
+    }
+
+    /// Resolves when the lock is lost or released, with the reason.
+    pub fn lost(&self) -> Lost {
+        self.owner.lost()
+    }
+
+    /// Releases the lock, and waits up to a second until the electors know.
+    ///
+    /// Cancel safe: the lock is released even if the future is dropped.
+    pub async fn release(self) {
+        self.claim.confirm_release().await;
+    }
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard")
+            .field("name", self.claim.role())
+            .field("fence", &self.fence())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The lines of the locks that a task of this node has or waits for.
+#[derive(Default)]
+pub(super) struct LockLines(Mutex<BTreeMap<RoleName, LockLine>>);
+
+struct LockLine {
+    turn: Arc<Semaphore>,
+    length: usize,
+}
+
+impl LockLines {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<RoleName, LockLine>> {
+        // The map is well-formed at every point.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One task in the line of a lock.
+struct PlaceInLine {
+    core: Core,
+    name: RoleName,
+    line: Arc<Semaphore>,
+    turn: Option<OwnedSemaphorePermit>,
+}
+
+impl PlaceInLine {
+    fn new(core: &Core, name: RoleName) -> Self {
+        let mut lines = core.electors().lock_lines.lock();
+        let line = lines.entry(name.clone()).or_insert_with(|| LockLine {
+            turn: Arc::new(Semaphore::new(1)),
+            length: 0,
+        });
+        line.length += 1;
+        PlaceInLine {
+            core: core.clone(),
+            name,
+            line: Arc::clone(&line.turn),
+            turn: None,
+        }
+    }
+
+    async fn wait(&mut self) {
+        // A task that has used up its cooperative budget would yield without taking a place.
+        let turn = unconstrained(Arc::clone(&self.line).acquire_owned()).await;
+        self.turn = Some(turn.expect("a line is never closed"));
+    }
+}
+
+impl Drop for PlaceInLine {
+    fn drop(&mut self) {
+        let mut lines = self.core.electors().lock_lines.lock();
+        let line = lines.get_mut(&self.name).expect("this place is in it");
+        line.length -= 1;
+        if line.length == 0 {
+            lines.remove(&self.name);
+        }
+    }
+}
