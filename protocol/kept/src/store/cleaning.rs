@@ -88,6 +88,11 @@ impl Cleaner {
         self.has_bad_frame = true;
     }
 
+    /// Segments have become garbage without any change of the log.
+    pub(super) fn on_unpinned(&mut self) {
+        self.planned_at = (0, 0);
+    }
+
     pub(super) fn on_repaired(&mut self, bytes: u64) {
         self.repaired_bytes += bytes;
     }

@@ -128,6 +128,10 @@ impl Store {
             slot.is_some_and(|slot| (slot.address, slot.bytes as usize) == (MISSING, bytes.len()));
         if fits {
             if !self.make_room_beside_a_cycle(bytes.len() as u64)? {
+                // Another keeper has the message, so the unreadable copy makes way for it.
+                if self.unreadable.slots.remove(id).is_some() {
+                    self.cleaner.on_unpinned();
+                }
                 return Ok(false);
             }
             let address = self.journal.push(kind::COPY, &[], bytes);

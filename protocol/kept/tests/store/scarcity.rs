@@ -164,3 +164,21 @@ impl Cluster {
         self.finish(&consumer(name, "b"), waiting).len()
     }
 }
+
+#[test]
+fn an_unreadable_message_makes_room_for_its_own_repair() {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+    let follower = (cluster.await_leader() + 1) % 3;
+    let large = [&[1; 300_000][..], b"boots", &[1; 300_000]].concat();
+    cluster.store("a", &large);
+    // A checkpoint follows, so that the damage is not in the log that a restart replays.
+    for _ in 0..60 {
+        cluster.store("b", &[2; 10_000]);
+        cluster.finish_all("b");
+    }
+    cluster.run_for(3_000);
+    cluster.damage(follower, "boots");
+    cluster.await_health();
+    assert_eq!(cluster.nodes[follower].disk.lock().counts.set_aside, 0);
+    cluster.store("b", b"next");
+}
