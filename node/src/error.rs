@@ -374,7 +374,9 @@ const SKIPPED_FIELD: &str =
 /// Says that a node holds a role, in the words of the program that has asked for it.
 fn already_held(role: &str) -> String {
     let Some(queue) = role.strip_prefix(WORKER_PREFIX) else {
-        return format!("this node already holds the role {role}: drop the other inbox first");
+        return format!(
+            "this node already holds the role {role}: drop the other inbox or the subscriptions first, or use only `subscribe`, which shares a role"
+        );
     };
     let named = queue
         .strip_prefix(CONSUMER_PREFIX)

@@ -6,18 +6,18 @@
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! use rolecast::{InboxItem, MeshSecret, Node};
+//! use rolecast::{MeshSecret, Node};
 //!
 //! let secret = MeshSecret::generate();
 //! let node = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
 //! let other = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([node.addr()]).start().await?;
 //!
-//! let mut inbox = other.register("user-list:listener").await?;     // hold a role
+//! let mut changes = other.subscribe("user-list:listener").await?;  // hold a role
 //! let listeners = node.channel("user-list:listener");              // talk to a role
 //! listeners.wait_for_holders(1).await?;
 //! let receipt = listeners.multicast("user 17 changed").await?;     // every holder
 //!
-//! let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+//! let message = changes.next().await.expect("the node runs")?;
 //! assert_eq!(message.payload(), "user 17 changed");
 //! assert_eq!(receipt.acked().await?.acknowledged, 1);
 //! other.shutdown().await;                                          // or what was just sent is lost
@@ -27,9 +27,11 @@
 //! ```
 //!
 //! - [`Node`] is a process's membership of the mesh, made with [`Node::builder`].
-//! - [`Node::register`] takes up a role and gives an [`Inbox`], a stream of what is sent to it.
+//! - [`Node::subscribe`] gives a [`Subscription`], a stream of the [`Message`]s that are sent to a role. [`Node::register`] gives an [`Inbox`], which also streams large payloads and replays earlier messages.
 //! - [`Node::channel`] gives a [`Channel`] to send to a role: to every holder ([`Channel::multicast`]), to any one ([`Channel::anycast`]), with a reply ([`Channel::request`]) or with the replies of all ([`Channel::request_all`]).
 //! - A pattern such as `orders:*` subscribes to the multicasts of many roles, [`Multicast::header`] adds metadata to a message, and [`Register::matching`] filters by it.
+//! - [`Node::lock`] takes a distributed lock, and [`Node::register_unique`] elects a leader.
+//! - [`Node::queue`] submits jobs, and [`Node::worker`] runs them.
 //! - [`Channel::keep`] stores messages on disk until a [consumer](StartWorker::kept_as) has dealt with them.
 //! - [`Node::channel_of`] and [`Node::register_of`] do the same with values instead of bytes.
 //!
@@ -108,6 +110,7 @@ pub use messaging::inbox::message::{Message, MessageId};
 pub use messaging::inbox::register::Register;
 #[doc(hidden)]
 pub use messaging::inbox::relaying::{DeferredAck, SkipReport};
+pub use messaging::inbox::subscription::{Loss, StartSubscription, Subscription};
 pub use messaging::inbox::{Inbox, InboxItem};
 pub use messaging::large::stream::MulticastStream;
 pub use messaging::large::{LargeMessage, PayloadError, PayloadReader};
@@ -141,6 +144,7 @@ pub use rolecast_transport::{
 };
 pub use typed::{
     DecodeError, TypedAnswer, TypedAnswers, TypedChannel, TypedInbox, TypedItem, TypedJob,
-    TypedJobError, TypedKeptChannel, TypedMessage, TypedNoAnswer, TypedQueue, TypedReply,
-    TypedRequest, TypedRequestAll, TypedRequestError, TypedSubmit, TypedTotalOrder, TypedWorker,
+    TypedJobError, TypedKeptChannel, TypedLoss, TypedMessage, TypedNoAnswer, TypedQueue,
+    TypedReply, TypedRequest, TypedRequestAll, TypedRequestError, TypedSubmit, TypedSubscription,
+    TypedTotalOrder, TypedWorker,
 };

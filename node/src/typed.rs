@@ -1,13 +1,14 @@
 //! Channels, inboxes and queues of values instead of bytes, encoded with postcard or as JSON.
 //!
 //! This file has the entry points on [`Node`], and `encoding.rs` the codecs.
-//! `channel.rs`, `request.rs`, `inbox.rs` and `queue.rs` each wrap the untyped API of the same name.
+//! `channel.rs`, `request.rs`, `inbox.rs`, `subscription.rs` and `queue.rs` each wrap the untyped API of the same name.
 
 mod channel;
 mod encoding;
 mod inbox;
 mod queue;
 mod request;
+mod subscription;
 
 use std::marker::PhantomData;
 
@@ -26,6 +27,7 @@ pub use request::{
     TypedAnswer, TypedAnswers, TypedNoAnswer, TypedReply, TypedRequest, TypedRequestAll,
     TypedRequestError,
 };
+pub use subscription::{TypedLoss, TypedSubscription};
 
 impl Node {
     /// A handle to send values of type `T` to a role.

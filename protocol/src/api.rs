@@ -176,6 +176,26 @@ pub enum Reach {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InboxId(pub u64);
 
+/// Where the deliveries for a subscription go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Subscribed {
+    /// Its own inbox, for multicasts and requests to all.
+    pub inbox: InboxId,
+    /// The inbox for the calls to its role, which all subscriptions of that role share. It ends with the last of them.
+    pub calls: InboxId,
+}
+
+/// The last message that a subscription has taken from a batch whose ticket it has not handed back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LastTaken {
+    /// The sender.
+    pub origin: Origin,
+    /// The sender's flow.
+    pub flow: FlowId,
+    /// The message.
+    pub seq: Seq,
+}
+
 /// A sender's numbered sequence of multicasts to one role.
 ///
 /// A sender that uses thousands of roles ends the flows that it has not used for longest; the next multicast to such a role begins another flow.
@@ -238,6 +258,8 @@ pub(crate) enum TicketKind {
         inbox: InboxId,
         bytes: usize,
         from: ReplyTo,
+        /// Whether it is a one-way message whose sender waits until a subscription has taken it.
+        is_unconfirmed: bool,
     },
 }
 
@@ -471,6 +493,8 @@ pub enum Event {
     Membership(Box<MembershipEvent>),
     /// The holders of a role, or the subscribers of a pattern, changed, as seen by this node.
     Holders(RoleName),
+    /// The next [`Delivery::Started`] in a subscription's inbox follows messages that their sender sent while it had declared this node down.
+    PassedOver(InboxId),
     /// A call ended, or one holder's part of a request to all did.
     Answered {
         /// The call.

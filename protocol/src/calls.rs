@@ -6,6 +6,7 @@
 //! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
 pub(crate) mod call;
+mod shared;
 pub(crate) mod table;
 mod window;
 
@@ -19,6 +20,7 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use siphasher::sip::SipHasher13;
 
 use crate::api::{CallId, CallKind, InboxId, Origin, Payload, Pick, ReplyTo, Target};
+use crate::calls::shared::SharedRequests;
 use crate::calls::table::CallTable;
 use crate::calls::window::{WindowKey, Windows};
 use crate::link::session::Recipient;
@@ -382,6 +384,7 @@ pub(crate) struct PendingRequests {
     spare: CallTable<RequestLocation>,
     /// The requests in inboxes whose callers want to know when they leave, even if they have cancelled them.
     watched: BTreeMap<ReplyTo, Watch>,
+    shared: SharedRequests,
     /// Callers for which an answer was refused because their session was full.
     full: BTreeSet<NodeId>,
     /// Requests that were cancelled before delivery, because they are held back or have not arrived yet.
@@ -413,6 +416,13 @@ impl PendingRequests {
         // A peer may repeat a number.
         calls.remove(to.call);
         calls.insert(to.call, keeper);
+    }
+
+    /// Records how many inboxes have got a request to all.
+    pub(crate) fn share(&mut self, to: ReplyTo, inboxes: usize) {
+        if inboxes > 1 && self.contains(&to) {
+            self.shared.insert(to, inboxes);
+        }
     }
 
     /// Where a pending request is.
@@ -490,6 +500,7 @@ impl PendingRequests {
             return false;
         };
         let open = calls.get_mut().remove(to.call).is_some();
+        self.shared.remove(to);
         if calls.get().len() == 0 {
             self.spare = calls.remove();
         }
@@ -531,6 +542,7 @@ impl PendingRequests {
             let calls = calls.select(|_| true).into_iter();
             taken.extend(calls.map(|call| ReplyTo { origin, call }));
         }
+        taken.iter().for_each(|to| self.shared.remove(to));
         taken
     }
 

@@ -16,7 +16,7 @@ use crate::api::{
 };
 use crate::context::fan_out::FanOut;
 use crate::group::patterns::Outlet;
-use crate::group::{Group, is_over};
+use crate::group::{Group, InboxKind, is_over};
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame};
 use crate::link::{LinkLayer, Links};
@@ -61,7 +61,12 @@ pub(crate) enum Notice {
         unacked: Vec<(Cargo, bool)>,
     },
     /// A batch with requests to all holders was delivered. It is one notice however many they are, since a peer chooses their number.
-    Requested(Origin, Box<Batch>),
+    Requested {
+        origin: Origin,
+        batch: Box<Batch>,
+        /// How many inboxes got it.
+        inboxes: usize,
+    },
     /// The origin of a flow has readmitted this node, which therefore skips messages.
     Readmitted(FlowKey),
     /// An origin that has ceased to be a member had sent this stability watermark.
@@ -137,7 +142,11 @@ impl Context {
         if let Delivery::Messages { origin, batch, .. } = &delivery
             && batch.has_requests()
         {
-            self.notify(Notice::Requested(*origin, Box::new(batch.clone())));
+            self.notify(Notice::Requested {
+                origin: *origin,
+                batch: Box::new(batch.clone()),
+                inboxes: 1,
+            });
         }
         self.out.push_back(Output::Deliver { inbox, delivery });
     }
@@ -212,6 +221,18 @@ impl Context {
                 replayed,
             };
             self.deliver_to(inbox, Delivery::Started(started));
+        }
+    }
+
+    /// Tells the subscriptions of a role that the start which is reported next follows a loss.
+    pub(crate) fn report_passed_over(&mut self, outlet: &Outlet) {
+        if !self.group.has_subscriptions() {
+            return;
+        }
+        for inbox in self.group.inboxes_for(&outlet.role) {
+            if self.group.inboxes[&inbox].kind != InboxKind::Exclusive {
+                self.event(Event::PassedOver(inbox));
+            }
         }
     }
 

@@ -195,11 +195,18 @@ impl Engine {
                 self.receiver.on_taken(&mut self.cx, now, key, upto, bytes);
             }
             TicketKind::Part { key, number, inbox } => self.cx.on_part_taken(key, number, inbox),
-            TicketKind::Call { inbox, bytes, from } => {
-                self.calls.on_taken(&mut self.cx, from);
-                if let Some(inbox) = self.cx.group.inboxes.get_mut(&inbox) {
-                    inbox.call_bytes = inbox.call_bytes.saturating_sub(bytes);
+            TicketKind::Call {
+                inbox,
+                bytes,
+                from,
+                is_unconfirmed,
+            } => {
+                if is_unconfirmed {
+                    self.calls.confirm(&mut self.cx, from);
+                } else {
+                    self.calls.on_taken(&mut self.cx, from);
                 }
+                self.release_call_bytes(inbox, bytes);
             }
         }
     }
@@ -374,10 +381,15 @@ impl Engine {
                     unacked,
                 } => self.on_incarnation_ended(now, node, before, unacked),
                 // The engine is not told when the application takes part of a batch, so these requests count as taken.
-                Notice::Requested(origin, batch) => {
+                Notice::Requested {
+                    origin,
+                    batch,
+                    inboxes,
+                } => {
                     for call in batch.requests() {
                         let to = ReplyTo { origin, call };
                         calls.on_request_delivered(cx, to, RequestLocation::Application);
+                        calls.pending.share(to, inboxes);
                     }
                 }
                 Notice::LateWatermark {

@@ -3,7 +3,7 @@
 pub(crate) mod patterns;
 pub(crate) mod scope;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName, Time};
 
@@ -20,12 +20,14 @@ pub(crate) struct Group {
     /// The roles that this node holds, and the patterns to which it subscribes.
     pub(crate) roles: BTreeMap<RoleName, OwnRole>,
     pub(crate) inboxes: BTreeMap<InboxId, Inbox>,
+    /// The inboxes of the subscriptions of each role or pattern. No set is empty.
+    subscriptions: BTreeMap<RoleName, BTreeSet<InboxId>>,
     pub(crate) last_inbox: u64,
     /// The holders of each role among the live members and this node.
     holders: Registrations,
     /// The same for the subscribers of each pattern.
     subscribers: Registrations,
-    /// Whether this node has ever had an inbox with a pattern or a filter.
+    /// Whether this node has ever had an inbox with a pattern or a filter, or two subscriptions of one role.
     pub(crate) fans_out: bool,
 }
 
@@ -45,7 +47,10 @@ pub struct Holder {
 /// A role that this node holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnRole {
+    /// Its first inbox for multicasts, which is the only one unless the node [fans out](Group::fans_out).
     pub(crate) inbox: InboxId,
+    /// Its inbox for calls. Only the subscriptions of a role have a separate one.
+    pub(crate) calls: InboxId,
     pub(crate) registration: Registration,
 }
 
@@ -56,6 +61,27 @@ pub(crate) struct Inbox {
     pub(crate) filter: Filter,
     /// Bytes of calls that the application has not taken.
     pub(crate) call_bytes: usize,
+    pub(crate) kind: InboxKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InboxKind {
+    /// It has its role to itself.
+    Exclusive,
+    Subscription {
+        /// Whether it opened before the node fanned out, and so may have tickets that name no inbox.
+        predates_fan_out: bool,
+    },
+    /// It has the calls for the subscriptions of a role.
+    Calls,
+}
+
+/// An inbox that was removed.
+pub(crate) struct Removed {
+    pub(crate) role: RoleName,
+    pub(crate) kind: InboxKind,
+    /// The role's inbox for calls, if the role has ended too.
+    pub(crate) ended_calls: Option<InboxId>,
 }
 
 impl Group {
@@ -64,6 +90,7 @@ impl Group {
             membership,
             roles: BTreeMap::new(),
             inboxes: BTreeMap::new(),
+            subscriptions: BTreeMap::new(),
             last_inbox: 0,
             holders: BTreeMap::new(),
             subscribers: BTreeMap::new(),
@@ -84,29 +111,91 @@ impl Group {
         }
         let registration = self.membership.take_up_with(now, role.clone(), replay)?;
         self.fans_out |= role.is_pattern() || !filter.is_empty();
-        self.last_inbox += 1;
-        let inbox = InboxId(self.last_inbox);
-        self.inboxes.insert(
-            inbox,
-            Inbox {
-                role: role.clone(),
-                filter,
-                call_bytes: 0,
-            },
-        );
+        let inbox = self.add_inbox(role, filter, InboxKind::Exclusive);
         let own = OwnRole {
             inbox,
+            calls: inbox,
             registration,
         };
         self.roles.insert(role.clone(), own);
         Ok(own)
     }
 
-    /// Removes an inbox and returns its role, which stays in this node's record until the membership drops it.
-    pub(crate) fn remove_inbox(&mut self, inbox: InboxId) -> Option<RoleName> {
-        let Inbox { role, .. } = self.inboxes.remove(&inbox)?;
-        self.roles.remove(&role);
-        Some(role)
+    /// Creates the inbox of a subscription. The first one of a role adds that to this node's record.
+    pub(crate) fn subscribe(
+        &mut self,
+        now: Time,
+        role: &RoleName,
+        filter: Filter,
+    ) -> Result<(InboxId, OwnRole), TakeUpError> {
+        let (inbox, own) = if self.subscriptions.contains_key(role) {
+            self.fans_out = true;
+            let kind = InboxKind::Subscription {
+                predates_fan_out: false,
+            };
+            (self.add_inbox(role, filter, kind), self.roles[role])
+        } else {
+            let mut own = self.register(now, role, 0, filter)?;
+            let first = self.inboxes.get_mut(&own.inbox);
+            first.expect("it was just added").kind = InboxKind::Subscription {
+                predates_fan_out: !self.fans_out,
+            };
+            own.calls = self.add_inbox(role, Filter::new(), InboxKind::Calls);
+            self.roles.insert(role.clone(), own);
+            (own.inbox, own)
+        };
+        let siblings = self.subscriptions.entry(role.clone()).or_default();
+        siblings.insert(inbox);
+        Ok((inbox, own))
+    }
+
+    fn add_inbox(&mut self, role: &RoleName, filter: Filter, kind: InboxKind) -> InboxId {
+        self.last_inbox += 1;
+        let id = InboxId(self.last_inbox);
+        let inbox = Inbox {
+            role: role.clone(),
+            filter,
+            call_bytes: 0,
+            kind,
+        };
+        self.inboxes.insert(id, inbox);
+        id
+    }
+
+    /// Removes an inbox. A role that ends with it stays in this node's record until the membership drops it.
+    pub(crate) fn remove_inbox(&mut self, inbox: InboxId) -> Option<Removed> {
+        let Inbox { role, kind, .. } = self.inboxes.remove(&inbox)?;
+        let mut ended_calls = None;
+        let has_siblings = self.subscriptions.get_mut(&role).is_some_and(|siblings| {
+            siblings.remove(&inbox);
+            !siblings.is_empty()
+        });
+        if !has_siblings && let Some(own) = self.roles.remove(&role) {
+            self.subscriptions.remove(&role);
+            self.inboxes.remove(&own.calls);
+            ended_calls = Some(own.calls);
+        }
+        Some(Removed {
+            role,
+            kind,
+            ended_calls,
+        })
+    }
+
+    /// The inboxes for the multicasts to a role or pattern that this node has registered.
+    fn inboxes_of<'a>(
+        &'a self,
+        registered: &RoleName,
+        own: &OwnRole,
+    ) -> impl Iterator<Item = InboxId> + use<'a> {
+        let exclusive = (own.calls == own.inbox).then_some(own.inbox);
+        let shared = self.subscriptions.get(registered).into_iter().flatten();
+        shared.copied().chain(exclusive)
+    }
+
+    /// Whether any role or pattern has subscriptions.
+    pub(crate) fn has_subscriptions(&self) -> bool {
+        !self.subscriptions.is_empty()
     }
 
     /// Records that a node holds a role; returns whether that changes the role's holders.

@@ -37,8 +37,8 @@ pub use crate::api::headers::{
 pub use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
 pub use crate::api::{
     Answer, CallId, CallKind, CloseReason, Delivery, Event, FlowId, Gap, InboxId, Input, LagReason,
-    Lagged, LargeEnd, LinkId, Origin, Output, Payload, Pick, Reach, Refusal, ReplyTo, Seq, Started,
-    StreamKind, Target, Ticket,
+    Lagged, LargeEnd, LastTaken, LinkId, Origin, Output, Payload, Pick, Reach, Refusal, ReplyTo,
+    Seq, Started, StreamKind, Subscribed, Target, Ticket,
 };
 pub use crate::calls::table::CallTable;
 #[cfg(feature = "canaries")]

@@ -18,11 +18,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::elector_role;
-use super::feeds::{Feed, Feeds, register_role};
+use super::feeds::{Beginning, Feed, Feeds, register_role};
 use super::orders::{Order, OrderQueue};
 use super::unique::{Lease, LeaseEnd, LeaseEvents, LostReason, OwnerState, Ownership};
 use crate::error::{LEASE_REFUSED, RegisterError};
-use crate::node::layer::Core;
+use crate::node::layer::{Access, Core};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
 use crate::runtime::{decode, encode, watch};
@@ -61,16 +61,14 @@ pub(crate) enum AgentCommand {
     Requeue(Arc<Lease>),
     /// Put a message in total order.
     Order(Order),
-    /// A role is about to be registered, with a replay of its last messages. `begun` fires when its first position is known.
-    Begin {
+    /// A role is about to be registered.
+    Begin(Beginning),
+    /// The role has another inbox. `attached` fires when that gets the role's messages.
+    Attach {
         role: RoleName,
-        back: u32,
-        /// From when on the program may hold the role even if `begun` has not fired.
-        held_from: Time,
-        begun: oneshot::Sender<()>,
+        feed: Feed,
+        attached: oneshot::Sender<()>,
     },
-    /// The role has its inbox.
-    Attach { role: RoleName, feed: Feed },
     /// The role's registration has failed.
     End(RoleName),
     /// The role's inbox has room again.
@@ -279,16 +277,14 @@ impl Agent {
             AgentCommand::Settle(done) => self.settling.push(done),
             AgentCommand::Requeue(lease) => self.claims.requeue(now, &lease),
             AgentCommand::Order(order) => self.orders.push(order),
-            AgentCommand::Begin {
+            AgentCommand::Begin(beginning) => self.feeds.begin(now, &mut self.receiver, beginning),
+            AgentCommand::Attach {
                 role,
-                back,
-                held_from,
-                begun,
+                feed,
+                attached,
             } => {
-                self.feeds
-                    .begin(now, &mut self.receiver, role, back, held_from, begun);
-            }
-            AgentCommand::Attach { role, feed } => {
+                // The caller may have gone. This task delivers nothing before the inbox is attached.
+                let _ = attached.send(());
                 self.feeds
                     .attach(now, &mut self.receiver, role.clone(), feed);
                 self.feeds
@@ -710,6 +706,7 @@ impl Claims {
                 grant.role.base(),
                 0,
                 Filter::new(),
+                Access::Exclusive,
                 FIRST_POSITION_WITHIN,
             )
             .await;

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::agent::AgentCommand;
 use crate::error::RegisterError;
-use crate::node::layer::{Core, OrderedSink, OrderedWindow};
+use crate::node::layer::{Access, Core, OrderedSink, OrderedWindow};
 use crate::runtime::clock::deadline_in;
 use crate::{Filter, Inbox};
 
@@ -26,6 +26,7 @@ pub(super) async fn register_role(
     role: RoleName,
     replay: u32,
     filter: Filter,
+    access: Access,
     begun_within: Duration,
 ) -> Result<Inbox, RegisterError> {
     let (begun, begins) = oneshot::channel();
@@ -37,12 +38,13 @@ pub(super) async fn register_role(
     };
     // The timeout below runs on the runtime's clock, which may differ from the node's.
     let held_from = core.clock().now_with_sleep() + patience * 3 / 4;
-    let begin = AgentCommand::Begin {
+    let begin = AgentCommand::Begin(Beginning {
         role: role.clone(),
         back: replay,
+        access,
         held_from,
         begun,
-    };
+    });
     agent.send(begin).map_err(|_| core.closed_reason())?;
     let mut registering = Registering {
         agent,
@@ -53,15 +55,38 @@ pub(super) async fn register_role(
         let deadline = deadline_in(patience);
         let _ = core.timeout_at(deadline, begins).await;
     }
-    let inbox = core.hold_matching(role.clone(), replay, filter).await?;
+    let inbox = core
+        .hold_matching(role.clone(), replay, filter, access)
+        .await?;
     registering.role = None;
     let feed = Feed {
         sink: OrderedSink::of(&inbox),
         waiting_bytes: WaitingBytes::new(role.clone(), agent.clone()),
     };
+    let (attached, is_attached) = oneshot::channel();
     // A closed node gets no messages.
-    let _ = agent.send(AgentCommand::Attach { feed, role });
+    let _ = agent.send(AgentCommand::Attach {
+        role,
+        feed,
+        attached,
+    });
+    if access == Access::Shared {
+        // Until then, the role's messages would go only to its other subscriptions.
+        let _ = is_attached.await;
+    }
     Ok(inbox)
+}
+
+/// A role that is about to be registered.
+pub(crate) struct Beginning {
+    role: RoleName,
+    /// How many of its last messages are replayed.
+    back: u32,
+    access: Access,
+    /// From when on the program may hold the role even if `begun` has not fired.
+    held_from: Time,
+    /// Fires when the role's first position is known.
+    begun: oneshot::Sender<()>,
 }
 
 /// Stops following a role if its registration fails or is cancelled.
@@ -127,13 +152,27 @@ impl Feed {
 /// A role that this node holds or is about to hold.
 #[derive(Default)]
 struct Held {
-    feed: Option<Feed>,
+    /// Its inbox, or those of its subscriptions. Some may be gone; it is empty only before the first one is attached.
+    feeds: Vec<Feed>,
     /// Messages that arrived before the inbox existed.
     early: VecDeque<Delivery>,
     /// Notified when the role's first position is known.
-    begun: Option<oneshot::Sender<()>>,
+    begun: Vec<oneshot::Sender<()>>,
+    has_begun: bool,
     /// How many other attempts to register the role share this entry with the latest one.
     rivals: usize,
+}
+
+impl Held {
+    fn is_fed(&self) -> bool {
+        self.feeds.iter().rev().any(Feed::is_open)
+    }
+
+    /// The slowest inbox sets the pace for all.
+    fn is_full(&self) -> bool {
+        let mut feeds = self.feeds.iter();
+        feeds.any(|feed| feed.waiting_bytes.is_full() && feed.is_open())
+    }
 }
 
 /// All roles that this node holds.
@@ -149,26 +188,35 @@ const PRUNE_ABOVE_MIN: usize = 64;
 
 impl Feeds {
     /// Starts to follow a role that is about to be registered, with a replay of its last messages.
-    pub(super) fn begin(
-        &mut self,
-        now: Time,
-        receiver: &mut Receiver,
-        role: RoleName,
-        back: u32,
-        held_from: Time,
-        begun: oneshot::Sender<()>,
-    ) {
+    pub(super) fn begin(&mut self, now: Time, receiver: &mut Receiver, beginning: Beginning) {
+        let Beginning {
+            role,
+            back,
+            access,
+            held_from,
+            begun,
+        } = beginning;
         self.prune(receiver);
-        // A node that holds the role already is refused, and its inbox continues.
+        // The role's inboxes continue, whether this one joins them or is refused.
         if self.is_fed(&role) {
             // The caller may have gone meanwhile.
             let _ = begun.send(());
             return;
         }
-        let earlier = self.held.get(&role).filter(|held| held.feed.is_none());
+        let earlier = self
+            .held
+            .get_mut(&role)
+            .filter(|held| held.feeds.is_empty());
+        let rivals = earlier.as_ref().map_or(0, |held| held.rivals + 1);
+        if let Some(held) = earlier.filter(|_| access == Access::Shared) {
+            held.rivals = rivals;
+            // Dropping the sender ends the wait too.
+            held.begun.extend((!held.has_begun).then_some(begun));
+            return;
+        }
         let held = Held {
-            begun: Some(begun),
-            rivals: earlier.map_or(0, |held| held.rivals + 1),
+            begun: vec![begun],
+            rivals,
             ..Held::default()
         };
         self.held.insert(role.clone(), held);
@@ -176,8 +224,7 @@ impl Feeds {
     }
 
     fn is_fed(&self, role: &RoleName) -> bool {
-        let feed = self.held.get(role).and_then(|held| held.feed.as_ref());
-        feed.is_some_and(Feed::is_open)
+        self.held.get(role).is_some_and(Held::is_fed)
     }
 
     /// Attaches the inbox of a role that was registered.
@@ -196,7 +243,10 @@ impl Feeds {
         for delivery in std::mem::take(&mut held.early) {
             deliver(&feed, delivery);
         }
-        held.feed = Some(feed);
+        if held.feeds.len() == held.feeds.capacity() {
+            held.feeds.retain(Feed::is_open);
+        }
+        held.feeds.push(feed);
     }
 
     /// Cancels a role whose registration has failed.
@@ -227,20 +277,23 @@ impl Feeds {
             return;
         };
         if let Delivery::Begins(..) = delivery {
-            // The caller may have gone.
-            let _ = held.begun.take().map(|begun| begun.send(()));
+            held.has_begun = true;
+            for begun in held.begun.drain(..) {
+                // The caller may have gone.
+                let _ = begun.send(());
+            }
             return;
         }
-        match &held.feed {
-            // At most one answer is buffered until the inbox exists.
-            None => {
-                held.early.push_back(delivery);
-                receiver.set_full(now, &role, true);
-            }
-            Some(feed) if deliver(feed, delivery) => {
-                receiver.set_full(now, &role, feed.waiting_bytes.is_full());
-            }
-            Some(_) => self.end(receiver, &role),
+        // At most one answer is buffered until the inbox exists.
+        if held.feeds.is_empty() {
+            held.early.push_back(delivery);
+            return receiver.set_full(now, &role, true);
+        }
+        held.feeds.retain(|feed| deliver(feed, delivery.clone()));
+        if held.feeds.is_empty() {
+            self.end(receiver, &role);
+        } else {
+            receiver.set_full(now, &role, held.is_full());
         }
     }
 
@@ -251,8 +304,7 @@ impl Feeds {
         receiver: &mut Receiver,
         role: &RoleName,
     ) {
-        let feed = self.held.get(role).and_then(|held| held.feed.as_ref());
-        let is_full = feed.is_some_and(|feed| feed.waiting_bytes.is_full());
+        let is_full = self.held.get(role).is_some_and(Held::is_full);
         receiver.set_full(now, role, is_full);
     }
 
@@ -261,7 +313,7 @@ impl Feeds {
             return;
         }
         self.held.retain(|role, held| {
-            let is_there = held.feed.as_ref().is_none_or(Feed::is_open);
+            let is_there = held.feeds.is_empty() || held.is_fed();
             if !is_there {
                 receiver.end(role);
             }

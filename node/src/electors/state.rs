@@ -15,7 +15,7 @@ use super::lock::LockLines;
 use super::queries::wait_for_owner;
 use super::seat_of;
 use crate::error::{ClosedReason, RegisterError};
-use crate::node::layer::{BoxFuture, Consensus, Core, Occupancy};
+use crate::node::layer::{Access, BoxFuture, Consensus, Core, Occupancy};
 use crate::runtime::watch;
 use crate::{Filter, Inbox};
 
@@ -123,12 +123,14 @@ impl Consensus for Electors {
         role: RoleName,
         replay: u32,
         filter: Filter,
+        access: Access,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>> {
         Box::pin(register_role(
             core,
             role,
             replay,
             filter,
+            access,
             FIRST_POSITION_WITHIN,
         ))
     }

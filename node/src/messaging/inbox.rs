@@ -7,12 +7,16 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `register.rs` | taking up a role, which creates the inbox |
+//! | `subscription.rs` | whole messages for one of several tasks |
+//! | `calls.rs` | the calls that the subscriptions of a role share |
 //! | `message.rs` | a received message and its id |
 //! | `relaying.rs` | reading on behalf of other programs |
 
+pub(crate) mod calls;
 pub(crate) mod message;
 pub(crate) mod register;
 pub(crate) mod relaying;
+pub(crate) mod subscription;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -25,8 +29,8 @@ use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::RoleName;
 use rolecast_protocol::{
-    BatchMessage, Delivery, Filter, FlowId, Gap, Headers, InboxId, Lagged, Messages, Origin,
-    Refusal, ReplyTo, Seq, Started, Ticket,
+    BatchMessage, Delivery, Filter, FlowId, Gap, Headers, InboxId, Lagged, LastTaken, Messages,
+    Origin, Refusal, ReplyTo, Seq, Started, Ticket,
 };
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -34,6 +38,7 @@ use tokio::task::coop;
 
 use crate::error::ClosedReason;
 use crate::messaging::calls::responder::Responder;
+use crate::messaging::inbox::calls::WaitingCalls;
 use crate::messaging::inbox::message::{Addressing, Message, Source};
 use crate::messaging::inbox::relaying::DeferredAck;
 use crate::messaging::large::{Download, LargeMessage, PayloadReader};
@@ -95,6 +100,10 @@ pub struct Inbox {
     ended: bool,
     defers_acks: bool,
     deferred: Option<DeferredAck>,
+    /// The calls to the role, if this is the inbox of a subscription.
+    calls: Option<Arc<WaitingCalls>>,
+    /// Whether the next `Started` follows a loss; only for a subscription.
+    was_passed_over: bool,
 }
 
 /// A totally ordered batch of one sender.
@@ -115,6 +124,14 @@ struct CurrentBatch {
 }
 
 impl CurrentBatch {
+    fn last_taken(&self) -> Option<LastTaken> {
+        Some(LastTaken {
+            origin: self.source.origin(),
+            flow: self.source.flow()?,
+            seq: Seq(self.next.0 - 1),
+        })
+    }
+
     #[inline]
     fn next(&mut self) -> Option<Message> {
         let BatchMessage { payload, call } = self.messages.next()?;
@@ -152,6 +169,8 @@ impl Inbox {
             ended: false,
             defers_acks: false,
             deferred: None,
+            calls: None,
+            was_passed_over: false,
         }
     }
 
@@ -166,6 +185,11 @@ impl Inbox {
 
     pub(crate) fn filtered(mut self, filter: Filter) -> Self {
         self.filter = filter;
+        self
+    }
+
+    pub(crate) fn sharing(mut self, calls: Arc<WaitingCalls>) -> Self {
+        self.calls = Some(calls);
         self
     }
 
@@ -356,7 +380,11 @@ impl Inbox {
         self.held = false;
         let inbox = self.id;
         // The role is free here before the electors can grant it to this node again.
-        let submitted = self.shared.submit(Command::Unregister { inbox, done });
+        let submitted = self.shared.submit(Command::Unregister {
+            inbox,
+            last_taken: self.current.as_ref().and_then(CurrentBatch::last_taken),
+            done,
+        });
         if let Some(lease) = &self.lease {
             Arc::clone(lease).release();
         }
@@ -567,6 +595,10 @@ impl Inbox {
                 self.matched = Some(role);
                 self.open(*arrival)
             }
+            Arrival::PassedOver => {
+                self.was_passed_over = true;
+                None
+            }
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
             Arrival::Closed(reason) => {
                 self.ended = true;
@@ -696,7 +728,11 @@ impl Inbox {
             }
         }
         let arrived = std::mem::take(&mut self.arrived);
-        for arrival in arrived.into_iter().chain(self.queue.close_and_drain()) {
+        let queued = self.queue.close_and_drain();
+        if let Some(ordered) = self.ordered.take() {
+            ordered.window.on_taken(ordered.bytes);
+        }
+        for arrival in arrived.into_iter().chain(queued) {
             refuse(&self.shared, arrival, is_kept);
         }
     }
@@ -805,6 +841,8 @@ pub(crate) enum Arrival {
     },
     /// The messages at these positions will not arrive.
     Missed(Range<u64>),
+    /// The next `Started` follows messages that were sent without this node.
+    PassedOver,
     /// An arrival in the inbox of a pattern, with the role that it concerns.
     Match(RoleName, Box<Arrival>),
     /// Nothing more will come, for this reason.
@@ -836,6 +874,14 @@ pub(crate) struct Announced {
     pub(crate) headers: Headers,
     pub(crate) download: Arc<Download>,
     pub(crate) ticket: Ticket,
+}
+
+impl Announced {
+    /// As [`LargeMessage::poll_whole`].
+    fn poll_whole(&self, shared: &Shared, cx: &Context<'_>, bytes_max: u64) -> Poll<()> {
+        let skip = || shared.skip(self.origin, self.large, Seq(1));
+        (self.download).poll_whole(shared, cx, self.length, bytes_max, skip)
+    }
 }
 
 pub(crate) type InboxQueue = Queue<Arrival>;
@@ -887,7 +933,14 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
             }
             announced.ticket
         }
-        Arrival::Ordered { .. } | Arrival::Missed(_) | Arrival::Match(..) => return,
+        // The role's other subscriptions may be waiting for this room.
+        Arrival::Ordered {
+            ordered, window, ..
+        } => return window.on_taken(ordered.batch.len_bytes()),
+        Arrival::Match(_, arrival) if matches!(*arrival, Arrival::Ordered { .. }) => {
+            return refuse(shared, *arrival, is_kept);
+        }
+        Arrival::Missed(_) | Arrival::PassedOver | Arrival::Match(..) => return,
         Arrival::Closed(_) | Arrival::Delivery(_) => return,
     };
     if is_kept {

@@ -183,6 +183,30 @@ impl LargeMessage {
     }
 }
 
+/// For subscriptions.
+impl LargeMessage {
+    /// Gathers the payload until it has ended, or is skipped because it exceeds the limit. Its last chunk stays unacknowledged.
+    pub(crate) fn poll_whole(&self, cx: &Context<'_>, bytes_max: u64) -> Poll<()> {
+        let shared = self.source.shared();
+        let skip = || shared.skip(self.source.origin(), self.payload_flow, Seq(1));
+        (self.reader.download).poll_whole(shared, cx, self.length, bytes_max, skip)
+    }
+
+    /// Takes a payload that [`poll_whole`](Self::poll_whole) has gathered.
+    pub(crate) fn into_whole(self) -> Result<Message, PayloadError> {
+        let mut buffer = PayloadBuffer::new(self.reader, self.length);
+        let Poll::Ready(payload) = buffer.poll(&mut Context::from_waker(Waker::noop())) else {
+            unreachable!("the payload has ended");
+        };
+        Ok(Message {
+            payload: payload?,
+            source: self.source,
+            seq: self.seq,
+            responder: None,
+        })
+    }
+}
+
 impl fmt::Debug for LargeMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LargeMessage")
@@ -369,6 +393,9 @@ struct DownloadState {
     chunks: VecDeque<Chunk>,
     /// Whether a chunk counts as taken as soon as the next one arrives.
     gathers: bool,
+    /// How many bytes have arrived, and how many may be gathered.
+    bytes: u64,
+    bytes_max: Option<u64>,
     /// How the payload ended, once it has.
     end: Option<Result<(), PayloadError>>,
     reader: Option<Waker>,
@@ -383,7 +410,8 @@ impl Download {
         if state.abandoned {
             return Some(ticket);
         }
-        let gathers = state.gathers;
+        state.bytes += chunk.len() as u64;
+        let gathers = state.gathers && state.bytes_max.is_none_or(|max| state.bytes <= max);
         let before = state.chunks.back_mut().filter(|_| gathers);
         let before = before.and_then(|(_, ticket)| ticket.take());
         state.chunks.push_back((chunk, Some(ticket)));
@@ -404,6 +432,33 @@ impl Download {
         for ticket in tickets {
             shared.consume(ticket);
         }
+    }
+
+    /// Gathers up to `bytes_max`, and is ready when the payload has ended. A longer one is abandoned after a call of `skip`.
+    pub(crate) fn poll_whole(
+        &self,
+        shared: &Shared,
+        cx: &Context<'_>,
+        length: Option<u64>,
+        bytes_max: u64,
+        skip: impl FnOnce(),
+    ) -> Poll<()> {
+        let mut state = self.lock();
+        if !state.abandoned && state.bytes.max(length.unwrap_or(0)) > bytes_max {
+            state.end = Some(Err(PayloadError::TooLarge { max: bytes_max }));
+            drop(state);
+            skip();
+            self.abandon(shared);
+            return Poll::Ready(());
+        }
+        if state.end.is_some() {
+            return Poll::Ready(());
+        }
+        state.bytes_max = Some(bytes_max);
+        state.reader = Some(cx.waker().clone());
+        drop(state);
+        self.gather(shared);
+        Poll::Pending
     }
 
     /// Records how the payload ended; only the first call has an effect.

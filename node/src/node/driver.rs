@@ -457,6 +457,7 @@ impl Driver {
                 self.shared.take_replies_until(Time::ZERO);
                 self.calls.cancelled(to);
             }
+            Event::PassedOver(inbox) => self.inboxes.on_passed_over(inbox),
             Event::Answerable(node) => self.on_answerable(node),
             // Every turn checks whether the node can stop.
             Event::Drained => {}

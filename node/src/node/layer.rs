@@ -60,6 +60,7 @@ pub(crate) trait Consensus: Any + Send + Sync {
         role: RoleName,
         replay: u32,
         filter: Filter,
+        access: Access,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>>;
 
     /// Waits until the owner of a unique role is among its holders. Returns false if no owner is expected, or at the deadline.
@@ -81,6 +82,13 @@ pub(crate) trait Consensus: Any + Send + Sync {
 
     /// The node accepts no more work.
     fn on_closing(&self);
+}
+
+/// Whether an inbox has its role to itself, or is that of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Exclusive,
+    Shared,
 }
 
 /// Whether a role has a holder.
@@ -225,21 +233,24 @@ impl Core {
 
     /// Takes a role up, without totally ordered messages.
     pub(crate) async fn hold(&self, role: RoleName, replay: u32) -> Result<Inbox, RegisterError> {
-        self.hold_matching(role, replay, Filter::new()).await
+        self.hold_matching(role, replay, Filter::new(), Access::Exclusive)
+            .await
     }
 
-    /// The same with a filter.
+    /// The same with a filter, or for a subscription.
     pub(crate) async fn hold_matching(
         &self,
         role: RoleName,
         replay: u32,
         filter: Filter,
+        access: Access,
     ) -> Result<Inbox, RegisterError> {
         let (done, registered) = oneshot::channel();
         self.0.submit(Command::Register {
             role,
             replay,
             filter,
+            access,
             done,
         })?;
         registered
@@ -250,7 +261,11 @@ impl Core {
     /// Gives up the role of an inbox that the program may still have.
     pub(crate) fn unregister(&self, inbox: InboxId) {
         // A closed node holds nothing.
-        let _ = self.0.submit(Command::Unregister { inbox, done: None });
+        let _ = self.0.submit(Command::Unregister {
+            inbox,
+            last_taken: None,
+            done: None,
+        });
     }
 
     pub(crate) fn ended_inbox(&self, role: &RoleName) -> Inbox {

@@ -73,6 +73,14 @@ pub struct TypedMessage<T> {
 }
 
 impl<T> TypedMessage<T> {
+    pub(super) fn new(value: T, message: Message, encoding: Encoding) -> Self {
+        TypedMessage {
+            value,
+            message,
+            encoding,
+        }
+    }
+
     /// The node that sent it.
     #[must_use]
     pub fn origin(&self) -> NodeId {
@@ -301,11 +309,7 @@ impl<T: DeserializeOwned> Stream for TypedInbox<T> {
 
 fn decoded<T: DeserializeOwned>(message: Message, encoding: Encoding) -> TypedItem<T> {
     match encoding.decode(message.payload(), message.headers()) {
-        Ok(value) => TypedItem::Message(TypedMessage {
-            value,
-            message,
-            encoding,
-        }),
+        Ok(value) => TypedItem::Message(TypedMessage::new(value, message, encoding)),
         Err(error) => TypedItem::Undecodable { message, error },
     }
 }

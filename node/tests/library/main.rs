@@ -32,4 +32,5 @@ mod renewal;
 mod requests;
 mod seeds;
 mod slow;
+mod subscriptions;
 mod typed;

@@ -17,6 +17,7 @@ use crate::calls::window::{Request, Verdict};
 use crate::calls::{Calls, Kind, RequestLocation, SingleCall, Watch};
 use crate::canary::planted;
 use crate::context::Context;
+use crate::group::InboxKind;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
 use crate::wire::{DataHead, WireAnswer};
@@ -457,7 +458,7 @@ impl Calls {
             return;
         };
         self.called_ever = true;
-        let inbox = registration.inbox;
+        let inbox = registration.calls;
         let kept = cx
             .group
             .inboxes
@@ -472,12 +473,14 @@ impl Calls {
             return;
         }
         kept.call_bytes += bytes;
+        let is_unconfirmed = !wants_reply && kept.kind == InboxKind::Calls;
         let reply_to = ReplyTo { origin: from, call };
         let ticket = Ticket {
             kind: TicketKind::Call {
                 inbox,
                 bytes,
                 from: reply_to,
+                is_unconfirmed,
             },
         };
         cx.deliver(
@@ -492,9 +495,15 @@ impl Calls {
         );
         if wants_reply {
             self.on_request_delivered(cx, reply_to, RequestLocation::Inbox(inbox));
-        } else {
-            self.send_answer(cx, from, call, WireAnswer::Taken, Payload::default());
+        } else if !is_unconfirmed {
+            self.confirm(cx, reply_to);
         }
+    }
+
+    /// Tells the sender of a one-way message that it is delivered.
+    pub(crate) fn confirm(&mut self, cx: &mut Context, to: ReplyTo) {
+        let answer = WireAnswer::Taken;
+        self.send_answer(cx, to.origin, to.call, answer, Payload::default());
     }
 
     /// A caller wants to know when a request has left its inbox.
@@ -612,15 +621,17 @@ impl Calls {
         if !self.pending.contains(&to) {
             return Err(ReplyError::Gone);
         }
-        let (answer, payload) = match answer {
-            Ok(payload) => (WireAnswer::Reply, payload),
-            Err(refusal) => (WireAnswer::Refused(refusal), Payload::default()),
-        };
-        let bytes = payload.bytes.len();
+        let bytes = answer.as_ref().map_or(0, |payload| payload.bytes.len());
         let max = cx.limits.payload_bytes_max;
         if bytes > max {
             return Err(ReplyError::TooLarge { bytes, max });
         }
+        let (answer, payload) = match self.pending.shared.combine(to, answer) {
+            Some(Ok(payload)) => (WireAnswer::Reply, payload),
+            Some(Err(refusal)) => (WireAnswer::Refused(refusal), Payload::default()),
+            None => return Ok(()),
+        };
+        let bytes = payload.bytes.len();
         let session = cx
             .links
             .get(to.origin.node)

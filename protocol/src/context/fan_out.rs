@@ -2,10 +2,10 @@
 //!
 //! To its flows, the node is one member however many inboxes it has.
 //! So a batch counts as taken when every inbox that got any of it has taken that, and so have the batches before it.
-//! A node that never had a pattern or a filter skips all of this.
+//! A node that never had a pattern, a filter or two subscriptions of one role skips all of this.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 
 use rolecast_membership::{Epoch, NodeId, RoleName};
 
@@ -15,8 +15,9 @@ use crate::api::{
 };
 use crate::context::{Context, Notice};
 use crate::group::patterns::Outlet;
-use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
+use crate::wire::digest::Span;
+use crate::wire::{FlowKey, WHOLE_PAYLOAD};
 
 /// Stands for all inboxes in the undivided deliveries that the simulator asks for.
 pub(crate) const WHOLE_NODE: InboxId = InboxId(0);
@@ -58,8 +59,38 @@ pub(crate) struct Untaken {
     pub(crate) ticket: Ticket,
     /// Its first message; 0 for a chunk.
     pub(crate) first: u64,
-    /// The inboxes that have not taken their parts, each with the number of them.
-    waiting: Vec<(InboxId, usize)>,
+    /// What the inboxes got of it, ordered by inbox.
+    parts: Vec<Part>,
+    /// How many of these are not taken.
+    waiting: usize,
+}
+
+/// Consecutive messages of a delivery that went to one inbox.
+#[derive(Debug)]
+struct Part {
+    inbox: InboxId,
+    messages: Span,
+    is_taken: bool,
+}
+
+impl Untaken {
+    /// The parts that an inbox has not taken, in the order in which it takes them.
+    fn parts_of(&mut self, inbox: InboxId) -> impl Iterator<Item = &mut Part> {
+        let first = self.parts.partition_point(|part| part.inbox < inbox);
+        let own = self.parts[first..].iter_mut();
+        let own = own.take_while(move |part| part.inbox == inbox);
+        own.filter(|part| !part.is_taken)
+    }
+
+    /// Counts up to so many parts of an inbox as taken.
+    fn take(&mut self, inbox: InboxId, count_max: usize) {
+        let mut count = 0;
+        for part in self.parts_of(inbox).take(count_max) {
+            part.is_taken = true;
+            count += 1;
+        }
+        self.waiting -= count;
+    }
 }
 
 /// A flow over all incarnations of its origin's process, through which it keeps its id and its numbers.
@@ -171,6 +202,31 @@ impl FanOut {
         self.ended.extend(flow_of(end).map(|key| (key, newest)));
     }
 
+    /// Where an inbox begins in the latest lineage that this key continues. It skips the entries of the other inboxes, which may be thousands.
+    fn late_start(&mut self, inbox: InboxId, key: FlowKey) -> Option<&mut LateStart> {
+        let (first, last) = Lineage::since(key, Epoch(0)).into_inner();
+        let mut end = Bound::Included(last);
+        loop {
+            let mut earlier = self.starts.range((Bound::Included(first), end));
+            let (&(lineage, _), _) = earlier.next_back()?;
+            let own = self.starts.get(&(lineage, inbox));
+            if own.is_some_and(|start| key.epoch <= start.latest) {
+                return self.starts.get_mut(&(lineage, inbox));
+            }
+            end = Bound::Excluded((lineage, InboxId(0)));
+        }
+    }
+
+    /// The messages that an inbox has got and not taken.
+    pub(crate) fn unread(&mut self, inbox: InboxId) -> Vec<(FlowKey, Span)> {
+        let mut unread = Vec::new();
+        for (key, deliveries) in &mut self.untaken {
+            let parts = deliveries.iter_mut().flat_map(|own| own.parts_of(inbox));
+            unread.extend(parts.map(|part| (*key, part.messages)));
+        }
+        unread
+    }
+
     /// Cuts off what precedes a late inbox's start. Returns the `Started` item that is due, and what is left of the delivery.
     fn clip(
         &mut self,
@@ -181,9 +237,7 @@ impl FanOut {
         if key.flow.is_large() {
             return (None, (!self.misses_payload(inbox, key)).then_some(delivery));
         }
-        let mut starts = self.starts.range_mut(Lineage::since(key, Epoch(0)));
-        let own = starts.rfind(|((_, own), start)| *own == inbox && key.epoch <= start.latest);
-        let Some((_, start)) = own else {
+        let Some(start) = self.late_start(inbox, key) else {
             return (None, Some(delivery));
         };
         let (first, last) = match &mut delivery {
@@ -251,7 +305,7 @@ impl Context {
         self.fan_out.last_number += 1;
         let number = self.fan_out.last_number;
         let mut waiting = Vec::new();
-        let mut is_held = false;
+        let mut holders = 0;
         for inbox in self.group.inboxes_for(role) {
             let (started, part) = self.fan_out.clip(inbox, key, delivery.clone());
             let mut parts = Vec::from_iter(started.map(Delivery::Started));
@@ -259,11 +313,15 @@ impl Context {
                 self.select(inbox, key, part, &mut parts);
             }
             let is_pattern = self.group.inboxes[&inbox].role.is_pattern();
-            let mut tickets = 0;
+            let before = waiting.len();
             for mut part in parts {
                 if let Some(ticket) = ticket_of(&mut part) {
                     ticket.kind = TicketKind::Part { key, number, inbox };
-                    tickets += 1;
+                    waiting.push(Part {
+                        inbox,
+                        messages: span_of(&part),
+                        is_taken: false,
+                    });
                 }
                 if is_pattern {
                     self.out.push_back(Output::DeliverMatch {
@@ -272,19 +330,27 @@ impl Context {
                         delivery: Box::new(part),
                     });
                 } else {
-                    self.deliver(inbox, part);
+                    let delivery = part;
+                    self.out.push_back(Output::Deliver { inbox, delivery });
                 }
             }
-            waiting.extend((tickets > 0).then_some((inbox, tickets)));
-            is_held |= tickets > 0 && !is_pattern;
+            holders += usize::from(waiting.len() > before && !is_pattern);
         }
+        waiting.sort_by_key(|part| part.inbox);
         let Some(&mut ticket) = ticket_of(&mut delivery) else {
             return;
         };
         let first = match &delivery {
             Delivery::Messages { first, batch, .. } => {
+                if holders > 0 && batch.has_requests() {
+                    self.notify(Notice::Requested {
+                        origin: key.origin(),
+                        batch: Box::new(batch.clone()),
+                        inboxes: holders,
+                    });
+                }
                 // The origin may count this node as a holder, and await its answer.
-                if !is_held && key.origin != self.me.id {
+                if holders == 0 && key.origin != self.me.id {
                     self.refuse_requests(key.origin(), batch);
                 }
                 first.0
@@ -296,7 +362,8 @@ impl Context {
             number,
             ticket,
             first,
-            waiting,
+            waiting: waiting.len(),
+            parts: waiting,
         };
         self.fan_out
             .untaken
@@ -360,10 +427,7 @@ impl Context {
             return;
         };
         if let Ok(index) = untaken.binary_search_by_key(&number, |untaken| untaken.number) {
-            untaken[index].waiting.retain_mut(|(waiting, parts)| {
-                *parts -= usize::from(*waiting == inbox);
-                *parts > 0
-            });
+            untaken[index].take(inbox, 1);
         }
         self.release_taken(key);
     }
@@ -372,7 +436,7 @@ impl Context {
     pub(crate) fn forget_inbox(&mut self, inbox: InboxId) {
         self.fan_out.starts.retain(|(_, own), _| *own != inbox);
         for untaken in self.fan_out.untaken.values_mut().flatten() {
-            untaken.waiting.retain(|(waiting, _)| *waiting != inbox);
+            untaken.take(inbox, usize::MAX);
         }
         for key in Vec::from_iter(self.fan_out.untaken.keys().copied()) {
             self.release_taken(key);
@@ -384,7 +448,7 @@ impl Context {
         let Some(untaken) = self.fan_out.untaken.get_mut(&key) else {
             return;
         };
-        while untaken.front().is_some_and(|next| next.waiting.is_empty()) {
+        while untaken.front().is_some_and(|next| next.waiting == 0) {
             let taken = untaken.pop_front().map(|taken| Notice::Taken(taken.ticket));
             self.notices.extend(taken);
         }
@@ -431,6 +495,21 @@ fn flow_of(delivery: &Delivery) -> Option<FlowKey> {
         epoch: origin.epoch,
         flow,
     })
+}
+
+/// The messages of its flow that a delivery with a ticket stands for.
+fn span_of(delivery: &Delivery) -> Span {
+    match delivery {
+        Delivery::Messages { first, batch, .. } => Span {
+            first: first.0,
+            last: first.0 + u64::from(batch.count()).saturating_sub(1),
+        },
+        Delivery::Large { seq, .. } => Span {
+            first: seq.0,
+            last: seq.0,
+        },
+        _ => WHOLE_PAYLOAD,
+    }
 }
 
 fn ticket_of(delivery: &mut Delivery) -> Option<&mut Ticket> {

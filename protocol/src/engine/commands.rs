@@ -251,21 +251,20 @@ impl Engine {
                 last: seq,
             }
         };
-        let Engine {
-            cx,
-            sender,
-            receiver,
-            ..
-        } = self;
-        if origin.node != cx.me.id {
-            let key = FlowKey {
-                origin: origin.node,
-                epoch: origin.epoch,
-                flow,
-            };
-            receiver.skip(key, span);
-        } else if origin.epoch == cx.me.epoch {
-            sender.on_skips(cx, origin.node, flow, &[span]);
+        let key = FlowKey {
+            origin: origin.node,
+            epoch: origin.epoch,
+            flow,
+        };
+        self.skip_span(key, span);
+    }
+
+    pub(super) fn skip_span(&mut self, key: FlowKey, span: Span) {
+        let cx = &mut self.cx;
+        if key.origin != cx.me.id {
+            self.receiver.skip(key, span);
+        } else if key.epoch == cx.me.epoch {
+            self.sender.on_skips(cx, key.origin, key.flow, &[span]);
         }
     }
 

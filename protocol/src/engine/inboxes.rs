@@ -1,15 +1,16 @@
-//! Registering and dropping roles and patterns, also while other inboxes of this node share their flows.
+//! Registering and dropping roles, patterns and subscriptions, also while other inboxes of this node share their flows.
 
 use rolecast_membership::{RoleName, Time};
 
 use crate::api::error::TakeUpError;
 use crate::api::headers::Filter;
-use crate::api::{InboxId, TicketKind};
+use crate::api::{InboxId, LastTaken, Refusal, Subscribed, Ticket, TicketKind};
 use crate::context::fan_out::SharedFlow;
 use crate::engine::Engine;
-use crate::group::OwnRole;
 use crate::group::patterns::gets;
-use crate::wire::FlowKey;
+use crate::group::{InboxKind, Removed};
+use crate::wire::digest::Span;
+use crate::wire::{FlowKey, WHOLE_PAYLOAD};
 
 impl Engine {
     /// The id under which [`Engine::show_whole_node`] delivers; no inbox has it.
@@ -61,13 +62,66 @@ impl Engine {
         if self.cx.lifecycle.draining {
             return Err(TakeUpError::Leaving);
         }
-        let OwnRole {
+        let own = self.cx.group.register(now, &role, replay, filter)?;
+        self.join_shared_flows(own.inbox, &role);
+        self.add_holder(self.cx.me.id, self.cx.me.epoch, own.registration, &role);
+        self.finish_step(now);
+        Ok(own.inbox)
+    }
+
+    /// Adds a subscription to a role or pattern, which may have any number of them. The first one registers it.
+    ///
+    /// Each gets the multicasts that its filter accepts. The sender of a one-way message hears of its delivery when the ticket is handed back.
+    ///
+    /// # Errors
+    /// [`TakeUpError`]: nothing has changed. An inbox of [`Engine::take_up`] does not share its role.
+    pub fn subscribe(
+        &mut self,
+        now: Time,
+        role: RoleName,
+        filter: Filter,
+    ) -> Result<Subscribed, TakeUpError> {
+        if self.cx.lifecycle.draining {
+            return Err(TakeUpError::Leaving);
+        }
+        let (inbox, own) = self.cx.group.subscribe(now, &role, filter)?;
+        self.join_shared_flows(inbox, &role);
+        if inbox == own.inbox {
+            self.add_holder(self.cx.me.id, self.cx.me.epoch, own.registration, &role);
+        }
+        self.finish_step(now);
+        let calls = own.calls;
+        Ok(Subscribed { inbox, calls })
+    }
+
+    /// Refuses a one-way message that no subscription has taken, so that its sender tries another holder.
+    pub fn hand_back(&mut self, now: Time, ticket: Ticket) {
+        if let TicketKind::Call {
             inbox,
-            registration,
-        } = self.cx.group.register(now, &role, replay, filter)?;
-        let is_shared = |flow: &&SharedFlow| self.cx.group.fans_out && gets(&role, &flow.role);
+            bytes,
+            from,
+            is_unconfirmed: true,
+        } = ticket.kind
+        {
+            self.cx.links.now = now;
+            self.release_call_bytes(inbox, bytes);
+            (self.calls).refuse(&mut self.cx, from.origin, from.call, Refusal::NotHolder);
+            self.finish_step(now);
+        }
+    }
+
+    #[inline]
+    pub(super) fn release_call_bytes(&mut self, inbox: InboxId, bytes: usize) {
+        if let Some(inbox) = self.cx.group.inboxes.get_mut(&inbox) {
+            inbox.call_bytes = inbox.call_bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// Lets an inbox begin with the next message of each flow that this node receives already.
+    fn join_shared_flows(&mut self, inbox: InboxId, role: &RoleName) {
+        let is_shared = |flow: &&SharedFlow| self.cx.group.fans_out && gets(role, &flow.role);
         let closed = Vec::from_iter(self.cx.fan_out.closed().filter(is_shared).cloned());
-        for flow in self.shared_flows(&role).into_iter().chain(closed) {
+        for flow in self.shared_flows(role).into_iter().chain(closed) {
             let SharedFlow {
                 key,
                 born,
@@ -77,9 +131,6 @@ impl Engine {
             let born = if key.flow.is_large() { key.epoch } else { born };
             self.cx.fan_out.begin_late(inbox, key, born, delivered + 1);
         }
-        self.add_holder(self.cx.me.id, self.cx.me.epoch, registration, &role);
-        self.finish_step(now);
-        Ok(inbox)
     }
 
     /// Publishes whether the program behind this inbox is ready for calls. Senders prefer holders that are.
@@ -99,25 +150,84 @@ impl Engine {
     ///
     /// What it has not taken is lost, unless another inbox of this node keeps the flow: then it counts as taken.
     pub fn drop_role(&mut self, now: Time, inbox: InboxId) {
-        let Some(role) = self.cx.group.remove_inbox(inbox) else {
+        self.drop_inbox(now, inbox, None);
+    }
+
+    /// Ends a subscription, and with the last one its role.
+    ///
+    /// What it has not taken is reported to the senders: as skipped if another inbox keeps the flow, and otherwise as lost.
+    pub fn unsubscribe(&mut self, now: Time, inbox: InboxId, last_taken: Option<LastTaken>) {
+        self.drop_inbox(now, inbox, last_taken);
+    }
+
+    fn drop_inbox(&mut self, now: Time, inbox: InboxId, last_taken: Option<LastTaken>) {
+        let Some(Removed {
+            role,
+            kind,
+            ended_calls,
+        }) = self.cx.group.remove_inbox(inbox)
+        else {
             return;
         };
         self.cx.links.now = now;
-        self.calls.on_inbox_dropped(&mut self.cx, inbox);
-        self.cx.group.membership.drop_role(now, &role);
-        self.receiver.close_flows_of(&mut self.cx, now, &role);
-        self.remove_holder(self.cx.me.id, &role);
+        if let Some(calls) = ended_calls {
+            self.calls.on_inbox_dropped(&mut self.cx, calls);
+            self.cx.group.membership.drop_role(now, &role);
+            self.receiver.close_flows_of(&mut self.cx, now, &role);
+            self.remove_holder(self.cx.me.id, &role);
+        }
         if self.cx.group.fans_out {
+            let may_have_unshared = match kind {
+                InboxKind::Subscription { predates_fan_out } => predates_fan_out,
+                // The inbox of a pattern never has a ticket from before the node's first pattern.
+                InboxKind::Exclusive | InboxKind::Calls => !role.is_pattern(),
+            };
+            if kind != InboxKind::Exclusive {
+                let mut unread = self.cx.fan_out.unread(inbox);
+                if may_have_unshared {
+                    let flows = self.shared_flows(&role);
+                    unread.extend(flows.iter().filter_map(|flow| self.unread_unshared(flow)));
+                }
+                self.skip_unread(unread, last_taken);
+            }
             self.cx.forget_inbox(inbox);
             self.route_notices(now);
-            // The inbox of a pattern never has a ticket from before the node's first pattern.
-            if !role.is_pattern() {
+            if may_have_unshared {
                 for flow in self.shared_flows(&role) {
                     self.release_unshared(now, flow.key, flow.delivered);
                 }
             }
         }
         self.finish_step(now);
+    }
+
+    fn skip_unread(&mut self, unread: Vec<(FlowKey, Span)>, last_taken: Option<LastTaken>) {
+        for (key, mut span) in unread {
+            if let Some(LastTaken { origin, flow, seq }) = last_taken
+                && (origin, flow) == (key.origin(), key.flow)
+                && (span.first..=span.last).contains(&seq.0)
+            {
+                span.first = seq.0 + 1;
+            }
+            if span.first <= span.last {
+                self.skip_span(key, span);
+            }
+        }
+    }
+
+    /// What a flow's only inbox had got and not taken when this node began to fan out.
+    fn unread_unshared(&self, flow: &SharedFlow) -> Option<(FlowKey, Span)> {
+        if flow.key.flow.is_large() {
+            return Some((flow.key, WHOLE_PAYLOAD));
+        }
+        let shared = self.cx.fan_out.untaken(flow.key).map(|own| own.first).min();
+        // The sender's side leaves out what this node has acknowledged to itself.
+        let taken = self.receiver.flows.get(&flow.key);
+        let span = Span {
+            first: taken.map_or(0, |received| received.taken()) + 1,
+            last: shared.map_or(flow.delivered, |first| first.saturating_sub(1)),
+        };
+        (span.first <= span.last).then_some((flow.key, span))
     }
 
     /// The flows that this node receives for other inboxes and that match a role or pattern.
@@ -145,7 +255,7 @@ impl Engine {
         received.chain(own).collect()
     }
 
-    /// Counts as taken what a dropped inbox got before this node first had a pattern, with tickets that name no inbox.
+    /// Counts as taken what a dropped inbox got before this node began to fan out, with tickets that name no inbox.
     fn release_unshared(&mut self, now: Time, key: FlowKey, delivered: u64) {
         let cx = &mut self.cx;
         if key.origin == cx.me.id {

@@ -11,6 +11,7 @@ use rolecast_membership::{
 use crate::api::{Answer, CallId, Delivery, Event, Gap};
 use crate::canary::planted;
 use crate::engine::Engine;
+use crate::group::InboxKind;
 use crate::link::stream::Cargo;
 use crate::receiver::FlowIn;
 use crate::receiver::acknowledge::DueAcks;
@@ -189,7 +190,9 @@ impl Engine {
             let key = self.cx.own_key(flow.id);
             self.cx.fan_out.continue_flow(key, flow.first_epoch);
         }
-        for inbox in self.cx.group.inboxes.keys().copied().collect::<Vec<_>>() {
+        let inboxes = self.cx.group.inboxes.iter();
+        let inboxes = inboxes.filter(|(_, inbox)| inbox.kind != InboxKind::Calls);
+        for inbox in Vec::from_iter(inboxes.map(|(id, _)| *id)) {
             self.cx
                 .deliver(inbox, Delivery::Gap(Gap::DeclaredDown { epoch: former }));
         }

@@ -14,7 +14,7 @@ use crate::group::{Group, Holder};
 #[derive(Clone, Debug)]
 pub(crate) struct Outlet {
     pub(crate) role: RoleName,
-    /// The only such inbox, on a node that never had a pattern or a filter.
+    /// The only such inbox, on a node that does not fan out.
     pub(crate) inbox: InboxId,
 }
 
@@ -84,14 +84,15 @@ impl Group {
             || self.fans_out && self.membership.record().registration(role) == Some(registration)
     }
 
-    /// The inboxes that get a role's multicasts: that of the role itself first, and then those of patterns.
+    /// The inboxes that get a role's multicasts: those of the role itself first, and then those of patterns.
     pub(crate) fn inboxes_for(&self, role: &RoleName) -> Vec<InboxId> {
-        let patterns = role.patterns_in(&self.roles).map(|(_, own)| own);
-        let all = self.roles.get(&role.base()).into_iter().chain(patterns);
+        let held = self.roles.get_key_value(&role.base());
+        let registered = held.into_iter().chain(role.patterns_in(&self.roles));
+        let all = registered.flat_map(|(name, own)| self.inboxes_of(name, own));
         if planted!(SecondInboxSkipped) {
-            return all.map(|own| own.inbox).take(1).collect();
+            return all.take(1).collect();
         }
-        all.map(|own| own.inbox).collect()
+        all.collect()
     }
 }
 

@@ -17,16 +17,12 @@ impl Group {
         if !role.is_narrowed() {
             return self.roles.get(role).copied();
         }
-        let OwnRole {
-            inbox,
-            registration,
-        } = *self.roles.get(&role.base())?;
-        let registration = role
-            .place()
-            .registration(self.membership.record(), registration)?;
+        let own = *self.roles.get(&role.base())?;
+        let record = self.membership.record();
+        let registration = role.place().registration(record, own.registration)?;
         Some(OwnRole {
-            inbox,
             registration,
+            ..own
         })
     }
 

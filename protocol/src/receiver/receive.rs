@@ -360,6 +360,9 @@ impl Receiver {
             flow.skip_upto(replayed_upto);
             self.ack_later(now, key);
         }
+        if let Some(inbox) = inbox.filter(|_| before.passed_over && before.goes_on) {
+            cx.report_passed_over(inbox);
+        }
         if let Some(inbox) = inbox.filter(|_| begins) {
             cx.report_start(inbox, key_of_first, first, replayed);
         }

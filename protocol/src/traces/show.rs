@@ -133,6 +133,7 @@ impl Net {
             Event::LargeOver { .. } => format!("{node} is done with a large payload"),
             Event::Writable(_) => format!("{node} may send again"),
             Event::Cancelled(_) => format!("{node} hears that the answer is not wanted"),
+            Event::PassedOver(_) => format!("{node} was passed over"),
             Event::Answerable(to) => format!("{node} may answer {} again", name(*to)),
             Event::Drained => format!("{node} has drained"),
             Event::SmallPayloads { peer, bytes_max } => {

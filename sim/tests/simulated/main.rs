@@ -12,6 +12,7 @@ mod pauses;
 mod replies;
 mod seeds;
 mod stop;
+mod tasks;
 mod usage;
 
 use rolecast_sim::{Check, Sim, Verdict};

@@ -10,6 +10,7 @@ use rolecast_protocol::{Filter, HeaderError};
 use super::Inbox;
 use crate::error::RegisterError;
 use crate::node::Node;
+use crate::node::layer::Access;
 
 /// A role that is being taken up, to be awaited; see [`Node::register`].
 ///
@@ -20,6 +21,7 @@ pub struct Register<'a> {
     role: Result<RoleName, RoleNameError>,
     replay: u32,
     filter: Result<Filter, HeaderError>,
+    access: Access,
 }
 
 impl<'a> Register<'a> {
@@ -33,6 +35,15 @@ impl<'a> Register<'a> {
             role,
             replay: 0,
             filter: Ok(Filter::new()),
+            access: Access::Exclusive,
+        }
+    }
+
+    /// Makes it the inbox of a subscription.
+    pub(super) fn shared(self) -> Self {
+        Register {
+            access: Access::Shared,
+            ..self
         }
     }
 
@@ -122,7 +133,7 @@ impl<'a> Register<'a> {
             return Err(RegisterError::InternalPattern);
         }
         consensus
-            .register(&core, role, self.replay, self.filter?)
+            .register(&core, role, self.replay, self.filter?, self.access)
             .await
     }
 }

@@ -312,7 +312,10 @@ impl Driver {
             Ok(()) => Ok(()),
         };
         let is_gone = matches!(sent, Err(ReplyError::Gone));
-        self.calls.on_ended(reply.to, is_gone);
+        // Other subscriptions may still be working on a request to all.
+        if self.calls.watched.is_empty() || !self.engine.is_awaited(reply.to) {
+            self.calls.on_ended(reply.to, is_gone);
+        }
         if let Some(done) = reply.done {
             // The responder may not be waiting.
             let _ = done.send(sent);

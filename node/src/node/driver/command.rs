@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{Description, Epoch, NodeId, RecordError, Revocation, RoleName};
-use rolecast_protocol::{CallId, CallKind, Filter, InboxId, Payload, Refusal, ReplyTo, Target};
+use rolecast_protocol::{
+    CallId, CallKind, Filter, InboxId, LastTaken, Payload, Refusal, ReplyTo, Target,
+};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -18,6 +20,7 @@ use crate::messaging::multicast::Outbox;
 use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::role::Role;
 use crate::node::describe::DescriptionChange;
+use crate::node::layer::Access;
 use crate::node::members::{MemberInfo, RoleFilter, WatchQueue, send_closed};
 use crate::node::shared::UnansweredGuard;
 use crate::node::simulation::Sight;
@@ -28,11 +31,13 @@ pub(crate) enum Command {
         role: RoleName,
         replay: u32,
         filter: Filter,
+        access: Access,
         done: oneshot::Sender<Result<Inbox, RegisterError>>,
     },
-    /// Drop the role of this inbox, or stop receiving broadcasts.
+    /// Drop the role of this inbox, end its subscription, or stop receiving broadcasts.
     Unregister {
         inbox: InboxId,
+        last_taken: Option<LastTaken>,
         done: Option<oneshot::Sender<()>>,
     },
     /// Report when the members know the roles that this node holds.
@@ -196,9 +201,14 @@ impl Driver {
                 role,
                 replay,
                 filter,
+                access,
                 done,
-            } => self.register(role, replay, filter, done),
-            Command::Unregister { inbox, done } => self.unregister(inbox, done),
+            } => self.register(role, replay, filter, access, done),
+            Command::Unregister {
+                inbox,
+                last_taken,
+                done,
+            } => self.unregister(inbox, last_taken, done),
             Command::Announce { done } => self.announce(done),
             Command::HasSubstitute { role, done } => {
                 // The caller may have gone.

@@ -102,6 +102,7 @@ impl Driver {
     }
 
     pub(super) fn refuse_waiting(&mut self) {
+        self.hand_back_messages();
         for to in self.engine.refuse_waiting_calls(self.now) {
             let answer = &Err(Refusal::NotHolder);
             self.witnessed
