@@ -63,6 +63,8 @@ enum Medium {
 
 impl Store {
     /// Reads the file. `random` names a directory that has none yet.
+    ///
+    /// That name is written before any other elector hears it. Otherwise a crash would lose it, and a first group that lists it would wait for it for ever.
     pub(crate) async fn open(state: StateDir, random: u64) -> Result<Self, StartError> {
         let path = state.file(FILE);
         let files = [
@@ -75,7 +77,13 @@ impl Store {
         ];
         let [text, used, stopped, voted_in, boot_id, size] =
             beside_the_runtime(move || files.map(|file| read(&file))).await;
-        let mut store = Store::new(Medium::Real(state), path, text?, random)?;
+        let text = text?;
+        let is_new = text.is_none();
+        let mut store = Store::new(Medium::Real(state), path, text, random)?;
+        if is_new {
+            // If the disk is full, the write of the first group reports that, and is repeated.
+            let _ = store.write_file(FILE, render(&store.directory)).await;
+        }
         // Without a boot id, a kill counts as a power cut.
         store.boot_id = boot_id.ok().flatten().unwrap_or_default();
         let was_killed = voted_in?.is_some_and(|id| !id.is_empty() && id == store.boot_id);
@@ -93,7 +101,12 @@ impl Store {
         let text = disk.read(&path);
         let used = disk.read(&path.join(USED_FILE));
         let size = disk.read(&path.join(SIZE_FILE));
-        let mut store = Store::new(Medium::Simulated(disk, path.clone()), path, text, random)?;
+        let is_new = text.is_none();
+        let medium = Medium::Simulated(disk.clone(), path.clone());
+        let mut store = Store::new(medium, path.clone(), text, random)?;
+        if is_new {
+            disk.write(&path, Some(render(&store.directory)));
+        }
         store.size = size.as_deref().and_then(Size::parse);
         Ok(store.with_used(used.as_deref()))
     }

@@ -212,3 +212,22 @@ async fn a_node_that_shuts_down_releases_its_lock_and_sends_in_order_while_it_ha
     })
     .await;
 }
+
+#[tokio::test]
+async fn an_elector_stores_the_id_of_its_directory_before_it_has_a_group() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let folder = tempfile::tempdir().unwrap();
+        let mut texts = Vec::new();
+        for _ in 0..2 {
+            let node = crate::mesh::builder(&secret)
+                .elector(1, 3)
+                .state_dir(folder.path());
+            let node = node.start().await.unwrap();
+            texts.push(std::fs::read_to_string(folder.path().join("elector")).unwrap());
+            node.shutdown().await;
+        }
+        assert_eq!(texts[0], texts[1]);
+    })
+    .await;
+}
