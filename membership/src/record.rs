@@ -29,7 +29,7 @@ pub const ROLES_MAX: usize = 65_536;
 /// The most roles in a record that a node of [revision](Record::revision) 0 reads.
 pub const OLD_ROLES_MAX: usize = 4_096;
 /// The [revision](Record::revision) of this version.
-pub const REVISION: u8 = 1;
+pub const REVISION: u8 = 2;
 /// The most labels one node may carry.
 pub const LABELS_MAX: usize = 64;
 /// The most members that one node lists as unreachable: beyond that, the node itself is cut off.
@@ -75,6 +75,17 @@ impl RoleName {
             None if name.contains('*') && name != EVERYONE => Err(RoleNameError::Star),
             None => Ok(RoleName(name.into())),
         }
+    }
+
+    /// As [`RoleName::new`], and also refuses `*`, so that the name stands for exactly one role.
+    ///
+    /// # Errors
+    /// [`RoleNameError`] says what is wrong with it.
+    pub fn exact(name: &str) -> Result<Self, RoleNameError> {
+        if name == EVERYONE {
+            return Err(RoleNameError::Star);
+        }
+        RoleName::new(name)
     }
 
     /// Wraps a name that is known to be valid.
@@ -236,6 +247,7 @@ pub struct Record {
     #[serde(skip)]
     pub unready: BTreeSet<RoleName>,
     /// What the node understands. From revision 1 on, it applies differences of records, also within sessions, and forgets closed flows.
+    /// From revision 2 on, it reads the terms of calls, express frames and reports that it was passed over, and sends copies to observers.
     #[serde(skip)]
     pub revision: u8,
     /// The encoded fields of later versions, which are passed on.

@@ -197,8 +197,15 @@ pub enum RegisterError {
         node: NodeId,
     },
     /// The electors refuse a further claim.
-    #[error("the mesh has 65,536 claims already; each lock and each worker of a queue counts")]
+    #[error(
+        "the mesh has 65,536 claims already; each lock counts, and each queue for which a node has workers"
+    )]
     TooManyClaims,
+    /// This node has 65,535 workers for the queue.
+    #[error(
+        "this node has 65,535 workers for the queue already; let each take several jobs at once"
+    )]
+    TooManyWorkers,
 }
 
 impl RegisterError {

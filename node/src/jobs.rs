@@ -6,7 +6,7 @@
 //!
 //! What follows an attempt is decided by the job's [`Life`](rolecast_queue::Life); these files carry its inputs and outputs.
 //!
-//! A plain job passes through the first six files, in this order.
+//! A plain job passes through the first seven files, in this order.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -14,6 +14,7 @@
 //! | `backlog.rs` | this node's waiting jobs, by restriction and priority |
 //! | `dispatching.rs` | querying, running and electing the dispatcher |
 //! | `attempt.rs` | the request that carries one attempt, and its outcome |
+//! | `crew.rs` | a node's workers of one queue, and the choice of one for a job |
 //! | `worker.rs` | a worker, and its jobs until the program takes them |
 //! | `job.rs` | a job that the program has taken, until it ends |
 //! | `reporting.rs` | a worker's reports to the dispatcher |
@@ -30,6 +31,7 @@ mod adoption;
 mod announcing;
 mod attempt;
 mod backlog;
+mod crew;
 mod detached;
 mod dispatching;
 mod info;
@@ -65,6 +67,12 @@ impl Core {
     /// This layer's state in a node.
     pub(crate) fn backlogs(&self) -> &Backlogs {
         self.state()
+    }
+
+    /// Whether a worker of this node takes the jobs of a queue, other than the one behind this gate.
+    pub(crate) fn has_open_worker(&self, queue: &RoleName, except: Option<&Gate>) -> bool {
+        let except = except.map_or(rolecast_queue::WorkerId::ANY, Gate::number);
+        self.backlogs().crews.has_open_worker(queue, except)
     }
 }
 

@@ -35,6 +35,9 @@
 //! - [`Channel::keep`] stores messages on disk until a [consumer](StartWorker::kept_as) has dealt with them.
 //! - [`Node::channel_of`] and [`Node::register_of`] do the same with values instead of bytes.
 //!
+//! The ten types on this page are the ones to begin with.
+//! The modules list the others by topic, and all of them can be imported from the root.
+//!
 //! # What is promised
 //!
 //! A multicast goes to the holders of the role in the sender's view at that moment.
@@ -63,7 +66,7 @@
 //! - at `info` members that come and go;
 //! - at `debug` links.
 //!
-//! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_kept_sends_failed_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links`, `rolecast_members` and, with a credential, `rolecast_credential_expiry_seconds`.
+//! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_skips_total`, `rolecast_kept_sends_failed_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links`, `rolecast_members` and, with a credential, `rolecast_credential_expiry_seconds`.
 //! A recorder has to be installed before the node starts.
 
 mod electors;
@@ -76,75 +79,150 @@ mod runtime;
 mod start;
 mod typed;
 
-pub use bytes::Bytes;
-pub use electors::info::{ElectorInfo, ElectorState, OwnElector};
-pub use electors::lock::{Lock, LockGuard};
-pub use electors::owners::{OwnerInfo, OwnersError};
-pub use electors::recovery::RecoverError;
-pub use electors::total_order::{
-    OrderedMulticast, OrderedMulticasting, OrderedReceipt, TotalOrder,
+pub use electors::lock::LockGuard;
+pub use jobs::{Job, Queue, Worker};
+pub use messaging::channel::Channel;
+pub use messaging::inbox::message::Message;
+pub use messaging::inbox::subscription::Subscription;
+pub use node::Node;
+pub use node::builder::NodeBuilder;
+pub use rolecast_transport::MeshSecret;
+
+// Every other item is listed under its topic, and can be named from the root too.
+#[doc(no_inline)]
+pub use self::{
+    errors::*, locks::*, mesh::*, queues::*, receiving::*, security::*, sending::*, store::*,
+    values::*,
 };
-pub use electors::unique::{Lost, LostReason, Owner, Ownership, RegisterUnique, UniqueRole};
-pub use error::{
-    ClosedReason, CutShort, Forbidden, JoinError, NoAnswer, NotSent, NotStable, RegisterError,
-    ReplyError, SendError, StartError, Unknown, WaitError,
-};
-pub use jobs::{
-    Job, JobError, JobResult, KeptJob, KeptQueueInfo, KeyedJob, Part, Parts, Queue, QueueInfo,
-    StartWorker, Submit, Ticket, TicketState, Worker, WorkerInfo,
-};
+
 #[doc(hidden)]
 pub use kept::{Admission, JobOptions, KeepOptions, Spelling};
-pub use kept::{
-    BackupStore, ConsumerInfo, DeadLetter, DeadLetters, KEPT_BYTES_MAX, KeeperInfo, KeeperStanding,
-    Kept, KeptChannel, KeptError, KeptInfo, KeptMessage, KeptMessages, KeptMulticast, KeptReceipt,
-    KeptStart, KeptSubmit, KeptTicket, Purge, ReadmitError, ResizeElectors, ResizeError,
-    ResizeStep, Resized, SendAgain, StartKeptWorker, StoreBackup, StoreRecovery, Subscribe,
-};
-pub use messaging::calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
-pub use messaging::calls::request_all::{Answer, Answers, RequestAll};
-pub use messaging::calls::responder::{Replying, Responder};
-pub use messaging::channel::Channel;
-pub use messaging::holders::{HolderChange, HolderChanges, WaitForHolders};
-pub use messaging::inbox::message::{Message, MessageId};
-pub use messaging::inbox::register::Register;
 #[doc(hidden)]
 pub use messaging::inbox::relaying::{DeferredAck, SkipReport};
-pub use messaging::inbox::subscription::{Loss, StartSubscription, Subscription};
-pub use messaging::inbox::{Inbox, InboxItem};
-pub use messaging::large::stream::MulticastStream;
-pub use messaging::large::{LargeMessage, PayloadError, PayloadReader};
-pub use messaging::multicast::permit::Permit;
-pub use messaging::multicast::receipt::{HolderOutcome, Outcome, Outcomes, Receipt};
-pub use messaging::multicast::slow::{SlowReceivers, TrySendError};
-pub use messaging::multicast::{Multicast, Multicasting};
-pub use node::builder::{
-    DEFAULT_LISTEN, DEFAULT_STORE_MAX, IntoSeeds, ManySeeds, NodeBuilder, OneSeed, SecretText,
-};
-pub use node::describe::{Describe, DescribeError};
-pub use node::members::{LinkState, MemberInfo, MeshEvent, MeshEvents, StuckHolder};
-pub use node::revoking::{RevokeError, Revoked};
 #[cfg(feature = "simulation")]
 pub use node::simulation;
-pub use node::{Node, SHUTDOWN_PATIENCE};
-pub use rolecast_kept::DEFAULT_CONSUMER;
-pub use rolecast_membership::{
-    CredentialId, CredentialInfo, Epoch, Liveness, NodeId, ParseCredentialIdError,
-    ParseNodeIdError, Profile, RecordError, Revocation, Right, Rights, RoleName, RoleNameError,
-    SecretId, Service,
-};
-pub use rolecast_protocol::{
-    Dissemination, Filter, FlowId, Gap, HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers,
-    HeadersIter, LagReason, Lagged, Limits, Order, Origin, Pick, Refusal, Seq, Started,
-};
-pub use rolecast_queue::{JobInfo, JobPhase, JobStatus};
-pub use rolecast_transport::{
-    BindError, Credential, DialError, MeshSecret, MeshSecrets, ParseSecretError, TrustError,
-    VisitorToken, VisitorTokenError,
-};
-pub use typed::{
-    DecodeError, TypedAnswer, TypedAnswers, TypedChannel, TypedInbox, TypedItem, TypedJob,
-    TypedJobError, TypedKeptChannel, TypedLoss, TypedMessage, TypedNoAnswer, TypedQueue,
-    TypedReply, TypedRequest, TypedRequestAll, TypedRequestError, TypedSubmit, TypedSubscription,
-    TypedTotalOrder, TypedWorker,
-};
+
+/// The options and results of what a [`Channel`] sends: multicasts, requests and ordered messages.
+pub mod sending {
+    pub use bytes::Bytes;
+    pub use rolecast_protocol::{
+        Dissemination, HEADER_BYTES_MAX, HEADERS_MAX, Headers, HeadersIter, Order, Pick,
+    };
+
+    pub use crate::electors::total_order::{
+        OrderedMulticast, OrderedMulticasting, OrderedReceipt, TotalOrder,
+    };
+    pub use crate::messaging::calls::request::{
+        Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request,
+    };
+    pub use crate::messaging::calls::request_all::{Answer, Answers, RequestAll};
+    pub use crate::messaging::holders::{HolderChange, HolderChanges, WaitForHolders};
+    pub use crate::messaging::large::stream::MulticastStream;
+    pub use crate::messaging::multicast::permit::Permit;
+    pub use crate::messaging::multicast::receipt::{HolderOutcome, Outcome, Outcomes, Receipt};
+    pub use crate::messaging::multicast::slow::SlowReceivers;
+    pub use crate::messaging::multicast::{Multicast, Multicasting};
+}
+
+/// What goes with a [`Subscription`], and the [`Inbox`], which also streams large payloads and replays messages.
+pub mod receiving {
+    pub use rolecast_protocol::{Filter, FlowId, Gap, LagReason, Lagged, Origin, Seq, Started};
+
+    pub use crate::messaging::calls::responder::{Replying, Responder};
+    pub use crate::messaging::inbox::message::MessageId;
+    pub use crate::messaging::inbox::register::Register;
+    pub use crate::messaging::inbox::subscription::{Loss, StartSubscription};
+    pub use crate::messaging::inbox::{Inbox, InboxItem};
+    pub use crate::messaging::large::{LargeMessage, PayloadReader};
+}
+
+/// Locks, leader election, and the electors that decide both.
+pub mod locks {
+    pub use crate::electors::info::{ElectorInfo, ElectorState, OwnElector};
+    pub use crate::electors::lock::Lock;
+    pub use crate::electors::owners::OwnerInfo;
+    pub use crate::electors::unique::{
+        Lost, LostReason, Owner, Ownership, RegisterUnique, UniqueRole,
+    };
+    pub use crate::kept::{ResizeElectors, ResizeStep, Resized};
+}
+
+/// The options, results and status of the jobs of a [`Queue`].
+pub mod queues {
+    pub use rolecast_queue::{JobInfo, JobPhase, JobStatus};
+
+    pub use crate::jobs::{
+        JobResult, KeyedJob, Part, Parts, QueueInfo, StartWorker, Submit, Ticket, TicketState,
+        WorkerInfo,
+    };
+}
+
+/// Messages and jobs on disk, their consumers, and the keepers that store them.
+pub mod store {
+    pub use rolecast_kept::DEFAULT_CONSUMER;
+
+    pub use crate::jobs::{KeptJob, KeptQueueInfo};
+    pub use crate::kept::{
+        BackupStore, ConsumerInfo, DeadLetter, DeadLetters, KEPT_BYTES_MAX, KeeperInfo,
+        KeeperStanding, Kept, KeptChannel, KeptInfo, KeptMessage, KeptMessages, KeptMulticast,
+        KeptReceipt, KeptStart, KeptSubmit, KeptTicket, Purge, SendAgain, StartKeptWorker,
+        StoreBackup, StoreRecovery, Subscribe,
+    };
+    pub use crate::node::builder::DEFAULT_STORE_MAX;
+}
+
+/// Channels, subscriptions and queues that carry serde values instead of bytes.
+pub mod values {
+    pub use crate::typed::{
+        TypedAnswer, TypedAnswers, TypedChannel, TypedInbox, TypedItem, TypedJob, TypedKeptChannel,
+        TypedLoss, TypedMessage, TypedQueue, TypedReply, TypedRequest, TypedRequestAll,
+        TypedSubmit, TypedSubscription, TypedTotalOrder, TypedWorker,
+    };
+}
+
+/// The settings of a [`Node`], and what it knows of the other members.
+pub mod mesh {
+    pub use rolecast_membership::{Epoch, Liveness, NodeId, Profile, RoleName, Service};
+    pub use rolecast_protocol::Limits;
+
+    pub use crate::node::SHUTDOWN_PATIENCE;
+    pub use crate::node::builder::{DEFAULT_LISTEN, IntoSeeds, ManySeeds, OneSeed};
+    pub use crate::node::describe::Describe;
+    pub use crate::node::members::{LinkState, MemberInfo, MeshEvent, MeshEvents, StuckHolder};
+}
+
+/// Secrets, credentials, rights and revocations.
+pub mod security {
+    pub use rolecast_membership::{
+        CredentialId, CredentialInfo, Revocation, Right, Rights, SecretId,
+    };
+    pub use rolecast_transport::{Credential, MeshSecrets, VisitorToken};
+
+    pub use crate::node::builder::SecretText;
+    pub use crate::node::revoking::Revoked;
+}
+
+/// What can go wrong. [`SendError`] says whether a message may have arrived.
+pub mod errors {
+    pub use rolecast_membership::{
+        ParseCredentialIdError, ParseNodeIdError, RecordError, RoleNameError,
+    };
+    pub use rolecast_protocol::{HeaderError, Refusal};
+    pub use rolecast_transport::{
+        BindError, DialError, ParseSecretError, TrustError, VisitorTokenError,
+    };
+
+    pub use crate::electors::owners::OwnersError;
+    pub use crate::electors::recovery::RecoverError;
+    pub use crate::error::{
+        ClosedReason, CutShort, Forbidden, JoinError, NoAnswer, NotSent, NotStable, RegisterError,
+        ReplyError, SendError, StartError, Unknown, WaitError,
+    };
+    pub use crate::jobs::JobError;
+    pub use crate::kept::{KeptError, ReadmitError, ResizeError};
+    pub use crate::messaging::large::PayloadError;
+    pub use crate::messaging::multicast::slow::TrySendError;
+    pub use crate::node::describe::DescribeError;
+    pub use crate::node::revoking::RevokeError;
+    pub use crate::typed::{DecodeError, TypedJobError, TypedNoAnswer, TypedRequestError};
+}

@@ -106,11 +106,8 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // A closed node need not be told.
-        let _ = self.shared.submit(Command::Shutdown {
-            reason: ClosedReason::Dropped,
-            patience: DROP_TIMEOUT,
-        });
+        self.shared
+            .request_shutdown(ClosedReason::Dropped, DROP_TIMEOUT);
         if let Some(thread) = self.thread.take() {
             thread.end();
         }
@@ -289,6 +286,7 @@ impl Node {
     /// Leaves the mesh gracefully, and stops.
     ///
     /// The node takes no new work.
+    /// Other tasks that are reading subscriptions and inboxes get what has arrived, and can still send their results.
     /// It waits up to [`SHUTDOWN_PATIENCE`] until the program has answered the requests that it has taken, and every live peer has acknowledged what was sent.
     /// Then it tells the mesh that it leaves, and closes every link.
     /// Requests that the program has not taken out of its inboxes go to other holders.
@@ -300,11 +298,8 @@ impl Node {
     /// As [`Node::shutdown`], with another timeout; if it is called several times, the earliest deadline applies.
     /// Cancel safe: the node stops even if the future is dropped.
     pub async fn shutdown_within(&self, patience: Duration) -> ClosedReason {
-        // A closed node has nothing left to do.
-        let _ = self.shared().submit(Command::Shutdown {
-            reason: ClosedReason::Shutdown,
-            patience,
-        });
+        self.shared()
+            .request_shutdown(ClosedReason::Shutdown, patience);
         self.closed().await
     }
 

@@ -6,9 +6,10 @@ pub(crate) mod headers;
 pub(crate) mod mode;
 
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, Event as MembershipEvent, NodeId, RoleName};
+use rolecast_membership::{Epoch, Event as MembershipEvent, NodeId, RoleName, Time};
 
 use crate::api::headers::Headers;
 use crate::wire::FlowKey;
@@ -253,6 +254,8 @@ pub(crate) enum TicketKind {
         number: u64,
         inbox: InboxId,
     },
+    /// A delivery that occupies `bytes` of the buffer of an inbox that its flow does not wait for.
+    Buffered { inbox: InboxId, bytes: usize },
     /// A call that occupies `bytes` of its inbox.
     Call {
         inbox: InboxId,
@@ -324,6 +327,10 @@ pub enum Delivery {
         payload: Bytes,
         /// The headers.
         headers: Headers,
+        /// When the sender stops waiting, if it says so.
+        deadline: Option<Time>,
+        /// The hash of its sticky key, if it has one.
+        sticky_key: Option<NonZeroU32>,
         /// To be handed back when the program has taken the call.
         ticket: Ticket,
     },
@@ -457,6 +464,16 @@ pub enum CallKind {
     Request,
 }
 
+/// What a driver may add to a call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CallOptions {
+    /// Its number, which must differ from those of all pending calls, and be far above the engine's own numbers, which count from one.
+    /// A call that ended without an answer may be repeated with the same number, by which holders recognise it.
+    pub number: Option<CallId>,
+    /// Whether it and its answer overtake queued data and earlier calls, if they are [short](crate::EXPRESS_PAYLOAD_MAX).
+    pub is_urgent: bool,
+}
+
 /// How a call ended at one holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -493,8 +510,15 @@ pub enum Event {
     Membership(Box<MembershipEvent>),
     /// The holders of a role, or the subscribers of a pattern, changed, as seen by this node.
     Holders(RoleName),
-    /// The next [`Delivery::Started`] in a subscription's inbox follows messages that their sender sent while it had declared this node down.
-    PassedOver(InboxId),
+    /// A node has sent messages without this inbox, which neither a gap nor a receipt accounts for.
+    PassedOver {
+        /// The inbox.
+        inbox: InboxId,
+        /// The sender.
+        origin: NodeId,
+    },
+    /// An inbox holds up its neighbours in a flow that does not wait for slow members, so it skips what does not fit until it has caught up.
+    Stalled(InboxId),
     /// A call ended, or one holder's part of a request to all did.
     Answered {
         /// The call.

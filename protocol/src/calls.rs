@@ -6,6 +6,7 @@
 //! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
 pub(crate) mod call;
+pub(crate) mod queue;
 mod shared;
 pub(crate) mod table;
 mod window;
@@ -20,7 +21,7 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use siphasher::sip::SipHasher13;
 
 use crate::api::{CallId, CallKind, InboxId, Origin, Payload, Pick, ReplyTo, Target};
-use crate::calls::shared::SharedRequests;
+use crate::calls::shared::{PARTIAL_ANSWERS_MAX, SharedRequests};
 use crate::calls::table::CallTable;
 use crate::calls::window::{WindowKey, Windows};
 use crate::link::session::Recipient;
@@ -58,12 +59,15 @@ pub(crate) struct Call {
 
 /// Whether a call goes to one holder or is a request to all.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a call is boxed as a whole")]
 pub(crate) enum Kind {
     /// One holder is to answer.
     SingleCall(SingleCall),
     /// Every node in `waiting` still has to answer.
-    All { waiting: BTreeMap<NodeId, Epoch> },
+    All {
+        waiting: BTreeMap<NodeId, Epoch>,
+        /// How many partial answers each has given; `None` unless the sender wants them.
+        partial: Option<BTreeMap<NodeId, usize>>,
+    },
 }
 
 /// A call that one holder is to answer.
@@ -71,6 +75,7 @@ pub(crate) enum Kind {
 pub(crate) struct SingleCall {
     pub(crate) target: Target,
     pub(crate) kind: CallKind,
+    pub(crate) is_urgent: bool,
     pub(crate) payload: Payload,
     /// The holder to which the call was sent, and its incarnation.
     pub(crate) at: Recipient,
@@ -98,7 +103,7 @@ impl Call {
     fn awaited_from(&self, node: NodeId) -> Option<Epoch> {
         match &self.kind {
             Kind::SingleCall(one) => (one.at.node == node).then_some(one.at.epoch),
-            Kind::All { waiting } => waiting.get(&node).copied(),
+            Kind::All { waiting, .. } => waiting.get(&node).copied(),
         }
     }
 }
@@ -114,6 +119,16 @@ impl Calls {
         self.by_id.len()
     }
 
+    /// How many calls this node has made or received that it still keeps anything for.
+    pub(crate) fn entries(&self) -> usize {
+        let pending = &self.pending;
+        self.len()
+            + pending.len()
+            + pending.watched.len()
+            + pending.urgent.len()
+            + pending.shared.len()
+    }
+
     fn insert_one(&mut self, id: CallId, one: SingleCall, deadline: Time) {
         self.add_outstanding(one.at.node, 1);
         self.by_deadline.push(Reverse((deadline, id)));
@@ -126,12 +141,14 @@ impl Calls {
         id: CallId,
         waiting: BTreeMap<NodeId, Epoch>,
         deadline: Time,
+        wants_each: bool,
     ) {
         for &node in waiting.keys() {
             self.add_outstanding(node, 1);
         }
         self.by_deadline.push(Reverse((deadline, id)));
-        let kind = Kind::All { waiting };
+        let partial = wants_each.then(BTreeMap::new);
+        let kind = Kind::All { waiting, partial };
         self.by_id.insert(id, Box::new(Call { deadline, kind }));
     }
 
@@ -150,7 +167,7 @@ impl Calls {
                     self.windows.end_waiting(&one.window(), turn);
                 }
             }
-            Kind::All { waiting } => {
+            Kind::All { waiting, .. } => {
                 for &node in waiting.keys() {
                     self.add_outstanding(node, -1);
                 }
@@ -206,7 +223,7 @@ impl Calls {
     /// Records one holder's answer to a request to all.
     /// Returns whether it was the last answer, or `None` if none was awaited from that holder.
     fn on_answer_to_all(&mut self, id: CallId, node: NodeId) -> Option<bool> {
-        let Kind::All { waiting } = &mut self.by_id.get_mut(id)?.kind else {
+        let Kind::All { waiting, .. } = &mut self.by_id.get_mut(id)?.kind else {
             return None;
         };
         waiting.remove(&node)?;
@@ -216,6 +233,24 @@ impl Calls {
             self.remove(id);
         }
         Some(last)
+    }
+
+    /// Counts a partial answer. Returns whether the call takes it.
+    fn count_partial_answer(&mut self, id: CallId, from: Origin) -> bool {
+        let kind = self.by_id.get_mut(id).map(|call| &mut call.kind);
+        let Some(Kind::All {
+            waiting,
+            partial: Some(partial),
+        }) = kind
+        else {
+            return false;
+        };
+        if waiting.get(&from.node) != Some(&from.epoch) {
+            return false;
+        }
+        let count = partial.entry(from.node).or_default();
+        *count += 1;
+        *count <= PARTIAL_ANSWERS_MAX
     }
 
     /// Whether a call awaits an answer from this incarnation of a node.
@@ -229,7 +264,7 @@ impl Calls {
     pub(crate) fn awaited(&self, id: CallId) -> Vec<NodeId> {
         match self.by_id.get(id).map(|call| &call.kind) {
             Some(Kind::SingleCall(one)) => vec![one.at.node],
-            Some(Kind::All { waiting }) => waiting.keys().copied().collect(),
+            Some(Kind::All { waiting, .. }) => waiting.keys().copied().collect(),
             None => Vec::new(),
         }
     }
@@ -385,6 +420,8 @@ pub(crate) struct PendingRequests {
     /// The requests in inboxes whose callers want to know when they leave, even if they have cancelled them.
     watched: BTreeMap<ReplyTo, Watch>,
     shared: SharedRequests,
+    /// The calls whose answers overtake data.
+    urgent: BTreeSet<ReplyTo>,
     /// Callers for which an answer was refused because their session was full.
     full: BTreeSet<NodeId>,
     /// Requests that were cancelled before delivery, because they are held back or have not arrived yet.
@@ -419,9 +456,9 @@ impl PendingRequests {
     }
 
     /// Records how many inboxes have got a request to all.
-    pub(crate) fn share(&mut self, to: ReplyTo, inboxes: usize) {
+    pub(crate) fn share(&mut self, to: ReplyTo, inboxes: usize, wants_each: bool) {
         if inboxes > 1 && self.contains(&to) {
-            self.shared.insert(to, inboxes);
+            self.shared.insert(to, inboxes, wants_each);
         }
     }
 
@@ -542,7 +579,10 @@ impl PendingRequests {
             let calls = calls.select(|_| true).into_iter();
             taken.extend(calls.map(|call| ReplyTo { origin, call }));
         }
-        taken.iter().for_each(|to| self.shared.remove(to));
+        for to in &taken {
+            self.shared.remove(to);
+            self.urgent.remove(to);
+        }
         taken
     }
 

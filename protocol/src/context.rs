@@ -1,6 +1,8 @@
 //! The state that all parts of the engine share: this node's identity, its view of the mesh, its links, and the queues of outputs and notices.
 
+mod buffers;
 pub(crate) mod fan_out;
+mod observers;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,13 +16,17 @@ use crate::api::{
     Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Output, Refusal, Seq,
     Started, Ticket,
 };
+use crate::context::buffers::Buffers;
 use crate::context::fan_out::FanOut;
+use crate::context::observers::Copies;
 use crate::group::patterns::Outlet;
 use crate::group::{Group, InboxKind, is_over};
+use crate::link::express::ExpressBudget;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame};
 use crate::link::{LinkLayer, Links};
 use crate::wire::batch::Batch;
+use crate::wire::digest::Span;
 use crate::wire::{DataHead, FlowKey, WireAnswer};
 
 /// The state that all parts of the engine share.
@@ -33,7 +39,10 @@ pub(crate) struct Context {
     pub(crate) lifecycle: Lifecycle,
     pub(crate) group: Group,
     pub(crate) fan_out: FanOut,
+    pub(crate) buffers: Buffers,
+    copies: Copies,
     pub(crate) links: Links,
+    pub(crate) express_budget: ExpressBudget,
     /// What the driver has to carry out.
     pub(crate) out: VecDeque<Output>,
     /// What the engine has to pass on from one part to another; empty between two steps.
@@ -64,8 +73,9 @@ pub(crate) enum Notice {
     Requested {
         origin: Origin,
         batch: Box<Batch>,
-        /// How many inboxes got it.
+        /// How many inboxes it was for, and how many of these had no room for it.
         inboxes: usize,
+        busy: usize,
     },
     /// The origin of a flow has readmitted this node, which therefore skips messages.
     Readmitted(FlowKey),
@@ -77,6 +87,8 @@ pub(crate) enum Notice {
     },
     /// Every inbox has taken its part of a delivery.
     Taken(Ticket),
+    /// A flow does not wait for an inbox to take these messages, although senders count on it.
+    Skipped(FlowKey, Span),
 }
 
 /// The time of the next tick, and the progress of a shutdown.
@@ -111,6 +123,9 @@ impl Context {
             },
             group: Group::new(membership),
             fan_out: FanOut::default(),
+            buffers: Buffers::default(),
+            copies: Copies::default(),
+            express_budget: ExpressBudget::default(),
             out: VecDeque::new(),
             notices: VecDeque::new(),
         }
@@ -131,6 +146,11 @@ impl Context {
         }
     }
 
+    /// How many entries the tables have that end with their inboxes.
+    pub(crate) fn entries_for_inboxes(&self) -> usize {
+        self.fan_out.len() + self.buffers.len() + self.copies.len()
+    }
+
     pub(crate) fn event(&mut self, event: Event) {
         self.out.push_back(Output::Event(event));
     }
@@ -146,6 +166,7 @@ impl Context {
                 origin: *origin,
                 batch: Box::new(batch.clone()),
                 inboxes: 1,
+                busy: 0,
             });
         }
         self.out.push_back(Output::Deliver { inbox, delivery });
@@ -224,14 +245,15 @@ impl Context {
         }
     }
 
-    /// Tells the subscriptions of a role that the start which is reported next follows a loss.
-    pub(crate) fn report_passed_over(&mut self, outlet: &Outlet) {
-        if !self.group.has_subscriptions() {
+    /// Tells the subscriptions of a role that the start which is reported next follows a loss. From revision 2 on, the origin says so itself.
+    pub(crate) fn report_passed_over(&mut self, outlet: &Outlet, key: FlowKey) {
+        if !self.group.has_subscriptions() || self.group.has_revision(key.origin, key.epoch, 2) {
             return;
         }
         for inbox in self.group.inboxes_for(&outlet.role) {
             if self.group.inboxes[&inbox].kind != InboxKind::Exclusive {
-                self.event(Event::PassedOver(inbox));
+                let origin = key.origin;
+                self.event(Event::PassedOver { inbox, origin });
             }
         }
     }

@@ -14,8 +14,9 @@
 //! A part's signatures name the parts that it borrows.
 //! No part calls upwards or sideways: it returns a value, or leaves a `Notice`, which `route_notices` passes on.
 //!
-//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `announcing` the wait until members know a registration, `may` the checks of restricted peers, `stop` the shutdown, and `view` the queries.
+//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `absent` the reports to members that sends have passed over, `announcing` the wait until members know a registration, `may` the checks of restricted peers, `stop` the shutdown, and `view` the queries.
 
+pub(crate) mod absent;
 mod announcing;
 mod commands;
 mod frames;
@@ -35,9 +36,10 @@ use rolecast_membership::{
 };
 
 use crate::api::config::Config;
-use crate::api::{Event, Input, Output, ReplyTo, Ticket, TicketKind};
+use crate::api::{Event, Input, Output, Refusal, ReplyTo, Ticket, TicketKind};
 use crate::calls::{Calls, RequestLocation};
 use crate::context::{Context, Notice, TICK};
+use crate::engine::absent::Absent;
 use crate::engine::announcing::Announcing;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
@@ -59,6 +61,7 @@ pub struct Engine {
     ordering: Ordering,
     repair: Repair,
     announcing: Announcing,
+    absent: Absent,
 }
 
 impl fmt::Debug for Engine {
@@ -96,6 +99,7 @@ impl Engine {
             ordering: Ordering::default(),
             repair: Repair::default(),
             announcing: Announcing::default(),
+            absent: Absent::new(now),
         };
         engine.cx.links.small_mesh_max = config.small_mesh_max;
         engine.finish_step(now);
@@ -183,6 +187,7 @@ impl Engine {
             self.sender.watermark_timers.at(),
             self.sender.eviction_timers.at(),
             self.calls.next_deadline(),
+            self.cx.fan_out.review_at,
             self.cx.links.next_dial(),
         ])
     }
@@ -195,6 +200,7 @@ impl Engine {
                 self.receiver.on_taken(&mut self.cx, now, key, upto, bytes);
             }
             TicketKind::Part { key, number, inbox } => self.cx.on_part_taken(key, number, inbox),
+            TicketKind::Buffered { inbox, bytes } => self.cx.on_buffered_taken(inbox, bytes),
             TicketKind::Call {
                 inbox,
                 bytes,
@@ -213,11 +219,17 @@ impl Engine {
 
     fn on_timeout(&mut self, now: Time) {
         let membership = &mut self.cx.group.membership;
-        if membership.poll_timeout().is_some_and(|at| at <= now) {
+        if let Some(at) = membership.poll_timeout().filter(|at| *at <= now) {
+            if now.since(at) >= absent::STALL_MIN {
+                self.absent.on_out_of_touch(now);
+            }
             membership.handle(now, rolecast_membership::Input::Timeout);
             self.finish_step(now);
         }
         self.calls.expire_calls(&mut self.cx, now);
+        if self.cx.fan_out.review_at.is_some_and(|at| at <= now) {
+            self.cx.review_pressures();
+        }
         self.route_notices(now);
         let Engine {
             cx,
@@ -235,6 +247,7 @@ impl Engine {
         sender.send_due_watermarks(cx, now);
         sender.evict_slow(cx, now);
         self.route_notices(now);
+        self.review_informed();
         if self.cx.lifecycle.tick_at <= now && self.needs_tick() {
             self.cx.lifecycle.tick_at = now + TICK;
             self.tick(now);
@@ -385,11 +398,18 @@ impl Engine {
                     origin,
                     batch,
                     inboxes,
+                    busy,
                 } => {
                     for call in batch.requests() {
                         let to = ReplyTo { origin, call };
                         calls.on_request_delivered(cx, to, RequestLocation::Application);
-                        calls.pending.share(to, inboxes);
+                        calls.pending.share(to, inboxes, batch.wants_each_answer());
+                        for _ in 0..busy {
+                            if calls.pending.contains(&to) {
+                                // The caller may have gone.
+                                let _ = calls.give_answer(cx, to, Err(Refusal::Busy));
+                            }
+                        }
                     }
                 }
                 Notice::LateWatermark {
@@ -397,6 +417,7 @@ impl Engine {
                     version,
                     stability,
                 } => repair.on_stability(cx, receiver, key, version, stability),
+                Notice::Skipped(key, span) => self.skip_span(key, span),
                 Notice::Taken(ticket) => self.on_consumed(now, ticket),
                 Notice::Readmitted(key) => {
                     ordering.on_readmitted(cx, sender, receiver, now, key);

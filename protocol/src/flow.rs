@@ -4,6 +4,7 @@
 //! Nothing here sends a frame or knows of other flows.
 
 pub(crate) mod dissemination;
+pub(crate) mod kept;
 pub(crate) mod progress;
 pub(crate) mod retained;
 pub(crate) mod safety;
@@ -28,3 +29,6 @@ impl KnownDestSet {
         self.encoded.len() + self.set.members.len() * std::mem::size_of::<DestMember>()
     }
 }
+
+/// The maximum number of large payloads of one flow that are in flight at once.
+pub const LARGE_OPEN_MAX: usize = 16;

@@ -27,7 +27,9 @@ pub(crate) struct Group {
     holders: Registrations,
     /// The same for the subscribers of each pattern.
     subscribers: Registrations,
-    /// Whether this node has ever had an inbox with a pattern or a filter, or two subscriptions of one role.
+    /// The same for the observers of each role or pattern.
+    observers: Registrations,
+    /// Whether this node has ever had an inbox with a pattern, a filter or a buffer, or two subscriptions of one role.
     pub(crate) fans_out: bool,
 }
 
@@ -62,6 +64,7 @@ pub(crate) struct Inbox {
     /// Bytes of calls that the application has not taken.
     pub(crate) call_bytes: usize,
     pub(crate) kind: InboxKind,
+    pub(crate) opened: Time,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +97,7 @@ impl Group {
             last_inbox: 0,
             holders: BTreeMap::new(),
             subscribers: BTreeMap::new(),
+            observers: BTreeMap::new(),
             fans_out: false,
         }
     }
@@ -111,7 +115,7 @@ impl Group {
         }
         let registration = self.membership.take_up_with(now, role.clone(), replay)?;
         self.fans_out |= role.is_pattern() || !filter.is_empty();
-        let inbox = self.add_inbox(role, filter, InboxKind::Exclusive);
+        let inbox = self.add_inbox(now, role, filter, InboxKind::Exclusive);
         let own = OwnRole {
             inbox,
             calls: inbox,
@@ -133,14 +137,14 @@ impl Group {
             let kind = InboxKind::Subscription {
                 predates_fan_out: false,
             };
-            (self.add_inbox(role, filter, kind), self.roles[role])
+            (self.add_inbox(now, role, filter, kind), self.roles[role])
         } else {
             let mut own = self.register(now, role, 0, filter)?;
             let first = self.inboxes.get_mut(&own.inbox);
             first.expect("it was just added").kind = InboxKind::Subscription {
                 predates_fan_out: !self.fans_out,
             };
-            own.calls = self.add_inbox(role, Filter::new(), InboxKind::Calls);
+            own.calls = self.add_inbox(now, role, Filter::new(), InboxKind::Calls);
             self.roles.insert(role.clone(), own);
             (own.inbox, own)
         };
@@ -149,13 +153,20 @@ impl Group {
         Ok((inbox, own))
     }
 
-    fn add_inbox(&mut self, role: &RoleName, filter: Filter, kind: InboxKind) -> InboxId {
+    fn add_inbox(
+        &mut self,
+        now: Time,
+        role: &RoleName,
+        filter: Filter,
+        kind: InboxKind,
+    ) -> InboxId {
         self.last_inbox += 1;
         let id = InboxId(self.last_inbox);
         let inbox = Inbox {
             role: role.clone(),
             filter,
             call_bytes: 0,
+            opened: now,
             kind,
         };
         self.inboxes.insert(id, inbox);
@@ -206,22 +217,23 @@ impl Group {
         epoch: Epoch,
         registration: Registration,
     ) -> bool {
-        let holders = self.table_of(role).entry(role.clone()).or_default();
         let entry = (epoch, registration);
+        if let Some(observed) = role.observed() {
+            self.observers
+                .entry(observed)
+                .or_default()
+                .insert(node, entry);
+        }
+        let holders = self.table_of(role).entry(role.clone()).or_default();
         holders.insert(node, entry) != Some(entry)
     }
 
     /// Records that a node does not hold a role; returns whether it did.
     pub(crate) fn delete_holder(&mut self, role: &RoleName, node: NodeId) -> bool {
-        let table = self.table_of(role);
-        let Some(holders) = table.get_mut(role) else {
-            return false;
-        };
-        let held = holders.remove(&node).is_some();
-        if holders.is_empty() {
-            table.remove(role);
+        if let Some(observed) = role.observed() {
+            delete(&mut self.observers, &observed, node);
         }
-        held
+        delete(self.table_of(role), role, node)
     }
 
     /// The only holder of a role that is neither a pattern nor narrowed.
@@ -265,12 +277,20 @@ impl Group {
         })
     }
 
+    /// The latest of a node's registrations.
+    pub(crate) fn latest_registration(&self, node: NodeId) -> Registration {
+        let all = self.holders.values().chain(self.subscribers.values());
+        let own = all.filter_map(|holders| holders.get(&node));
+        own.map(|(_, own)| *own).max().unwrap_or(Registration(0))
+    }
+
     /// Moves a node's registrations to its next incarnation.
     pub(crate) fn renew(&mut self, node: NodeId, renewed: Epoch) {
         let all = self
             .holders
             .values_mut()
-            .chain(self.subscribers.values_mut());
+            .chain(self.subscribers.values_mut())
+            .chain(self.observers.values_mut());
         for (epoch, _) in all.filter_map(|holders| holders.get_mut(&node)) {
             *epoch = renewed;
         }
@@ -299,8 +319,13 @@ impl Group {
 
     /// Whether this incarnation of another node is a member, and not old.
     pub(crate) fn is_current(&self, node: NodeId, epoch: Epoch) -> bool {
+        self.has_revision(node, epoch, 1)
+    }
+
+    /// Whether this incarnation of another node is a member, and has at least this [revision](rolecast_membership::Record::revision).
+    pub(crate) fn has_revision(&self, node: NodeId, epoch: Epoch, revision: u8) -> bool {
         let record = self.membership.member(node).map(|member| &member.record);
-        record.is_some_and(|record| record.identity.epoch == epoch && !record.is_old())
+        record.is_some_and(|record| record.identity.epoch == epoch && record.revision >= revision)
     }
 
     /// The epoch in which another node is a member.
@@ -342,6 +367,18 @@ impl Group {
             })
             .collect()
     }
+}
+
+/// Removes a node's registration from a table; returns whether it had one.
+fn delete(table: &mut Registrations, role: &RoleName, node: NodeId) -> bool {
+    let Some(holders) = table.get_mut(role) else {
+        return false;
+    };
+    let held = holders.remove(&node).is_some();
+    if holders.is_empty() {
+        table.remove(role);
+    }
+    held
 }
 
 /// Whether an incarnation of another node is known to have ended, according to the links and the membership.

@@ -36,20 +36,23 @@ pub use crate::api::headers::{
 };
 pub use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
 pub use crate::api::{
-    Answer, CallId, CallKind, CloseReason, Delivery, Event, FlowId, Gap, InboxId, Input, LagReason,
-    Lagged, LargeEnd, LastTaken, LinkId, Origin, Output, Payload, Pick, Reach, Refusal, ReplyTo,
-    Seq, Started, StreamKind, Subscribed, Target, Ticket,
+    Answer, CallId, CallKind, CallOptions, CloseReason, Delivery, Event, FlowId, Gap, InboxId,
+    Input, LagReason, Lagged, LargeEnd, LastTaken, LinkId, Origin, Output, Payload, Pick, Reach,
+    Refusal, ReplyTo, Seq, Started, StreamKind, Subscribed, Target, Ticket,
 };
+pub use crate::calls::queue::CallQueue;
 pub use crate::calls::table::CallTable;
 #[cfg(feature = "canaries")]
 pub use crate::canary::Canary;
 pub use crate::engine::Engine;
+pub use crate::engine::absent::SEND_NOTED_FOR;
 pub use crate::engine::view::Incarnation;
 pub use crate::engine::view::Usage;
+pub use crate::flow::LARGE_OPEN_MAX;
 pub use crate::group::Holder;
+pub use crate::link::express::EXPRESS_PAYLOAD_MAX;
 pub use crate::runs::SeqRuns;
 pub use crate::sender::closing::{FLOWS_KEPT, FLOWS_PER_RECEIVER_MAX};
-pub use crate::sender::large::LARGE_OPEN_MAX;
 pub use crate::wire::batch::{
     BATCH_BYTES_FULL, Batch, BatchBuilder, BatchMessage, Messages, SINGLE_BYTES_MIN,
 };

@@ -4,6 +4,7 @@ pub(crate) mod attached;
 pub(crate) mod bulk;
 pub(crate) mod connection;
 pub(crate) mod dialling;
+pub(crate) mod express;
 mod gathering;
 pub(crate) mod hello;
 pub(crate) mod idle;
@@ -116,6 +117,8 @@ pub(crate) struct Peer {
     member_since: Option<(Epoch, Time)>,
     /// Whether the record of that incarnation says that it reads packed frames.
     reads_packed: bool,
+    /// Whether the link to it has ever carried frames of routes, which its session knows nothing of.
+    has_relayed: bool,
     /// The latest few datagrams that wait for a link, each with the time at which it was queued.
     waiting: VecDeque<(Time, Bytes)>,
     /// When the latest link to the peer came up. `linked_addr` is the peer's address on that link.

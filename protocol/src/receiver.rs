@@ -23,6 +23,7 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 
 use crate::api::InboxId;
+use crate::api::mode::SlowMembers;
 use crate::api::mode::{Mode, Order};
 use crate::context::Context;
 use crate::flow::KnownDestSet;
@@ -74,6 +75,8 @@ pub(crate) struct FlowIn {
     inbox: Option<InboxId>,
     /// The role that the flow is sent to; known once the flow has had an inbox.
     role: Option<RoleName>,
+    /// What the origin does about slow members, as its last batch said.
+    slow: SlowMembers,
     newest_version: u32,
     /// The destination sets that batches may still refer to, with their encoded announcements.
     dest_sets: DestSets,
@@ -237,6 +240,7 @@ impl FlowIn {
             own_epoch: epoch,
             inbox: None,
             role: None,
+            slow: SlowMembers::Wait,
             newest_version: 0,
             dest_sets: DestSets::default(),
             marks: Marks::new(start, mode.order),
@@ -580,7 +584,11 @@ mod tests {
         let mut flow = FlowIn::new(key, mode, &member, 1);
         let role = "r".parse().expect("a role");
         let inbox = InboxId(1);
-        flow.bind(Some(&crate::group::patterns::Outlet { role, inbox }));
+        flow.bind(Some(&crate::group::patterns::Outlet {
+            role,
+            inbox,
+            slow: SlowMembers::Wait,
+        }));
         flow
     }
 

@@ -6,7 +6,6 @@ pub(crate) mod destination;
 pub(crate) mod evict;
 pub(crate) mod history;
 mod ids;
-pub(crate) mod kept;
 pub(crate) mod large;
 pub(crate) mod own_safety;
 pub(crate) mod progress;
@@ -107,6 +106,8 @@ pub(crate) struct FlowOut {
     used: u64,
     /// Since when the flow is open only because it owes a report.
     owing_since: Option<Time>,
+    /// Until when its sends count as noted for the members that are absent.
+    pub(crate) noted_until: Time,
     /// The policy for slow members, and its timers.
     eviction: Eviction,
     /// Recent messages, kept for replay to members that join later.
@@ -168,6 +169,7 @@ impl FlowOut {
             digest_targets: RoundRobin::default(),
             used: 0,
             owing_since: None,
+            noted_until: Time::ZERO,
             eviction: Eviction::default(),
             history: History::default(),
             delivered_own: 0,

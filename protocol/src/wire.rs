@@ -15,6 +15,7 @@ pub(crate) mod packed;
 pub(crate) mod relay;
 #[cfg(test)]
 pub(crate) mod strategies;
+pub(crate) mod terms;
 mod varint;
 
 use std::fmt;
@@ -27,11 +28,13 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::{FlowId, Origin, Refusal};
+use crate::wire::batch::Body;
 use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestSet, SOURCES_MAX};
 use crate::wire::digest::{FlowDigest, Gone, Pull, Span};
 use crate::wire::packed::PackedHead;
-use crate::wire::relay::RelayHead;
+use crate::wire::relay::{ROUTE_MAX, RelayHead};
+use crate::wire::terms::CallTerms;
 
 /// How many frames were received in each stream, in the order of [`StreamName::ALL`].
 pub(crate) type Received = [u64; 2];
@@ -67,6 +70,9 @@ pub(crate) enum Control<'a> {
     },
     /// The acknowledgement that follows covers messages that a program behind the sender has not got.
     Skips(Skips),
+    /// The copy of an urgent frame of a session.
+    #[serde(borrow)]
+    Express(Express<'a>),
     /// A kind of frame from a later version.
     #[serde(skip)]
     Later,
@@ -87,6 +93,22 @@ pub(crate) struct Hello {
     pub(crate) known: Option<(Epoch, Received)>,
     /// The sender has given up its routes with numbers up to this one, even if frames of them still arrive.
     pub(crate) routes_over: u64,
+}
+
+/// The [copy](crate::link::express) of a call or an answer, which overtakes the session's data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Express<'a> {
+    /// The nodes that it passes, from its sender to its receiver.
+    #[serde(deserialize_with = "bounded_vec::<ROUTE_MAX, _, _>")]
+    pub(crate) hops: Vec<NodeId>,
+    /// The sender's incarnation.
+    pub(crate) from: Epoch,
+    /// The receiver's incarnation.
+    pub(crate) to: Epoch,
+    /// The number of the original in the session's data stream.
+    pub(crate) number: u64,
+    #[serde(borrow, serialize_with = "serialize_bytes")]
+    pub(crate) frame: &'a [u8],
 }
 
 /// What a stopping node has received of a session. It refuses every call in a later frame.
@@ -251,6 +273,21 @@ pub(crate) enum DataHead {
     Packed(PackedHead),
     /// The sender has dropped all but the newest entries of the table for this stream's packed frames. It belongs to no session.
     Trim { kept: u16 },
+    /// As `Calls`, and each entry has its [terms](terms::CallTerms).
+    CallsWithTerms { role: RoleName, wants_reply: bool },
+    /// One subscription's answer to a request to all. Further ones follow, and an `Answer` is the last.
+    PartialAnswer { call: u64, answer: WireAnswer },
+    /// A batch of one of the sender's flows, for the receiver's observers.
+    Copy {
+        role: RoleName,
+        flow: FlowId,
+        first: u64,
+        count: u32,
+    },
+    /// The sender drops the copies for the receiver until it has room again, from one to this role on.
+    CopiesDropped { role: RoleName },
+    /// The sender last sent to this role, or to any role, so long ago without knowing of the receiver.
+    PassedOver { role: Option<RoleName>, ago_ms: u64 },
     /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
     #[serde(skip)]
     Later,
@@ -347,8 +384,24 @@ pub(crate) fn encode_head_with(head: &DataHead, headers: &str) -> Bytes {
     [encode(&head.len()), head].concat().into()
 }
 
+/// Like [`encode_head_with`], with the [`terms`] behind the headers unless they are the defaults.
+#[inline]
+pub(crate) fn encode_head_with_terms<T>(head: &DataHead, headers: &str, terms: &T) -> Bytes
+where
+    T: Serialize + Default + PartialEq,
+{
+    if *terms == T::default() {
+        return encode_head_with(head, headers);
+    }
+    let head = encode(&(head, headers, terms));
+    [encode(&head.len()), head].concat().into()
+}
+
 /// Encodes a head whose length fits into one byte; `None` if it is longer.
-fn write_head<'a>(head: &DataHead, usual: &'a mut [u8; STACK_BUFFER_BYTES]) -> Option<&'a [u8]> {
+fn write_head<'a>(
+    head: &impl Serialize,
+    usual: &'a mut [u8; STACK_BUFFER_BYTES],
+) -> Option<&'a [u8]> {
     let (length, rest) = usual.split_first_mut()?;
     let bytes = postcard::to_slice(head, rest).ok()?.len();
     *length = u8::try_from(bytes).ok().filter(|&bytes| bytes < 0x80)?;
@@ -364,9 +417,32 @@ pub(crate) struct Heads(BytesMut);
 impl Heads {
     pub(crate) fn encode(&mut self, head: &DataHead) -> Bytes {
         let mut usual = [0; STACK_BUFFER_BYTES];
-        let Some(encoded) = write_head(head, &mut usual) else {
-            return encode_head(head);
-        };
+        match write_head(head, &mut usual) {
+            Some(encoded) => self.share(encoded),
+            None => encode_head(head),
+        }
+    }
+
+    /// The same for a call or an answer, with what follows its known fields.
+    #[inline]
+    pub(crate) fn encode_with(
+        &mut self,
+        head: &DataHead,
+        headers: &str,
+        terms: CallTerms,
+    ) -> Bytes {
+        if headers.is_empty() && terms == CallTerms::default() {
+            return self.encode(head);
+        }
+        let mut usual = [0; STACK_BUFFER_BYTES];
+        let has_terms = terms != CallTerms::default();
+        match has_terms.then(|| write_head(&(head, headers, terms), &mut usual)) {
+            Some(Some(encoded)) => self.share(encoded),
+            _ => encode_head_with_terms(head, headers, &terms),
+        }
+    }
+
+    fn share(&mut self, encoded: &[u8]) -> Bytes {
         if self.0.capacity() < encoded.len() {
             self.0 = BytesMut::with_capacity(2 * STACK_BUFFER_BYTES);
         }
@@ -403,28 +479,39 @@ fn split_head(frame: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Splits a data frame into head and body; `None` if it is malformed.
 pub(crate) fn decode_data(frame: &Bytes) -> Option<(DataHead, Bytes)> {
-    decode_with_headers(frame).map(|(head, _, body)| (head, body))
+    decode_with_headers(frame).map(|(head, body)| (head, body.bytes))
 }
 
-/// Like [`decode_data`], with the encoded headers between head and body. They are not validated.
+/// Like [`decode_data`], with the encoded headers and terms. They are not validated.
 #[inline]
-pub(crate) fn decode_with_headers(frame: &Bytes) -> Option<(DataHead, &[u8], Bytes)> {
+pub(crate) fn decode_with_headers(frame: &Bytes) -> Option<(DataHead, Body<'_>)> {
     let (head, body) = split_head(frame)?;
     let (head, rest) = match control_tag(head)? {
         ..RELAY_TAG | CLOSED_TAG..=DATA_TAG_MAX => postcard::take_from_bytes(head).ok()?,
         RELAY_TAG => (DataHead::Relay(RelayHead::decode(head)?), &[][..]),
-        _ => return Some((DataHead::Later, &[], Bytes::new())),
+        _ => return Some((DataHead::Later, Body::default())),
     };
-    let headers = match head {
-        DataHead::Batch { .. } | DataHead::Call { .. } | DataHead::Answer { .. }
+    let (headers, terms) = match head {
+        DataHead::Batch { .. }
+        | DataHead::Call { .. }
+        | DataHead::Answer { .. }
+        | DataHead::PartialAnswer { .. }
+        | DataHead::Copy { .. }
             if !rest.is_empty() =>
         {
-            // What follows the headers is of later versions.
-            postcard::take_from_bytes(rest).ok()?.0
+            postcard::take_from_bytes(rest).ok()?
         }
-        _ => &[][..],
+        _ => (&[][..], &[][..]),
     };
-    Some((head, headers, frame.slice(frame.len() - body.len()..)))
+    let bytes = frame.slice(frame.len() - body.len()..);
+    Some((
+        head,
+        Body {
+            headers,
+            terms,
+            bytes,
+        },
+    ))
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
@@ -450,7 +537,7 @@ pub(crate) const WHOLE_PAYLOAD: Span = Span {
 /// The most spans in [`Skips`].
 pub(crate) const SKIPS_MAX: usize = 256;
 /// The highest known tag of [`Control`].
-const CONTROL_TAG_MAX: u32 = 8;
+const CONTROL_TAG_MAX: u32 = 9;
 /// The tag of a [`Control::Digest`].
 const DIGEST_TAG: u32 = 3;
 /// The tag of a [`Control::Pull`].
@@ -472,7 +559,7 @@ const PACKED_TAG: u32 = 17;
 /// The tag of a [`DataHead::Trim`].
 const TRIM_TAG: u32 = 18;
 /// The highest known tag of [`DataHead`].
-const DATA_TAG_MAX: u32 = TRIM_TAG;
+const DATA_TAG_MAX: u32 = TRIM_TAG + 5;
 /// The maximum size of a varint, such as the length that precedes a head.
 const VARINT_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
@@ -592,9 +679,9 @@ mod tests {
             decode_data(&longer.into()),
             Some((head, Bytes::from_static(b"body")))
         );
-        let unknown = Bytes::from_static(&[2, 19, 0, 1, 2, 3]);
+        let unknown = Bytes::from_static(&[2, 24, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
-        assert_eq!(decode_control(&[9, 1, 2, 3]), Some(Control::Later));
+        assert_eq!(decode_control(&[10, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);
     }
 }

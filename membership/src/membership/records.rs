@@ -2,6 +2,8 @@
 //!
 //! *Invariant: a record is kept only while SWIM considers that incarnation of its node alive, or until the record of its successor arrives.*
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use rand::RngExt as _;
 
@@ -109,7 +111,7 @@ impl Membership {
         }
     }
 
-    /// Whether this node has had a peer's list of members, and has fetched their records.
+    /// Whether this node has had a peer's list of members and has fetched their records, or has found that it knows the same.
     #[must_use]
     pub fn has_fetched_members(&self) -> bool {
         self.unfetched.as_ref().is_some_and(|ids| ids.is_empty())
@@ -209,6 +211,8 @@ impl Membership {
             }
             let known = antientropy::tell(&self.registry, ALL_IDS);
             self.send_frames(from, vec![known]);
+        } else if !self.may(from).is_guest() {
+            self.unfetched = Some(BTreeSet::new());
         }
     }
 

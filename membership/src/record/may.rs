@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::RoleName;
 use crate::record::credential::{CredentialInfo, Right};
+use crate::record::patterns::OBSERVER_PREFIX;
 
 /// The roles that a process may hold and send to; by default all.
 ///
@@ -152,7 +153,7 @@ impl May {
     }
 }
 
-/// The library's roles for a queue or an on-demand start count as the name that they end with. Also returns whether it is a consumer's queue.
+/// The library's roles for a queue, an on-demand start or observers count as the name that they end with. Also returns whether it is a consumer's queue.
 fn subject(role: &str) -> (&str, bool) {
     let inner = SERVING_PREFIXES
         .iter()
@@ -210,7 +211,12 @@ pub const BACKLOG_PREFIX: &str = "rolecast:backlog:";
 pub const START_PREFIX: &str = "rolecast:start:";
 /// The prefix of the role that a daemon holds for a node that it is about to stop as idle; the node's id follows.
 pub const STOP_PREFIX: &str = "rolecast:stop:";
-const SERVING_PREFIXES: [&str; 3] = [WORKER_PREFIX, DISPATCHER_PREFIX, START_PREFIX];
+const SERVING_PREFIXES: [&str; 4] = [
+    WORKER_PREFIX,
+    DISPATCHER_PREFIX,
+    START_PREFIX,
+    OBSERVER_PREFIX,
+];
 
 #[cfg(test)]
 mod tests {

@@ -13,12 +13,31 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use crate::record::difference::RoleState;
-use crate::{ROLES_MAX, Record, Registration, RoleName};
+use crate::{ROLES_MAX, Record, Registration, RoleName, RoleNameError};
 
 /// The prefix of the library's own roles, which no subscription matches.
 pub const INTERNAL_PREFIX: &str = "rolecast:";
 
+pub(crate) const OBSERVER_PREFIX: &str = "rolecast:observer:";
+
 impl RoleName {
+    /// The name that the observers of this role or pattern register.
+    ///
+    /// # Errors
+    /// [`RoleNameError`] if that would be too long.
+    #[doc(hidden)]
+    pub fn observers(&self) -> Result<RoleName, RoleNameError> {
+        RoleName::address(&format!("{OBSERVER_PREFIX}{self}"))
+    }
+
+    /// Undoes [`RoleName::observers`]; `None` for any other name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn observed(&self) -> Option<RoleName> {
+        let name = self.as_str().strip_prefix(OBSERVER_PREFIX)?;
+        RoleName::address(name).ok()
+    }
+
     /// Whether this is a pattern whose subscribers receive the multicasts to `role`, in any scope.
     #[must_use]
     pub fn subscribes_to(&self, role: &RoleName) -> bool {

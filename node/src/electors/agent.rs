@@ -285,8 +285,7 @@ impl Agent {
             } => {
                 // The caller may have gone. This task delivers nothing before the inbox is attached.
                 let _ = attached.send(());
-                self.feeds
-                    .attach(now, &mut self.receiver, role.clone(), feed);
+                self.feeds.attach(role.clone(), feed);
                 self.feeds
                     .update_backpressure(now, &mut self.receiver, &role);
             }
@@ -386,7 +385,9 @@ pub(crate) async fn ask(
 ) -> Option<QueryReply> {
     let channel = core.channel(Ok(elector_role(seat)));
     let within = deadline.saturating_duration_since(Instant::now());
-    let reply = channel.request(encode(&request)).timeout(within).await;
+    let is_renewal = matches!(request.query, rolecast_quorum::Query::Renew(_));
+    let request = channel.request(encode(&request)).urgent(is_renewal);
+    let reply = request.timeout(within).await;
     decode(&reply.ok()?.payload)
 }
 

@@ -1,19 +1,20 @@
 //! The inboxes that get messages with a position.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
-use rolecast_quorum::{Delivery, Receiver};
+use rolecast_quorum::{Delivery, Ordered, Receiver};
 use tokio::sync::{mpsc, oneshot};
 
 use super::agent::AgentCommand;
 use crate::error::RegisterError;
 use crate::node::layer::{Access, Core, OrderedSink, OrderedWindow};
 use crate::runtime::clock::deadline_in;
-use crate::{Filter, Inbox};
+use crate::{Filter, Headers, Inbox};
 
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
@@ -56,12 +57,15 @@ pub(super) async fn register_role(
         let _ = core.timeout_at(deadline, begins).await;
     }
     let inbox = core
-        .hold_matching(role.clone(), replay, filter, access)
+        .hold_matching(role.clone(), replay, filter.clone(), access)
         .await?;
     registering.role = None;
     let feed = Feed {
         sink: OrderedSink::of(&inbox),
-        waiting_bytes: WaitingBytes::new(role.clone(), agent.clone()),
+        waiting_bytes: WaitingBytes::new(role.clone(), agent.clone(), access),
+        buffer_bytes: access.buffer_bytes(),
+        skipped: BTreeMap::new(),
+        filter,
     };
     let (attached, is_attached) = oneshot::channel();
     // A closed node gets no messages.
@@ -70,7 +74,7 @@ pub(super) async fn register_role(
         feed,
         attached,
     });
-    if access == Access::Shared {
+    if access != Access::Exclusive {
         // Until then, the role's messages would go only to its other subscriptions.
         let _ = is_attached.await;
     }
@@ -109,27 +113,35 @@ impl Drop for Registering<'_> {
 struct WaitingBytes {
     role: RoleName,
     bytes: AtomicUsize,
+    /// Below this, the inbox gets messages again.
+    resumes_below: usize,
     agent: mpsc::UnboundedSender<AgentCommand>,
 }
 
 impl WaitingBytes {
-    fn new(role: RoleName, agent: mpsc::UnboundedSender<AgentCommand>) -> Arc<Self> {
+    fn new(
+        role: RoleName,
+        agent: mpsc::UnboundedSender<AgentCommand>,
+        access: Access,
+    ) -> Arc<Self> {
+        let half = access.buffer_bytes().map(|bytes| (bytes / 2).max(1));
         Arc::new(WaitingBytes {
             role,
             bytes: AtomicUsize::new(0),
+            resumes_below: half.unwrap_or(WAITING_BYTES_MAX),
             agent,
         })
     }
 
     fn is_full(&self) -> bool {
-        self.bytes.load(Ordering::Acquire) >= WAITING_BYTES_MAX
+        self.bytes.load(Ordering::Acquire) >= self.resumes_below
     }
 }
 
 impl OrderedWindow for WaitingBytes {
     fn on_taken(&self, bytes: usize) {
         let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        if before >= WAITING_BYTES_MAX && before - bytes < WAITING_BYTES_MAX {
+        if before >= self.resumes_below && before - bytes < self.resumes_below {
             // A closed node fetches nothing.
             let _ = self.agent.send(AgentCommand::Resume(self.role.clone()));
         }
@@ -140,6 +152,12 @@ impl OrderedWindow for WaitingBytes {
 pub(crate) struct Feed {
     sink: OrderedSink,
     waiting_bytes: Arc<WaitingBytes>,
+    /// Set if the inbox skips messages instead of holding the others back.
+    buffer_bytes: Option<usize>,
+    /// The positions in each role that it has skipped, and has not been told of.
+    skipped: BTreeMap<RoleName, Range<u64>>,
+    /// A batch of which this accepts nothing costs the inbox no room.
+    filter: Filter,
 }
 
 impl Feed {
@@ -147,20 +165,47 @@ impl Feed {
     fn is_open(&self) -> bool {
         self.sink.is_open()
     }
+
+    fn excludes(&self, ordered: &Ordered) -> bool {
+        // The messages behind the last one with headers have none, and meet no condition.
+        let mut headers = ordered.batch.headers();
+        !self.filter.is_empty()
+            && !headers
+                .any(|own| Headers::decode(&own).is_some_and(|own| self.filter.accepts(&own)))
+    }
+
+    fn is_skipping(&self) -> bool {
+        let waiting = self.waiting_bytes.bytes.load(Ordering::Acquire);
+        !self.skipped.is_empty() || self.buffer_bytes.is_some_and(|max| waiting >= max.max(1))
+    }
+
+    fn skip(&mut self, role: RoleName, positions: Range<u64>) {
+        let skipped = self.skipped.entry(role).or_insert(positions.clone());
+        skipped.end = positions.end;
+    }
+
+    fn report_skipped(&mut self) {
+        if !self.waiting_bytes.is_full() {
+            for (role, positions) in std::mem::take(&mut self.skipped) {
+                tracing::warn!(%role, ?positions, "a subscription that was too slow has skipped ordered messages");
+                self.sink.report_missed(role, positions);
+            }
+        }
+    }
 }
 
 /// A role that this node holds or is about to hold.
 #[derive(Default)]
 struct Held {
-    /// Its inbox, or those of its subscriptions. Some may be gone; it is empty only before the first one is attached.
+    /// Its inbox, or those of its subscriptions. Some may be gone.
     feeds: Vec<Feed>,
     /// Messages that arrived before the inbox existed.
     early: VecDeque<Delivery>,
     /// Notified when the role's first position is known.
     begun: Vec<oneshot::Sender<()>>,
     has_begun: bool,
-    /// How many other attempts to register the role share this entry with the latest one.
-    rivals: usize,
+    /// How many attempts to register the role have begun, and are neither attached nor cancelled.
+    attempts: usize,
 }
 
 impl Held {
@@ -168,10 +213,17 @@ impl Held {
         self.feeds.iter().rev().any(Feed::is_open)
     }
 
-    /// The slowest inbox sets the pace for all.
+    /// A subscription that is joining relies on the position that its siblings had, even if they end meanwhile.
+    fn is_needed(&self) -> bool {
+        self.attempts > 0 || self.is_fed()
+    }
+
+    /// The slowest inbox that does not skip sets the pace for all.
     fn is_full(&self) -> bool {
         let mut feeds = self.feeds.iter();
-        feeds.any(|feed| feed.waiting_bytes.is_full() && feed.is_open())
+        feeds.any(|feed| {
+            feed.buffer_bytes.is_none() && feed.waiting_bytes.is_full() && feed.is_open()
+        })
     }
 }
 
@@ -197,51 +249,34 @@ impl Feeds {
             begun,
         } = beginning;
         self.prune(receiver);
-        // The role's inboxes continue, whether this one joins them or is refused.
-        if self.is_fed(&role) {
-            // The caller may have gone meanwhile.
-            let _ = begun.send(());
-            return;
-        }
-        let earlier = self
-            .held
-            .get_mut(&role)
-            .filter(|held| held.feeds.is_empty());
-        let rivals = earlier.as_ref().map_or(0, |held| held.rivals + 1);
-        if let Some(held) = earlier.filter(|_| access == Access::Shared) {
-            held.rivals = rivals;
-            // Dropping the sender ends the wait too.
-            held.begun.extend((!held.has_begun).then_some(begun));
-            return;
+        let mut attempts = 1;
+        if let Some(held) = self.held.get_mut(&role) {
+            let is_shared = held.attempts > 0 && access != Access::Exclusive;
+            held.attempts += 1;
+            attempts = held.attempts;
+            // The role's inboxes continue, whether this one joins them or is refused. Dropping `begun` ends the wait too.
+            if held.is_fed() {
+                return;
+            }
+            if is_shared {
+                return held.begun.extend((!held.has_begun).then_some(begun));
+            }
         }
         let held = Held {
             begun: vec![begun],
-            rivals,
+            attempts,
             ..Held::default()
         };
         self.held.insert(role.clone(), held);
         receiver.begin(now, role, back, held_from);
     }
 
-    fn is_fed(&self, role: &RoleName) -> bool {
-        self.held.get(role).is_some_and(Held::is_fed)
-    }
-
     /// Attaches the inbox of a role that was registered.
-    pub(super) fn attach(
-        &mut self,
-        now: Time,
-        receiver: &mut Receiver,
-        role: RoleName,
-        feed: Feed,
-    ) {
-        // Another attempt to register the role may have failed meanwhile, and removed the entry.
-        if !self.held.contains_key(&role) {
-            receiver.begin(now, role.clone(), 0, now);
-        }
+    pub(super) fn attach(&mut self, role: RoleName, mut feed: Feed) {
         let held = self.held.entry(role).or_default();
+        held.attempts = held.attempts.saturating_sub(1);
         for delivery in std::mem::take(&mut held.early) {
-            deliver(&feed, delivery);
+            deliver(&mut feed, delivery);
         }
         if held.feeds.len() == held.feeds.capacity() {
             held.feeds.retain(Feed::is_open);
@@ -251,9 +286,11 @@ impl Feeds {
 
     /// Cancels a role whose registration has failed.
     pub(super) fn cancel(&mut self, receiver: &mut Receiver, role: &RoleName) {
-        if let Some(held) = self.held.get_mut(role).filter(|held| held.rivals > 0) {
-            held.rivals -= 1;
-        } else if !self.is_fed(role) {
+        let Some(held) = self.held.get_mut(role) else {
+            return;
+        };
+        held.attempts = held.attempts.saturating_sub(1);
+        if !held.is_needed() {
             self.end(receiver, role);
         }
     }
@@ -289,8 +326,9 @@ impl Feeds {
             held.early.push_back(delivery);
             return receiver.set_full(now, &role, true);
         }
-        held.feeds.retain(|feed| deliver(feed, delivery.clone()));
-        if held.feeds.is_empty() {
+        held.feeds
+            .retain_mut(|feed| deliver(feed, delivery.clone()));
+        if !held.is_needed() {
             self.end(receiver, &role);
         } else {
             receiver.set_full(now, &role, held.is_full());
@@ -304,6 +342,12 @@ impl Feeds {
         receiver: &mut Receiver,
         role: &RoleName,
     ) {
+        let feeds = self
+            .held
+            .get_mut(role)
+            .into_iter()
+            .flat_map(|held| &mut held.feeds);
+        feeds.for_each(Feed::report_skipped);
         let is_full = self.held.get(role).is_some_and(Held::is_full);
         receiver.set_full(now, role, is_full);
     }
@@ -313,7 +357,7 @@ impl Feeds {
             return;
         }
         self.held.retain(|role, held| {
-            let is_there = held.feeds.is_empty() || held.is_fed();
+            let is_there = held.is_needed();
             if !is_there {
                 receiver.end(role);
             }
@@ -324,8 +368,18 @@ impl Feeds {
 }
 
 /// Puts a delivery into an inbox; returns false if the inbox is gone.
-fn deliver(feed: &Feed, delivery: Delivery) -> bool {
+fn deliver(feed: &mut Feed, delivery: Delivery) -> bool {
     match delivery {
+        Delivery::Messages(ordered, _) if feed.excludes(&ordered) => feed.is_open(),
+        Delivery::Messages(ordered, known) if feed.is_skipping() => {
+            let end = ordered.first + ordered.batch.messages().count() as u64;
+            feed.skip(ordered.channel, ordered.first + u64::from(known)..end);
+            feed.is_open()
+        }
+        Delivery::Missed(role, positions) if feed.is_skipping() => {
+            feed.skip(role, positions);
+            feed.is_open()
+        }
         Delivery::Messages(ordered, known) => {
             let window = Arc::clone(&feed.waiting_bytes);
             let bytes = ordered.batch.len_bytes();

@@ -170,11 +170,15 @@ impl<'a> OrderedMulticast<'a> {
         let stage = Arc::new(Stage::default());
         let line = self.channel.plain.ordered_line().map_err(NotSent::from)?;
         let send = async {
-            let turn = line.enter().await;
+            let turn = line.enter(|time| core.pause(time)).await;
+            let place = turn.place();
             if core.is_startable(&role) {
-                Box::pin(core.ensure_holder(role.clone())).await;
+                place
+                    .during(Box::pin(core.ensure_holder(role.clone())))
+                    .await;
             }
-            send_if_possible(core, role, self.payload, headers, &stage, turn).await
+            let send = send_if_possible(core, role, self.payload, headers, &stage, turn);
+            place.during(send).await
         };
         let position = match self.timeout {
             None => send.await,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{May, NodeId, Right, RoleName, Time};
+use rolecast_protocol::EXPRESS_PAYLOAD_MAX;
 use rolecast_quorum::{
     Action, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, Packet, PeerMessage, Query,
     QueryId, QueryReply, Request, SEATS_MAX, Status,
@@ -59,7 +60,10 @@ pub(super) enum End {
 /// Something that the task has waited for.
 enum Finished {
     /// A packet of messages to this seat has arrived, or never will.
-    Packet(u8),
+    Packet {
+        seat: u8,
+        is_long: bool,
+    },
     Forwarded(QueryId, Option<QueryReply>),
     /// The status of another holder of this seat.
     Compared(NodeId, Option<Box<Status>>),
@@ -105,6 +109,8 @@ pub(super) struct ElectorTask<'a> {
     is_size_logged: bool,
     in_flight: FutureSet<Finished>,
     packets_in_flight: [usize; SEATS_MAX as usize + 1],
+    /// Those of them that are too long to overtake data, and that later packets must not overtake.
+    long_packets: [usize; SEATS_MAX as usize + 1],
     /// The other holders of the seat that are being asked.
     rivals: Vec<NodeId>,
     leaving: Leaving,
@@ -137,6 +143,7 @@ impl<'a> ElectorTask<'a> {
             is_size_logged: false,
             in_flight: FutureSet::new(),
             packets_in_flight: [0; SEATS_MAX as usize + 1],
+            long_packets: [0; SEATS_MAX as usize + 1],
             rivals: Vec::new(),
             leaving: Leaving::No,
             reporter,
@@ -242,7 +249,10 @@ impl<'a> ElectorTask<'a> {
 
     async fn on_finished(&mut self, finished: Finished) -> Option<End> {
         match finished {
-            Finished::Packet(seat) => self.packets_in_flight[usize::from(seat)] -= 1,
+            Finished::Packet { seat, is_long } => {
+                self.packets_in_flight[usize::from(seat)] -= 1;
+                self.long_packets[usize::from(seat)] -= usize::from(is_long);
+            }
             Finished::Forwarded(id, reply) => self.elector.handle_forwarded(id, reply),
             Finished::Compared(rival, status) => {
                 self.rivals.retain(|asked| *asked != rival);
@@ -480,12 +490,19 @@ impl<'a> ElectorTask<'a> {
             return;
         }
         self.packets_in_flight[index] += 1;
+        let is_long = packet.len() > EXPRESS_PAYLOAD_MAX;
+        self.long_packets[index] += usize::from(is_long);
+        let is_urgent = self.long_packets[index] == 0;
         let channel = self.seats[index].clone();
         let within = PACKET_WITHIN + self.core.electors().timing.slack;
         self.in_flight.push(async move {
             // The protocol repeats lost messages.
-            let _ = channel.anycast(packet).timeout(within).await;
-            Finished::Packet(seat)
+            let _ = channel
+                .anycast(packet)
+                .urgent(is_urgent)
+                .timeout(within)
+                .await;
+            Finished::Packet { seat, is_long }
         });
     }
 }

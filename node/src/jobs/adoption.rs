@@ -1,4 +1,4 @@
-//! The kept attempts of one worker, which outlive the leader that has sent them.
+//! The kept attempts of one node's workers, which outlive the leader that has sent them.
 //!
 //! The end of a leader's request does not cancel such an attempt. It goes on for the [`GRACE_PERIOD`], within which the next leader asks for it and follows it.
 //! The worker also remembers its last outcomes, since a leader may fail between a reply and the commit of that.

@@ -8,13 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Refusal;
-use rolecast_queue::{AttemptId, Fence, Outcome};
+use rolecast_queue::{AttemptId, Direction, Fence, Outcome, Restriction, WorkerId};
 use tokio::time::Instant;
 
 use super::adoption::KeptJob;
 use super::backlog::{Backlog, Slot};
 use super::packet::{
-    FoundAttempt, JobHeader, JobReply, Marks, Retries, WorkerRequest, outcome_in, pack, unpack,
+    Address, FoundAttempt, JobHeader, JobReply, Marks, Retries, WorkerRequest, outcome_in, pack,
+    unpack,
 };
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
@@ -39,11 +40,13 @@ pub(crate) struct Attempt<'a> {
     /// Its number, from 1.
     pub(crate) number: u32,
     pub(crate) priority: u8,
-    pub(crate) is_suspect: bool,
+    pub(crate) restriction: &'a Restriction,
     pub(crate) holder: Holder<'a>,
     pub(crate) payload: &'a [u8],
     /// The program's headers, which travel as those of the request.
     pub(crate) headers: &'a Headers,
+    /// When a worker that has not begun it gives it back.
+    pub(crate) begin_by: Option<Instant>,
     /// When it is cancelled, and counts as interrupted.
     pub(crate) end_by: Option<Instant>,
 }
@@ -109,15 +112,16 @@ impl Attempt<'_> {
         if let Holder::Keepers { leaving, .. } = self.holder
             && strip_leaving(&mut reply)
         {
-            leaving.get_or_init(|| self.slot.worker);
+            leaving.get_or_init(|| self.slot.worker.node);
         }
         outcome_of(reply)
     }
 
     /// Sends the job in the latest form that the worker knows.
     async fn send(&self, header: JobHeader) -> Result<Bytes, SendError> {
-        let worker = self.slot.worker;
-        let has_marks = self.is_suspect || matches!(self.holder, Holder::Keepers { .. });
+        let worker = self.slot.worker.node;
+        let has_marks =
+            self.restriction.is_suspect || matches!(self.holder, Holder::Keepers { .. });
         let mut form = if has_marks && !self.backlog.is_legacy(worker) {
             Form::Marked
         } else {
@@ -145,7 +149,7 @@ impl Attempt<'_> {
 
     fn pack(&self, header: JobHeader, form: Form) -> Bytes {
         let mut marks = Marks {
-            is_suspect: self.is_suspect,
+            is_suspect: self.restriction.is_suspect,
             ..Marks::default()
         };
         let request = match &self.holder {
@@ -164,14 +168,35 @@ impl Attempt<'_> {
                 WorkerRequest::Kept(header, *origin, Box::new(KeptJob::clone(job)), *fence)
             }
         };
-        if form == Form::Marked {
-            pack(&(WorkerRequest::Marked(marks), &request), self.payload)
-        } else {
-            pack(&request, self.payload)
+        let marks = WorkerRequest::Marked(marks);
+        match (self.address(), form) {
+            (Some(address), Form::Marked) => pack(&(address, marks, &request), self.payload),
+            (Some(address), Form::Unmarked) => pack(&(address, &request), self.payload),
+            (None, Form::Marked) => pack(&(marks, &request), self.payload),
+            _ => pack(&request, self.payload),
         }
     }
 
-    /// Sends one request, which the worker handles in `WorkerState::receive`.
+    /// `None` if the worker or the dispatcher knows no numbers.
+    fn address(&self) -> Option<WorkerRequest> {
+        let worker = Some(self.slot.worker.number).filter(|number| *number != WorkerId::ANY)?;
+        let left = self
+            .begin_by
+            .map(|at| at.saturating_duration_since(Instant::now()));
+        let mut address = Address {
+            worker,
+            may_share: !self.restriction.is_isolated,
+            begins_within_ms: left.and_then(|left| left.as_millis().try_into().ok()),
+            ..Address::default()
+        };
+        if let Holder::Worker(retries) = &self.holder {
+            let mut failed = retries.failed_workers.clone();
+            address.failed.carry(Direction::Out, failed.iter_mut());
+        }
+        Some(WorkerRequest::Addressed(address))
+    }
+
+    /// Sends one request, which the worker handles in `Crew::receive`.
     async fn request(&self, job: &Bytes) -> Result<Bytes, SendError> {
         let workers = &self.backlog.workers;
         let time_left = |end_by: Instant| end_by.saturating_duration_since(Instant::now());
@@ -179,7 +204,7 @@ impl Attempt<'_> {
             workers
                 .request(job.clone())
                 .headers(self.headers)
-                .to(self.slot.worker)
+                .to(self.slot.worker.node)
                 .timeout(self.end_by.map_or(Duration::MAX, time_left))
                 .into_future()
         };
@@ -187,7 +212,7 @@ impl Attempt<'_> {
             Err(SendError::NotSent(NotSent::NoHolder { .. })) => {}
             reply => return reply.map(|reply| reply.payload),
         }
-        Box::pin(wait_for_worker(workers, self.slot.worker)).await;
+        Box::pin(wait_for_worker(workers, self.slot.worker.node)).await;
         request().await.map(|reply| reply.payload)
     }
 }

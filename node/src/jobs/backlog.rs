@@ -16,13 +16,14 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::{
     Decision, Demand, FailedWorkers, Grants, HEADS_MAX, JobInfo, JobKey, LISTED_ERROR_BYTES_MAX,
-    LISTED_RETRIES_MAX, Life, Outcome, QueueHead, Restriction, truncate,
+    LISTED_RETRIES_MAX, Life, Outcome, QueueHead, Restriction, WorkerId, truncate,
 };
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
 use super::attempt::jitter;
+use super::crew::Crews;
 use super::dispatching::{dispatcher_channel, request_grants, request_renewal};
 use super::info::SeenTotals;
 use crate::Channel;
@@ -52,13 +53,13 @@ struct BacklogKey {
     number: u64,
 }
 
-/// The backlogs of all queues to which this node submits.
-#[derive(Debug)]
+/// The backlogs of all queues to which this node submits, and its workers.
 pub(crate) struct Backlogs {
     queues: Mutex<BTreeMap<RoleName, Weak<Backlog>>>,
     /// Bounds the jobs that have not ended.
     capacity: Arc<Semaphore>,
     pub(super) totals: SeenTotals,
+    pub(super) crews: Crews,
 }
 
 impl Default for Backlogs {
@@ -67,6 +68,7 @@ impl Default for Backlogs {
             queues: Mutex::default(),
             capacity: Arc::new(Semaphore::new(CAPACITY)),
             totals: SeenTotals::default(),
+            crews: Crews::default(),
         }
     }
 }
@@ -120,13 +122,15 @@ fn cost(bytes: usize) -> u32 {
 /// Permission to send one job to a worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
-    pub(crate) worker: NodeId,
+    pub(crate) worker: WorkerId,
     /// Whether the dispatcher has just granted it.
     pub(super) is_granted: bool,
     /// The slot may be reused until this time.
     until: Instant,
     /// Whether it is for a suspect or for another job; `None` if the dispatcher does not tell them apart.
     is_for_suspect: Option<bool>,
+    /// Whether its worker may have other suspects, so that an isolated one must not take it.
+    is_shared: bool,
 }
 
 /// A job in its back-off.
@@ -196,7 +200,7 @@ struct BacklogState {
     /// The keyed jobs that wait for a worker, with the start of their wait. Each queries the dispatcher itself.
     keyed: BTreeMap<u64, (JobKey, Instant)>,
     /// Workers that take jobs, as the dispatcher last named them.
-    alternatives: Vec<NodeId>,
+    alternatives: Vec<WorkerId>,
     /// Slots that may be reused; the most recently freed one is last.
     free: Vec<Slot>,
     /// Until when the dispatcher has last let this client reuse its slots, and when the client last asked for that.
@@ -365,6 +369,9 @@ impl Backlog {
         let suspects = (0..)
             .zip(&heads)
             .filter(|(_, head)| head.restriction.is_suspect);
+        let sharing = suspects
+            .clone()
+            .filter(|(_, head)| !head.restriction.is_isolated);
         let takes_any = |head: &&Head<'_>| head.avoided.is_none() && !head.restriction.is_suspect;
         let reported = heads.iter().find(takes_any).map(|head| head.key.priority);
         let queue_head = |head: &Head<'_>| QueueHead {
@@ -377,7 +384,8 @@ impl Backlog {
             oldest_ms: state.oldest().map_or(0, age_ms),
             heads: heads.iter().map(queue_head).collect(),
             avoids,
-            suspects: suspects.map(|(index, _)| index).collect(),
+            suspects: suspects.clone().map(|(index, _)| index).collect(),
+            sharing: sharing.map(|(index, _)| index).collect(),
             waiting: state.waiting,
             retrying: state.retrying,
             retries: lists_retries.then(|| state.retries(now)),
@@ -404,20 +412,22 @@ impl Backlog {
     /// Records what a dispatcher says about the workers, and returns the slots that it grants.
     fn slots_in(&self, grants: Grants) -> Vec<Slot> {
         let until = Instant::now() + Duration::from_millis(grants.reuse_ms.into());
-        let slot = |worker, is_for_suspect| Slot {
+        let slot = |worker, is_for_suspect, is_shared| Slot {
             worker,
             is_granted: true,
             until,
             is_for_suspect,
+            is_shared,
         };
         let is_for_suspect = grants.for_suspects.as_ref().map(|_| false);
         let plain = grants
             .workers
             .into_iter()
-            .map(|worker| slot(worker, is_for_suspect));
-        let for_suspects = grants.for_suspects.into_iter().flatten();
+            .map(|worker| slot(worker, is_for_suspect, false));
+        let for_suspects = grants.for_suspects.into_iter().flatten().enumerate();
+        let shared = usize::from(grants.sharing);
         let slots: Vec<Slot> = plain
-            .chain(for_suspects.map(|worker| slot(worker, Some(true))))
+            .chain(for_suspects.map(|(index, worker)| slot(worker, Some(true), index < shared)))
             .collect();
         if !slots.is_empty() {
             self.state().alternatives = grants.alternatives;
@@ -458,6 +468,7 @@ impl Backlog {
             is_granted: false,
             until,
             is_for_suspect: slot.is_for_suspect.map(|_| false),
+            is_shared: false,
         };
         if state.waiting == 0 {
             state.free.push(slot);
@@ -636,6 +647,7 @@ impl BacklogState {
             let avoids = |workers: &FailedWorkers| workers.avoids(slot.worker, &self.alternatives);
             slot.is_for_suspect
                 .is_none_or(|is| is == head.restriction.is_suspect)
+                && !(slot.is_shared && head.restriction.is_isolated)
                 && !head.avoided.is_some_and(avoids)
         };
         let firsts = self

@@ -64,7 +64,7 @@ impl Detached {
     /// Ends the attempt at this worker, and submits the job again if its life says so.
     pub(super) fn end_attempt(mut self: Box<Self>, worker: &Arc<WorkerState>, outcome: Outcome) {
         let core = &worker.core;
-        self.life.on_granted(core.id());
+        self.life.on_granted(worker.id);
         let backlog = core.backlogs().of(core, &worker.queue);
         let pause = match backlog.decide(core, &mut self.life, outcome) {
             Decision::Retry(pause) => pause,
@@ -86,7 +86,14 @@ impl Detached {
         // The daemon does not stop a program as idle while it has the job.
         let busy = worker.core.mark_busy();
         worker.core.spawn(async move {
-            if !self.submit(&shared, &mut due).await && !self.hand_off(&shared, due).await {
+            let mut worker = Some(Arc::clone(&shared));
+            while let Some(own) = &worker
+                && !self.submit(own, &mut due).await
+            {
+                let is_closed = *shared.core.watch_closed().borrow();
+                worker = shared.crew.any_running().filter(|_| !is_closed);
+            }
+            if worker.is_none() && !self.hand_off(&shared, due).await {
                 tracing::warn!(
                     queue = %shared.queue, attempt = self.life.attempt(),
                     "a job that was waiting for a retry is lost: this worker is stopping, and no other worker adopted it"
@@ -130,7 +137,8 @@ impl Detached {
                 slot: *slot,
                 number: self.life.attempt(),
                 priority: self.priority,
-                is_suspect: self.life.restriction().is_suspect,
+                restriction: self.life.restriction(),
+                begin_by: Some(self.end_by),
                 holder: Holder::Worker(self.retries()),
                 payload: &self.content.payload,
                 headers: &self.content.headers,
@@ -157,7 +165,7 @@ impl Detached {
         retries.until(self.end_by)
     }
 
-    /// Asks the other workers in turn to adopt the job; returns whether one has.
+    /// Asks the workers of other nodes in turn to adopt the job; returns whether one has.
     async fn hand_off(&self, worker: &WorkerState, due: Instant) -> bool {
         let header = WorkerRequest::Adopt {
             header: JobHeader {
@@ -206,6 +214,7 @@ impl WorkerState {
         let from = retries.origin;
         let Some(detached) = Detached::new(&self.core, header, retries, content.clone()) else {
             self.lock().on_arrived(header, &content);
+            self.changed.notify_one();
             return send_reply(responder, &JobReply::Busy);
         };
         let job = ReadyJob {
@@ -215,12 +224,6 @@ impl WorkerState {
             client: Client::Single(responder, Some(detached)),
         };
         self.admit(job, now);
-    }
-
-    /// Whether a node may be a worker of this queue. An adopted job takes capacity that all queues of this node share, for as long as its sender says.
-    pub(super) fn may_hand_off(&self, node: NodeId) -> bool {
-        let workers = super::role(super::WORKER_PREFIX, &self.queue);
-        workers.is_ok_and(|workers| self.core.rights_of(node).hold(&workers))
     }
 
     /// Takes over the retries of a job from a worker that is stopping.

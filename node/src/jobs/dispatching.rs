@@ -11,8 +11,8 @@ use std::time::Duration;
 use rolecast_membership::{BACKLOG_PREFIX, NodeId, Right, RoleName};
 use rolecast_protocol::{Gap, Pick};
 use rolecast_queue::{
-    Demand, DispatchQuery, DispatchReply, Dispatcher, Grants, LONG_POLL_TIMEOUT, Predecessors,
-    QueryId,
+    Demand, Direction, DispatchQuery, DispatchReply, Dispatcher, Grants, LONG_POLL_TIMEOUT,
+    Predecessors, QueryId,
 };
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -47,7 +47,7 @@ pub(super) async fn request_grants(
     backlog: Arc<Backlog>,
     demand: Demand,
 ) -> Option<Grants> {
-    match query_as_client(&dispatcher, &backlog, &DispatchQuery::Demand(demand)).await {
+    match query_as_client(&dispatcher, &backlog, DispatchQuery::Demand(demand)).await {
         Some(DispatchReply::Grants(grants)) => Some(grants),
         _ => None,
     }
@@ -66,11 +66,12 @@ pub(super) async fn request_renewal(dispatcher: &Channel) -> Option<Duration> {
 pub(super) async fn query_as_client(
     dispatcher: &Channel,
     backlog: &Arc<Backlog>,
-    query: &DispatchQuery,
+    mut query: DispatchQuery,
 ) -> Option<DispatchReply> {
+    query.carry_numbers(Direction::Out);
     let core = &dispatcher.core();
     let queue = &backlog.queue;
-    let wants_worker = !matches!(query, DispatchQuery::Demand(demand) if demand.heads.is_empty());
+    let wants_worker = !matches!(&query, DispatchQuery::Demand(demand) if demand.heads.is_empty());
     if wants_worker && core.is_startable(queue) {
         let workers = super::workers_channel(core, queue).holders().await;
         if workers.is_ok_and(|workers| workers.is_empty()) {
@@ -78,7 +79,7 @@ pub(super) async fn query_as_client(
                 .await;
         }
     }
-    let reply = dispatcher.request(encode(query));
+    let reply = dispatcher.request(encode(&query));
     let reply = reply.timeout(LONG_POLL_TIMEOUT + REPLY_GRACE).await;
     backlog.record_query(core, reply.is_ok());
     decode_reply(dispatcher, reply).await
@@ -99,7 +100,11 @@ async fn decode_reply(
     reply: Result<Reply, SendError>,
 ) -> Option<DispatchReply> {
     match reply {
-        Ok(reply) => decode(&reply.payload),
+        Ok(reply) => {
+            let mut reply: DispatchReply = decode(&reply.payload)?;
+            reply.carry_numbers(Direction::In);
+            Some(reply)
+        }
         Err(error) => {
             if !error.may_have_arrived() {
                 // The queue has no worker yet, or is between two dispatchers.
@@ -167,15 +172,17 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
             let from = message.origin();
             // A malformed query is refused when its responder is dropped.
             if let (payload, Some(responder)) = message.into_parts()
-                && let Some(query) = decode::<DispatchQuery>(&payload)
+                && let Some(mut query) = decode::<DispatchQuery>(&payload)
                 && is_allowed(core, queue, from, &query)
             {
+                query.carry_numbers(Direction::In);
                 queries += 1;
                 responders.insert(QueryId(queries), responder);
                 dispatcher.handle_query(now, QueryId(queries), from, query);
             }
         }
-        while let Some((id, reply)) = dispatcher.poll_reply() {
+        while let Some((id, mut reply)) = dispatcher.poll_reply() {
+            reply.carry_numbers(Direction::Out);
             if let Some(responder) = responders.remove(&id) {
                 // A client or worker without an answer asks again.
                 let _ = responder.send_reply(encode(&reply));
@@ -204,7 +211,7 @@ fn is_allowed(core: &Core, queue: &RoleName, from: NodeId, query: &DispatchQuery
     is_allowed
 }
 
-/// Campaigns for the dispatcher's role and serves in it, until the worker has stopped.
+/// Campaigns for the dispatcher's role and serves in it, until this node's last worker has ended.
 pub(super) async fn dispatch(core: Core, queue: RoleName, worker_ended: oneshot::Receiver<()>) {
     let mut closed = core.watch_closed();
     tokio::select! {

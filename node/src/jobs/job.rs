@@ -34,6 +34,9 @@ pub(super) struct Content {
     pub(super) kept: Option<Box<KeptJob>>,
     /// See [`Restriction::is_suspect`](rolecast_queue::Restriction::is_suspect).
     pub(super) is_suspect: bool,
+    pub(super) is_isolated: bool,
+    /// How long it may wait for the program, if its client has a deadline.
+    pub(super) begins_within: Option<Duration>,
 }
 
 /// A job to be done; see [`Node::worker`](crate::Node::worker).
@@ -244,6 +247,18 @@ impl Job {
         }
     }
 
+    /// As [`failed`](Self::failed), without waiting.
+    pub(crate) fn fail_now(&mut self, reason: impl fmt::Display) {
+        if let Some(reply_to) = self.take_reply_to() {
+            let failed = || Outcome::Failed(truncate(reason.to_string(), REASON_BYTES_MAX));
+            deliver_now(
+                &self.worker,
+                reply_to,
+                self.overdue().unwrap_or_else(failed),
+            );
+        }
+    }
+
     /// The outcome of the job if its time limit has passed.
     fn overdue(&self) -> Option<Outcome> {
         let limit = self
@@ -329,7 +344,7 @@ impl Job {
             return assembly.lost().await;
         }
         if let Some(id) = self.kept_attempt {
-            return self.worker.kept.cancelled(&self.worker.core, id).await;
+            return self.worker.crew.kept.cancelled(&self.worker.core, id).await;
         }
         if !self.header.is_awaited {
             return std::future::pending().await;
@@ -347,13 +362,8 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        if !self.has_ended
-            && let Some(reply_to) = self.take_reply_to()
-        {
-            let outcome = self
-                .overdue()
-                .unwrap_or_else(|| Outcome::Failed(DROPPED.to_owned()));
-            deliver_now(&self.worker, reply_to, outcome);
+        if !self.has_ended {
+            self.fail_now(DROPPED);
         }
         self.worker.forget_job(self.number);
     }
@@ -395,9 +405,13 @@ async fn deliver(
         ReplyTo::Client(responder) => reply(worker, responder, &outcome, reserves_slot).await,
         ReplyTo::Keepers(id) => {
             worker.record_outcome(&outcome, reserves_slot);
-            let unsent = worker.kept.end(id, &outcome);
+            let unsent = worker.crew.kept.end(id, &outcome);
             let is_leaving = *worker.is_stopped.borrow() && outcome != Outcome::Returned;
-            worker.kept.deliver(&worker.core, unsent, is_leaving).await
+            worker
+                .crew
+                .kept
+                .deliver(&worker.core, unsent, is_leaving)
+                .await
         }
         other => {
             deliver_now(worker, other, outcome);
@@ -460,7 +474,7 @@ impl WorkerState {
         match reply_to {
             // Its client may have gone.
             ReplyTo::Client(responder) => drop(responder.send_reply(reply_of(&outcome))),
-            ReplyTo::Keepers(id) => self.kept.end(id, &outcome).send(),
+            ReplyTo::Keepers(id) => self.crew.kept.end(id, &outcome).send(),
             ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
             ReplyTo::Detached(job) => job.end_attempt(self, outcome),
             ReplyTo::Untracked => {}

@@ -25,7 +25,8 @@ use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::canary::{Canary, is_planted};
 use rolecast_queue::{
     BackOff, Decision, DispatchQuery, DispatchReply, JobKey, JobPhase, JobStatus, KEY_BYTES_MAX,
-    Life, Locate, Location, Outcome, QueueHead, Restriction, RetryPolicy, RunId,
+    Life, Locate, Location, Outcome, QueueHead, Restriction, RetryPolicy, RunId, WorkerId,
+    WorkerNumbers,
 };
 use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
@@ -147,7 +148,7 @@ const LOCATE_PAUSE: Duration = Duration::from_millis(10);
 /// The worker that has a job, and the run.
 #[derive(Clone, Copy)]
 struct Placement {
-    worker: NodeId,
+    worker: WorkerId,
     run: RunId,
 }
 
@@ -444,7 +445,7 @@ impl KeyedJob {
             .upload
             .as_ref()
             .filter(|upload| upload.ended().is_none())
-            .map(|upload| upload.worker);
+            .map(Upload::worker_id);
         self.with_life(|life| {
             *life = Life::new(self.policy());
             if let Some(worker) = placed {
@@ -621,7 +622,10 @@ impl KeyedJob {
                         state.excluded = None;
                     }
                     match found? {
-                        Some(Placement { worker, run }) if state.left.contains(&run) => {
+                        Some(Placement {
+                            worker: WorkerId { node: worker, .. },
+                            run,
+                        }) if state.left.contains(&run) => {
                             state.excluded = Some(ExcludedRun {
                                 worker,
                                 run,
@@ -668,7 +672,10 @@ impl KeyedJob {
                 (_, Ok(name)) => workers_channel(core, name)
                     .holders()
                     .await
-                    .unwrap_or_default(),
+                    .unwrap_or_default()
+                    .into_iter()
+                    .map(WorkerId::from)
+                    .collect(),
             };
             state.decision = self.with_life(|life| {
                 let is_running = life.phase() == JobPhase::Running;
@@ -717,10 +724,12 @@ impl KeyedJob {
                 .and_then(|since| restriction.avoided_after(since.elapsed()).cloned())
                 .unwrap_or_default(),
             is_suspect: restriction.is_suspect,
+            may_share: !restriction.is_isolated,
+            numbers: WorkerNumbers::default(),
         });
         let name = self.name()?;
         let backlog = core.backlogs().of(core, name);
-        let reply = query_as_client(&dispatcher_channel(core, name), &backlog, &query).await;
+        let reply = query_as_client(&dispatcher_channel(core, name), &backlog, query).await;
         if *core.watch_closed().borrow() {
             return Err(closed(core));
         }
@@ -731,7 +740,17 @@ impl KeyedJob {
         match (placed, excluded) {
             // A new dispatcher has just learned of the run; the job starts over when this client asks again.
             (Location::At { run, .. }, Some(excluded)) if run == excluded.run => Ok(None),
-            (Location::At { worker, run }, _) => Ok(Some(Placement { worker, run })),
+            (
+                Location::At {
+                    worker: node,
+                    run,
+                    number,
+                },
+                _,
+            ) => {
+                let worker = WorkerId { node, number };
+                Ok(Some(Placement { worker, run }))
+            }
             (Location::Ended, Some(ExcludedRun { worker, .. })) => Err(JobError::Missed { worker }),
             _ => {
                 core.pause(LOCATE_PAUSE).await;
@@ -759,6 +778,8 @@ impl KeyedJob {
             failures: life.attempt() - 1,
             is_suspect: life.restriction().is_suspect,
             is_conditional: self.is_conditional,
+            worker: worker.number,
+            may_share: !life.restriction().is_isolated,
         };
         let workers = workers_channel(core, self.name()?);
         let headers = if begins {
@@ -766,7 +787,7 @@ impl KeyedJob {
         } else {
             Headers::new()
         };
-        Ok(Upload::begin(core, workers, worker, header, headers))
+        Ok(Upload::begin(core, workers, worker.node, header, headers))
     }
 
     fn name(&self) -> Result<&RoleName, NotSent> {

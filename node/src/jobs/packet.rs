@@ -5,7 +5,8 @@
 use bytes::{Buf as _, Bytes};
 use rolecast_membership::NodeId;
 use rolecast_queue::{
-    AttemptId, BackOff, FailedWorkers, Fence, JobKey, Outcome, RunId, or_default, truncate,
+    AttemptId, BackOff, FailedWorkers, Fence, JobKey, Outcome, RunId, WorkerNumbers, or_default,
+    truncate,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -60,6 +61,21 @@ pub(super) enum WorkerRequest {
     Cancel(Fence, AttemptId),
     /// Asks for the running jobs that are not kept. The answer is a list of [`JobInfo`](rolecast_queue::JobInfo)s.
     List,
+    /// Precedes a job, with or without its marks, if its worker has a number.
+    Addressed(Address),
+}
+
+/// What the workers of release 0.1.3 do not know about a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Address {
+    /// The [number](rolecast_queue::WorkerId::number) of the worker for which it was granted.
+    pub(super) worker: u16,
+    /// Whether it is a suspect that is not [isolated](rolecast_queue::Restriction::is_isolated).
+    pub(super) may_share: bool,
+    /// How soon it has to be begun or given back, if its client has a deadline for that.
+    pub(super) begins_within_ms: Option<u32>,
+    /// For the [`Retries`] of a detached job.
+    pub(super) failed: WorkerNumbers,
 }
 
 /// What the workers of release 0.1.2 do not know about a job.
@@ -167,6 +183,12 @@ pub(super) struct Join {
     /// As in [`Marks`].
     #[serde(deserialize_with = "or_default")]
     pub(super) is_suspect: bool,
+    /// As in [`Address`].
+    #[serde(deserialize_with = "or_default")]
+    pub(super) worker: u16,
+    /// As in [`Address`].
+    #[serde(deserialize_with = "or_default")]
+    pub(super) may_share: bool,
 }
 
 /// Precedes a chunk of a part.

@@ -92,7 +92,12 @@ impl Reporter {
 
     pub(super) fn on_reply(&mut self, worker: &Arc<WorkerState>, reply: Option<DispatchReply>) {
         match reply {
-            Some(DispatchReply::ReportAck { lost, has_demand }) => {
+            Some(DispatchReply::ReportAck {
+                lost,
+                has_demand,
+                knows_numbers,
+            }) => {
+                worker.lock().has_legacy_dispatcher = !knows_numbers;
                 worker.lose(&lost);
                 self.has_demand = has_demand;
             }

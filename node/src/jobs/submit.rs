@@ -176,7 +176,7 @@ impl Submit {
 
     /// Sets the back-off after failed attempts: the pause doubles from the start of the range to its end, with up to 50% of random jitter added.
     ///
-    /// By default it starts at 100 ms and grows fourfold, up to a minute. A job whose worker has died is retried without a pause, but never beside another such job.
+    /// By default it starts at 100 ms and grows fourfold, up to a minute. A job whose worker has died is retried without a pause. After a second death, or on its last attempt, it runs beside no other such job.
     pub fn back_off(self, pauses: Range<Duration>) -> Self {
         let back_off = Some(Box::new(BackOff::doubling(pauses)));
         Submit { back_off, ..self }
@@ -268,8 +268,8 @@ impl Submit {
             life.on_granted(slot.worker);
             report(&life, None);
             let result =
-                |payload, life: &Life| JobResult::new(payload, slot.worker, life.attempt());
-            let attempt = self.attempt(backlog, slot, &life, end_by)?;
+                |payload, life: &Life| JobResult::new(payload, slot.worker.node, life.attempt());
+            let attempt = self.attempt(backlog, slot, &life, submitted)?;
             let outcome = attempt.run().await;
             let decision = match outcome {
                 // This client learns no more than that the job is running.
@@ -316,9 +316,10 @@ impl Submit {
         &'a self,
         backlog: &'a Arc<Backlog>,
         slot: Slot,
-        life: &Life,
-        end_by: Instant,
+        life: &'a Life,
+        submitted: Instant,
     ) -> Result<Attempt<'a>, JobError> {
+        let end_by = self.end_by(submitted);
         let core = &self.queue.core;
         let policy = self.policy();
         let holder = if self.is_detached() {
@@ -341,7 +342,8 @@ impl Submit {
             slot,
             number: life.attempt(),
             priority: self.priority,
-            is_suspect: life.restriction().is_suspect,
+            restriction: life.restriction(),
+            begin_by: self.begin_by(submitted, life.attempt()),
             holder,
             payload: &self.payload,
             headers: self.headers.get().map_err(NotSent::from)?,

@@ -1,48 +1,48 @@
-//! A worker: its task receives jobs and reports free slots, and its program takes the jobs with [`Worker::next`].
+//! A worker: its task reports free slots, and its program takes the jobs with [`Worker::next`].
+//!
+//! Slots are free only while the program asks for a job, so a busy program keeps no jobs from other workers.
+//! A program that has asked in vain and has turned to something else, as in a `select!`, is *away*.
+//! It gets one job at a time, if no other worker is free, and that waits for its next turn.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
-use std::pin::pin;
+use std::future::{Future, IntoFuture, poll_fn};
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, Right, RoleName, RoleNameError};
+use futures_core::Stream;
+use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_queue::{
-    AttemptId, JobInfo, JobPhase, JobStatus, ReportDetails, Suspects, WorkerReport,
+    AttemptId, JobInfo, JobPhase, JobStatus, ReportDetails, Suspects, WorkerId, WorkerReport,
 };
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::adoption::KeptAttempts;
+use super::crew::{Crew, Member};
 use super::detached::Detached;
-use super::dispatching::{dispatch, dispatcher_channel};
+use super::dispatching::dispatcher_channel;
 use super::job::{Content, Job, ReplyTo};
-use super::keyed::{Assembly, KeyedJobs};
-use super::packet::{JobHeader, JobReply, Marks, WorkerRequest, send_reply, unpack};
+use super::keyed::Assembly;
+use super::packet::{JobHeader, JobReply, send_reply};
 use super::reporting::{Reporter, send_report};
 use crate::error::RegisterError;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
-use crate::runtime::{encode, watch};
-use crate::{Channel, Inbox, InboxItem, Message, Node, Responder};
+use crate::runtime::watch;
+use crate::{Channel, Node, Responder};
 
-/// A program that has taken a job is expected to ask for the next one within this time.
+/// A program that polls again within this time counts as having waited all along.
 const POLL_GRACE: Duration = Duration::from_millis(10);
-/// A dropped worker without jobs gives up its role within this time.
-const ROLE_RELEASED_WITHIN: Duration = Duration::from_millis(250);
-/// The pause between two attempts to register the role.
-const PAUSE: Duration = Duration::from_millis(5);
-/// The most inbox items that one turn handles.
-const ITEMS_MAX: usize = 64;
-/// The most running jobs that a worker lists.
-const LISTED_MAX: usize = 1_000;
+/// A job goes back to its client after it has waited this long for a program that is away. Another worker may be free by then.
+const HELD_FOR: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Makes this node a worker of a queue, which gets jobs whenever it is free.
+    /// Starts a worker of a queue, which gets jobs whenever it is free.
     ///
-    /// A node has one worker for a queue. To run jobs side by side, use [`at_once`](StartWorker::at_once).
+    /// Any number of tasks can do that for one queue, and a job that has failed at one of their workers prefers another.
+    /// One worker can also run jobs side by side, with [`at_once`](StartWorker::at_once).
     pub fn worker(&self, queue: impl AsRef<str>) -> StartWorker<'_> {
         StartWorker {
             node: self,
@@ -54,7 +54,7 @@ impl Node {
 
 /// A worker to be started, to be awaited; see [`Node::worker`].
 ///
-/// Cancel safe: dropped before it resolved, the node takes no jobs.
+/// Cancel safe: dropped before it resolved, the worker takes no jobs.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -126,7 +126,7 @@ impl fmt::Debug for StartWorker<'_> {
     }
 }
 
-/// A worker of a queue; see [`Node::worker`].
+/// A worker of a queue, and the [`Stream`] of its jobs; see [`Node::worker`].
 ///
 /// Once dropped, it takes no more jobs; running jobs continue.
 ///
@@ -157,27 +157,13 @@ pub struct Worker {
 impl Worker {
     /// Waits for the next job; `None` after [`stop`](Worker::stop), or when the node is closed.
     ///
-    /// Jobs arrive only while this is awaited, or shortly after, so a busy program keeps no jobs from other workers.
-    /// Cancel safe.
+    /// Jobs arrive while this is awaited, or shortly after, so a busy program keeps no jobs from other workers.
+    /// Cancel safe. If the future is dropped, as in a `select!`, one job for which no other worker is free may wait for the next call.
     pub async fn next(&mut self) -> Option<Job> {
-        if let Some(job) = self.state.take_ready() {
-            return Some(job);
-        }
-        let _polling = PollGuard::begin(&self.state);
-        loop {
-            {
-                let mut inner = self.state.lock();
-                if let Some(waiting) = inner.waiting.pop_front() {
-                    let number = inner.begin_running(&waiting);
-                    drop(inner);
-                    return Some(self.state.start_job(waiting, number));
-                }
-                if inner.is_stopped {
-                    return None;
-                }
-            }
-            self.state.arrived.notified().await;
-        }
+        let mut guard = PollGuard(Some(&self.state));
+        let job = poll_fn(|cx| self.state.poll_job(cx, Polling::Active)).await;
+        guard.0 = None;
+        job
     }
 
     /// Changes how many jobs are taken at once. Running jobs continue, even above the limit.
@@ -216,9 +202,21 @@ impl Gate {
         }
     }
 
+    pub(super) fn number(&self) -> u16 {
+        self.0.id.number
+    }
+
     /// Resolves when the worker has stopped. Cancel safe.
     pub(crate) async fn stopped(&self) {
         self.0.stopped().await;
+    }
+}
+
+impl Stream for Worker {
+    type Item = Job;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Job>> {
+        self.state.poll_job(cx, Polling::Asked { away_at: None })
     }
 }
 
@@ -258,6 +256,8 @@ impl Default for WorkerConfig {
 
 /// The state that a worker's task shares with its program.
 pub(super) struct WorkerState {
+    pub(super) id: WorkerId,
+    pub(super) crew: Arc<Crew>,
     pub(super) core: Core,
     pub(super) queue: RoleName,
     pub(super) dispatcher: Channel,
@@ -265,10 +265,6 @@ pub(super) struct WorkerState {
     /// Whether the worker has stopped.
     pub(super) is_stopped: watch::Sender<bool>,
     inner: Mutex<Inner>,
-    pub(super) keyed: KeyedJobs,
-    pub(super) kept: KeptAttempts,
-    /// Signalled when a job is ready, or the worker stops.
-    arrived: Notify,
     /// Signalled when the next report may have changed.
     pub(super) changed: Notify,
 }
@@ -279,7 +275,13 @@ pub(super) struct Inner {
     at_once: u32,
     /// Jobs that the program has not taken yet.
     waiting: VecDeque<ReadyJob>,
+    /// Until when the first of them waits for a program that is away.
+    held_until: Option<Instant>,
     polling: Polling,
+    /// Woken when a job is ready, or the worker stops.
+    program: Option<Waker>,
+    /// Whether the dispatcher takes a node for one worker, and does not know which are away.
+    pub(super) has_legacy_dispatcher: bool,
     is_stopped: bool,
     is_gated: bool,
     /// The expiry times of slots that are reserved for the next job of the same client.
@@ -289,6 +291,8 @@ pub(super) struct Inner {
     details: ReportDetails,
     /// Only the suspects that the program has taken count as running here.
     suspects: Suspects,
+    /// How many of those are isolated.
+    isolated: u32,
     /// The jobs that the program has not dropped, by their numbers.
     taken: BTreeMap<u64, TakenJob>,
     last_number: u64,
@@ -319,21 +323,31 @@ struct TakenJob {
     key: Option<String>,
     is_kept: bool,
     is_suspect: bool,
+    is_isolated: bool,
 }
 
 /// Whether the program is polling for a job.
 #[derive(Clone, Copy, Default)]
 enum Polling {
-    /// The program has not polled yet.
+    /// It awaits [`Worker::next`].
     #[default]
-    NotYet,
     Active,
-    /// The program took a job, or stopped polling, at this time.
+    /// It has asked in vain. A stream is not told when its caller stops waiting, so that shows only when a job is not taken.
+    Asked { away_at: Option<Instant> },
+    /// It took a job, or started the worker, at this time.
     Stopped(Instant),
 }
 
+/// What follows from [`Polling`] at one moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attention {
+    Busy,
+    Away,
+    Waiting,
+}
+
 impl WorkerState {
-    /// Registers the worker's role, and spawns its tasks.
+    /// Adds a worker to its crew, and spawns its task.
     async fn start(
         core: &Core,
         queue: RoleName,
@@ -341,47 +355,45 @@ impl WorkerState {
     ) -> Result<Arc<Self>, RegisterError> {
         let role = super::role(super::WORKER_PREFIX, &queue)?;
         super::role(super::DISPATCHER_PREFIX, &queue)?;
-        let free_by = Instant::now() + ROLE_RELEASED_WITHIN;
-        let inbox = loop {
-            match core.hold(role.clone(), 0).await {
-                Err(RegisterError::Held { .. }) if Instant::now() < free_by => {
-                    core.pause(PAUSE).await;
-                }
-                inbox => break inbox?,
-            }
-        };
-        let worker = Arc::new(WorkerState {
+        let create = |crew, number| WorkerState {
+            id: WorkerId {
+                node: core.id(),
+                number,
+            },
+            crew,
             core: core.clone(),
             dispatcher: dispatcher_channel(core, &queue),
             queue: queue.clone(),
             time_limit: config.time_limit,
             is_stopped: watch::Sender::new(false),
-            keyed: KeyedJobs::new(core.limits()),
-            kept: KeptAttempts::new(),
             inner: Mutex::new(Inner {
-                at_once: config.at_once,
                 is_gated: config.is_gated,
-                // A worker starts on the assumption that the program wants jobs.
-                polling: Polling::Stopped(Instant::now()),
                 details: ReportDetails {
                     incarnation: core.unique_number(),
                     interval: config.interval,
+                    number,
                     ..ReportDetails::default()
                 },
                 ..Inner::default()
             }),
-            arrived: Notify::new(),
             changed: Notify::new(),
-        });
-        let (worker_alive, worker_ended) = oneshot::channel();
-        core.spawn(dispatch(core.clone(), queue.clone(), worker_ended));
-        core.spawn(run(Arc::clone(&worker), inbox, worker_alive));
+        };
+        let member = core.backlogs().crews.join(core, &queue, create)?;
+        let worker = Arc::clone(&member.0);
+        worker.crew.start(role).await?;
+        let mut inner = worker.lock();
+        inner.at_once = config.at_once;
+        // A worker starts on the assumption that the program wants jobs.
+        inner.polling = Polling::Stopped(Instant::now());
+        drop(inner);
+        core.spawn(run(member));
         Ok(worker)
     }
 }
 
-/// Receives jobs and reports free slots to the dispatcher, until the worker has stopped and all its jobs have ended.
-async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot::Sender<()>) {
+/// Reports free slots to the dispatcher, until the worker has stopped and all its jobs have ended.
+async fn run(member: Member) {
+    let Member(worker) = &member;
     let Ok(mut dispatchers) = worker.dispatcher.holder_changes() else {
         return;
     };
@@ -392,62 +404,49 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
     let mut stops = pin!(async { drop(stopping.wait_for(|stopping| *stopping).await) });
     let mut timer = pin!(sleep_until(Instant::now()));
     let mut is_stopping = false;
-    let mut items = Vec::new();
+    let mut has_said_farewell = false;
     let mut in_flight = FutureSet::new();
     let mut reporter = Reporter::new();
     loop {
+        if has_said_farewell && !reporter.is_in_flight {
+            return;
+        }
         let now = Instant::now();
         worker.requeue_unclaimed(now);
-        worker.kept.forget_old(now);
+        worker.crew.kept.forget_old(now);
         let (report, details) = worker.report(now);
         if std::mem::replace(&mut reporter.details, details) != details {
             reporter.last_sent = None;
         }
-        let report_at = reporter.due_at(&worker, &report, now);
+        let report_at = reporter.due_at(worker, &report, now);
         if !reporter.is_in_flight && report_at.is_some_and(|at| at <= now) {
-            let full = reporter.begin(&worker, report, now);
+            let full = reporter.begin(worker, report, now);
             in_flight.push(send_report(worker.dispatcher.clone(), full, details));
+            has_said_farewell = details.has_left;
         }
-        if worker.is_drained() && !reporter.is_in_flight {
-            return;
-        }
-        let wake_at = worker.changes_at().filter(|at| *at > now);
-        let report_at = report_at.filter(|at| *at > now);
-        let wake_at = wake_at
-            .into_iter()
-            .chain(report_at)
-            .fold(reporter.refresh_at, Instant::min);
+        let wake_at = worker.changes_at(now).into_iter();
+        let wake_at = wake_at.chain(report_at.filter(|at| *at > now));
+        let wake_at = wake_at.fold(reporter.refresh_at, Instant::min);
         if timer.is_elapsed() || wake_at < timer.deadline() {
             timer.as_mut().reset(wake_at);
         }
         tokio::select! {
             biased;
-            () = &mut is_closed => return worker.stop(),
+            () = &mut is_closed => return,
             () = &mut stops, if !is_stopping => {
                 is_stopping = true;
                 worker.stop();
             }
-            taken = inbox.next_many(&mut items, ITEMS_MAX) => {
-                if taken == 0 {
-                    return worker.stop();
-                }
-                let now = Instant::now();
-                for item in items.drain(..) {
-                    if let InboxItem::Message(message) = item {
-                        worker.receive(message, now);
-                    }
-                }
-            }
             replies = in_flight.next() => {
                 reporter.is_in_flight = false;
                 for reply in replies {
-                    reporter.on_reply(&worker, reply);
+                    reporter.on_reply(worker, reply);
                 }
             }
             // A different dispatcher needs a full report.
             change = dispatchers.next() => match change {
                 Some(_) => reporter.last_sent = None,
-                None => return worker.stop(),
+                None => return,
             },
             () = worker.changed.notified() => {}
             () = &mut timer => reporter.refresh_if_due(Instant::now()),
@@ -456,163 +455,48 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
 }
 
 impl WorkerState {
-    /// Handles a client's message. One that is malformed or not allowed is refused when its responder is dropped.
-    fn receive(self: &Arc<Self>, message: Message, now: Instant) -> Option<()> {
-        let from = message.origin();
-        let headers = message.headers().clone();
-        let (packet, responder) = message.into_parts();
-        let (marks, (mut request, payload)) = match unpack(packet)? {
-            (WorkerRequest::Marked(marks), rest) => (marks, unpack(rest)?),
-            unmarked => (Marks::default(), unmarked),
-        };
-        self.authorize(from, &mut request)?;
-        let content = Content {
-            payload,
-            headers,
-            kept: None,
-            is_suspect: marks.is_suspect,
-        };
-        self.handle(from, request, marks, content, responder?, now);
-        Some(())
-    }
-
-    /// `None` if a node may not make a request. A guest speaks in no other node's name.
-    fn authorize(&self, from: NodeId, request: &mut WorkerRequest) -> Option<()> {
-        use WorkerRequest::{Adopt, Cancel, Census, Detached, Follow, Kept};
-        let is_guest = || self.core.rights_of(from).is_guest();
-        match request {
-            Kept(..) | Census(_) | Follow(..) | Cancel(..) if is_guest() => return None,
-            Adopt { .. } if !self.may_hand_off(from) => {
-                self.core
-                    .log_refusal(from, Right::Hold, self.queue.as_str());
-                return None;
-            }
-            Detached(_, retries) | Adopt { retries, .. } if is_guest() => retries.origin = from,
-            _ => {}
-        }
-        Some(())
-    }
-
-    fn handle(
-        self: &Arc<Self>,
-        from: NodeId,
-        request: WorkerRequest,
-        marks: Marks,
-        mut content: Content,
-        responder: Responder,
-        now: Instant,
-    ) {
-        match request {
-            WorkerRequest::Job(header) => {
-                let client = Client::Single(responder, None);
-                self.admit(
-                    ReadyJob {
-                        header,
-                        content,
-                        from,
-                        client,
-                    },
-                    now,
-                );
-            }
-            WorkerRequest::Kept(header, from, mut kept, fence) => {
-                kept.group = marks.group;
-                content.kept = Some(kept);
-                let client = match marks.attempt {
-                    _ if !self.kept.follow_leader(fence) => Err(responder),
-                    Some(id) => self.kept.begin(id, responder).map(|()| Client::Keepers(id)),
-                    None => Ok(Client::Single(responder, None)),
-                };
-                match client {
-                    Ok(client) => self.admit(
-                        ReadyJob {
-                            header,
-                            content,
-                            from,
-                            client,
-                        },
-                        now,
-                    ),
-                    Err(responder) => {
-                        self.lock().on_arrived(header, &content);
-                        send_reply(responder, &JobReply::Busy);
-                    }
-                }
-            }
-            WorkerRequest::Census(fence) if self.kept.follow_leader(fence) => {
-                // The leader may have gone.
-                let _ = responder.send_reply(encode(&self.kept.census()));
-            }
-            WorkerRequest::Follow(fence, id) if self.kept.follow_leader(fence) => {
-                self.kept.follow(id, responder);
-            }
-            WorkerRequest::Cancel(fence, id) if self.kept.follow_leader(fence) => {
-                self.kept.cancel(id);
-                send_reply(responder, &JobReply::Done);
-            }
-            WorkerRequest::Detached(header, retries) => {
-                self.receive_detached(header, *retries, content, responder, now);
-            }
-            WorkerRequest::Adopt {
-                header,
-                retries,
-                pause_ms,
-            } => {
-                self.adopt(
-                    header,
-                    *retries,
-                    Duration::from_millis(pause_ms),
-                    content,
-                    responder,
-                );
-            }
-            WorkerRequest::Join(header) => {
-                content.is_suspect = header.is_suspect;
-                self.join(from, header, content, responder, now);
-            }
-            WorkerRequest::Chunk(header) => {
-                self.receive_chunk(from, header, None, content.payload, responder);
-            }
-            WorkerRequest::NamedChunk(header, name) => {
-                self.receive_chunk(from, header, Some(name), content.payload, responder);
-            }
-            WorkerRequest::Withdraw { submission } => self.withdraw(from, submission, responder),
-            WorkerRequest::List => drop(responder.send_reply(encode(&self.running_jobs()))),
-            // Marks twice, or a request of a former leader.
-            WorkerRequest::Marked(_)
-            | WorkerRequest::Census(_)
-            | WorkerRequest::Follow(..)
-            | WorkerRequest::Cancel(..) => {}
-        }
-    }
-
     /// Queues a job for the program, or refuses it if no slot is free.
     pub(super) fn admit(self: &Arc<Self>, job: ReadyJob, now: Instant) {
         let mut inner = self.lock();
         inner.on_arrived(job.header, &job.content);
-        if inner.free(now) > 0 {
-            inner.waiting.push_back(job);
-            drop(inner);
-            self.arrived.notify_one();
-        } else {
+        if inner.free(now) == 0 {
             drop(inner);
             self.refuse(job);
+            return self.changed.notify_one();
         }
+        if let Polling::Asked { away_at } = &mut inner.polling {
+            away_at.get_or_insert(now + POLL_GRACE);
+        }
+        // Otherwise the dispatcher did not know that, and another worker may be waiting.
+        if inner.details.is_away && inner.attention(now) == Attention::Away {
+            let held_for = job.content.begins_within.unwrap_or(HELD_FOR).min(HELD_FOR);
+            inner.held_until = Some(now + held_for);
+        }
+        inner.waiting.push_back(job);
+        wake(inner);
+        self.changed.notify_one();
     }
 
-    /// Takes a job that is ready, if the program has been polling all along.
-    fn take_ready(self: &Arc<Self>) -> Option<Job> {
-        let mut inner = self.lock();
-        inner.waiting.front()?;
+    /// Takes the next job that is ready. If there is none, the program counts as `polling`.
+    fn poll_job(self: &Arc<Self>, cx: &Context<'_>, polling: Polling) -> Poll<Option<Job>> {
         let now = Instant::now();
-        if !inner.wants_jobs(now) {
-            return None;
+        let mut inner = self.lock();
+        if inner.attention(now) != Attention::Waiting {
+            self.changed.notify_one();
         }
-        inner.polling = Polling::Stopped(now);
-        let waiting = inner.waiting.pop_front()?;
-        let number = inner.begin_running(&waiting);
-        drop(inner);
-        Some(self.start_job(waiting, number))
+        inner.held_until = None;
+        if let Some(job) = inner.waiting.pop_front() {
+            inner.polling = Polling::Stopped(now);
+            let number = inner.begin_running(&job);
+            drop(inner);
+            return Poll::Ready(Some(self.start_job(job, number)));
+        }
+        if inner.is_stopped {
+            return Poll::Ready(None);
+        }
+        inner.polling = polling;
+        inner.program = Some(cx.waker().clone());
+        Poll::Pending
     }
 
     /// Makes the [`Job`] that the program takes.
@@ -638,10 +522,9 @@ impl WorkerState {
     /// The program has dropped a job.
     pub(super) fn forget_job(&self, number: u64) {
         let mut inner = self.lock();
-        let was_suspect = inner
-            .taken
-            .remove(&number)
-            .is_some_and(|job| job.is_suspect);
+        let job = inner.taken.remove(&number);
+        let was_suspect = job.as_ref().is_some_and(|job| job.is_suspect);
+        inner.isolated -= u32::from(job.is_some_and(|job| job.is_isolated));
         inner.suspects.running -= u32::from(was_suspect);
         let is_news = was_suspect || inner.is_stopped;
         drop(inner);
@@ -651,10 +534,10 @@ impl WorkerState {
     }
 
     /// The keepers list the kept jobs.
-    fn running_jobs(&self) -> Vec<JobInfo> {
+    pub(super) fn running_jobs(&self, count_max: usize) -> Vec<JobInfo> {
         let inner = self.lock();
         let in_memory = inner.taken.values().filter(|job| !job.is_kept);
-        let listed = in_memory.take(LISTED_MAX).map(|taken| {
+        let listed = in_memory.take(count_max).map(|taken| {
             let mut job = JobInfo::default();
             job.status = JobStatus::of(JobPhase::Running);
             job.status.attempt = taken.header.attempt;
@@ -672,14 +555,43 @@ impl WorkerState {
         self.requeue(job.client.into());
     }
 
-    /// Requeues the ready jobs if the program has not polled within [`POLL_GRACE`].
+    /// Requeues the ready jobs that the program is not about to take.
     fn requeue_unclaimed(self: &Arc<Self>, now: Instant) {
         let mut inner = self.lock();
-        if !inner.wants_jobs(now) {
+        let has_slot = inner.report.running < inner.at_once && !inner.is_gated;
+        let is_held = has_slot && inner.held_until.is_some_and(|until| now < until);
+        if inner.attention(now) != Attention::Waiting && !is_held {
+            inner.held_until = None;
             let waiting = std::mem::take(&mut inner.waiting);
             drop(inner);
             waiting.into_iter().for_each(|job| self.refuse(job));
         }
+    }
+
+    /// Whether it takes jobs when its program asks.
+    pub(super) fn is_open(&self) -> bool {
+        let inner = self.lock();
+        !inner.is_stopped && !inner.is_gated
+    }
+
+    /// Orders the workers of a crew for a job that names none. The best one is the greatest.
+    pub(super) fn rank(&self, now: Instant) -> impl Ord + use<> {
+        let inner = self.lock();
+        let free = inner.free(now);
+        let is_waiting = free > 0 && inner.attention(now) == Attention::Waiting;
+        (
+            !inner.is_stopped,
+            is_waiting,
+            free,
+            std::cmp::Reverse(inner.last_number),
+        )
+    }
+
+    /// The free slots that are not reserved for a client.
+    pub(super) fn unreserved(&self, now: Instant) -> u32 {
+        let mut inner = self.lock();
+        inner.reserved.retain(|until| *until > now);
+        inner.free(now).saturating_sub(inner.reserved.len() as u32)
     }
 
     /// Resolves when the worker has stopped. Cancel safe.
@@ -693,27 +605,30 @@ impl WorkerState {
     }
 
     /// Stops accepting jobs, and requeues those that the program has not taken.
-    fn stop(self: &Arc<Self>) {
+    pub(super) fn stop(self: &Arc<Self>) {
         let mut inner = self.lock();
         inner.is_stopped = true;
         let waiting = std::mem::take(&mut inner.waiting);
-        drop(inner);
+        wake(inner);
         waiting.into_iter().for_each(|job| self.refuse(job));
         self.is_stopped.send_replace(true);
-        self.arrived.notify_one();
         self.changed.notify_one();
     }
 
     fn report(&self, now: Instant) -> (WorkerReport, ReportDetails) {
+        let free = if self.lock().has_legacy_dispatcher {
+            self.crew.free(now)
+        } else {
+            self.unreserved(now)
+        };
         let mut inner = self.lock();
-        inner.reserved.retain(|until| *until > now);
-        let reserved = inner.reserved.len() as u32;
+        inner.details.is_away = inner.attention(now) == Attention::Away;
         let per_second = |interval: Duration| {
             let rate = 1_000_000_000_u128.div_ceil(interval.as_nanos().max(1));
             u32::try_from(rate).unwrap_or(u32::MAX)
         };
         let report = WorkerReport {
-            free: inner.free(now).saturating_sub(reserved),
+            free,
             rate: inner.details.interval.map(per_second),
             ..inner.report.clone()
         };
@@ -725,22 +640,25 @@ impl WorkerState {
         let details = ReportDetails {
             suspects: Some(suspects),
             is_draining: inner.is_stopped || inner.is_gated,
+            is_isolating: inner.isolated > 0
+                || inner.waiting.iter().any(|job| job.content.is_isolated),
+            has_left: inner.is_drained(),
             ..inner.details
         };
         (report, details)
     }
 
     /// When the report may change without any event.
-    fn changes_at(&self) -> Option<Instant> {
+    fn changes_at(&self, now: Instant) -> Option<Instant> {
         let inner = self.lock();
         let reserved = inner.reserved.front().copied();
-        inner.grace_ends_at().into_iter().chain(reserved).min()
+        let times = [inner.grace_ends_at(), inner.held_until, reserved];
+        times.into_iter().flatten().filter(|at| *at > now).min()
     }
 
     /// Whether the worker has stopped, and all its jobs have ended.
     pub(super) fn is_drained(&self) -> bool {
-        let inner = self.lock();
-        inner.is_stopped && inner.report.running == 0 && inner.taken.is_empty()
+        self.lock().is_drained()
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -782,58 +700,70 @@ impl Inner {
             key,
             is_kept: job.content.kept.is_some(),
             is_suspect: job.content.is_suspect,
+            is_isolated: job.content.is_isolated,
         };
         self.report.running += 1;
         self.suspects.running += u32::from(taken.is_suspect);
+        self.isolated += u32::from(taken.is_isolated);
         self.last_number += 1;
         self.taken.insert(self.last_number, taken);
         self.last_number
     }
 
+    fn is_drained(&self) -> bool {
+        self.is_stopped && self.report.running == 0 && self.taken.is_empty()
+    }
+
     /// When the grace period after the program's last poll ends.
     fn grace_ends_at(&self) -> Option<Instant> {
         match self.polling {
+            Polling::Active => None,
+            Polling::Asked { away_at } => away_at,
             Polling::Stopped(at) => Some(at + POLL_GRACE),
-            _ => None,
         }
     }
 
-    fn wants_jobs(&self, now: Instant) -> bool {
+    fn attention(&self, now: Instant) -> Attention {
         match self.polling {
-            Polling::NotYet => false,
-            Polling::Active => true,
-            Polling::Stopped(at) => now < at + POLL_GRACE,
+            _ if self.grace_ends_at().is_none_or(|at| now < at) => Attention::Waiting,
+            Polling::Asked { .. } if !self.has_legacy_dispatcher => Attention::Away,
+            _ => Attention::Busy,
         }
     }
 
     /// The number of free slots.
     fn free(&self, now: Instant) -> u32 {
-        let taken = self.report.running + self.waiting.len() as u32;
-        if self.is_stopped || self.is_gated || !self.wants_jobs(now) {
-            return 0;
+        let free = self
+            .at_once
+            .saturating_sub(self.report.running + self.waiting.len() as u32);
+        match self.attention(now) {
+            _ if self.is_stopped || self.is_gated => 0,
+            Attention::Waiting => free,
+            Attention::Away if self.waiting.is_empty() => free.min(1),
+            Attention::Away | Attention::Busy => 0,
         }
-        self.at_once.saturating_sub(taken)
     }
 }
 
-/// Marks the program as polling, until it is dropped.
-struct PollGuard<'a>(&'a WorkerState);
-
-impl<'a> PollGuard<'a> {
-    fn begin(worker: &'a WorkerState) -> Self {
-        let mut inner = worker.lock();
-        let was_wanted = inner.wants_jobs(Instant::now());
-        inner.polling = Polling::Active;
-        drop(inner);
-        if !was_wanted {
-            worker.changed.notify_one();
-        }
-        PollGuard(worker)
-    }
+/// Wakes the program, after releasing the lock so that it does not block on that.
+fn wake(mut inner: MutexGuard<'_, Inner>) {
+    let program = inner.program.take();
+    drop(inner);
+    program.into_iter().for_each(Waker::wake);
 }
+
+/// Notes when the future of [`Worker::next`] is dropped before it resolved.
+struct PollGuard<'a>(Option<&'a WorkerState>);
 
 impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().polling = Polling::Stopped(Instant::now());
+        if let Some(worker) = self.0 {
+            let away_at = Some(Instant::now() + POLL_GRACE);
+            let mut inner = worker.lock();
+            inner.polling = Polling::Asked { away_at };
+            if !inner.waiting.is_empty() {
+                worker.changed.notify_one();
+            }
+        }
     }
 }

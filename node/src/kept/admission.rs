@@ -7,17 +7,14 @@ use rolecast_kept::{CheckIn, ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Que
 use rolecast_membership::RoleName;
 
 use super::{KeptError, KeptStart, client};
-use crate::jobs::{Gate, workers_channel};
+use crate::jobs::Gate;
 use crate::node::layer::Core;
-use crate::runtime::clock::deadline_in;
 
 /// The pauses between the check-ins of a worker that works, and of one that waits.
 const WORKING_PAUSE: Duration = Duration::from_secs(3);
 const WAITING_PAUSE: Duration = Duration::from_millis(500);
 /// A worker warns after this many check-ins in vain. Its predecessor may just be leaving.
 const WARNS_AFTER: u32 = 2;
-/// A dropped worker of this node gives up its role within this time.
-const RELEASED_WITHIN: Duration = Duration::from_millis(250);
 /// The era of a store whose keepers take no check-ins. The worker is admitted anew when they are upgraded.
 const BEFORE_UPGRADE: u64 = 0;
 
@@ -106,19 +103,6 @@ impl Admission {
         Ok(())
     }
 
-    /// Whether this node has a worker for the consumer that is not about to end.
-    pub(super) async fn has_local_worker(&self) -> bool {
-        let workers = workers_channel(&self.core, &self.queue);
-        let given_up_at = deadline_in(RELEASED_WITHIN);
-        while (workers.holders().await).is_ok_and(|nodes| nodes.contains(&self.core.id())) {
-            if deadline_in(Duration::ZERO) >= given_up_at {
-                return true;
-            }
-            self.core.pause(client::PAUSE / 10).await;
-        }
-        false
-    }
-
     /// Keeps checking in, and lets the worker take jobs while it is admitted. It ends with the worker.
     pub(super) async fn maintain(mut self, gate: Gate) {
         let check_in = async {
@@ -130,8 +114,9 @@ impl Admission {
                     WORKING_PAUSE
                 };
                 self.core.pause(pause).await;
+                let has_local_rival = self.core.has_open_worker(&self.queue, Some(&gate));
                 // While the keepers do not answer, nothing changes.
-                let Ok(is_admitted) = self.request(false).await else {
+                let Ok(is_admitted) = self.request(has_local_rival).await else {
                     continue;
                 };
                 gate.set_open(is_admitted);

@@ -82,7 +82,7 @@ pub(super) async fn store(
     let (room, turn) = match at_once.ok().filter(|_| unsent.line.is_empty()) {
         Some(room) => (room, None),
         None => {
-            let waited = core.timeout_at(deadline, unsent.wait_for_room(cost));
+            let waited = core.timeout_at(deadline, unsent.wait_for_room(core, cost));
             let (room, turn) = Box::pin(waited).await.flatten().ok_or_else(crowded)?;
             (room, Some(turn))
         }
@@ -110,10 +110,14 @@ pub(super) async fn store(
 }
 
 impl Unsent {
-    async fn wait_for_room(&self, cost: u32) -> Option<(OwnedSemaphorePermit, Turn<'_>)> {
-        let turn = self.line.enter().await;
-        let room = Arc::clone(&self.room).acquire_many_owned(cost).await;
-        Some((room.ok()?, turn))
+    async fn wait_for_room(
+        &self,
+        core: &Core,
+        cost: u32,
+    ) -> Option<(OwnedSemaphorePermit, Turn<'_>)> {
+        let turn = self.line.enter(|time| core.pause(time)).await;
+        let room = Arc::clone(&self.room).acquire_many_owned(cost);
+        Some((turn.place().during(room).await.ok()?, turn))
     }
 }
 

@@ -256,7 +256,7 @@ impl<'a> IntoFuture for StartKeptWorker<'a> {
     fn into_future(mut self) -> Self::IntoFuture {
         Box::pin(async move {
             let mut admission = self.subscribe.into_admission()?;
-            let has_local_rival = admission.has_local_worker().await;
+            let has_local_rival = admission.core.has_open_worker(&admission.queue, None);
             self.worker.config.is_gated = !admission.request(has_local_rival).await?;
             self.worker.queue = Ok(admission.queue.clone());
             let worker = self.worker.await?;

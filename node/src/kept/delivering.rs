@@ -407,7 +407,8 @@ impl Offer {
             slot,
             number: attempt.number,
             priority: self.priority,
-            is_suspect: self.delivery.restriction.is_suspect,
+            restriction: &self.delivery.restriction,
+            begin_by: None,
             holder: Holder::Keepers {
                 origin: properties.origin,
                 job: &job,

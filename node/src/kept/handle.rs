@@ -2,11 +2,15 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::future::IntoFuture;
+use std::future::{IntoFuture, poll_fn};
 use std::ops::Range;
+use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_core::Stream;
 use rolecast_kept::{ConsumerId, Found, Page, Query, Reply};
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_protocol::{Filter, HeaderError};
@@ -255,11 +259,14 @@ impl KeptMessage {
 }
 
 /// A list that is fetched a page at a time.
-#[derive(Debug)]
 struct Pages<T> {
     kept: Kept,
     items: VecDeque<T>,
     next: Option<u64>,
+    /// The query for the next page. The mutex is never locked, and only makes the list `Sync`.
+    /// Ends the [`Stream`]. Only `next` tries again.
+    has_failed: bool,
+    fetching: Option<Mutex<BoxFuture<'static, Result<Reply, KeptError>>>>,
 }
 
 impl<T> Pages<T> {
@@ -268,28 +275,67 @@ impl<T> Pages<T> {
             kept: kept.clone(),
             items: VecDeque::new(),
             next: Some(from),
+            has_failed: false,
+            fetching: None,
         }
     }
 
-    async fn next(
+    fn poll_next(
         &mut self,
+        cx: &mut Context<'_>,
         query: fn(RoleName, u64) -> Query,
         page: fn(Reply) -> Option<Page<T>>,
-    ) -> Result<Option<(RoleName, T)>, KeptError> {
+    ) -> Poll<Result<Option<(RoleName, T)>, KeptError>> {
+        if self.has_failed {
+            return Poll::Ready(Ok(None));
+        }
+        let next = ready!(self.poll_item(cx, query, page));
+        self.has_failed = next.is_err();
+        Poll::Ready(next)
+    }
+
+    /// The query of a call that was dropped may have timed out meanwhile.
+    fn try_again(&mut self) {
+        self.fetching = None;
+        self.has_failed = false;
+    }
+
+    fn poll_item(
+        &mut self,
+        cx: &mut Context<'_>,
+        query: fn(RoleName, u64) -> Query,
+        page: fn(Reply) -> Option<Page<T>>,
+    ) -> Poll<Result<Option<(RoleName, T)>, KeptError>> {
         let role = self.kept.role()?;
         while self.items.is_empty()
             && let Some(from) = self.next
         {
-            let reply = client::read(&self.kept.core, &query(role.clone(), from)).await?;
-            let Page { items, next } = page(reply).ok_or_else(KeptError::unexpected)?;
+            let fetching = self.fetching.get_or_insert_with(|| {
+                let core = self.kept.core.clone();
+                let query = query(role.clone(), from);
+                Mutex::new(Box::pin(async move { client::read(&core, &query).await }))
+            });
+            let fetching = fetching.get_mut().unwrap_or_else(PoisonError::into_inner);
+            let reply = ready!(fetching.as_mut().poll(cx));
+            self.fetching = None;
+            let Page { items, next } = page(reply?).ok_or_else(KeptError::unexpected)?;
             self.items = items.into();
             self.next = next;
         }
-        Ok(self.items.pop_front().map(|item| (role, item)))
+        Poll::Ready(Ok(self.items.pop_front().map(|item| (role, item))))
     }
 }
 
-/// A role's messages; see [`Kept::read`].
+impl<T> fmt::Debug for Pages<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pages")
+            .field("kept", &self.kept)
+            .field("next", &self.next)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A role's messages, also as a [`Stream`] that ends after an error; see [`Kept::read`].
 #[derive(Debug)]
 pub struct KeptMessages(Pages<Found>);
 
@@ -301,17 +347,26 @@ impl KeptMessages {
     /// # Errors
     /// The role is invalid, or the keepers do not answer. The next call tries again.
     pub async fn next(&mut self) -> Result<Option<KeptMessage>, KeptError> {
-        let next = self.0.next(Query::Read, |reply| match reply {
-            Reply::Messages(page) => Some(page),
-            _ => None,
-        });
-        Ok(next
-            .await?
-            .map(|(role, found)| KeptMessage::new(&role, &found)))
+        self.0.try_again();
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx))
+            .await
+            .transpose()
     }
 }
 
-/// A role's dead letters; see [`Kept::dead`].
+impl Stream for KeptMessages {
+    type Item = Result<KeptMessage, KeptError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let next = ready!(self.0.poll_next(cx, Query::Read, |reply| match reply {
+            Reply::Messages(page) => Some(page),
+            _ => None,
+        }));
+        Poll::Ready(next.transpose()).map_ok(|(role, found)| KeptMessage::new(&role, &found))
+    }
+}
+
+/// A role's dead letters, also as a [`Stream`] that ends after an error; see [`Kept::dead`].
 #[derive(Debug)]
 pub struct DeadLetters(Pages<rolecast_kept::DeadLetter>);
 
@@ -323,16 +378,27 @@ impl DeadLetters {
     /// # Errors
     /// The role is invalid, or the keepers do not answer. The next call tries again.
     pub async fn next(&mut self) -> Result<Option<DeadLetter>, KeptError> {
-        let next = self.0.next(Query::Dead, |reply| match reply {
+        self.0.try_again();
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx))
+            .await
+            .transpose()
+    }
+}
+
+impl Stream for DeadLetters {
+    type Item = Result<DeadLetter, KeptError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let next = ready!(self.0.poll_next(cx, Query::Dead, |reply| match reply {
             Reply::Dead(page) => Some(page),
             _ => None,
-        });
-        Ok(next.await?.map(|(role, dead)| DeadLetter {
+        }));
+        Poll::Ready(next.transpose()).map_ok(|(role, dead)| DeadLetter {
             message: KeptMessage::new(&role, &dead.found),
             consumer: dead.consumer,
             attempts: dead.attempts,
             reason: dead.reason,
-        }))
+        })
     }
 }
 

@@ -83,6 +83,33 @@ impl Channel {
         self.outbox.as_ref().ok().map(|outbox| &outbox.role.name)
     }
 
+    /// The same channel, on which every send fails if the name is a pattern or `*`.
+    ///
+    /// Use it whenever a part of the name comes from a user, who could otherwise reach the roles of others.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let user = |name: &str| node.channel(format!("user:{name}")).exact();
+    /// assert!(user("ada").publish("you have mail").await.is_ok());
+    /// assert!(user("*").publish("you have mail").await.is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn exact(self) -> Self {
+        let outbox = self.outbox.and_then(|outbox| {
+            let role = &outbox.role;
+            if role.is_pattern || role.name.base() == RoleName::everyone() {
+                return Err(RoleNameError::Star);
+            }
+            Ok(outbox)
+        });
+        Channel { outbox, ..self }
+    }
+
     /// The same channel with another [`Dissemination`], which says how a multicast reaches the holders.
     #[must_use]
     pub fn dissemination(self, dissemination: Dissemination) -> Self {
@@ -214,7 +241,8 @@ impl Channel {
 
     /// As [`Channel::multicast`], but succeeds at once if no node holds the role or subscribes to it.
     ///
-    /// The message is then dropped: its [`Receipt`](crate::Receipt) has the number 0, and reports no acknowledgements.
+    /// The message is then dropped: its [`Receipt`](crate::Receipt) reports no acknowledgements, and has the number 0 unless the role is observed.
+    /// A subscriber that this node could not know of, because it was cut off from it, is told of the loss when they meet.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -297,7 +325,7 @@ impl Channel {
     /// - [`SendError::NotSent`](crate::SendError::NotSent): it arrived nowhere, and trying again is safe.
     /// - [`SendError::Refused`](crate::SendError::Refused): every holder that was tried has a full inbox or does not hold the role; nothing was done with it, and trying again is safe.
     /// - [`SendError::Unknown`](crate::SendError::Unknown): the holder is gone, the time was up or this node was closed before the holder confirmed it: it may have arrived.
-    pub fn anycast(&self, payload: impl Into<Bytes>) -> Anycast<'_> {
+    pub fn anycast(&self, payload: impl Into<Bytes>) -> Anycast<'static> {
         Anycast::new(self, Ok(payload.into()))
     }
 
@@ -307,7 +335,7 @@ impl Channel {
     ///
     /// # Errors
     /// As [`Channel::anycast`].
-    pub fn unicast(&self, node: NodeId, payload: impl Into<Bytes>) -> Anycast<'_> {
+    pub fn unicast(&self, node: NodeId, payload: impl Into<Bytes>) -> Anycast<'static> {
         self.anycast(payload).to(node)
     }
 
@@ -322,7 +350,7 @@ impl Channel {
     /// - [`SendError::Unknown`](crate::SendError::Unknown): the holder is gone, the time was up or this node was closed before the reply came: the holder may have acted.
     ///
     /// [`SendError::may_have_arrived`](crate::SendError::may_have_arrived) tells whether trying again could do something twice.
-    pub fn request(&self, payload: impl Into<Bytes>) -> Request<'_> {
+    pub fn request(&self, payload: impl Into<Bytes>) -> Request<'static> {
         Request::new(self, Ok(payload.into()))
     }
 

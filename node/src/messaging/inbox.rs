@@ -9,11 +9,15 @@
 //! | `register.rs` | taking up a role, which creates the inbox |
 //! | `subscription.rs` | whole messages for one of several tasks |
 //! | `calls.rs` | the calls that the subscriptions of a role share |
+//! | `arrival.rs` | what the driver puts into an inbox |
+//! | `reader.rs` | what a shutdown has to know of the reading task |
 //! | `message.rs` | a received message and its id |
 //! | `relaying.rs` | reading on behalf of other programs |
 
+pub(crate) mod arrival;
 pub(crate) mod calls;
 pub(crate) mod message;
+pub(crate) mod reader;
 pub(crate) mod register;
 pub(crate) mod relaying;
 pub(crate) mod subscription;
@@ -27,10 +31,10 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use futures_core::Stream;
-use rolecast_membership::RoleName;
+use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{
-    BatchMessage, Delivery, Filter, FlowId, Gap, Headers, InboxId, Lagged, LastTaken, Messages,
-    Origin, Refusal, ReplyTo, Seq, Started, Ticket,
+    BatchMessage, Delivery, Filter, Gap, Headers, InboxId, Lagged, LastTaken, Messages, Origin,
+    Refusal, ReplyTo, Seq, Started, Ticket,
 };
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -38,14 +42,15 @@ use tokio::task::coop;
 
 use crate::error::ClosedReason;
 use crate::messaging::calls::responder::Responder;
+use crate::messaging::inbox::arrival::{Announced, Arrival, InboxQueue, refuse};
 use crate::messaging::inbox::calls::WaitingCalls;
 use crate::messaging::inbox::message::{Addressing, Message, Source};
+use crate::messaging::inbox::reader::{InUse, Reader};
 use crate::messaging::inbox::relaying::DeferredAck;
-use crate::messaging::large::{Download, LargeMessage, PayloadReader};
-use crate::node::driver::command::{Command, Reply};
+use crate::messaging::large::{LargeMessage, PayloadReader};
+use crate::node::driver::command::Command;
 use crate::node::layer::{InboxLease, OrderedWindow};
 use crate::node::shared::Shared;
-use crate::runtime::queue::Queue;
 
 /// A holder's stream of what is sent to its role.
 ///
@@ -86,6 +91,8 @@ pub struct Inbox {
     role: RoleName,
     /// The role that the item taken last concerns, if this is the inbox of a pattern.
     matched: Option<RoleName>,
+    /// Whether a shutdown waits until the program has dropped its messages.
+    tracks_use: bool,
     /// For ordered messages; the engine filters the others.
     filter: Filter,
     queue: Arc<InboxQueue>,
@@ -102,8 +109,11 @@ pub struct Inbox {
     deferred: Option<DeferredAck>,
     /// The calls to the role, if this is the inbox of a subscription.
     calls: Option<Arc<WaitingCalls>>,
-    /// Whether the next `Started` follows a loss; only for a subscription.
-    was_passed_over: bool,
+    /// The node that the last gap concerns, if that has sent without this inbox.
+    passed_over_by: Option<NodeId>,
+    /// False for a subscription that senders do not wait for.
+    is_in_receipts: bool,
+    reader: Arc<Reader>,
 }
 
 /// A totally ordered batch of one sender.
@@ -159,6 +169,7 @@ impl Inbox {
             id,
             role,
             matched: None,
+            tracks_use: false,
             filter: Filter::new(),
             queue,
             held: true,
@@ -170,7 +181,9 @@ impl Inbox {
             defers_acks: false,
             deferred: None,
             calls: None,
-            was_passed_over: false,
+            passed_over_by: None,
+            is_in_receipts: true,
+            reader: Arc::default(),
         }
     }
 
@@ -188,7 +201,8 @@ impl Inbox {
         self
     }
 
-    pub(crate) fn sharing(mut self, calls: Arc<WaitingCalls>) -> Self {
+    pub(crate) fn sharing(mut self, calls: Arc<WaitingCalls>, is_in_receipts: bool) -> Self {
+        self.is_in_receipts = is_in_receipts;
         self.calls = Some(calls);
         self
     }
@@ -201,6 +215,10 @@ impl Inbox {
 
     pub(crate) fn id(&self) -> InboxId {
         self.id
+    }
+
+    pub(crate) fn reader(&self) -> &Arc<Reader> {
+        &self.reader
     }
 
     pub(crate) fn queue(&self) -> &Arc<InboxQueue> {
@@ -455,13 +473,27 @@ impl Inbox {
                 if self.ended {
                     return Poll::Ready(None);
                 }
-                self.ended = !std::task::ready!(self.queue.poll_take(cx, &mut self.arrived));
+                self.reader.on_taking();
+                let Poll::Ready(has_more) = self.queue.poll_take(cx, &mut self.arrived) else {
+                    self.on_idle();
+                    return Poll::Pending;
+                };
+                self.ended = !has_more;
                 continue;
             };
             self.matched = None;
             if let Some(item) = self.open(arrival) {
                 return Poll::Ready(Some(item));
             }
+        }
+    }
+
+    #[inline]
+    fn on_idle(&self) {
+        self.reader.on_idle();
+        if self.shared.is_stopping() {
+            // A closed node waits for nothing.
+            let _ = self.shared.submit(Command::Review);
         }
     }
 
@@ -556,6 +588,7 @@ impl Inbox {
             }) => {
                 let addressing = Addressing::ToAll(flow);
                 let source = self.source(origin, addressing, first, batch.headers().cloned());
+                let source = Arc::new(source.with_deadline(batch.deadline()));
                 let messages = batch.into_messages();
                 self.current = Some(CurrentBatch {
                     messages,
@@ -570,8 +603,10 @@ impl Inbox {
                 wants_reply,
                 payload,
                 headers,
+                deadline,
                 ticket,
-            }) => self.open_call(from, wants_reply, payload, headers, ticket),
+                ..
+            }) => self.open_call(from, wants_reply, payload, headers, deadline, ticket),
             Arrival::Delivery(Delivery::Gap(gap)) => Some(InboxItem::Gap(gap)),
             Arrival::Delivery(Delivery::Started(started)) => Some(InboxItem::Started(started)),
             Arrival::Delivery(Delivery::Lagged(lagged)) => Some(InboxItem::Lagged(lagged)),
@@ -595,9 +630,10 @@ impl Inbox {
                 self.matched = Some(role);
                 self.open(*arrival)
             }
-            Arrival::PassedOver => {
-                self.was_passed_over = true;
-                None
+            Arrival::PassedOver(origin) => {
+                self.passed_over_by = Some(origin);
+                let epoch = self.shared.epoch();
+                Some(InboxItem::Gap(Gap::DeclaredDown { epoch }))
             }
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
             Arrival::Closed(reason) => {
@@ -615,9 +651,11 @@ impl Inbox {
         addressing: Addressing,
         first: Seq,
         headers: Option<Arc<[Headers]>>,
-    ) -> Arc<Source> {
-        let source = Source::new(&self.shared, origin, addressing, self.item_role());
-        Arc::new(source.with_headers(first, headers))
+    ) -> Source {
+        let mut source = Source::new(&self.shared, origin, addressing, self.item_role());
+        source.is_in_receipts = self.is_in_receipts;
+        source.in_use = (self.tracks_use).then(|| InUse::new(&self.reader, &self.shared));
+        source.with_headers(first, headers)
     }
 
     /// Turns a call into a message, unless the node is stopping and refuses the call.
@@ -627,10 +665,12 @@ impl Inbox {
         wants_reply: bool,
         payload: Bytes,
         headers: Headers,
+        deadline: Option<Time>,
         ticket: Ticket,
     ) -> Option<InboxItem> {
         let addressing = Addressing::ToOne(from.call);
         let source = self.source(from.origin, addressing, Seq(0), alone(headers));
+        let source = Arc::new(source.with_deadline(deadline.filter(|_| wants_reply)));
         let mut responder = wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
         self.shared.consume(ticket);
         // The driver has refused the requests that were still queued, and another holder may already have this one.
@@ -663,7 +703,7 @@ impl Inbox {
         } = announced;
         self.acknowledge(ticket);
         let addressing = Addressing::ToAll(flow);
-        let source = self.source(origin, addressing, seq, alone(headers));
+        let source = Arc::new(self.source(origin, addressing, seq, alone(headers)));
         let reader = PayloadReader::new(Arc::clone(&source), download);
         LargeMessage {
             source,
@@ -689,7 +729,7 @@ impl Inbox {
         let headers = (!headers.is_empty()).then(|| headers.into());
         self.ordered = Some(OrderedBatch {
             messages,
-            source: self.source(origin, Addressing::InOrder, Seq(ordered.first), headers),
+            source: Arc::new(self.source(origin, Addressing::InOrder, Seq(ordered.first), headers)),
             next: Seq(ordered.first + u64::from(known)),
             bytes: ordered.batch.len_bytes(),
             window,
@@ -790,6 +830,8 @@ pub enum InboxItem {
     /// To treat messages of all sizes alike, use [`LargeMessage::into_message`].
     Large(LargeMessage),
     /// Messages that were addressed to this inbox and will never arrive.
+    ///
+    /// [`Gap::DeclaredDown`] also follows messages that a sender sent to the role while it could not reach this node.
     Gap(Gap),
     /// A sender had sent messages to the role before this node held it; they were not addressed to this inbox.
     ///
@@ -827,125 +869,9 @@ impl InboxItem {
     }
 }
 
-/// What the driver puts into an inbox.
-pub(crate) enum Arrival {
-    /// What the engine delivers.
-    Delivery(Delivery),
-    /// A large payload is announced.
-    Large(Announced),
-    /// Totally ordered messages, of which the first `known` are skipped.
-    Ordered {
-        ordered: Box<Ordered>,
-        known: u32,
-        window: Arc<dyn OrderedWindow>,
-    },
-    /// The messages at these positions will not arrive.
-    Missed(Range<u64>),
-    /// The next `Started` follows messages that were sent without this node.
-    PassedOver,
-    /// An arrival in the inbox of a pattern, with the role that it concerns.
-    Match(RoleName, Box<Arrival>),
-    /// Nothing more will come, for this reason.
-    Closed(ClosedReason),
-}
-
-impl Arrival {
-    fn content(&self) -> &Arrival {
-        match self {
-            Arrival::Match(_, arrival) => arrival,
-            arrival => arrival,
-        }
-    }
-}
-
 /// The list of headers for a message that comes alone.
 fn alone(headers: Headers) -> Option<Arc<[Headers]>> {
     (!headers.is_empty()).then(|| [headers].into())
-}
-
-/// The announcement of a large payload, at its position among the messages.
-pub(crate) struct Announced {
-    pub(crate) origin: Origin,
-    pub(crate) flow: FlowId,
-    pub(crate) seq: Seq,
-    /// The flow of the payload's chunks.
-    pub(crate) large: FlowId,
-    pub(crate) length: Option<u64>,
-    pub(crate) headers: Headers,
-    pub(crate) download: Arc<Download>,
-    pub(crate) ticket: Ticket,
-}
-
-impl Announced {
-    /// As [`LargeMessage::poll_whole`].
-    fn poll_whole(&self, shared: &Shared, cx: &Context<'_>, bytes_max: u64) -> Poll<()> {
-        let skip = || shared.skip(self.origin, self.large, Seq(1));
-        (self.download).poll_whole(shared, cx, self.length, bytes_max, skip)
-    }
-}
-
-pub(crate) type InboxQueue = Queue<Arrival>;
-
-/// Refuses an arrival that the program will never read, and notifies its callers.
-///
-/// If the role was given up, the arrival does not count as taken.
-/// If the role `is_kept`, as the broadcast role is, the arrival counts as taken, or the senders would be held back for ever.
-pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
-    let refusal = if is_kept {
-        Refusal::Dropped
-    } else {
-        Refusal::NotHolder
-    };
-    let answer = |to| {
-        let _ = shared.submit(Command::Reply(Reply {
-            to,
-            answer: Err(refusal),
-            done: None,
-            _unanswered: None,
-        }));
-    };
-    let ticket = match arrival {
-        Arrival::Delivery(Delivery::Call {
-            from,
-            wants_reply,
-            ticket,
-            ..
-        }) => {
-            if wants_reply {
-                answer(from);
-            }
-            ticket
-        }
-        Arrival::Delivery(Delivery::Messages {
-            origin,
-            batch,
-            ticket,
-            ..
-        }) => {
-            for call in batch.into_messages().filter_map(|message| message.call) {
-                answer(ReplyTo { origin, call });
-            }
-            ticket
-        }
-        Arrival::Large(announced) => {
-            if is_kept {
-                announced.download.abandon(shared);
-            }
-            announced.ticket
-        }
-        // The role's other subscriptions may be waiting for this room.
-        Arrival::Ordered {
-            ordered, window, ..
-        } => return window.on_taken(ordered.batch.len_bytes()),
-        Arrival::Match(_, arrival) if matches!(*arrival, Arrival::Ordered { .. }) => {
-            return refuse(shared, *arrival, is_kept);
-        }
-        Arrival::Missed(_) | Arrival::PassedOver | Arrival::Match(..) => return,
-        Arrival::Closed(_) | Arrival::Delivery(_) => return,
-    };
-    if is_kept {
-        shared.consume(ticket);
-    }
 }
 
 /// What a large payload counts for in [`Inbox::unread_bytes`].

@@ -188,7 +188,7 @@ impl LargeMessage {
     /// Gathers the payload until it has ended, or is skipped because it exceeds the limit. Its last chunk stays unacknowledged.
     pub(crate) fn poll_whole(&self, cx: &Context<'_>, bytes_max: u64) -> Poll<()> {
         let shared = self.source.shared();
-        let skip = || shared.skip(self.source.origin(), self.payload_flow, Seq(1));
+        let skip = || self.skip_report().send();
         (self.reader.download).poll_whole(shared, cx, self.length, bytes_max, skip)
     }
 

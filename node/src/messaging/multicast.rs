@@ -26,6 +26,7 @@ pub(crate) mod slow;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -122,7 +123,7 @@ impl<'a> Multicast<'a> {
     /// Sets the message's key, of at most 256 bytes, for a channel that keeps only the last message of each key for slow holders ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)).
     ///
     /// Other channels keep all messages, whatever their keys are.
-    /// The key stays with the sender, and is not part of the message.
+    /// The key is not part of the message: receivers get only a hash of it, and their programs nothing.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -323,7 +324,8 @@ impl<'a> Multicasting<'a> {
             let waits = self.multicast.waits();
             Box::pin(async move {
                 let (turn, deadline) = take_turn(shared, outbox, waits).await?;
-                Ok((reserve(shared, outbox, bytes, deadline).await?, turn))
+                let room = reserve_for(shared, outbox, bytes, deadline, waits.for_mesh);
+                Ok((turn.place().during(room).await?, turn))
             })
         };
         self.room.get_or_insert_with(begin).as_mut().poll(cx)
@@ -345,15 +347,17 @@ pub(crate) async fn take_turn<'a>(
     waits: Waits,
 ) -> Result<(Turn<'a>, Option<Instant>), NotSent> {
     let mut deadline = waits.timeout.map(deadline_in);
+    let enter = outbox.line.enter(|time| shared.pause(time));
     let turn = match deadline {
-        None => outbox.line.enter().await,
+        None => enter.await,
         Some(deadline) => {
-            let turn = shared.timeout_at(deadline, outbox.line.enter()).await;
+            let turn = shared.timeout_at(deadline, enter).await;
             turn.ok_or(NotSent::TimedOut)?
         }
     };
     if waits.for_mesh && !shared.join_state.is_informed() {
-        shared.wait_until_informed(waits.timeout).await;
+        let informed = shared.wait_until_informed(waits.timeout);
+        turn.place().during(informed).await;
         deadline = waits.timeout.map(deadline_in);
     }
     Ok((turn, deadline))
@@ -379,6 +383,17 @@ pub(crate) async fn reserve<'a>(
     bytes: usize,
     deadline: Option<Instant>,
 ) -> Result<SemaphorePermit<'a>, NotSent> {
+    reserve_for(shared, outbox, bytes, deadline, false).await
+}
+
+/// The same for a message that may be published, and then goes to observers even if there is no holder.
+pub(crate) async fn reserve_for<'a>(
+    shared: &'a Arc<Shared>,
+    outbox: &'a Arc<Outbox>,
+    bytes: usize,
+    deadline: Option<Instant>,
+    is_published: bool,
+) -> Result<SemaphorePermit<'a>, NotSent> {
     let reserve = async {
         if !outbox.is_open() {
             opening::open(shared, outbox).await?;
@@ -386,7 +401,14 @@ pub(crate) async fn reserve<'a>(
         if awaits_start(shared, outbox) {
             Box::pin(start_holder(shared, &outbox.role, deadline)).await;
         }
-        check_holders(shared, outbox)?;
+        if let Err(why) = check_holders(shared, outbox) {
+            if !is_published || !is_only_observed(outbox) {
+                return Err(why);
+            }
+            shared
+                .excuse_no_receiver(why.clone().into())
+                .map_err(|_| why)?;
+        }
         outbox.reserve(bytes).await
     };
     match deadline {
@@ -396,6 +418,11 @@ pub(crate) async fn reserve<'a>(
             .await
             .unwrap_or(Err(NotSent::TimedOut)),
     }
+}
+
+fn is_only_observed(outbox: &Outbox) -> bool {
+    let role = &outbox.role;
+    role.is_observed.load(Ordering::Acquire) && role.holders() == Some(0) && outbox.mode.k_safe <= 1
 }
 
 /// Whether a daemon has yet to start the role's program. Pattern subscribers do not stand in for it.

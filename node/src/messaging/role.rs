@@ -1,7 +1,7 @@
 //! The holders of one role, which the driver keeps up to date for the handles.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Holder;
@@ -21,6 +21,10 @@ pub(crate) struct Role {
     holders: AtomicUsize,
     /// The same without the subscribers.
     callable: AtomicUsize,
+    /// Whether any node observes its multicasts.
+    pub(crate) is_observed: AtomicBool,
+    /// Until when the driver knows of messages that absent members may have missed.
+    pub(crate) noted_until_us: AtomicU64,
     /// Whether a task is asking a daemon to start a holder.
     pub(crate) is_starting: AtomicBool,
     /// The messages in total order that could not be handed over at once.
@@ -81,6 +85,8 @@ impl Role {
             name,
             holders: AtomicUsize::new(NOT_FOLLOWED),
             callable: AtomicUsize::new(NOT_FOLLOWED),
+            is_observed: AtomicBool::new(false),
+            noted_until_us: AtomicU64::new(0),
             is_starting: AtomicBool::new(false),
             ordered_line: Line::default(),
             list: watch::Sender::new(None),

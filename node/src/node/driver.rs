@@ -22,10 +22,12 @@
 //! | `vitals.rs` | what this node's record tells operators |
 //! | `work.rs` | how much work the program has, for its daemon |
 //! | `shutdown.rs` | the phases of a shutdown |
+//! | `finishing.rs` | the phase in which the program works off its inboxes |
 
 mod access;
 mod calls;
 pub(crate) mod command;
+mod finishing;
 mod flows;
 mod inboxes;
 mod large;
@@ -55,6 +57,7 @@ use crate::error::ClosedReason;
 use crate::messaging::role::Role;
 use crate::node::driver::access::Access;
 use crate::node::driver::calls::Calls;
+use crate::node::driver::finishing::Sealed;
 use crate::node::driver::flows::Flows;
 use crate::node::driver::inboxes::Inboxes;
 use crate::node::driver::large::{Downloads, Uploads};
@@ -102,6 +105,7 @@ pub(crate) struct Driver {
     counters: Counters,
     work: WorkCount,
     phase: Phase,
+    sealed: Sealed,
     /// While the node fetches the records of the mesh that it has joined: when it stops waiting for them.
     informed_by: Option<Time>,
     round_trips: RoundTripCheck,
@@ -173,6 +177,7 @@ impl Driver {
             counters,
             work: WorkCount::default(),
             phase: Phase::Running,
+            sealed: Sealed::default(),
             informed_by: None,
             round_trips: RoundTripCheck::default(),
             departed: None,
@@ -339,7 +344,7 @@ impl Driver {
                 self.on_output(output);
             }
             // Flows that became writable send again, which may produce more outputs.
-            if !self.send_writable() && !self.rotate_flows() {
+            if !self.send_writable() && !self.rotate_flows() && !self.invite_calls() {
                 break;
             }
         }
@@ -457,7 +462,8 @@ impl Driver {
                 self.shared.take_replies_until(Time::ZERO);
                 self.calls.cancelled(to);
             }
-            Event::PassedOver(inbox) => self.inboxes.on_passed_over(inbox),
+            Event::PassedOver { inbox, origin } => self.on_passed_over(inbox, origin),
+            Event::Stalled(inbox) => self.on_stalled(inbox),
             Event::Answerable(node) => self.on_answerable(node),
             // Every turn checks whether the node can stop.
             Event::Drained => {}

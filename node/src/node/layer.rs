@@ -28,7 +28,8 @@ pub(crate) use super::state_dir::{StateDir, beside_the_runtime, read};
 use crate::error::{ClosedReason, Forbidden, NotSent, RegisterError};
 use crate::messaging::channel::Channel;
 pub(crate) use crate::messaging::headers::{Draft, header_getter, header_setters};
-use crate::messaging::inbox::{Arrival, Inbox, InboxQueue};
+use crate::messaging::inbox::Inbox;
+use crate::messaging::inbox::arrival::{Arrival, InboxQueue};
 use crate::messaging::on_demand::{ensure_holder, request_start};
 use crate::runtime::clock::Clock;
 use crate::runtime::line::Line;
@@ -89,6 +90,25 @@ pub(crate) trait Consensus: Any + Send + Sync {
 pub(crate) enum Access {
     Exclusive,
     Shared,
+    /// A subscription that skips what exceeds its buffer.
+    Skipping {
+        buffer_bytes: usize,
+    },
+    /// The same for an observer.
+    Observing {
+        buffer_bytes: usize,
+    },
+}
+
+impl Access {
+    pub(crate) fn buffer_bytes(self) -> Option<usize> {
+        match self {
+            Access::Exclusive | Access::Shared => None,
+            Access::Skipping { buffer_bytes } | Access::Observing { buffer_bytes } => {
+                Some(buffer_bytes)
+            }
+        }
+    }
 }
 
 /// Whether a role has a holder.

@@ -12,7 +12,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Record, RoleName, Time};
-use rolecast_protocol::{CallId, FlowId, Limits, Mode, Origin, Seq, SlowMembers, Ticket};
+use rolecast_protocol::{
+    CallId, FlowId, Limits, Mode, Origin, SEND_NOTED_FOR, Seq, SlowMembers, Ticket,
+};
 use rolecast_transport::Tasks;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -24,6 +26,7 @@ use super::driver::work::OtherWork;
 use super::layer::Layers;
 use crate::error::{ClosedReason, NotSent};
 use crate::messaging::calls::cancelled::CancelledRequests;
+use crate::messaging::inbox::reader::current_task;
 use crate::messaging::large::upload::Upload;
 use crate::messaging::multicast::Outbox;
 use crate::messaging::multicast::opening::Openings;
@@ -33,6 +36,7 @@ use crate::node::joining::JoinState;
 use crate::node::restrictions::Restrictions;
 use crate::node::trust::OwnTrust;
 use crate::runtime::clock::{Clock, deadline_in};
+use crate::runtime::line::Line;
 use crate::runtime::watch;
 
 pub(crate) struct Shared {
@@ -54,6 +58,8 @@ pub(crate) struct Shared {
     pub(crate) cancelled_requests: Arc<CancelledRequests>,
     /// Whether the log has a warning that the program dropped a large payload unread.
     pub(crate) warned_of_unread_payload: AtomicBool,
+    /// The calls that wait for room.
+    pub(crate) call_line: Line,
     pub(crate) layers: Layers,
 }
 
@@ -75,6 +81,8 @@ struct Lifecycle {
     stopping: watch::Sender<bool>,
     /// A copy of `stopping` that inboxes read for every request, without a lock.
     is_stopping: AtomicBool,
+    /// The [task](current_task) that has asked for the shutdown.
+    stopping_task: AtomicU64,
     /// How many requests the program has taken and not answered.
     unanswered: AtomicUsize,
     /// How many tasks have to finish their work before the node closes.
@@ -166,6 +174,7 @@ impl Shared {
             other_work: OtherWork::default(),
             cancelled_requests: Arc::default(),
             warned_of_unread_payload: AtomicBool::new(false),
+            call_line: Line::default(),
             layers,
         })
     }
@@ -295,6 +304,23 @@ impl Shared {
         }
     }
 
+    /// Tells the driver of a message to a role or pattern that absent members may have missed.
+    pub(crate) fn note_unheard(&self, role: &Role) {
+        let now = self.clock.now();
+        if now.as_micros() >= role.noted_until_us.load(Ordering::Relaxed) {
+            let until = (now + SEND_NOTED_FOR).as_micros();
+            role.noted_until_us.store(until, Ordering::Relaxed);
+            // A closed node tells nobody.
+            let _ = self.submit(Command::Unheard {
+                role: role.name.clone(),
+            });
+        }
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        !self.queue().work.is_empty()
+    }
+
     /// Swaps everything that waits into `into`, which must be empty.
     pub(crate) fn poll_work(&self, cx: &mut Context<'_>, into: &mut Work) -> Poll<()> {
         rolecast_membership::invariant!(
@@ -368,6 +394,17 @@ impl Shared {
 
     pub(crate) fn watch_closed(&self) -> watch::Receiver<bool> {
         self.lifecycle.closed.subscribe()
+    }
+
+    /// Asks the driver to shut down, on behalf of the task that is running.
+    pub(crate) fn request_shutdown(&self, reason: ClosedReason, patience: Duration) {
+        (self.lifecycle.stopping_task).store(current_task(), Ordering::Relaxed);
+        // A closed node has nothing left to do.
+        let _ = self.submit(Command::Shutdown { reason, patience });
+    }
+
+    pub(crate) fn stopping_task(&self) -> u64 {
+        self.lifecycle.stopping_task.load(Ordering::Relaxed)
     }
 
     /// Begins to stop the node: no further calls are taken from other nodes.
@@ -583,7 +620,7 @@ impl Drop for ShutdownGuard {
             .shutdown_guards
             .fetch_sub(1, Ordering::AcqRel);
         // A closed node waits for nothing.
-        let _ = self.0.submit(Command::CheckShutdown);
+        let _ = self.0.submit(Command::Review);
     }
 }
 

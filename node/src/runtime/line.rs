@@ -1,34 +1,58 @@
 //! A line in which sends wait, so that none overtakes another.
 //!
 //! A sender that finds the line empty, and can finish at once, need not enter it. That costs one atomic load.
+//!
+//! Only its own future can move a send on, and a program may stop polling that: `buffered` does while the body of its loop runs.
+//! So a sender that waits wakes those ahead of it now and then, and passes the ones that are not polled in response.
+//! They are *dormant*, and keep their places. Executors poll in the order of waking, so the sends of one combinator never pass each other.
 
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::unconstrained;
+use tokio::time::Instant;
 
+/// A future that is not polled for this long after it was woken is dormant. A guess: longer than a runtime's usual delay.
+const POLLED_WITHIN: Duration = Duration::from_millis(50);
+/// The pauses of a waiting sender double up to this, since thousands may wait for a slow holder.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
 pub(crate) struct Line {
     /// How many wait, including the one whose turn it is.
     length: AtomicUsize,
-    turn: Semaphore,
+    waiters: Mutex<Waiters>,
 }
 
-impl Default for Line {
-    fn default() -> Self {
-        Line {
-            length: AtomicUsize::new(0),
-            turn: Semaphore::new(1),
-        }
-    }
+#[derive(Default)]
+struct Waiters {
+    by_number: BTreeMap<u64, Waiter>,
+    last_number: u64,
+}
+
+#[derive(Default)]
+struct Waiter {
+    waker: Option<Waker>,
+    /// When the line has woken it, unless it was polled since.
+    woken_at: Option<Instant>,
+    is_dormant: bool,
 }
 
 /// The first place in a line. The next one has its turn when this is dropped.
-pub(crate) struct Turn<'a> {
-    _permit: SemaphorePermit<'a>,
-    _counted: Counted<'a>,
-}
+///
+/// Whatever its holder awaits until then has to go through [`Place::during`].
+pub(crate) struct Turn<'a>(Place<'a>);
 
-struct Counted<'a>(&'a AtomicUsize);
+/// Names a waiter.
+#[derive(Clone, Copy)]
+pub(crate) struct Place<'a> {
+    line: &'a Line,
+    number: u64,
+}
 
 impl Line {
     #[inline]
@@ -36,21 +60,129 @@ impl Line {
         self.length.load(Ordering::Acquire) == 0
     }
 
-    /// Takes the last place when it is first polled, and waits until that is the first. Cancel safe.
-    pub(crate) async fn enter(&self) -> Turn<'_> {
-        self.length.fetch_add(1, Ordering::AcqRel);
-        let counted = Counted(&self.length);
-        // A task that has used up its cooperative budget would yield without taking a place.
-        let permit = unconstrained(self.turn.acquire()).await;
-        Turn {
-            _permit: permit.expect("a line is never closed"),
-            _counted: counted,
+    /// Takes the last place when it is first polled, and waits until that is the first. `pause` is the node's timer. Cancel safe.
+    pub(crate) async fn enter<Pause>(&self, pause: impl Fn(Duration) -> Pause) -> Turn<'_>
+    where
+        Pause: Future<Output = ()>,
+    {
+        let turn = self.join();
+        let place = turn.place();
+        if place.follows_only_dormant() {
+            return turn;
         }
+        let mut looked_at = None;
+        let mut time = POLLED_WITHIN;
+        loop {
+            let mut pausing = pin!(pause(time));
+            let wait = poll_fn(|cx| {
+                if place.is_first(looked_at) {
+                    return Poll::Ready(true);
+                }
+                pausing.as_mut().poll(cx).map(|()| false)
+            });
+            if place.during(wait).await {
+                return turn;
+            }
+            let now = Instant::now();
+            looked_at = Some(now);
+            time = if place.wake_those_ahead(now) {
+                POLLED_WITHIN
+            } else {
+                (time * 2).min(PAUSE_MAX)
+            };
+        }
+    }
+
+    fn join(&self) -> Turn<'_> {
+        self.length.fetch_add(1, Ordering::AcqRel);
+        let mut waiters = self.waiters();
+        waiters.last_number += 1;
+        let number = waiters.last_number;
+        waiters.by_number.insert(number, Waiter::default());
+        Turn(Place { line: self, number })
+    }
+
+    fn waiters(&self) -> MutexGuard<'_, Waiters> {
+        // The map is well-formed at every point.
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Counted<'_> {
+impl<'a> Turn<'a> {
+    pub(crate) fn place(&self) -> Place<'a> {
+        self.0
+    }
+}
+
+impl Place<'_> {
+    /// Awaits a future, and shows the others that this waiter is being polled.
+    pub(crate) async fn during<T>(self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        poll_fn(|cx| {
+            if let Some(own) = self.line.waiters().by_number.get_mut(&self.number) {
+                *own = Waiter {
+                    waker: Some(cx.waker().clone()),
+                    ..Waiter::default()
+                };
+            }
+            future.as_mut().poll(cx)
+        })
+        .await
+    }
+
+    fn follows_only_dormant(self) -> bool {
+        let waiters = self.line.waiters();
+        let mut ahead = waiters.by_number.range(..self.number);
+        ahead.all(|(_, other)| other.is_dormant)
+    }
+
+    /// Whether all waiters ahead have been dormant since this one last looked. It cannot rely on others for that, since it may have been dormant too.
+    fn is_first(self, looked_at: Option<Instant>) -> bool {
+        let mut waiters = self.line.waiters();
+        let mut ahead = waiters.by_number.range_mut(..self.number);
+        let Some(looked_at) = looked_at else {
+            return ahead.next().is_none();
+        };
+        let has_had_time = looked_at.elapsed() >= POLLED_WITHIN;
+        ahead.all(|(_, other)| {
+            let is_dormant = has_had_time && other.woken_at.is_some_and(|at| at <= looked_at);
+            other.is_dormant |= is_dormant;
+            is_dormant
+        })
+    }
+
+    /// Wakes the first waiter or, if that is dormant, all that are ahead. Returns whether it is.
+    fn wake_those_ahead(self, now: Instant) -> bool {
+        let mut waiters = self.line.waiters();
+        let first = waiters.by_number.values().next();
+        let is_stuck = first.is_some_and(|first| first.is_dormant);
+        let ahead = waiters.by_number.range_mut(..self.number);
+        let ahead = ahead.take(if is_stuck { usize::MAX } else { 1 });
+        let wakers = Vec::from_iter(ahead.filter_map(|(_, other)| other.rouse(now)));
+        drop(waiters);
+        wakers.into_iter().for_each(Waker::wake);
+        is_stuck
+    }
+}
+
+impl Waiter {
+    fn rouse(&mut self, now: Instant) -> Option<Waker> {
+        self.woken_at.get_or_insert(now);
+        self.waker.take()
+    }
+}
+
+impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
+        let Place { line, number } = self.0;
+        let mut waiters = line.waiters();
+        let own = waiters.by_number.remove(&number);
+        let mut behind = waiters.by_number.range_mut(number..);
+        let next = behind.find(|(_, other)| !other.is_dormant);
+        let next = next.and_then(|(_, next)| next.waker.take());
+        drop(waiters);
+        drop(own);
+        line.length.fetch_sub(1, Ordering::AcqRel);
+        next.into_iter().for_each(Waker::wake);
     }
 }

@@ -15,6 +15,8 @@ struct State<T> {
     items: VecDeque<T>,
     consumer: Option<Waker>,
     closed: bool,
+    /// Whether it refuses items, although it has not ended.
+    is_sealed: bool,
 }
 
 impl<T> Queue<T> {
@@ -23,22 +25,48 @@ impl<T> Queue<T> {
             items: VecDeque::new(),
             consumer: None,
             closed: false,
+            is_sealed: false,
         };
         Queue {
             state: Mutex::new(state),
         }
     }
 
-    /// Appends an item; gives it back if the queue is closed.
+    /// Appends an item; gives it back if the queue is closed or sealed.
     #[inline]
     pub(crate) fn push(&self, item: T) -> Result<(), T> {
+        self.push_unless(item, |state| state.is_sealed)
+    }
+
+    /// The same, also if the queue is sealed.
+    pub(crate) fn push_past_seal(&self, item: T) -> Result<(), T> {
+        self.push_unless(item, |_| false)
+    }
+
+    /// Appends an item unless the last one that waits says the same.
+    pub(crate) fn push_once(&self, item: T, is_same: impl FnOnce(&T) -> bool) {
+        // The consumer may have gone.
+        let _ = self.push_unless(item, |state| state.items.back().is_some_and(is_same));
+    }
+
+    #[inline]
+    fn push_unless(&self, item: T, is_refused: impl FnOnce(&State<T>) -> bool) -> Result<(), T> {
         let mut state = self.lock();
-        if state.closed {
+        if state.closed || is_refused(&state) {
             return Err(item);
         }
         state.items.push_back(item);
         wake(state);
         Ok(())
+    }
+
+    /// Refuses further items, while the consumer goes on waiting for the end.
+    pub(crate) fn seal(&self) {
+        self.lock().is_sealed = true;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lock().items.is_empty()
     }
 
     /// Appends an item unless `max` are waiting; then replaces the last one by what `overflow` makes of it.

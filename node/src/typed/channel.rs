@@ -54,6 +54,12 @@ impl<T: Serialize> TypedChannel<T> {
         }
     }
 
+    /// As [`Channel::exact`].
+    #[must_use]
+    pub fn exact(self) -> Self {
+        self.with(Channel::exact)
+    }
+
     fn encode(&self, value: &T) -> Result<Bytes, NotSent> {
         Ok(self.encoding.encode(value)?)
     }
@@ -106,7 +112,7 @@ impl<T: Serialize> TypedChannel<T> {
     ///
     /// # Errors
     /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
-    pub fn anycast(&self, value: &T) -> Anycast<'_> {
+    pub fn anycast(&self, value: &T) -> Anycast<'static> {
         Anycast::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers())
     }
 
@@ -115,7 +121,7 @@ impl<T: Serialize> TypedChannel<T> {
     ///
     /// # Errors
     /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
-    pub fn unicast(&self, node: NodeId, value: &T) -> Anycast<'_> {
+    pub fn unicast(&self, node: NodeId, value: &T) -> Anycast<'static> {
         self.anycast(value).to(node)
     }
 
@@ -145,7 +151,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// # Errors
     /// - [`TypedRequestError::Send`](crate::TypedRequestError::Send): as [`Channel::request`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     /// - [`TypedRequestError::Decode`](crate::TypedRequestError::Decode): the holder has acted, but its reply is not an `R`.
-    pub fn request<R: DeserializeOwned>(&self, value: &T) -> TypedRequest<'_, R> {
+    pub fn request<R: DeserializeOwned>(&self, value: &T) -> TypedRequest<'static, R> {
         let request =
             Request::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers());
         TypedRequest {

@@ -142,6 +142,12 @@ impl<T> TypedMessage<T> {
         replying.encoded_as(self.encoding.headers()).await
     }
 
+    /// As [`Message::time_left`].
+    #[must_use]
+    pub fn time_left(&self) -> Option<std::time::Duration> {
+        self.message.time_left()
+    }
+
     /// As [`Message::is_cancelled`].
     #[must_use]
     pub fn is_cancelled(&self) -> bool {

@@ -4,8 +4,10 @@ use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_core::Stream;
 use rolecast_membership::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -189,12 +191,20 @@ impl<T: DeserializeOwned> TypedWorker<T> {
     /// Cancel safe.
     pub async fn next(&mut self) -> Option<TypedJob<T>> {
         loop {
-            let mut job = self.worker.next().await?;
-            job.wants_json = self.encoding != Encoding::Postcard;
-            match self.encoding.decode(job.payload(), job.headers()) {
-                Ok(value) => return Some(TypedJob { value, job }),
-                // Its client may have gone.
-                Err(error) => drop(job.failed(error).await),
+            let job = self.worker.next().await?;
+            if let Some(job) = self.decode(job) {
+                return Some(job);
+            }
+        }
+    }
+
+    fn decode(&self, mut job: Job) -> Option<TypedJob<T>> {
+        job.wants_json = self.encoding != Encoding::Postcard;
+        match self.encoding.decode(job.payload(), job.headers()) {
+            Ok(value) => Some(TypedJob { value, job }),
+            Err(error) => {
+                job.fail_now(error);
+                None
             }
         }
     }
@@ -202,6 +212,19 @@ impl<T: DeserializeOwned> TypedWorker<T> {
     /// Takes no more jobs; as [`Worker::stop`].
     pub fn stop(&self) {
         self.worker.stop();
+    }
+}
+
+impl<T: DeserializeOwned> Stream for TypedWorker<T> {
+    type Item = TypedJob<T>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<TypedJob<T>>> {
+        while let Some(job) = ready!(Pin::new(&mut self.worker).poll_next(cx)) {
+            if let Some(job) = self.decode(job) {
+                return Poll::Ready(Some(job));
+            }
+        }
+        Poll::Ready(None)
     }
 }
 

@@ -206,6 +206,12 @@ impl<R> TypedRequestAll<'_, R> {
         self
     }
 
+    /// As [`RequestAll::each_subscription`].
+    pub fn each_subscription(mut self) -> Self {
+        self.request = self.request.each_subscription();
+        self
+    }
+
     /// As [`RequestAll::timeout`].
     pub fn timeout(self, timeout: Duration) -> Self {
         let request = self.request.timeout(timeout);

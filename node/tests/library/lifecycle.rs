@@ -533,3 +533,46 @@ async fn other_tasks_of_the_thread_run_while_a_start_waits_for_its_files() {
     let (node, ()) = tokio::join!(builder.start(), other_task);
     node.expect("it has its key").shutdown().await;
 }
+
+#[tokio::test]
+async fn a_shutdown_accepts_the_results_of_the_events_that_it_hands_out() {
+    const EVENTS: usize = 50;
+    within(async {
+        let mesh = mesh(2).await;
+        let mut results = register_on(&mesh, &[0], "results").await.remove(0);
+        let mut events = mesh[1].subscribe("events").await.unwrap();
+        events.announced().await.unwrap();
+        let output = mesh[1].channel("results");
+        let handler = tokio::spawn(async move {
+            let mut handlers = tokio::task::JoinSet::new();
+            while let Some(event) = events.next().await {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+                let output = output.clone();
+                handlers.spawn(async move {
+                    let event = event.unwrap();
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    output.publish(event.payload().clone()).await.unwrap();
+                });
+            }
+            handlers.join_all().await.len()
+        });
+        let input = mesh[0].channel("events");
+        let mut receipts = Vec::new();
+        for _ in 0..EVENTS {
+            receipts.push(input.multicast("event").await.unwrap());
+        }
+        message(&mut results).await;
+        let reading = tokio::spawn(async move { while results.next().await.is_some() {} });
+        let began = std::time::Instant::now();
+        mesh[1].shutdown().await;
+        assert!(began.elapsed() < Duration::from_secs(4));
+        let handled = handler.await.unwrap();
+        let mut acknowledged = 0;
+        for receipt in receipts {
+            acknowledged += receipt.acked().await.unwrap().acknowledged;
+        }
+        assert!(1 < handled && acknowledged <= handled, "{handled}");
+        reading.abort();
+    })
+    .await;
+}

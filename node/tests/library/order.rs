@@ -82,3 +82,27 @@ async fn ordered_messages_with_and_without_a_timeout_keep_their_order() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn sends_that_are_not_polled_hold_up_no_other_and_keep_their_order() {
+    const SENDS: u8 = 6;
+    within(async {
+        let node = crate::mesh::mesh(1).await.remove(0);
+        let mut subscription = node.subscribe("room:1").await.unwrap();
+        // Every send to a pattern waits for the node.
+        let rooms = node.channel("room:*");
+        let sends = (0..SENDS).map(|number| rooms.publish(vec![number]).into_future());
+        let mut sends = stream::iter(sends).buffered(4);
+        while let Some(sent) = sends.next().await {
+            sent.unwrap();
+            rooms.publish("").await.unwrap();
+        }
+        let mut numbers = Vec::new();
+        for _ in 0..2 * SENDS {
+            let message = subscription.next().await.unwrap().unwrap();
+            numbers.extend(message.payload().first().copied());
+        }
+        assert_eq!(numbers, Vec::from_iter(0..SENDS));
+    })
+    .await;
+}

@@ -100,10 +100,10 @@ fn a_node_of_its_own_thread_needs_no_runtime_and_leaves_when_it_is_dropped() {
 }
 
 #[test]
-fn a_second_worker_is_refused_without_a_runtime() {
+fn a_second_worker_starts_without_a_runtime() {
     let node = block_on(builder(&MeshSecret::generate()).own_thread().start()).unwrap();
     let _first = block_on(node.worker("resize")).unwrap();
-    assert!(block_on(node.worker("resize")).is_err());
+    let _second = block_on(node.worker("resize")).unwrap();
 }
 
 #[test]

@@ -302,13 +302,13 @@ async fn a_holder_that_is_too_slow_is_left_out_told_so_and_comes_back() {
         let outcome = last.acked().await.expect("not closed");
         assert_eq!((outcome.acknowledged, outcome.is_complete()), (2, true));
 
-        // The holder is named for the messages that it had received and not taken; those sent meanwhile were not addressed to it.
+        // The holder is named for the messages that it had received and not taken, and for those sent meanwhile.
         for receipt in receipts {
             let outcome = receipt.acked().await.expect("not closed");
             let missed = receipt.seq() >= lagged.first;
             let evicted = !outcome.evicted.is_empty();
-            assert_eq!(outcome.acknowledged, if missed || evicted { 1 } else { 2 });
-            assert!(!(missed && evicted), "{outcome:?}");
+            assert_eq!(outcome.acknowledged, if evicted { 1 } else { 2 });
+            assert!(evicted || !missed, "{outcome:?}");
             assert_eq!(outcome.is_complete(), !evicted);
             assert!(outcome.evicted.iter().all(|node| *node == mesh[2].id()));
             receipt.stable().await.expect("the other one has it");
@@ -549,6 +549,48 @@ async fn a_slow_role_in_a_pattern_does_not_block_senders_to_its_other_roles() {
         assert!(sent.is_ok(), "{sent:?}");
         assert_eq!(message(&mut reads).await.payload(), "to a");
         waiting.iter().for_each(tokio::task::JoinHandle::abort);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_stalled_inbox_costs_its_neighbours_nothing() {
+    const MESSAGES: u64 = 600;
+    let after = Duration::from_millis(400);
+    for policy in [SlowReceivers::Evict { after }, SlowReceivers::KeepLast] {
+        within(async {
+            let mesh = narrow(2).await;
+            let mut stalled = mesh[1].register("ticks:*").await.unwrap();
+            let mut reading = register_on(&mesh, &[1], "ticks:eur").await.remove(0);
+            let channel = mesh[0].channel("ticks:eur").slow_receivers(policy);
+            for seq in 1..=MESSAGES {
+                channel.multicast(vec![7; 1_000]).await.unwrap();
+                assert_eq!(message(&mut reading).await.seq().unwrap().0, seq);
+            }
+            let (had, told) = numbers_until_told(&mut stalled).await;
+            let InboxItem::Lagged(lagged) = told else {
+                panic!("it was too slow: {told:?}");
+            };
+            assert!(had.iter().copied().eq(1..lagged.first.0), "{had:?}");
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_stalled_subscription_costs_its_sibling_no_large_message() {
+    const BYTES: usize = 16 * WINDOW_BYTES;
+    within(async {
+        let mesh = narrow(2).await;
+        let _stalled = mesh[1].subscribe("frames").await.unwrap();
+        let mut reading = mesh[1].subscribe("frames").await.unwrap();
+        reading.announced().await.unwrap();
+        let after = Duration::from_secs(2);
+        let frames = mesh[0].channel("frames");
+        let frames = frames.slow_receivers(SlowReceivers::Evict { after });
+        let (sent, got) = tokio::join!(frames.multicast(vec![7; BYTES]), reading.next());
+        sent.unwrap();
+        assert_eq!(got.unwrap().unwrap().payload().len(), BYTES);
     })
     .await;
 }

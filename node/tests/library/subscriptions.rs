@@ -358,3 +358,222 @@ async fn the_total_order_goes_on_when_the_subscription_that_held_it_up_is_droppe
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_sticky_key_stays_with_one_subscription_and_moves_with_its_backlog() {
+    within(async {
+        let mesh = mesh(2).await;
+        let mut first = subscribe(&mesh[1], "cart").await;
+        let mut second = subscribe(&mesh[1], "cart").await;
+        let cart = mesh[0].channel("cart");
+        let ask = |text| tokio::spawn(cart.request(text).sticky("ada").into_future());
+        let mut replies = vec![ask("0")];
+        let (request, is_first) = tokio::select! {
+            request = message(&mut first) => (request, true),
+            request = message(&mut second) => (request, false),
+        };
+        let (mut chosen, mut other) = if is_first {
+            (first, second)
+        } else {
+            (second, first)
+        };
+        request.reply("").await.unwrap();
+        replies.extend(["1", "2", "3"].map(ask));
+        let stolen = timeout(Duration::from_millis(100), other.next()).await;
+        assert!(stolen.is_err(), "{stolen:?}");
+        let request = message(&mut chosen).await;
+        assert_eq!(request.payload(), "1");
+        request.reply("").await.unwrap();
+        drop(chosen);
+        for text in ["2", "3"] {
+            let request = message(&mut other).await;
+            assert_eq!(request.payload(), text);
+            request.reply("").await.unwrap();
+        }
+        for reply in replies {
+            reply.await.unwrap().unwrap();
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_handler_knows_how_long_its_caller_waits() {
+    within(async {
+        let mesh = mesh(2).await;
+        let mut inbox = mesh[1].register("clock").await.unwrap();
+        inbox.announced().await.unwrap();
+        for sender in &mesh {
+            let clock = sender.channel("clock");
+            let one = clock.request("").timeout(LONG).into_future();
+            let _one = tokio::spawn(one);
+            let _all = clock.request_all("").timeout(LONG).await.unwrap();
+            for _ in 0..2 {
+                let request = crate::mesh::message(&mut inbox).await;
+                let left = request.time_left().unwrap();
+                assert!(LONG / 2 < left && left <= LONG, "{left:?}");
+            }
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_sender_can_ask_for_the_answer_of_each_subscription() {
+    within(async {
+        let mesh = mesh(2).await;
+        let mut subscriptions = Vec::new();
+        for _ in 0..3 {
+            subscriptions.push(subscribe(&mesh[1], "cache").await);
+        }
+        for sender in &mesh {
+            let cache = sender.channel("cache");
+            let answers = cache.request_all("size").each_subscription().await.unwrap();
+            for (subscription, reply) in subscriptions.iter_mut().zip([Some("7"), None, Some("9")])
+            {
+                let request = message(subscription).await;
+                if let Some(reply) = reply {
+                    request.reply(reply).await.unwrap();
+                }
+            }
+            let answers = answers.collect().await.into_iter();
+            let replies = answers.map(|answer| answer.result.ok());
+            let mut replies = Vec::from_iter(replies);
+            replies.sort();
+            assert_eq!(replies, [None, Some("7".into()), Some("9".into())]);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_observer_sees_exactly_its_role_and_changes_no_outcome() {
+    within(async {
+        let mesh = mesh(3).await;
+        let mut observer = mesh[1].subscribe("user:1").observe().await.unwrap();
+        observer.announced().await.unwrap();
+        for sender in &mesh[..2] {
+            let user = sender.channel("user:1");
+            assert_eq!(user.holders().await.unwrap(), []);
+            user.multicast("fails").await.unwrap_err();
+            let asked = user.request("fails").await.unwrap_err();
+            assert!(!asked.may_have_arrived(), "{asked:?}");
+            sender.channel("user:17").publish("other").await.unwrap();
+            let receipt = user.publish("to nobody").await.unwrap();
+            assert_eq!(receipt.acked().await.unwrap().acknowledged, 0);
+            assert_eq!(message(&mut observer).await.payload(), "to nobody");
+            user.publish(vec![0; 200_000]).await.unwrap();
+            assert_eq!(message(&mut observer).await.payload().len(), 200_000);
+        }
+        let mut holder = subscribe(&mesh[2], "user:1").await;
+        let receipt = mesh[0].channel("user:1").multicast("to one").await.unwrap();
+        message(&mut holder).await;
+        let outcome = receipt.acked().await.unwrap();
+        assert_eq!((receipt.holders(), outcome.acknowledged), (1, 1));
+        assert_eq!(message(&mut observer).await.payload(), "to one");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_subscription_that_skips_holds_nobody_back_and_is_told_what_it_missed() {
+    const COUNT: usize = 300;
+    within(async {
+        let mesh = narrow_mesh().await;
+        let stalled = mesh[1].subscribe("ticks").skip_when_behind(10_000);
+        let mut stalled = stalled.await.unwrap();
+        let mut reading = subscribe(&mesh[1], "ticks").await;
+        let ticks = mesh[0].channel("ticks");
+        for _ in 0..COUNT {
+            let receipt = ticks.multicast(vec![0; 1_000]).await.unwrap();
+            message(&mut reading).await;
+            assert!(skipped(vec![receipt]).await.is_empty());
+        }
+        let mut next = 1;
+        while next <= COUNT as u64 {
+            let (first, last) = match stalled.next().await.unwrap() {
+                Ok(message) if next < 12 => (message.seq().unwrap(), message.seq().unwrap()),
+                Err(Loss::Lagged(lagged)) => (lagged.first, lagged.last),
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(first.0, next);
+            next = last.0 + 1;
+        }
+        ticks.multicast("again").await.unwrap();
+        assert_eq!(message(&mut stalled).await.payload(), "again");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_exact_name_never_stands_for_many_roles() {
+    within(async {
+        let node = mesh(1).await.remove(0);
+        let mut ada = subscribe(&node, "user:ada").await;
+        for name in ["user:*", "*"] {
+            let channel = node.channel(name).exact();
+            channel.publish("secret").await.unwrap_err();
+            assert!(channel.request_all("secret").await.is_err());
+            node.subscribe(name).exact().await.unwrap_err();
+        }
+        let channel = node.channel("user:ada").exact();
+        channel.publish("hello").await.unwrap();
+        assert_eq!(message(&mut ada).await.payload(), "hello");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn ordered_messages_that_a_filter_excludes_hold_nobody_back() {
+    within(async {
+        let node = builder(&MeshSecret::generate()).elector(1, 1);
+        let node = node.start().await.unwrap();
+        let ledger = node.channel("ledger").total_order();
+        ledger.multicast("first").await.unwrap();
+        let unread = node.subscribe("ledger").matching("region", "eu");
+        let _unread = unread.await.unwrap();
+        let mut reading = subscribe(&node, "ledger").await;
+        for _ in 0..12 {
+            ledger.multicast(vec![0; 500_000]).await.unwrap();
+            message(&mut reading).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn calls_with_one_key_keep_their_order_when_they_wait_for_room() {
+    const COUNT: u8 = 40;
+    within(async {
+        let mesh = mesh(2).await;
+        let mut calls = subscribe(&mesh[1], "cart").await;
+        let cart = mesh[0].channel("cart");
+        let sends = (0..COUNT).map(|number| {
+            let bytes = if number % 2 == 1 { 1_000_000 } else { 1 };
+            let call = cart.anycast(vec![number; bytes]).sticky("ada");
+            call.timeout(LONG).into_future()
+        });
+        let reading = async {
+            for number in 0..COUNT {
+                assert_eq!(message(&mut calls).await.payload()[0], number);
+            }
+        };
+        let (sent, ()) = tokio::join!(join_all(sends), reading);
+        assert!(sent.iter().all(Result::is_ok), "{sent:?}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_task_can_publish_more_than_a_window_to_its_own_subscription() {
+    const BYTES: usize = 1 << 20;
+    within(async {
+        let node = narrow_mesh().await.remove(0);
+        let mut room = subscribe(&node, "room").await;
+        for _ in 0..2 {
+            node.channel("room").publish(vec![0; BYTES]).await.unwrap();
+            assert_eq!(message(&mut room).await.payload().len(), BYTES);
+        }
+    })
+    .await;
+}

@@ -1,11 +1,14 @@
 //! Matches waiting jobs with free workers.
 
+mod worker;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 
+use self::worker::{WorkerEntry, WorkerRank};
 use crate::keys::KeyTable;
 use crate::life::truncate;
 use crate::messages::{
@@ -15,13 +18,12 @@ use crate::messages::{
 };
 use crate::rate::{RateLimiter, Throughput};
 use crate::retry::{ALTERNATIVES_MAX, Restriction};
+use crate::worker_id::WorkerId;
 
 /// The longest failure reason that is kept, because every status answer includes it.
 const FAILURE_BYTES_MAX: usize = 1_024;
 /// The interval between checks for timeouts.
 const TICK: Duration = Duration::from_millis(250);
-/// A grant that has led to no job within this time is revoked: its client has gone.
-const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Clients report their jobs to a new dispatcher within this time.
 const REPORTED_WITHIN: Duration = Duration::from_secs(1);
 /// How long a client may reuse a worker before it has to renew that, which bounds the wait of other clients.
@@ -34,8 +36,6 @@ const EXPECTED_WITHIN: Duration = Duration::from_millis(500);
 const JOINED_WITHIN: Duration = Duration::from_secs(2);
 /// The clients of the previous dispatcher find its successor within this time.
 const TAKEOVER: Duration = Duration::from_millis(200);
-/// A worker without a job or a free slot for this long does not count as an alternative for retries.
-const IDLE_MAX: Duration = Duration::from_secs(5);
 /// How many departed workers a status still counts.
 const DEPARTED_MAX: usize = 256;
 /// The most jobs in back-off that are listed, for all clients together.
@@ -82,8 +82,8 @@ pub struct Predecessors {
 struct Match {
     urgency: Urgency,
     job: MatchedJob,
-    worker: NodeId,
-    is_suspect: bool,
+    worker: WorkerId,
+    restriction: Restriction,
 }
 
 enum MatchedJob {
@@ -114,79 +114,13 @@ struct ClientEntry {
     oldest: EnqueuedAt,
 }
 
-#[derive(Debug, Default)]
-struct WorkerEntry {
-    report: WorkerReport,
-    details: ReportDetails,
-    /// When the worker last reported a job or a free slot, or first reported neither.
-    active_at: Time,
-    /// How many jobs were granted since the worker's first report.
-    granted: u64,
-    /// The count of arrived jobs in the first report.
-    arrived_before: u64,
-    /// When the number of granted jobs in flight last rose from zero.
-    granted_at: Time,
-    /// The dispatcher's `grant_count` when this worker was last chosen.
-    last_grant: u64,
-    /// When a suspect was granted that has not arrived. Only the worker's reports end this, since the suspect may have killed it.
-    suspect_granted_at: Option<Time>,
-}
-
-/// Orders the free workers: most free slots first, then least recently used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct WorkerRank {
-    free_slots: Reverse<u64>,
-    last_grant: u64,
-    node: NodeId,
-}
-
-impl WorkerEntry {
-    fn is_active(&self) -> bool {
-        self.report.free > 0 || self.report.running > 0
-    }
-
-    fn takes_suspect(&self) -> bool {
-        let suspects = self.details.suspects;
-        suspects.is_none_or(|suspects| suspects.running == 0 && self.suspect_granted_at.is_none())
-    }
-
-    fn counts(&self, node: NodeId) -> WorkerCounts {
-        WorkerCounts {
-            node,
-            incarnation: self.details.incarnation,
-            done: self.report.done,
-            failed: self.report.failed,
-        }
-    }
-
-    /// How many granted jobs are in flight.
-    fn in_flight(&self) -> u64 {
-        let arrived = self.report.arrived.saturating_sub(self.arrived_before);
-        self.granted.saturating_sub(arrived)
-    }
-
-    fn forget_in_flight(&mut self) {
-        self.granted -= self.in_flight();
-    }
-
-    /// The worker's rank; `None` if it has no free slot.
-    fn rank(&self, node: NodeId) -> Option<WorkerRank> {
-        let free_slots = u64::from(self.report.free).saturating_sub(self.in_flight());
-        (free_slots > 0).then_some(WorkerRank {
-            free_slots: Reverse(free_slots),
-            last_grant: self.last_grant,
-            node,
-        })
-    }
-}
-
 /// The dispatcher of one queue.
 #[derive(Debug, Default)]
 pub struct Dispatcher {
     clients: BTreeMap<NodeId, ClientEntry>,
     /// Clients with a pending query and a job, the most urgent one first.
     waiting: BTreeSet<(Urgency, NodeId)>,
-    workers: BTreeMap<NodeId, WorkerEntry>,
+    workers: BTreeMap<WorkerId, WorkerEntry>,
     free: BTreeSet<WorkerRank>,
     grant_count: u64,
     keys: KeyTable,
@@ -242,7 +176,7 @@ impl Dispatcher {
 
     /// The same for a worker, which may limit the rate.
     pub fn expect_worker(&mut self, now: Time, worker: NodeId) {
-        if now < self.knows_all_at + JOINED_WITHIN && !self.workers.contains_key(&worker) {
+        if now < self.knows_all_at + JOINED_WITHIN && self.workers_of(worker).next().is_none() {
             self.unreported_workers.insert(worker);
             self.expects_until = now + EXPECTED_WITHIN;
         }
@@ -278,8 +212,14 @@ impl Dispatcher {
                 self.replies.extend(replies);
                 self.assign_jobs(now);
                 let has_demand = self.has_jobs();
-                self.replies
-                    .push_back((id, DispatchReply::ReportAck { lost, has_demand }));
+                self.replies.push_back((
+                    id,
+                    DispatchReply::ReportAck {
+                        lost,
+                        has_demand,
+                        knows_numbers: true,
+                    },
+                ));
             }
             DispatchQuery::Status => {
                 let status = self.status(now);
@@ -321,11 +261,8 @@ impl Dispatcher {
 
     /// Removes a node that has left or failed.
     pub fn remove(&mut self, node: NodeId) {
-        if let Some(worker) = self.workers.remove(&node) {
-            worker.rank(node).map(|rank| self.free.remove(&rank));
-            self.rate_limiter.replace(worker.details.interval, None);
-            self.departed.push_front(worker.counts(node));
-            self.departed.truncate(DEPARTED_MAX);
+        for worker in Vec::from_iter(self.workers_of(node).map(|(id, _)| *id)) {
+            self.remove_worker(worker);
         }
         self.unreported_workers.remove(&node);
         self.keys.remove(node);
@@ -339,20 +276,40 @@ impl Dispatcher {
         }
     }
 
+    fn workers_of(&self, node: NodeId) -> impl Iterator<Item = (&WorkerId, &WorkerEntry)> {
+        self.workers.range(WorkerId::all_of(node))
+    }
+
+    fn remove_worker(&mut self, id: WorkerId) {
+        if let Some(worker) = self.workers.remove(&id) {
+            worker.rank(id).map(|rank| self.free.remove(&rank));
+            self.rate_limiter.replace(worker.details.interval, None);
+            self.departed.push_front(worker.counts(id));
+            self.departed.truncate(DEPARTED_MAX);
+        }
+    }
+
+    /// Takes back a grant for which its client had no job. A legacy client names only the node.
+    fn on_returned(&mut self, returned: WorkerId, was_for_suspect: bool) {
+        let granted = self.workers_of(returned.node);
+        let granted = granted.filter(|(id, _)| returned.covers(**id));
+        let Some((&id, worker)) = granted.max_by_key(|(_, worker)| worker.in_flight()) else {
+            return;
+        };
+        if worker.in_flight() > 0 {
+            self.rate_limiter.refund();
+        }
+        self.update_worker(id, |worker| worker.on_returned(was_for_suspect));
+    }
+
     /// Records a client's next jobs. Its query stays pending until a worker is free, or the long poll times out.
     fn on_demand(&mut self, now: Time, id: QueryId, from: NodeId, demand: Demand) {
         self.unmark_waiting(from);
-        for worker in &demand.returned_by_suspects {
-            self.update_worker(*worker, |worker| worker.suspect_granted_at = None);
+        for worker in demand.returned {
+            self.on_returned(worker, false);
         }
-        for worker in demand.returned.iter().chain(&demand.returned_by_suspects) {
-            let known = self.workers.get(worker);
-            if known.is_some_and(|worker| worker.in_flight() > 0) {
-                self.rate_limiter.refund();
-            }
-            self.update_worker(*worker, |worker| {
-                worker.granted = worker.granted.saturating_sub(1);
-            });
+        for worker in demand.returned_by_suspects {
+            self.on_returned(worker, true);
         }
         let client = self.clients.entry(from).or_default();
         // The client has stopped waiting for the answer to its earlier query.
@@ -365,9 +322,11 @@ impl Dispatcher {
         let mut avoids = demand.avoids.into_iter();
         let heads = demand.heads.into_iter().take(HEADS_MAX);
         let heads = heads.zip(0..).map(|(head, index)| {
+            let is_suspect = demand.suspects.binary_search(&index).is_ok();
             let restriction = Restriction {
                 failed_workers: avoids.next().unwrap_or_default(),
-                is_suspect: demand.suspects.binary_search(&index).is_ok(),
+                is_suspect,
+                is_isolated: is_suspect && demand.sharing.binary_search(&index).is_err(),
                 ..Restriction::default()
             };
             (urgency(now, head), restriction)
@@ -403,46 +362,45 @@ impl Dispatcher {
         if report.last_failure.len() > FAILURE_BYTES_MAX {
             "a long text".clone_into(&mut report.last_failure);
         }
-        let known = self.workers.contains_key(&from);
-        let arrived = report.arrived;
-        let ended = report.done.saturating_add(report.failed);
         let of_legacy_worker = report.rate.map(|rate| Duration::from_secs(1) / rate.max(1));
         details.interval = details.interval.or(of_legacy_worker);
-        let mut before = ended;
-        let interval = self.workers.entry(from).or_default().details.interval;
+        let id = WorkerId {
+            node: from,
+            number: details.number,
+        };
+        // The node may have restarted, as another release too.
+        let is_replaced = |(other, known): &(&WorkerId, &WorkerEntry)| {
+            (**other == id
+                && id.number != WorkerId::ANY
+                && known.details.incarnation != details.incarnation)
+                || (other.number == WorkerId::ANY) != (id.number == WorkerId::ANY)
+        };
+        let known = self.workers.get_key_value(&id);
+        let replaced = known
+            .or_else(|| self.workers_of(from).next())
+            .filter(is_replaced);
+        if let Some((&replaced, _)) = replaced {
+            self.remove_worker(replaced);
+        }
+        let is_first = !self.workers.contains_key(&id);
+        let interval = self.workers.entry(id).or_default().details.interval;
         self.rate_limiter.replace(interval, details.interval);
-        self.update_worker(from, |worker| {
-            if !known || arrived < worker.report.arrived {
-                worker.granted = 0;
-                worker.arrived_before = arrived;
-            } else {
-                before = worker.report.done.saturating_add(worker.report.failed);
-            }
-            let arrivals = |details: ReportDetails| details.suspects.map(|all| all.arrived);
-            // A keyed job is begun by its first client, which may not know it for a suspect.
-            let has_arrived = arrivals(details) != arrivals(worker.details)
-                || arrived.saturating_sub(worker.arrived_before) >= worker.granted;
-            (worker.suspect_granted_at)
-                .take_if(|at| has_arrived || now.since(*at) >= GRANT_TIMEOUT);
-            let was_active = worker.is_active();
-            worker.report = report;
-            worker.details = details;
-            if was_active || worker.is_active() {
-                worker.active_at = now;
-            }
-            // A revoked grant has led to a job after all.
-            let arrived = arrived.saturating_sub(worker.arrived_before);
-            worker.granted = worker.granted.max(arrived);
+        let mut ended = 0;
+        self.update_worker(id, |worker| {
+            ended = worker.on_report(now, is_first, report, details);
         });
-        self.throughput.add(now, ended.saturating_sub(before));
+        self.throughput.add(now, ended);
+        if details.has_left {
+            self.remove_worker(id);
+        }
     }
 
     /// Updates a worker's entry, and its rank among the free workers.
-    fn update_worker(&mut self, node: NodeId, change: impl FnOnce(&mut WorkerEntry)) {
-        if let Some(worker) = self.workers.get_mut(&node) {
-            worker.rank(node).map(|rank| self.free.remove(&rank));
+    fn update_worker(&mut self, id: WorkerId, change: impl FnOnce(&mut WorkerEntry)) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.rank(id).map(|rank| self.free.remove(&rank));
             change(worker);
-            self.free.extend(worker.rank(node));
+            self.free.extend(worker.rank(id));
         }
     }
 
@@ -479,22 +437,27 @@ impl Dispatcher {
     }
 
     /// Some of the workers that take jobs, free or not.
-    fn alternatives(&self, now: Time) -> Vec<NodeId> {
-        let takes_jobs = |worker: &WorkerEntry| {
-            !worker.details.is_draining && (worker.is_active() || now < worker.active_at + IDLE_MAX)
-        };
-        let workers = self.workers.iter().filter(|(_, worker)| takes_jobs(worker));
-        let workers = workers.map(|(node, _)| *node);
-        workers.take(ALTERNATIVES_MAX).collect()
+    fn alternatives(&self, now: Time) -> Vec<WorkerId> {
+        let workers = self
+            .workers
+            .iter()
+            .filter(|(_, worker)| worker.is_alternative(now));
+        workers.map(|(id, _)| *id).take(ALTERNATIVES_MAX).collect()
+    }
+
+    /// A suspect may kill its whole process, so the suspects of all workers of a node count.
+    fn node_takes(&self, node: NodeId, restriction: &Restriction) -> bool {
+        let mut workers = self.workers.range(WorkerId::all_of(node));
+        workers.all(|(_, worker)| worker.takes(restriction))
     }
 
     /// The most urgent job for which a worker is free that its restriction allows.
-    fn next_match(&self, alternatives: &[NodeId]) -> Option<Match> {
+    fn next_match(&self, alternatives: &[WorkerId]) -> Option<Match> {
         let worker_for = |restriction: &Restriction| {
-            let mut free = self.free.iter().map(|rank| rank.node);
+            let mut free = self.free.iter().map(|rank| rank.worker);
             free.find(|worker| {
                 !restriction.failed_workers.avoids(*worker, alternatives)
-                    && (!restriction.is_suspect || self.workers[worker].takes_suspect())
+                    && (!restriction.is_suspect || self.node_takes(worker.node, restriction))
             })
         };
         self.free.first()?;
@@ -503,7 +466,7 @@ impl Dispatcher {
                 worker: worker_for(restriction)?,
                 urgency,
                 job: MatchedJob::Keyed(key.clone()),
-                is_suspect: restriction.is_suspect,
+                restriction: restriction.clone(),
             })
         });
         for &(first, client) in &self.waiting {
@@ -519,7 +482,7 @@ impl Dispatcher {
                     worker: worker_for(restriction)?,
                     urgency: *urgency,
                     job: MatchedJob::Single { client, index },
-                    is_suspect: restriction.is_suspect,
+                    restriction: restriction.clone(),
                 })
             });
             best = found.or(best);
@@ -540,7 +503,7 @@ impl Dispatcher {
                 urgency,
                 job,
                 worker,
-                is_suspect,
+                restriction,
             } = next;
             let start = match self.renewing.first() {
                 Some((ahead, _)) if *ahead < urgency => self.next_start().max(self.renewed_by),
@@ -556,25 +519,19 @@ impl Dispatcher {
                     self.take_head(client, index);
                     let grants = granted.entry(client).or_default();
                     let for_suspects = grants.for_suspects.get_or_insert_default();
-                    if is_suspect {
+                    if restriction.is_isolated {
                         for_suspects.push(worker);
+                    } else if restriction.is_suspect {
+                        for_suspects.insert(0, worker);
+                        grants.sharing += 1;
                     } else {
                         grants.workers.push(worker);
                     }
                 }
             }
             self.grant_count += 1;
-            let last_grant = self.grant_count;
-            self.update_worker(worker, |worker| {
-                if worker.in_flight() == 0 {
-                    worker.granted_at = now;
-                }
-                worker.granted += 1;
-                worker.last_grant = last_grant;
-                if is_suspect {
-                    worker.suspect_granted_at = Some(now);
-                }
-            });
+            let grant = self.grant_count;
+            self.update_worker(worker, |worker| worker.on_granted(now, grant, &restriction));
             self.rate_limiter.take(now);
         }
         for (node, grants) in granted {
@@ -644,14 +601,18 @@ impl Dispatcher {
         self.clients
             .retain(|_, client| now.since(client.queried_at) < CLIENT_TIMEOUT);
         self.replies.extend(self.keys.expire(now));
-        let lost = |worker: &WorkerEntry| {
-            worker.in_flight() > 0 && now.since(worker.granted_at) >= GRANT_TIMEOUT
+        let workers = |is_wanted: fn(&WorkerEntry, Time) -> bool| {
+            let wanted = self
+                .workers
+                .iter()
+                .filter(|(_, worker)| is_wanted(worker, now));
+            Vec::from_iter(wanted.map(|(id, _)| *id))
         };
-        let workers = self.workers.iter().filter(|(_, worker)| lost(worker));
-        let workers: Vec<NodeId> = workers.map(|(node, _)| *node).collect();
-        for node in workers {
-            self.update_worker(node, WorkerEntry::forget_in_flight);
+        let silent = workers(WorkerEntry::is_silent);
+        for id in workers(WorkerEntry::has_lost_grants) {
+            self.update_worker(id, WorkerEntry::forget_in_flight);
         }
+        silent.into_iter().for_each(|id| self.remove_worker(id));
     }
 
     fn retries(&self, now: Time) -> Vec<JobInfo> {
@@ -670,12 +631,9 @@ impl Dispatcher {
         let oldest = waiting.clone().map(|client| client.oldest);
         let oldest = oldest.chain(self.keys.oldest()).min();
         let retrying = self.clients.values().map(|client| client.retrying);
-        let worker_counts = self
-            .workers
-            .iter()
-            .map(|(node, worker)| worker.counts(*node));
-        let workers = self.workers.iter().map(|(node, worker)| WorkerStatus {
-            node: *node,
+        let worker_counts = self.workers.iter().map(|(id, worker)| worker.counts(*id));
+        let workers = self.workers.iter().map(|(id, worker)| WorkerStatus {
+            node: id.node,
             report: worker.report.clone(),
         });
         QueueStatus {

@@ -16,6 +16,7 @@ use crate::messages::{
     DispatchReply, HEADS_MAX, JobKey, LONG_POLL_TIMEOUT, Locate, Location, Released, RunId,
 };
 use crate::retry::Restriction;
+use crate::worker_id::WorkerId;
 
 /// How long to wait for a worker's list of keyed jobs.
 const REPORTED_WITHIN: Duration = Duration::from_secs(5);
@@ -53,6 +54,8 @@ pub(crate) struct KeyTable {
 #[derive(Debug)]
 struct Placement {
     worker: NodeId,
+    /// The worker's number. Any worker of that node may report and release the job.
+    number: u16,
     run: RunId,
     /// When a client was last sent there.
     at: Time,
@@ -60,8 +63,17 @@ struct Placement {
 
 impl Placement {
     fn reply(&self) -> DispatchReply {
-        let &Placement { worker, run, .. } = self;
-        DispatchReply::Located(Location::At { worker, run })
+        let &Placement {
+            worker,
+            run,
+            number,
+            ..
+        } = self;
+        DispatchReply::Located(Location::At {
+            worker,
+            run,
+            number,
+        })
     }
 }
 
@@ -114,6 +126,7 @@ impl KeyTable {
             asks_if_ended,
             avoids,
             is_suspect,
+            may_share,
             ..
         } = locate;
         if urgency.is_some() {
@@ -143,6 +156,7 @@ impl KeyTable {
         if excluded.is_some() || !avoids.is_empty() || waiting.queries.len() == 1 {
             waiting.restriction.failed_workers = avoids;
             waiting.restriction.is_suspect = is_suspect;
+            waiting.restriction.is_isolated = is_suspect && !may_share;
         }
         let before = waiting.urgency;
         waiting.urgency = before.into_iter().chain(urgency).min();
@@ -168,14 +182,15 @@ impl KeyTable {
     }
 
     /// Starts a run at a worker; returns the replies to all pending queries for the job.
-    pub(crate) fn assign(&mut self, now: Time, key: JobKey, worker: NodeId) -> Replies {
+    pub(crate) fn assign(&mut self, now: Time, key: JobKey, worker: WorkerId) -> Replies {
         // Starting from the clock keeps the ids of different dispatchers apart.
         self.runs = now.as_micros().max(self.runs + 1);
         let run = RunId(self.runs);
         self.place(
             key,
             Placement {
-                worker,
+                worker: worker.node,
+                number: worker.number,
                 run,
                 at: now,
             },
@@ -208,6 +223,7 @@ impl KeyTable {
                         key,
                         Placement {
                             worker,
+                            number: WorkerId::ANY,
                             run,
                             at: now,
                         },

@@ -20,6 +20,7 @@ mod messages;
 mod rate;
 mod retry;
 mod totals;
+mod worker_id;
 
 pub use dispatcher::{Dispatcher, Predecessors, QueryId};
 pub use life::{
@@ -34,3 +35,4 @@ pub use messages::{
 };
 pub use retry::{BackOff, FailedWorkers, Restriction};
 pub use totals::Totals;
+pub use worker_id::{Direction, WorkerId, WorkerNumbers};

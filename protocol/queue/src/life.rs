@@ -27,6 +27,7 @@ use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::retry::{BackOff, FailedWorkers, Restriction};
+use crate::worker_id::WorkerId;
 
 /// The default for the maximum number of attempts.
 pub const DEFAULT_ATTEMPTS: u32 = 3;
@@ -141,7 +142,7 @@ pub struct Life {
     /// How many attempts have failed.
     failures: u32,
     /// The worker of the attempt that is running, or of the last one.
-    worker: Option<NodeId>,
+    worker: Option<WorkerId>,
     restriction: Restriction,
     last_failure: Option<Failure>,
     /// The last failure that has a reason, if that is an earlier one.
@@ -202,6 +203,8 @@ impl Life {
                     && failures.saturating_add(1) >= policy.attempts,
                 failed_workers,
                 is_suspect,
+                is_isolated: is_suspect
+                    && (failures > 1 || failures.saturating_add(1) >= policy.attempts),
             },
             last_failure: None,
             explained_failure: None,
@@ -210,19 +213,19 @@ impl Life {
     }
 
     /// The job has a slot at a worker, so its next attempt begins.
-    pub fn on_granted(&mut self, worker: NodeId) {
+    pub fn on_granted(&mut self, worker: impl Into<WorkerId>) {
         rolecast_membership::invariant!(
             !self.phase.has_ended(),
             "a job that has ended gets no slot"
         );
         self.phase = JobPhase::Running;
-        self.worker = Some(worker);
+        self.worker = Some(worker.into());
     }
 
     /// Decides what follows the attempt that is running.
     ///
     /// `workers` are some of the queue's workers, as for [`FailedWorkers::add`], and `random` is the jitter of a pause.
-    pub fn on_outcome(&mut self, outcome: Outcome, workers: &[NodeId], random: u16) -> Decision {
+    pub fn on_outcome(&mut self, outcome: Outcome, workers: &[WorkerId], random: u16) -> Decision {
         let runs_once = self.policy.attempts == 1 && !self.policy.is_at_least_once;
         self.may_have_run |= outcome != Outcome::Returned;
         if matches!(
@@ -230,7 +233,9 @@ impl Life {
             Outcome::Failed(_) | Outcome::Crashed(_) | Outcome::Lost
         ) {
             let restriction = &mut self.restriction;
-            restriction.is_suspect = !matches!(outcome, Outcome::Failed(_));
+            let has_died = !matches!(outcome, Outcome::Failed(_));
+            restriction.is_isolated = has_died && restriction.is_suspect;
+            restriction.is_suspect = has_died;
             if let Some(worker) = self.worker {
                 restriction.failed_workers.add(worker, workers);
             }
@@ -320,7 +325,7 @@ impl Life {
         JobStatus {
             phase: self.phase,
             attempt: self.failures.saturating_add(has_worker.into()),
-            worker: self.worker.filter(|_| has_worker),
+            worker: self.worker.filter(|_| has_worker).map(NodeId::from),
             due_in: None,
             last_error: self.last_failure().map(Failure::to_string),
         }
@@ -332,8 +337,9 @@ impl Life {
             return self.give_up();
         }
         let restriction = &mut self.restriction;
-        restriction.is_last = !restriction.failed_workers.is_empty()
-            && self.failures.saturating_add(1) >= self.policy.attempts;
+        let is_last = self.failures.saturating_add(1) >= self.policy.attempts;
+        restriction.is_last = is_last && !restriction.failed_workers.is_empty();
+        restriction.is_isolated |= is_last && restriction.is_suspect;
         self.phase = if pause.is_zero() {
             JobPhase::Waiting
         } else {
@@ -345,7 +351,7 @@ impl Life {
     fn count_failure(&mut self, reason: Option<String>) {
         self.failures = self.attempt();
         let failure = self.worker.map(|worker| Failure {
-            worker,
+            worker: worker.node,
             attempt: self.failures,
             reason,
         });

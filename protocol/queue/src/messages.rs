@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::life::JobStatus;
 use crate::retry::FailedWorkers;
+use crate::worker_id::{Direction, WorkerId, WorkerNumbers};
 
 /// Reads a field that a legacy peer leaves out.
 ///
@@ -151,6 +152,41 @@ pub enum DispatchQuery {
     Renew,
 }
 
+impl DispatchQuery {
+    /// Call it before the query is encoded, and after it is decoded.
+    pub fn carry_numbers(&mut self, direction: Direction) {
+        match self {
+            DispatchQuery::Demand(demand) => {
+                let returned = demand
+                    .returned
+                    .iter_mut()
+                    .chain(&mut demand.returned_by_suspects);
+                let avoided = demand.avoids.iter_mut().flat_map(FailedWorkers::iter_mut);
+                demand.numbers.carry(direction, returned.chain(avoided));
+            }
+            DispatchQuery::Locate(locate) => {
+                locate.numbers.carry(direction, locate.avoids.iter_mut());
+            }
+            _ => {}
+        }
+    }
+}
+
+impl DispatchReply {
+    /// Call it before the reply is encoded, and after it is decoded.
+    pub fn carry_numbers(&mut self, direction: Direction) {
+        if let DispatchReply::Grants(grants) = self {
+            let granted = grants
+                .workers
+                .iter_mut()
+                .chain(grants.for_suspects.iter_mut().flatten());
+            grants
+                .numbers
+                .carry(direction, granted.chain(&mut grants.alternatives));
+        }
+    }
+}
+
 /// A client's request for workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
@@ -163,7 +199,7 @@ pub struct Demand {
     /// The age of the oldest job.
     pub oldest_ms: u64,
     /// Granted workers for which the client had no job left.
-    pub returned: Vec<NodeId>,
+    pub returned: Vec<WorkerId>,
     /// For each of the heads, the workers that it avoids; empty if none avoids any.
     #[serde(deserialize_with = "or_default")]
     pub avoids: Vec<FailedWorkers>,
@@ -175,10 +211,16 @@ pub struct Demand {
     pub suspects: Vec<u16>,
     /// Workers that were granted for a suspect, of which the client had none left.
     #[serde(deserialize_with = "or_default")]
-    pub returned_by_suspects: Vec<NodeId>,
+    pub returned_by_suspects: Vec<WorkerId>,
     /// The first of the jobs that pause; `None` if the client has listed them a moment ago.
     #[serde(deserialize_with = "or_default")]
     pub retries: Option<Vec<JobInfo>>,
+    /// Those of the `suspects` that are not [isolated](crate::Restriction::is_isolated).
+    #[serde(deserialize_with = "or_default")]
+    pub sharing: Vec<u16>,
+    /// See [`DispatchQuery::carry_numbers`].
+    #[serde(deserialize_with = "or_default")]
+    pub numbers: WorkerNumbers,
 }
 
 /// One of the jobs at the front of a client's backlog.
@@ -207,6 +249,12 @@ pub struct Locate {
     /// Whether the job is a [suspect](crate::Restriction::is_suspect).
     #[serde(deserialize_with = "or_default")]
     pub is_suspect: bool,
+    /// Whether that suspect is not [isolated](crate::Restriction::is_isolated).
+    #[serde(deserialize_with = "or_default")]
+    pub may_share: bool,
+    /// See [`DispatchQuery::carry_numbers`].
+    #[serde(deserialize_with = "or_default")]
+    pub numbers: WorkerNumbers,
 }
 
 /// The state of a worker. It reports every change, and each report replaces the one before.
@@ -233,7 +281,7 @@ pub struct WorkerReport {
 /// Further fields of a [`WorkerReport`], which cannot grow because a [`QueueStatus`] encodes reports back to back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportDetails {
-    /// Distinguishes this worker from earlier ones on its node.
+    /// Distinguishes this worker from all others that its node has had.
     pub incarnation: u64,
     /// The minimum time between the starts of two jobs of the queue, if this worker limits the rate.
     pub interval: Option<Duration>,
@@ -243,6 +291,18 @@ pub struct ReportDetails {
     /// Whether it takes no further jobs, even when those that it has are done.
     #[serde(deserialize_with = "or_default")]
     pub is_draining: bool,
+    /// Its [number](WorkerId::number).
+    #[serde(deserialize_with = "or_default")]
+    pub number: u16,
+    /// Whether one of its suspects is [isolated](crate::Restriction::is_isolated).
+    #[serde(deserialize_with = "or_default")]
+    pub is_isolating: bool,
+    /// Whether its program has asked for a job and then turned to something else, so that other workers should come first.
+    #[serde(deserialize_with = "or_default")]
+    pub is_away: bool,
+    /// Whether this is its last report.
+    #[serde(deserialize_with = "or_default")]
+    pub has_left: bool,
 }
 
 /// A worker's counts of the jobs that are [suspects](crate::Restriction::is_suspect).
@@ -265,6 +325,9 @@ pub enum DispatchReply {
         lost: Vec<(JobKey, RunId)>,
         /// Whether clients wait for a worker.
         has_demand: bool,
+        /// False from a legacy dispatcher, which takes a node for one worker.
+        #[serde(deserialize_with = "or_default")]
+        knows_numbers: bool,
     },
     /// Where a keyed job is.
     Located(Location),
@@ -287,6 +350,9 @@ pub enum Location {
         worker: NodeId,
         /// The current run.
         run: RunId,
+        /// The worker's [number](WorkerId::number).
+        #[serde(deserialize_with = "or_default")]
+        number: u16,
     },
     /// The run had ended before its worker was lost.
     Ended,
@@ -311,15 +377,21 @@ pub struct Grants {
     /// The sequence number of the grants to this client.
     pub number: u64,
     /// One entry per granted job; a worker may appear several times.
-    pub workers: Vec<NodeId>,
+    pub workers: Vec<WorkerId>,
     /// For this many milliseconds, the client may send its next job to a worker that has finished one, because no other client waits.
     pub reuse_ms: u32,
     /// Enough of the workers that take jobs for [`FailedWorkers::avoids`]. A legacy dispatcher names none, so no worker is avoided.
     #[serde(deserialize_with = "or_default")]
-    pub alternatives: Vec<NodeId>,
+    pub alternatives: Vec<WorkerId>,
     /// As `workers`, for [suspects](crate::Restriction::is_suspect); `None` from a legacy dispatcher, whose slots any job may take.
     #[serde(deserialize_with = "or_default")]
-    pub for_suspects: Option<Vec<NodeId>>,
+    pub for_suspects: Option<Vec<WorkerId>>,
+    /// How many at the front of `for_suspects` are not for an [isolated](crate::Restriction::is_isolated) one.
+    #[serde(deserialize_with = "or_default")]
+    pub sharing: u16,
+    /// See [`DispatchReply::carry_numbers`].
+    #[serde(deserialize_with = "or_default")]
+    pub numbers: WorkerNumbers,
 }
 
 /// The state of a queue.

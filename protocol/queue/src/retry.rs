@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::canary::{Canary, is_planted};
+use crate::worker_id::WorkerId;
 
 /// How long a retry waits for a worker that has not failed it.
 const AVOIDS_FOR: Duration = Duration::from_secs(10);
@@ -63,8 +63,10 @@ pub struct Restriction {
     pub failed_workers: FailedWorkers,
     /// Whether it avoids them for as long as there is another one, because it is the last attempt.
     pub is_last: bool,
-    /// Whether the last attempt's worker has died. The job may be the cause, so a worker runs one such job at a time.
+    /// Whether the last attempt's worker has died. The job may be the cause.
     pub is_suspect: bool,
+    /// Whether this suspect runs without others at its worker, because a worker has died with it before, or it is the last attempt.
+    pub is_isolated: bool,
 }
 
 impl Restriction {
@@ -81,11 +83,11 @@ impl Restriction {
 
 /// The last workers at which a job has failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(from = "Vec<NodeId>")]
-pub struct FailedWorkers(Vec<NodeId>);
+#[serde(from = "Vec<WorkerId>")]
+pub struct FailedWorkers(Vec<WorkerId>);
 
-impl From<Vec<NodeId>> for FailedWorkers {
-    fn from(mut workers: Vec<NodeId>) -> Self {
+impl From<Vec<WorkerId>> for FailedWorkers {
+    fn from(mut workers: Vec<WorkerId>) -> Self {
         workers.drain(..workers.len().saturating_sub(FAILED_AT_MAX));
         workers.shrink_to_fit();
         FailedWorkers(workers)
@@ -94,8 +96,8 @@ impl From<Vec<NodeId>> for FailedWorkers {
 
 impl FailedWorkers {
     /// Records a failure. Once every worker has failed the job, the list starts over with only this worker.
-    pub fn add(&mut self, worker: NodeId, alternatives: &[NodeId]) {
-        self.0.retain(|known| *known != worker);
+    pub fn add(&mut self, worker: WorkerId, alternatives: &[WorkerId]) {
+        self.0.retain(|known| !worker.covers(*known));
         self.0.push(worker);
         if !alternatives.is_empty() && !self.has_alternative(alternatives) {
             self.0 = vec![worker];
@@ -104,9 +106,25 @@ impl FailedWorkers {
     }
 
     /// Whether the job should not go to this worker, because it has failed there and not at one of the alternatives.
+    ///
+    /// If it has failed at all of them, it avoids only the last one.
     #[must_use]
-    pub fn avoids(&self, worker: NodeId, alternatives: &[NodeId]) -> bool {
-        self.0.contains(&worker) && self.has_alternative(alternatives)
+    pub fn avoids(&self, worker: WorkerId, alternatives: &[WorkerId]) -> bool {
+        if self.has_alternative(alternatives) {
+            return self.contains(worker);
+        }
+        self.0.last().is_some_and(|last| {
+            last.covers(worker) && alternatives.iter().any(|other| !last.covers(*other))
+        })
+    }
+
+    /// The workers, for [`WorkerNumbers::carry`](crate::WorkerNumbers::carry).
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut WorkerId> {
+        self.0.iter_mut()
+    }
+
+    fn contains(&self, worker: WorkerId) -> bool {
+        self.0.iter().any(|failed| failed.covers(worker))
     }
 
     /// Whether the job has failed nowhere.
@@ -115,8 +133,8 @@ impl FailedWorkers {
         self.0.is_empty()
     }
 
-    fn has_alternative(&self, alternatives: &[NodeId]) -> bool {
-        alternatives.iter().any(|other| !self.0.contains(other))
+    fn has_alternative(&self, alternatives: &[WorkerId]) -> bool {
+        alternatives.iter().any(|other| !self.contains(*other))
     }
 }
 
@@ -143,12 +161,20 @@ mod tests {
 
     #[test]
     fn a_job_goes_round_its_workers() {
-        let [a, b] = [1, 2].map(|number| NodeId::from_bytes([number; 32]));
+        let [a, b] = [1, 2].map(|number| WorkerId {
+            node: rolecast_membership::NodeId::from_bytes([1; 32]),
+            number,
+        });
         let mut failed = FailedWorkers::default();
         failed.add(a, &[a, b]);
         assert!(failed.avoids(a, &[a, b]) && !failed.avoids(b, &[a, b]));
         assert!(!failed.avoids(a, &[a]), "the other one has gone");
         failed.add(b, &[a, b]);
         assert!(failed.avoids(b, &[a, b]) && !failed.avoids(a, &[a, b]));
+        failed.add(a, &[a.node.into()]);
+        assert!(
+            failed.avoids(a, &[a, b]) && !failed.avoids(b, &[a, b]),
+            "its holder knows only nodes"
+        );
     }
 }

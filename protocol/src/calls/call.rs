@@ -1,6 +1,7 @@
 //! Placing calls at one holder, and answering calls and requests.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,23 +11,34 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use crate::api::error::{CallError, ReplyError};
 use crate::api::headers::Headers;
 use crate::api::{
-    Answer, CallId, CallKind, Delivery, Event, InboxId, Origin, Payload, Pick, Refusal, ReplyTo,
-    Target, Ticket, TicketKind,
+    Answer, CallId, CallKind, CallOptions, Delivery, Event, InboxId, Origin, Payload, Pick,
+    Refusal, ReplyTo, Target, Ticket, TicketKind,
 };
+use crate::calls::shared::Combined;
 use crate::calls::window::{Request, Verdict};
-use crate::calls::{Calls, Kind, RequestLocation, SingleCall, Watch};
+use crate::calls::{Call, Calls, Kind, RequestLocation, SingleCall, Watch};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::group::InboxKind;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
+use crate::wire::terms::{CallTerms, TimeLeft, sticky_key};
 use crate::wire::{DataHead, WireAnswer};
+
+/// A call that has come to this node.
+pub(crate) struct IncomingCall<'a> {
+    pub(crate) from: ReplyTo,
+    pub(crate) role: &'a RoleName,
+    pub(crate) wants_reply: bool,
+    pub(crate) terms: CallTerms,
+    pub(crate) payload: Payload,
+}
 
 impl Calls {
     pub(crate) fn call_one(
         &mut self,
         cx: &mut Context,
-        number: Option<CallId>,
+        CallOptions { number, is_urgent }: CallOptions,
         target: Target,
         kind: CallKind,
         payload: Payload,
@@ -52,7 +64,7 @@ impl Calls {
         let queued = session.map_or(0, |session| session.stream(StreamName::Data).bytes());
         let role = role_at(cx, node, &target);
         let waiting = queued.max(self.windows.waiting_bytes(Origin { node, epoch }, &role));
-        if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max {
+        if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max && !is_urgent {
             return Err(CallError::Full);
         }
         let call = number.unwrap_or_else(|| self.next_id());
@@ -62,6 +74,7 @@ impl Calls {
             turn: None,
             target,
             kind,
+            is_urgent,
             payload,
             at,
             frame: None,
@@ -199,7 +212,25 @@ impl Calls {
 
     /// Sends an outstanding call to its holder.
     fn send(&mut self, cx: &mut Context, call: CallId, is_mark: bool) {
-        let one = self.single_mut(call).expect("the call is outstanding");
+        let Some(Call {
+            deadline,
+            kind: Kind::SingleCall(one),
+        }) = self.by_id.get_mut(call).map(|call| &mut **call)
+        else {
+            unreachable!("the call is outstanding");
+        };
+        let terms = CallTerms {
+            time_left: TimeLeft::until(*deadline, cx.links.now),
+            sticky_key: match &one.target {
+                Target::Any(_, Pick::Sticky(key))
+                | Target::Near {
+                    pick: Pick::Sticky(key),
+                    ..
+                } => sticky_key(key),
+                _ => 0,
+            },
+            is_urgent: one.is_urgent,
+        };
         let at = one.at;
         let role = one.role.clone();
         let wants_reply = one.kind == CallKind::Request;
@@ -211,10 +242,17 @@ impl Calls {
                 node: at.node,
                 epoch: at.epoch,
             };
-            let payload = one.payload.clone();
-            self.on_call(cx, origin, call, &role, wants_reply, payload);
+            let from = ReplyTo { origin, call };
+            let incoming = IncomingCall {
+                from,
+                role: &role,
+                wants_reply,
+                terms,
+                payload: one.payload.clone(),
+            };
+            self.on_call(cx, incoming);
             if is_mark {
-                self.on_watch(cx, ReplyTo { origin, call });
+                self.on_watch(cx, from);
             }
             return;
         }
@@ -224,8 +262,24 @@ impl Calls {
             wants_reply,
         };
         let Payload { bytes, headers } = &one.payload;
-        one.frame = cx.push_with_headers(at, &head, headers.encoded(), bytes, Cargo::Call(call));
-        if one.frame.is_none() {
+        let is_queued = match express_hops(cx, one.is_urgent, at, &one.payload) {
+            // Its place in the session says nothing about when it arrives.
+            Some(hops) => cx
+                .push_express(hops, at, &head, terms, &one.payload)
+                .is_some(),
+            None => {
+                one.frame = cx.push_with_headers(
+                    at,
+                    &head,
+                    headers.encoded(),
+                    terms,
+                    bytes,
+                    Cargo::Call(call),
+                );
+                one.frame.is_some()
+            }
+        };
+        if !is_queued {
             self.windows
                 .end_marks_at(|holder| holder.node == at.node && holder.epoch == at.epoch);
             self.retry(cx, call, at.node, Answer::NotSent);
@@ -305,7 +359,7 @@ impl Calls {
                     self.abandon(cx, call, &one);
                 }
             }
-            Some(Kind::All { waiting }) => {
+            Some(Kind::All { waiting, .. }) => {
                 for (node, epoch) in waiting {
                     self.send_cancel(cx, call, Recipient { node, epoch });
                 }
@@ -361,7 +415,7 @@ impl Calls {
                         self.abandon(cx, call, &one);
                     }
                 }
-                Kind::All { waiting } => {
+                Kind::All { waiting, .. } => {
                     let count = waiting.len();
                     for (index, &node) in waiting.keys().enumerate() {
                         report_answer(cx, call, node, Answer::TimedOut, index + 1 == count);
@@ -424,11 +478,7 @@ impl Calls {
             return;
         }
         self.clear_timeouts(from.node);
-        let answer = match answer {
-            WireAnswer::Taken => Answer::Taken,
-            WireAnswer::Reply => Answer::Reply(payload.bytes),
-            WireAnswer::Refused(refusal) => Answer::Refused(refusal),
-        };
+        let answer = answer_of(answer, payload.bytes);
         let elsewhere = matches!(answer, Answer::Refused(Refusal::NotHolder | Refusal::Busy));
         if let Some(last) = self.on_answer_to_all(call, from.node) {
             report_reply(cx, call, from.node, answer, payload.headers, last);
@@ -439,16 +489,35 @@ impl Calls {
         }
     }
 
-    /// Handles an incoming call.
-    pub(crate) fn on_call(
+    /// Handles one subscription's answer to a request to all, which further ones follow.
+    pub(crate) fn on_partial_answer(
         &mut self,
         cx: &mut Context,
         from: Origin,
         call: CallId,
-        role: &RoleName,
-        wants_reply: bool,
+        answer: WireAnswer,
         payload: Payload,
     ) {
+        if self.count_partial_answer(call, from) {
+            let answer = answer_of(answer, payload.bytes);
+            report_reply(cx, call, from.node, answer, payload.headers, false);
+        }
+    }
+
+    /// Handles an incoming call.
+    #[inline]
+    pub(crate) fn on_call(&mut self, cx: &mut Context, incoming: IncomingCall<'_>) {
+        let IncomingCall {
+            from: reply_to,
+            role,
+            wants_reply,
+            terms,
+            payload,
+        } = incoming;
+        let ReplyTo { origin: from, call } = reply_to;
+        if terms.is_urgent {
+            self.pending.urgent.insert(reply_to);
+        }
         let registration = cx.group.own_role(role);
         // A stopping node leaves calls to other holders, since it might not finish them.
         // It still accepts its own calls, which it may need in order to answer a request.
@@ -474,7 +543,6 @@ impl Calls {
         }
         kept.call_bytes += bytes;
         let is_unconfirmed = !wants_reply && kept.kind == InboxKind::Calls;
-        let reply_to = ReplyTo { origin: from, call };
         let ticket = Ticket {
             kind: TicketKind::Call {
                 inbox,
@@ -490,6 +558,8 @@ impl Calls {
                 wants_reply,
                 payload: payload.bytes,
                 headers: payload.headers,
+                deadline: terms.time_left.deadline(cx.links.now),
+                sticky_key: NonZeroU32::new(terms.sticky_key),
                 ticket,
             },
         );
@@ -527,8 +597,8 @@ impl Calls {
         }
     }
 
-    /// Answers the watches of an inbox that is gone, whose tickets never come back.
-    pub(crate) fn on_inbox_dropped(&mut self, cx: &mut Context, inbox: InboxId) {
+    /// Answers the watches of an inbox whose requests should not hold later ones back.
+    pub(crate) fn end_watches(&mut self, cx: &mut Context, inbox: InboxId) {
         let watched = self.pending.watched.iter();
         let ended = watched.filter(|(_, watch)| watch.inbox == inbox);
         for to in Vec::from_iter(ended.map(|(to, _)| *to)) {
@@ -555,6 +625,7 @@ impl Calls {
         let over = node != cx.me.id && cx.links.is_over(node, epoch);
         if over || self.pending.take_cancelled_early(&to) {
             // The request was forwarded by a third node after its caller had gone, or was held back until the caller cancelled it.
+            self.pending.urgent.remove(&to);
             cx.event(Event::Cancelled(to));
         } else {
             self.pending.insert(to, keeper);
@@ -583,6 +654,7 @@ impl Calls {
     /// Handles a caller's cancellation of a request.
     pub(crate) fn on_cancel(&mut self, cx: &mut Context, to: ReplyTo) {
         if self.pending.remove(&to) {
+            self.pending.urgent.remove(&to);
             cx.event(Event::Cancelled(to));
         } else {
             // The request is held back, or is still to be forwarded by a third node.
@@ -626,12 +698,6 @@ impl Calls {
         if bytes > max {
             return Err(ReplyError::TooLarge { bytes, max });
         }
-        let (answer, payload) = match self.pending.shared.combine(to, answer) {
-            Some(Ok(payload)) => (WireAnswer::Reply, payload),
-            Some(Err(refusal)) => (WireAnswer::Refused(refusal), Payload::default()),
-            None => return Ok(()),
-        };
-        let bytes = payload.bytes.len();
         let session = cx
             .links
             .get(to.origin.node)
@@ -641,14 +707,60 @@ impl Calls {
             self.pending.note_full(to.origin.node);
             return Err(ReplyError::Full);
         }
-        self.pending.remove(&to);
+        self.give_answer(cx, to, answer)
+    }
+
+    /// Passes on the answer of an inbox to a pending request, however much is queued for the caller.
+    #[inline]
+    pub(crate) fn give_answer(
+        &mut self,
+        cx: &mut Context,
+        to: ReplyTo,
+        answer: Result<Payload, Refusal>,
+    ) -> Result<(), ReplyError> {
+        let on_wire = |answer| match answer {
+            Ok(payload) => (WireAnswer::Reply, payload),
+            Err(refusal) => (WireAnswer::Refused(refusal), Payload::default()),
+        };
+        let is_sent = match self.pending.shared.combine(to, answer) {
+            Combined::Nothing => return Ok(()),
+            Combined::Partial(answer) => {
+                let (answer, payload) = on_wire(answer);
+                self.send_partial_answer(cx, to, answer, payload)
+            }
+            Combined::Last(answer) => {
+                self.pending.remove(&to);
+                let (answer, payload) = on_wire(answer);
+                self.send_answer(cx, to.origin, to.call, answer, payload)
+            }
+        };
         // A draining node has to wait for this answer's acknowledgement too.
         cx.lifecycle.drained = false;
-        if self.send_answer(cx, to.origin, to.call, answer, payload) {
-            Ok(())
-        } else {
-            Err(ReplyError::Gone)
+        is_sent.then_some(()).ok_or(ReplyError::Gone)
+    }
+
+    #[cold]
+    fn send_partial_answer(
+        &mut self,
+        cx: &mut Context,
+        ReplyTo { origin, call }: ReplyTo,
+        answer: WireAnswer,
+        payload: Payload,
+    ) -> bool {
+        let Origin { node, epoch } = origin;
+        if node == cx.me.id {
+            self.on_partial_answer(cx, origin, call, answer, payload);
+            return true;
         }
+        let head = DataHead::PartialAnswer {
+            call: call.0,
+            answer,
+        };
+        let Payload { bytes, headers } = &payload;
+        let to = Recipient { node, epoch };
+        let terms = CallTerms::default();
+        cx.push_with_headers(to, &head, headers.encoded(), terms, bytes, Cargo::Plain)
+            .is_some()
     }
 
     /// Tells the caller that this node did not act on its call.
@@ -671,6 +783,8 @@ impl Calls {
         answer: WireAnswer,
         payload: Payload,
     ) -> bool {
+        let urgent = &mut self.pending.urgent;
+        let is_urgent = !urgent.is_empty() && urgent.remove(&ReplyTo { origin: to, call });
         if to.node == cx.me.id {
             // This holds across this node's incarnations too: a call to itself never left the node.
             self.on_answer(cx, to, call, answer, payload);
@@ -680,24 +794,44 @@ impl Calls {
             call: call.0,
             answer,
         };
-        cx.push_with_headers(
-            Recipient {
-                node: to.node,
-                epoch: to.epoch,
-            },
-            &head,
-            payload.headers.encoded(),
-            &payload.bytes,
-            Cargo::Plain,
-        )
-        .is_some()
+        let Origin { node, epoch } = to;
+        let to = Recipient { node, epoch };
+        let terms = CallTerms::default();
+        let Payload { bytes, headers } = &payload;
+        let number = match express_hops(cx, is_urgent, to, &payload) {
+            Some(hops) => cx.push_express(hops, to, &head, terms, &payload),
+            None => cx.push_with_headers(to, &head, headers.encoded(), terms, bytes, Cargo::Plain),
+        };
+        number.is_some()
+    }
+}
+
+#[inline]
+fn express_hops(
+    cx: &Context,
+    is_urgent: bool,
+    to: Recipient,
+    payload: &Payload,
+) -> Option<Vec<NodeId>> {
+    let bytes = || payload.bytes.len() + payload.headers.encoded().len();
+    is_urgent.then(|| cx.express_hops(to, bytes())).flatten()
+}
+
+#[inline]
+fn answer_of(answer: WireAnswer, payload: Bytes) -> Answer {
+    match answer {
+        WireAnswer::Taken => Answer::Taken,
+        WireAnswer::Reply => Answer::Reply(payload),
+        WireAnswer::Refused(refusal) => Answer::Refused(refusal),
     }
 }
 
 /// Whether a call is subject to flow control. An old holder does not report marks.
 fn has_window(cx: &Context, one: &SingleCall) -> bool {
     let Recipient { node, epoch } = one.at;
-    one.kind == CallKind::Request && (node == cx.me.id || cx.group.is_current(node, epoch))
+    one.kind == CallKind::Request
+        && !one.is_urgent
+        && (node == cx.me.id || cx.group.is_current(node, epoch))
 }
 
 /// Keeps a call that has ended from being sent, if it has not left this node. Returns whether it had not.

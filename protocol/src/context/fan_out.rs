@@ -2,20 +2,28 @@
 //!
 //! To its flows, the node is one member however many inboxes it has.
 //! So a batch counts as taken when every inbox that got any of it has taken that, and so have the batches before it.
-//! A node that never had a pattern, a filter or two subscriptions of one role skips all of this.
+//! A node that never had a pattern, a filter or two subscriptions of one role skips all of this, for the flows that wait for slow members.
+//!
+//! The origin of any other flow would evict the whole node for one slow inbox.
+//! So shortly before that, an inbox that holds up a neighbour counts as *stalled*: it gets a [buffer](super::buffers), and the flow goes on without it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, RangeInclusive};
+use std::time::Duration;
 
-use rolecast_membership::{Epoch, NodeId, RoleName};
+use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::headers::Filter;
+use crate::api::mode::SlowMembers;
 use crate::api::{
-    Delivery, FlowId, Gap, InboxId, Lagged, LargeEnd, Output, Seq, Started, Ticket, TicketKind,
+    Delivery, Event, FlowId, Gap, InboxId, Lagged, LargeEnd, Output, Seq, Started, Ticket,
+    TicketKind,
 };
+use crate::context::buffers::Source;
 use crate::context::{Context, Notice};
+use crate::flow::LARGE_OPEN_MAX;
 use crate::group::patterns::Outlet;
-use crate::wire::batch::Batch;
+use crate::wire::batch::{BATCH_OVERHEAD_BYTES, Batch};
 use crate::wire::digest::Span;
 use crate::wire::{FlowKey, WHOLE_PAYLOAD};
 
@@ -28,6 +36,10 @@ pub(crate) struct FanOut {
     /// For each flow, in the order of delivery. The flow's window bounds it.
     untaken: BTreeMap<FlowKey, VecDeque<Untaken>>,
     last_number: u64,
+    /// For those of these flows that do not wait for slow members.
+    pressures: BTreeMap<FlowKey, Pressure>,
+    /// When an inbox may next count as stalled.
+    pub(crate) review_at: Option<Time>,
     /// Whether each delivery is also shown undivided; see `Engine::show_whole_node`.
     pub(crate) is_shown: bool,
     /// An inbox has one entry for each flow that the node was receiving when the inbox opened.
@@ -35,9 +47,25 @@ pub(crate) struct FanOut {
     /// The large payloads that ended last, each with the newest inbox at that time.
     /// A payload may end and be forgotten while its announcement is held back.
     ended: VecDeque<(FlowKey, InboxId)>,
+    /// The large payloads whose announcements a stalled inbox has missed last. Their own flows may begin later, and carry the report.
+    missed: VecDeque<FlowKey>,
     /// The flows that were closed last in a later incarnation of their origin than the one in which they began.
     /// Messages of the earlier incarnations may still be delivered, or reported as lost.
     closed: VecDeque<SharedFlow>,
+}
+
+/// How close this node is to being evicted from a flow.
+#[derive(Debug)]
+struct Pressure {
+    role: RoleName,
+    slow: SlowMembers,
+    /// How long an inbox may hold the flow up.
+    patience: Duration,
+    /// How much of the window the untaken deliveries use.
+    bytes: usize,
+    /// Since when that is half of it, without any progress.
+    since: Option<Time>,
+    is_evicted: bool,
 }
 
 /// How far a node has come in a flow that an inbox may join.
@@ -59,6 +87,8 @@ pub(crate) struct Untaken {
     pub(crate) ticket: Ticket,
     /// Its first message; 0 for a chunk.
     pub(crate) first: u64,
+    /// What it adds to the flow's [`Pressure`].
+    bytes: usize,
     /// What the inboxes got of it, ordered by inbox.
     parts: Vec<Part>,
     /// How many of these are not taken.
@@ -82,14 +112,20 @@ impl Untaken {
         own.filter(|part| !part.is_taken)
     }
 
-    /// Counts up to so many parts of an inbox as taken.
-    fn take(&mut self, inbox: InboxId, count_max: usize) {
+    /// Counts up to so many parts of an inbox as taken, and returns how many there were.
+    fn take(&mut self, inbox: InboxId, count_max: usize) -> usize {
         let mut count = 0;
         for part in self.parts_of(inbox).take(count_max) {
             part.is_taken = true;
             count += 1;
         }
         self.waiting -= count;
+        count
+    }
+
+    fn waiting_inboxes(&self) -> impl Iterator<Item = InboxId> {
+        let waiting = self.parts.iter().filter(|part| !part.is_taken);
+        waiting.map(|part| part.inbox)
     }
 }
 
@@ -168,6 +204,10 @@ impl FanOut {
         self.closed.push_back(flow);
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.untaken.len() + self.pressures.len() + self.starts.len()
+    }
+
     /// The closed flows whose earlier incarnations may still deliver something.
     pub(crate) fn closed(&self) -> impl Iterator<Item = &SharedFlow> {
         self.closed.iter()
@@ -176,6 +216,7 @@ impl FanOut {
     /// Forgets the deliveries to an incarnation of this node that has ended.
     pub(crate) fn forget_untaken(&mut self) {
         self.untaken.clear();
+        self.pressures.clear();
     }
 
     /// The deliveries of a flow that do not count as taken yet, oldest first.
@@ -288,55 +329,31 @@ impl Context {
             let newest = InboxId(self.group.last_inbox);
             self.fan_out.note_end(&delivery, newest);
         }
-        if self.group.fans_out {
-            self.fan_out(&outlet.role, delivery);
+        if self.group.fans_out || outlet.slow != SlowMembers::Wait {
+            self.fan_out(outlet, delivery);
         } else {
             self.deliver(outlet.inbox, delivery);
         }
     }
 
-    fn fan_out(&mut self, role: &RoleName, mut delivery: Delivery) {
+    fn fan_out(&mut self, Outlet { role, slow, .. }: &Outlet, mut delivery: Delivery) {
         let key = flow_of(&delivery).expect("only flows have outlets");
-        if self.fan_out.is_shown {
+        if self.fan_out.is_shown && self.group.fans_out {
             let inbox = WHOLE_NODE;
             let delivery = delivery.clone();
             self.out.push_back(Output::Deliver { inbox, delivery });
         }
-        self.fan_out.last_number += 1;
-        let number = self.fan_out.last_number;
-        let mut waiting = Vec::new();
-        let mut holders = 0;
-        for inbox in self.group.inboxes_for(role) {
-            let (started, part) = self.fan_out.clip(inbox, key, delivery.clone());
-            let mut parts = Vec::from_iter(started.map(Delivery::Started));
-            if let Some(part) = part {
-                self.select(inbox, key, part, &mut parts);
-            }
-            let is_pattern = self.group.inboxes[&inbox].role.is_pattern();
-            let before = waiting.len();
-            for mut part in parts {
-                if let Some(ticket) = ticket_of(&mut part) {
-                    ticket.kind = TicketKind::Part { key, number, inbox };
-                    waiting.push(Part {
-                        inbox,
-                        messages: span_of(&part),
-                        is_taken: false,
-                    });
-                }
-                if is_pattern {
-                    self.out.push_back(Output::DeliverMatch {
-                        inbox,
-                        role: role.base(),
-                        delivery: Box::new(part),
-                    });
-                } else {
-                    let delivery = part;
-                    self.out.push_back(Output::Deliver { inbox, delivery });
-                }
-            }
-            holders += usize::from(waiting.len() > before && !is_pattern);
+        if key.flow.is_large() && self.fan_out.missed.contains(&key) {
+            self.notices.push_back(Notice::Skipped(key, WHOLE_PAYLOAD));
         }
-        waiting.sort_by_key(|part| part.inbox);
+        let slow = *slow;
+        let source = Source { key, role, slow };
+        self.fan_out.last_number += 1;
+        let Parts {
+            waiting,
+            holders,
+            busy,
+        } = self.deliver_parts(source, &delivery);
         let Some(&mut ticket) = ticket_of(&mut delivery) else {
             return;
         };
@@ -347,6 +364,7 @@ impl Context {
                         origin: key.origin(),
                         batch: Box::new(batch.clone()),
                         inboxes: holders,
+                        busy,
                     });
                 }
                 // The origin may count this node as a holder, and await its answer.
@@ -359,22 +377,85 @@ impl Context {
             _ => 0,
         };
         let untaken = Untaken {
-            number,
+            number: self.fan_out.last_number,
             ticket,
             first,
+            bytes: self.add_pressure(source, &delivery),
             waiting: waiting.len(),
             parts: waiting,
         };
-        self.fan_out
-            .untaken
-            .entry(key)
-            .or_default()
-            .push_back(untaken);
+        let deliveries = self.fan_out.untaken.entry(key).or_default();
+        deliveries.push_back(untaken);
         self.release_taken(key);
+        self.review_pressure(key);
+    }
+
+    /// Makes the receipt of a large payload report a skip.
+    pub(super) fn report_missed_payload(&mut self, key: FlowKey) {
+        self.notices.push_back(Notice::Skipped(key, WHOLE_PAYLOAD));
+        if self.fan_out.missed.len() == ENDED_MAX {
+            self.fan_out.missed.pop_front();
+        }
+        self.fan_out.missed.push_back(key);
+    }
+
+    /// Gives each inbox its parts of the flow's latest delivery.
+    fn deliver_parts(&mut self, source: Source<'_>, delivery: &Delivery) -> Parts {
+        let Source { key, role, slow } = source;
+        let number = self.fan_out.last_number;
+        let mut all = Parts::default();
+        let mut parts = Vec::new();
+        for inbox in self.group.inboxes_for(role) {
+            let (started, part) = self.fan_out.clip(inbox, key, delivery.clone());
+            parts.extend(started.map(Delivery::Started));
+            if let Some(part) = part {
+                self.select(inbox, key, part, &mut parts);
+            }
+            let has_ticket = parts.iter_mut().any(|part| ticket_of(part).is_some());
+            all.holders += usize::from(has_ticket && !self.group.inboxes[&inbox].role.is_pattern());
+            if self.buffers.applies(inbox, slow) {
+                for part in parts.drain(..) {
+                    all.busy += usize::from(!self.deliver_buffered(inbox, source, part));
+                }
+                self.end_stall_if_caught_up(inbox);
+            }
+            for mut part in parts.drain(..) {
+                if let Some(ticket) = ticket_of(&mut part) {
+                    ticket.kind = TicketKind::Part { key, number, inbox };
+                    all.waiting.push(Part {
+                        inbox,
+                        messages: span_of(&part),
+                        is_taken: false,
+                    });
+                }
+                self.deliver_part(inbox, role, part);
+            }
+        }
+        all.waiting.sort_by_key(|part| part.inbox);
+        all
+    }
+
+    pub(super) fn deliver_part(&mut self, inbox: InboxId, role: &RoleName, delivery: Delivery) {
+        let output = if self.group.inboxes[&inbox].role.is_pattern() {
+            Output::DeliverMatch {
+                inbox,
+                role: role.base(),
+                delivery: Box::new(delivery),
+            }
+        } else {
+            Output::Deliver { inbox, delivery }
+        };
+        self.out.push_back(output);
     }
 
     /// Appends what an inbox gets of a delivery. Subscribers get no requests, and filters do not apply to requests.
-    fn select(&self, id: InboxId, key: FlowKey, delivery: Delivery, parts: &mut Vec<Delivery>) {
+    pub(super) fn select(
+        &self,
+        id: InboxId,
+        key: FlowKey,
+        delivery: Delivery,
+        parts: &mut Vec<Delivery>,
+    ) {
         let inbox = &self.group.inboxes[&id];
         match &delivery {
             Delivery::Messages { batch, .. } if batch.has_requests() => {
@@ -423,17 +504,22 @@ impl Context {
 
     /// An inbox has taken one of its parts of a delivery.
     pub(crate) fn on_part_taken(&mut self, key: FlowKey, number: u64, inbox: InboxId) {
-        let Some(untaken) = self.fan_out.untaken.get_mut(&key) else {
-            return;
+        let untaken = self.fan_out.untaken.get_mut(&key).and_then(|all| {
+            let index = all.binary_search_by_key(&number, |untaken| untaken.number);
+            let index = index.ok().filter(|&index| all[index].take(inbox, 1) > 0)?;
+            Some(index + 1 == all.len())
+        });
+        let Some(is_latest) = untaken else {
+            return self.on_earlier_part_taken(inbox);
         };
-        if let Ok(index) = untaken.binary_search_by_key(&number, |untaken| untaken.number) {
-            untaken[index].take(inbox, 1);
+        if self.release_taken(key) || is_latest {
+            self.review_pressure(key);
         }
-        self.release_taken(key);
     }
 
     /// Stops waiting for an inbox that was dropped.
     pub(crate) fn forget_inbox(&mut self, inbox: InboxId) {
+        self.buffers.remove(inbox);
         self.fan_out.starts.retain(|(_, own), _| *own != inbox);
         for untaken in self.fan_out.untaken.values_mut().flatten() {
             untaken.take(inbox, usize::MAX);
@@ -441,20 +527,172 @@ impl Context {
         for key in Vec::from_iter(self.fan_out.untaken.keys().copied()) {
             self.release_taken(key);
         }
+        self.review_pressures();
     }
 
-    /// Gives a flow its tickets back, in order, as far as no inbox has anything left to take.
-    fn release_taken(&mut self, key: FlowKey) {
+    /// Gives a flow its tickets back, in order, as far as no inbox has anything left to take. Returns whether there were any.
+    fn release_taken(&mut self, key: FlowKey) -> bool {
         let Some(untaken) = self.fan_out.untaken.get_mut(&key) else {
-            return;
+            return false;
         };
-        while untaken.front().is_some_and(|next| next.waiting == 0) {
-            let taken = untaken.pop_front().map(|taken| Notice::Taken(taken.ticket));
-            self.notices.extend(taken);
+        let mut pressure = self.fan_out.pressures.get_mut(&key);
+        let before = untaken.len();
+        while untaken.front().is_some_and(|next| next.waiting == 0)
+            && let Some(taken) = untaken.pop_front()
+        {
+            self.notices.push_back(Notice::Taken(taken.ticket));
+            if let Some(pressure) = &mut pressure {
+                pressure.bytes -= taken.bytes;
+                pressure.since = None;
+            }
         }
+        let has_released = untaken.len() < before;
         if untaken.is_empty() {
             self.fan_out.untaken.remove(&key);
+            self.fan_out.pressures.remove(&key);
         }
+        has_released
+    }
+
+    /// Counts a delivery against its flow's window, if the origin may evict this node. Returns what it counts for.
+    fn add_pressure(
+        &mut self,
+        Source { key, role, slow }: Source<'_>,
+        delivery: &Delivery,
+    ) -> usize {
+        let patience = match slow {
+            SlowMembers::Wait => return 0,
+            // The rest of the time is for the acknowledgement.
+            SlowMembers::Evict { after } => after / 4 * 3,
+            SlowMembers::KeepLast => Duration::ZERO,
+        };
+        let bytes = match delivery {
+            Delivery::Large { .. } => self.window_with(key.origin) / LARGE_OPEN_MAX,
+            other => cost_bytes(other),
+        };
+        let pressure = self
+            .fan_out
+            .pressures
+            .entry(key)
+            .or_insert_with(|| Pressure {
+                role: role.clone(),
+                slow,
+                patience,
+                bytes: 0,
+                since: None,
+                is_evicted: false,
+            });
+        pressure.bytes += bytes;
+        bytes
+    }
+
+    /// The origin has evicted this node, and readmits it only when no inbox holds the flow up.
+    pub(crate) fn on_evicted_from(&mut self, key: FlowKey) {
+        if let Some(pressure) = self.fan_out.pressures.get_mut(&key) {
+            pressure.is_evicted = true;
+            self.review_pressure(key);
+        }
+    }
+
+    /// Looks for stalled inboxes in all flows.
+    pub(crate) fn review_pressures(&mut self) {
+        self.fan_out.review_at = None;
+        for key in Vec::from_iter(self.fan_out.pressures.keys().copied()) {
+            self.review_pressure(key);
+        }
+    }
+
+    #[inline]
+    fn review_pressure(&mut self, key: FlowKey) {
+        while self.fan_out.pressures.contains_key(&key) && self.is_held_up(key) {
+            let stalled = self.inboxes_holding_up_a_neighbour(key);
+            if stalled.is_empty() {
+                return;
+            }
+            self.stall(&stalled, self.fan_out.pressures[&key].slow);
+        }
+    }
+
+    /// Whether a flow has run out of patience. If it is about to, schedules the next review.
+    fn is_held_up(&mut self, key: FlowKey) -> bool {
+        let window = self.window_with(key.origin);
+        let now = self.links.now;
+        if self.fan_out.pressures.len() >= FLOWS_PRESSING {
+            return true;
+        }
+        let pressure = self.fan_out.pressures.get_mut(&key);
+        let pressure = pressure.expect("its caller has checked");
+        if pressure.is_evicted || pressure.bytes < window / 2 {
+            return pressure.is_evicted;
+        }
+        let due = *pressure.since.get_or_insert(now) + pressure.patience;
+        if now < due {
+            self.fan_out.review_at = Time::first_of([self.fan_out.review_at, Some(due)]);
+        }
+        now >= due
+    }
+
+    /// The inboxes that have not taken a flow's oldest delivery, if another one has taken that and the latest one.
+    fn inboxes_holding_up_a_neighbour(&self, key: FlowKey) -> BTreeSet<InboxId> {
+        let deliveries = &self.fan_out.untaken[&key];
+        let waiting = |untaken: Option<&Untaken>| {
+            BTreeSet::from_iter(untaken.into_iter().flat_map(Untaken::waiting_inboxes))
+        };
+        let mut behind = waiting(deliveries.front());
+        // A subscription that gathers a large payload always keeps the latest chunk.
+        let busy = waiting(deliveries.back().filter(|_| !key.flow.is_large()));
+        let inboxes = self.group.inboxes_for(&self.fan_out.pressures[&key].role);
+        if (inboxes.iter()).all(|inbox| behind.contains(inbox) || busy.contains(inbox)) {
+            behind.clear();
+        }
+        behind
+    }
+
+    /// Stops waiting for inboxes that hold up a flow with this policy: in all flows with that policy or with `KeepLast`.
+    fn stall(&mut self, inboxes: &BTreeSet<InboxId>, slow: SlowMembers) {
+        let pressures = self.fan_out.pressures.iter();
+        let concerned = pressures
+            .filter(|(_, own)| slow != SlowMembers::KeepLast || own.slow == SlowMembers::KeepLast);
+        let keys = Vec::from_iter(concerned.map(|(key, _)| *key));
+        for &inbox in inboxes {
+            let mut parts = 0;
+            for key in &keys {
+                for untaken in self.fan_out.untaken.get_mut(key).into_iter().flatten() {
+                    let skipped = untaken.parts_of(inbox);
+                    let skipped = skipped.map(|part| Notice::Skipped(*key, part.messages));
+                    self.notices.extend(skipped);
+                    parts += untaken.take(inbox, usize::MAX);
+                }
+            }
+            let bytes_max = self.limits.flow_window_bytes;
+            self.buffers.insert_stalled(inbox, slow, parts, bytes_max);
+            self.event(Event::Stalled(inbox));
+        }
+        for key in keys {
+            self.release_taken(key);
+        }
+        // The other flows may have further inboxes that hold them up.
+        self.fan_out.review_at = Some(self.links.now);
+    }
+}
+
+/// What became of one delivery.
+#[derive(Default)]
+struct Parts {
+    /// The parts that the flow waits for, ordered by inbox.
+    waiting: Vec<Part>,
+    /// How many inboxes of the role itself it was for, and how many of these had no room for a request.
+    holders: usize,
+    busy: usize,
+}
+
+/// The memory that a delivery takes while it waits.
+pub(super) fn cost_bytes(delivery: &Delivery) -> usize {
+    match delivery {
+        Delivery::Messages { batch, .. } => batch.cost_bytes(),
+        Delivery::Chunk { chunk, .. } => chunk.len() + BATCH_OVERHEAD_BYTES,
+        Delivery::Large { headers, .. } => headers.encoded().len() + BATCH_OVERHEAD_BYTES,
+        _ => 0,
     }
 }
 
@@ -468,7 +706,7 @@ fn accepted_runs(filter: &Filter, batch: &Batch) -> Vec<(u64, Batch)> {
     for run in headers.chunk_by(|a, b| filter.accepts(a) == filter.accepts(b)) {
         let messages = rest.split_off_front(run);
         if filter.accepts(&run[0]) {
-            runs.push((offset, messages));
+            runs.push((offset, messages.with_keys_of(batch, offset as usize)));
         }
         offset += run.len() as u64;
     }
@@ -498,7 +736,7 @@ fn flow_of(delivery: &Delivery) -> Option<FlowKey> {
 }
 
 /// The messages of its flow that a delivery with a ticket stands for.
-fn span_of(delivery: &Delivery) -> Span {
+pub(super) fn span_of(delivery: &Delivery) -> Span {
     match delivery {
         Delivery::Messages { first, batch, .. } => Span {
             first: first.0,
@@ -512,7 +750,7 @@ fn span_of(delivery: &Delivery) -> Span {
     }
 }
 
-fn ticket_of(delivery: &mut Delivery) -> Option<&mut Ticket> {
+pub(super) fn ticket_of(delivery: &mut Delivery) -> Option<&mut Ticket> {
     match delivery {
         Delivery::Messages { ticket, .. }
         | Delivery::Large { ticket, .. }
@@ -521,6 +759,8 @@ fn ticket_of(delivery: &mut Delivery) -> Option<&mut Ticket> {
     }
 }
 
+/// Half of the flows with unread messages that an origin allows, after which it fails its sends.
+const FLOWS_PRESSING: usize = 2_048;
 /// So many ends of large payloads are remembered; a guess at how many can overtake one announcement.
 const ENDED_MAX: usize = 256;
 /// So many closed flows are remembered: all that an origin can have open when it is declared down.

@@ -10,9 +10,10 @@ use crate::api::error::{CallError, ChunkError, MulticastError, OpenFlowError, Re
 use crate::api::headers::Headers;
 use crate::api::mode::{Mode, SlowMembers};
 use crate::api::{
-    Accepted, CallId, CallKind, FlowId, Origin, Payload, Refusal, ReplyTo, Seq, Target,
+    Accepted, CallId, CallKind, CallOptions, FlowId, Origin, Payload, Refusal, ReplyTo, Seq, Target,
 };
 use crate::engine::Engine;
+use crate::engine::absent::SEND_NOTED_FOR;
 use crate::link::session::Recipient;
 use crate::ordering::causal;
 use crate::sender::closing;
@@ -185,7 +186,22 @@ impl Engine {
         payload: impl Into<Payload>,
         deadline: Time,
     ) -> Result<(CallId, Accepted), MulticastError> {
-        let asked = self.send_request_all(now, flow, payload.into(), deadline);
+        self.request_all_with(now, flow, payload.into(), deadline, false)
+    }
+
+    /// Like `request_all`. If the caller `wants_each` subscription's answer, a holder may answer several times.
+    ///
+    /// # Errors
+    /// [`MulticastError`]: nothing was sent and no number was taken.
+    pub fn request_all_with(
+        &mut self,
+        now: Time,
+        flow: FlowId,
+        payload: Payload,
+        deadline: Time,
+        wants_each: bool,
+    ) -> Result<(CallId, Accepted), MulticastError> {
+        let asked = self.send_request_all(now, flow, payload, deadline, wants_each);
         self.finish_step(now);
         asked
     }
@@ -202,41 +218,27 @@ impl Engine {
         payload: impl Into<Payload>,
         deadline: Time,
     ) -> Result<CallId, CallError> {
-        self.cx.links.now = now;
-        let call = self
-            .calls
-            .call_one(&mut self.cx, None, target, kind, payload.into(), deadline);
-        self.finish_step(now);
-        call
+        let options = CallOptions::default();
+        self.call_with(now, options, target, kind, payload.into(), deadline)
     }
 
-    /// Like `call`, with a call number that the driver chooses.
-    ///
-    /// The number must differ from those of all pending calls, and be far above the engine's own numbers, which count from one.
-    /// A call that ended without an answer may be repeated with the same number, by which holders recognise it.
+    /// Like `call`, with options.
     ///
     /// # Errors
     /// [`CallError`]: nothing was sent.
-    pub fn call_numbered(
+    pub fn call_with(
         &mut self,
         now: Time,
-        call: CallId,
+        options: CallOptions,
         target: Target,
         kind: CallKind,
-        payload: impl Into<Payload>,
+        payload: Payload,
         deadline: Time,
-    ) -> Result<(), CallError> {
+    ) -> Result<CallId, CallError> {
         self.cx.links.now = now;
-        self.calls.call_one(
-            &mut self.cx,
-            Some(call),
-            target,
-            kind,
-            payload.into(),
-            deadline,
-        )?;
+        let call = (self.calls).call_one(&mut self.cx, options, target, kind, payload, deadline);
         self.finish_step(now);
-        Ok(())
+        call
     }
 
     /// Tells the origin of a delivered multicast that a program behind this node has not got it. It has an effect only before the delivery's ticket is handed in.
@@ -328,10 +330,19 @@ impl Engine {
             receiver,
             ordering,
             repair,
+            absent,
             ..
         } = self;
+        cx.links.now = now;
         sender.check_room(cx, now, id, batch.len_bytes())?;
         sender.check_holders(id)?;
+        if !batch.has_requests()
+            && let Some(flow) = sender.flows.get_mut(&id)
+            && now >= flow.noted_until
+        {
+            flow.noted_until = now + SEND_NOTED_FOR;
+            absent.note(now, &flow.role);
+        }
         let deps = causal::next_dependencies(cx, sender, receiver, id);
         let sent = sender.number_and_queue(cx, now, id, batch, deps);
         if sent.is_retained {
@@ -366,6 +377,7 @@ impl Engine {
         id: FlowId,
         payload: Payload,
         deadline: Time,
+        wants_each: bool,
     ) -> Result<(CallId, Accepted), MulticastError> {
         let max = self.cx.limits.calls_max;
         if self.calls.len() >= max {
@@ -399,8 +411,9 @@ impl Engine {
         }
         let call = self.calls.next_id();
         let batch = Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);
+        let batch = batch.requested(Some(deadline), wants_each);
         let accepted = self.send_batch(now, id, batch)?;
-        self.calls.insert_all(call, waiting, deadline);
+        self.calls.insert_all(call, waiting, deadline, wants_each);
         for (node, epoch) in unawaited {
             self.calls
                 .insert_unawaited(call, Recipient { node, epoch }, deadline);

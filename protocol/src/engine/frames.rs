@@ -4,11 +4,14 @@
 
 use std::collections::BTreeSet;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Input as MembershipInput, NodeId, Time};
 
 use crate::api::headers::Headers;
 use crate::api::{CallId, FlowId, LinkId, Origin, Payload, ReplyTo, StreamKind};
+use crate::calls::call::IncomingCall;
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::route::Carrier;
@@ -20,14 +23,15 @@ use crate::repair;
 use crate::repair::digest::DEDUP_THRESHOLD;
 use crate::repair::forward::ReceivedBatch;
 use crate::repair::missing::GivenUpRange;
-use crate::wire::batch::Body;
+use crate::wire::batch::{Batch, Body};
 use crate::wire::bundle::{self, BUNDLE_BYTES_MAX};
 use crate::wire::closed::ClosedFlows;
 use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
 use crate::wire::relay::RelayHead;
+use crate::wire::terms;
 use crate::wire::{
-    Acks, Control, DataHead, Dep, FINISHED_WITH_SKIP, FlowAck, SEQ_MAX, WHOLE_PAYLOAD,
-    decode_before_stop, decode_control, decode_with_headers,
+    Acks, Control, DataHead, Dep, Express, FINISHED_WITH_SKIP, FlowAck, FlowKey, SEQ_MAX,
+    WHOLE_PAYLOAD, decode_before_stop, decode_control, decode_with_headers,
 };
 
 impl Engine {
@@ -166,7 +170,35 @@ impl Engine {
             Control::Skips(skips) if skips.to == cx.me.epoch => {
                 sender.on_skips(cx, node, skips.flow, &skips.spans);
             }
-            Control::Skips(_) | Control::Idle { .. } | Control::Later => {}
+            Control::Express(express) if matches!(carrier, Carrier::Link(_)) => {
+                self.on_express(now, node, express)?;
+            }
+            Control::Express(_) | Control::Skips(_) | Control::Idle { .. } | Control::Later => {}
+        }
+        Ok(())
+    }
+
+    /// Handles the copy of an urgent call or answer, or passes it on.
+    fn on_express(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        express: Express<'_>,
+    ) -> Result<(), &'static str> {
+        let Some((from, frame)) = self.cx.on_express(peer, express)? else {
+            return Ok(());
+        };
+        let handled = match decode_with_headers(&frame) {
+            Some((head @ (DataHead::Call { .. } | DataHead::Answer { .. }), body)) => {
+                self.on_head(now, from, StreamName::Data, head, body, &frame)
+            }
+            _ => Err("an express frame that is neither a call nor an answer"),
+        };
+        // A node that has only passed it on is not at fault.
+        if let Err(what) = handled {
+            self.cx
+                .link_layer()
+                .disconnect_for_violation(now, from.node, what);
         }
         Ok(())
     }
@@ -180,7 +212,7 @@ impl Engine {
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         let stream = StreamName::of(stream_kind).expect("control is handled elsewhere");
-        let (head, headers, body) = decode_with_headers(frame).ok_or("a malformed data frame")?;
+        let (head, body) = decode_with_headers(frame).ok_or("a malformed data frame")?;
         let source = StreamSource {
             node,
             stream,
@@ -201,13 +233,17 @@ impl Engine {
                 if matches!(carrier, Carrier::Route(..)) {
                     return Err("a relayed frame within a relayed frame");
                 }
-                self.on_relay(now, node, stream_kind, head, &body)
+                self.on_relay(now, node, stream_kind, head, &body.bytes)
             }
             DataHead::Packed(packed) => {
                 let Carrier::Link(link) = carrier else {
                     return Err("a relayed frame within a relayed frame");
                 };
-                let (head, body) = self.cx.links.packing.unpack(link, stream, packed, body)?;
+                let (head, body) = self
+                    .cx
+                    .links
+                    .packing
+                    .unpack(link, stream, packed, body.bytes)?;
                 self.on_relay(now, node, stream_kind, head, &body)
             }
             DataHead::Trim { kept } => {
@@ -217,16 +253,7 @@ impl Engine {
                 self.cx.links.packing.on_trimmed(link, stream, kept);
                 Ok(())
             }
-            head => self.on_numbered(
-                now,
-                source,
-                head,
-                Body {
-                    headers,
-                    bytes: body,
-                },
-                frame,
-            ),
+            head => self.on_numbered(now, source, head, body, frame),
         }
     }
 
@@ -263,7 +290,11 @@ impl Engine {
         };
         self.receiver.acks.schedule(now, node);
         let is_awaited = matches!(head, DataHead::Changes { is_awaited: true });
-        let handled = self.on_head(now, admitted.from, stream, head, body, frame);
+        let handled = if admitted.is_handled {
+            Ok(())
+        } else {
+            self.on_head(now, admitted.from, stream, head, body, frame)
+        };
         if handled == Err(WINDOW_EXCEEDED)
             && let Some(session) = self.cx.links.session(node, admitted.from.epoch)
         {
@@ -353,16 +384,22 @@ impl Engine {
                 let membership = &mut self.cx.group.membership;
                 membership.handle(now, MembershipInput::Changes { from, bytes });
             }
-            DataHead::Call { .. } | DataHead::Calls { .. }
+            DataHead::Call { .. } | DataHead::Calls { .. } | DataHead::CallsWithTerms { .. }
                 if self.cx.has_too_many_unacked_answers(from.node) =>
             {
                 return Err("it calls and does not acknowledge the answers");
             }
             DataHead::Call { .. }
             | DataHead::Answer { .. }
+            | DataHead::PartialAnswer { .. }
             | DataHead::Cancel { .. }
             | DataHead::Watch { .. } => self.on_call_frame(now, from, head, body)?,
-            DataHead::Calls { .. } | DataHead::Answers(_) => {
+            DataHead::Copy { .. }
+            | DataHead::CopiesDropped { .. }
+            | DataHead::PassedOver { .. } => {
+                self.on_flowless(from, head, body)?;
+            }
+            DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } | DataHead::Answers(_) => {
                 self.on_bundle(now, from, &head, &body.bytes)?;
             }
             head => {
@@ -374,6 +411,42 @@ impl Engine {
                 }
                 self.on_flow_control(now, from, head)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Handles a frame about multicasts whose destination sets do not have this node.
+    fn on_flowless(
+        &mut self,
+        from: Origin,
+        head: DataHead,
+        body: Body<'_>,
+    ) -> Result<(), &'static str> {
+        match head {
+            DataHead::Copy {
+                role,
+                flow,
+                first,
+                count,
+            } => {
+                let batch = Batch::parse(count, body.bytes)
+                    .and_then(|batch| batch.parse_headers(body.headers));
+                let batch = batch
+                    .filter(|_| (1..=SEQ_MAX).contains(&first))
+                    .ok_or("a malformed copy")?;
+                let key = FlowKey {
+                    origin: from.node,
+                    epoch: from.epoch,
+                    flow,
+                };
+                self.cx.on_copy(&role, key, first, batch);
+            }
+            DataHead::CopiesDropped { role } => self.cx.on_copies_dropped(from, &role),
+            DataHead::PassedOver { role, ago_ms } => {
+                self.on_passed_over(from.node, role.as_ref(), Duration::from_millis(ago_ms));
+            }
+            // `on_head` handles all other frames.
+            _ => {}
         }
         Ok(())
     }
@@ -400,6 +473,7 @@ impl Engine {
         body: Body<'_>,
     ) -> Result<(), &'static str> {
         let Engine { cx, calls, .. } = self;
+        let terms = body.terms;
         let body = Payload {
             headers: Headers::decode(body.headers).ok_or("malformed headers")?,
             bytes: body.bytes,
@@ -411,7 +485,20 @@ impl Engine {
                 wants_reply,
             } => {
                 cx.links.on_small_traffic(now);
-                calls.on_call(cx, from, CallId(call), &role, wants_reply, body);
+                let incoming = IncomingCall {
+                    from: ReplyTo {
+                        origin: from,
+                        call: CallId(call),
+                    },
+                    role: &role,
+                    wants_reply,
+                    terms: terms::decode(terms),
+                    payload: body,
+                };
+                calls.on_call(cx, incoming);
+            }
+            DataHead::PartialAnswer { call, answer } => {
+                calls.on_partial_answer(cx, from, CallId(call), answer, body);
             }
             DataHead::Answer { call, answer } => {
                 cx.links.on_small_traffic(now);
@@ -451,7 +538,7 @@ impl Engine {
         }
         let Engine { cx, calls, .. } = self;
         cx.links.on_small_traffic(now);
-        for entry in bundle::entries(body) {
+        for entry in bundle::entries(body, head.has_terms()) {
             let entry = entry?;
             let call = CallId(entry.call);
             let payload = Payload {
@@ -460,8 +547,16 @@ impl Engine {
                 bytes: Bytes::copy_from_slice(entry.payload),
             };
             match head {
-                DataHead::Calls { role, wants_reply } => {
-                    calls.on_call(cx, from, call, role, *wants_reply, payload);
+                DataHead::Calls { role, wants_reply }
+                | DataHead::CallsWithTerms { role, wants_reply } => {
+                    let incoming = IncomingCall {
+                        from: ReplyTo { origin: from, call },
+                        role,
+                        wants_reply: *wants_reply,
+                        terms: entry.terms.unwrap_or_default(),
+                        payload,
+                    };
+                    calls.on_call(cx, incoming);
                 }
                 DataHead::Answers(answer) => calls.on_answer(cx, from, call, *answer, payload),
                 // `on_head` handles all other frames.
@@ -637,6 +732,7 @@ impl Engine {
         } = self;
         let mut own: Vec<(FlowId, u64)> = Vec::new();
         let mut version = None;
+        let mut knows_what_it_missed = false;
         for cargo in arrived {
             match cargo {
                 Cargo::Forwarded {
@@ -649,6 +745,7 @@ impl Engine {
                     Some(last) if last.0 == flow => last.1 = upto,
                     _ => own.push((flow, upto)),
                 },
+                Cargo::PassedOver => knows_what_it_missed = true,
                 Cargo::Changes(arrived) => version = Some(arrived),
                 _ => {}
             }
@@ -656,6 +753,9 @@ impl Engine {
         ordering.on_own_arrived(cx, sender, receiver, now, to, &own);
         if let Some(version) = version {
             self.on_changes_arrived(to, version);
+        }
+        if knows_what_it_missed {
+            self.forget_absence(to.node);
         }
     }
 
@@ -742,9 +842,7 @@ impl Engine {
         for (from, quarantined) in self.receiver.admission.quarantined.take_known(knows) {
             let (frames, missed) = quarantined.into_parts();
             for (stream, frame) in frames {
-                let (head, headers, bytes) =
-                    decode_with_headers(&frame).expect("it was read before");
-                let body = Body { headers, bytes };
+                let (head, body) = decode_with_headers(&frame).expect("it was read before");
                 if let Err(what) = self.on_head(now, from, stream, head, body, &frame) {
                     self.cx
                         .link_layer()
@@ -778,6 +876,11 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::Answer { .. }
         | DataHead::Cancel { .. }
         | DataHead::Calls { .. }
+        | DataHead::CallsWithTerms { .. }
+        | DataHead::PartialAnswer { .. }
+        | DataHead::Copy { .. }
+        | DataHead::CopiesDropped { .. }
+        | DataHead::PassedOver { .. }
         | DataHead::Answers(_)
         | DataHead::Watch { .. }
         | DataHead::Finished { .. }

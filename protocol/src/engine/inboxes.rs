@@ -12,6 +12,13 @@ use crate::group::{InboxKind, Removed};
 use crate::wire::digest::Span;
 use crate::wire::{FlowKey, WHOLE_PAYLOAD};
 
+/// What becomes of the messages that a dropped inbox has not taken, if another inbox keeps their flow.
+#[derive(Clone, Copy)]
+enum Unread {
+    CountsAsTaken,
+    Reported(Option<LastTaken>),
+}
+
 impl Engine {
     /// The id under which [`Engine::show_whole_node`] delivers; no inbox has it.
     #[doc(hidden)]
@@ -62,6 +69,7 @@ impl Engine {
         if self.cx.lifecycle.draining {
             return Err(TakeUpError::Leaving);
         }
+        self.cx.links.now = now;
         let own = self.cx.group.register(now, &role, replay, filter)?;
         self.join_shared_flows(own.inbox, &role);
         self.add_holder(self.cx.me.id, self.cx.me.epoch, own.registration, &role);
@@ -72,6 +80,7 @@ impl Engine {
     /// Adds a subscription to a role or pattern, which may have any number of them. The first one registers it.
     ///
     /// Each gets the multicasts that its filter accepts. The sender of a one-way message hears of its delivery when the ticket is handed back.
+    /// With `buffer_bytes`, senders do not wait for it, and it skips what does not fit. An [observer](RoleName::observers) needs them.
     ///
     /// # Errors
     /// [`TakeUpError`]: nothing has changed. An inbox of [`Engine::take_up`] does not share its role.
@@ -80,11 +89,17 @@ impl Engine {
         now: Time,
         role: RoleName,
         filter: Filter,
+        buffer_bytes: Option<usize>,
     ) -> Result<Subscribed, TakeUpError> {
         if self.cx.lifecycle.draining {
             return Err(TakeUpError::Leaving);
         }
+        self.cx.links.now = now;
+        self.cx.group.fans_out |= buffer_bytes.is_some() && role.observed().is_none();
         let (inbox, own) = self.cx.group.subscribe(now, &role, filter)?;
+        if let Some(bytes_max) = buffer_bytes {
+            self.cx.buffers.insert(inbox, bytes_max);
+        }
         self.join_shared_flows(inbox, &role);
         if inbox == own.inbox {
             self.add_holder(self.cx.me.id, self.cx.me.epoch, own.registration, &role);
@@ -110,6 +125,32 @@ impl Engine {
         }
     }
 
+    /// Lets senders send further requests to the subscriptions behind this inbox, because one of them is idle while calls wait for another.
+    pub fn invite_calls(&mut self, now: Time, calls: InboxId) {
+        self.cx.links.now = now;
+        self.calls.end_watches(&mut self.cx, calls);
+        self.finish_step(now);
+    }
+
+    /// For simulators: how many inboxes, buffers, untaken deliveries and calls the engine has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn entries_for_programs(&self) -> usize {
+        self.cx.group.inboxes.len() + self.cx.entries_for_inboxes() + self.calls.entries()
+    }
+
+    /// The role or pattern that an inbox has registered.
+    #[must_use]
+    pub fn role_of_inbox(&self, inbox: InboxId) -> Option<&RoleName> {
+        Some(&self.cx.group.inboxes.get(&inbox)?.role)
+    }
+
+    /// Whether any node observes the multicasts to a role.
+    #[must_use]
+    pub fn is_observed(&self, role: &RoleName) -> bool {
+        !self.cx.group.observers_of(role).is_empty()
+    }
+
     #[inline]
     pub(super) fn release_call_bytes(&mut self, inbox: InboxId, bytes: usize) {
         if let Some(inbox) = self.cx.group.inboxes.get_mut(&inbox) {
@@ -131,6 +172,8 @@ impl Engine {
             let born = if key.flow.is_large() { key.epoch } else { born };
             self.cx.fan_out.begin_late(inbox, key, born, delivered + 1);
         }
+        // It may be the first neighbour of an inbox that holds a flow up.
+        self.cx.review_pressures();
     }
 
     /// Publishes whether the program behind this inbox is ready for calls. Senders prefer holders that are.
@@ -150,17 +193,17 @@ impl Engine {
     ///
     /// What it has not taken is lost, unless another inbox of this node keeps the flow: then it counts as taken.
     pub fn drop_role(&mut self, now: Time, inbox: InboxId) {
-        self.drop_inbox(now, inbox, None);
+        self.drop_inbox(now, inbox, Unread::CountsAsTaken);
     }
 
-    /// Ends a subscription, and with the last one its role.
+    /// Ends a subscription or any other inbox, and with the last one its role.
     ///
     /// What it has not taken is reported to the senders: as skipped if another inbox keeps the flow, and otherwise as lost.
     pub fn unsubscribe(&mut self, now: Time, inbox: InboxId, last_taken: Option<LastTaken>) {
-        self.drop_inbox(now, inbox, last_taken);
+        self.drop_inbox(now, inbox, Unread::Reported(last_taken));
     }
 
-    fn drop_inbox(&mut self, now: Time, inbox: InboxId, last_taken: Option<LastTaken>) {
+    fn drop_inbox(&mut self, now: Time, inbox: InboxId, unread: Unread) {
         let Some(Removed {
             role,
             kind,
@@ -171,7 +214,7 @@ impl Engine {
         };
         self.cx.links.now = now;
         if let Some(calls) = ended_calls {
-            self.calls.on_inbox_dropped(&mut self.cx, calls);
+            self.calls.end_watches(&mut self.cx, calls);
             self.cx.group.membership.drop_role(now, &role);
             self.receiver.close_flows_of(&mut self.cx, now, &role);
             self.remove_holder(self.cx.me.id, &role);
@@ -182,7 +225,7 @@ impl Engine {
                 // The inbox of a pattern never has a ticket from before the node's first pattern.
                 InboxKind::Exclusive | InboxKind::Calls => !role.is_pattern(),
             };
-            if kind != InboxKind::Exclusive {
+            if let Unread::Reported(last_taken) = unread {
                 let mut unread = self.cx.fan_out.unread(inbox);
                 if may_have_unshared {
                     let flows = self.shared_flows(&role);
@@ -197,6 +240,8 @@ impl Engine {
                     self.release_unshared(now, flow.key, flow.delivered);
                 }
             }
+        } else {
+            self.cx.forget_inbox(inbox);
         }
         self.finish_step(now);
     }

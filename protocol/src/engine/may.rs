@@ -79,9 +79,11 @@ impl Engine {
             return Ok(true);
         }
         let (origin, named, key) = match head {
-            DataHead::Call { role, .. } | DataHead::Calls { role, .. } => {
-                (peer, Some(&*role), None)
-            }
+            DataHead::Call { role, .. }
+            | DataHead::Calls { role, .. }
+            | DataHead::CallsWithTerms { role, .. }
+            | DataHead::Copy { role, .. }
+            | DataHead::CopiesDropped { role } => (peer, Some(&*role), None),
             DataHead::DestSet(set) => (set.key.origin, Some(&set.role), Some(set.key)),
             DataHead::Batch { key, .. } | DataHead::GivenUp { key, .. } => {
                 (key.origin, None, Some(*key))

@@ -24,6 +24,7 @@ impl Engine {
             MembershipEvent::Joined(record) => {
                 self.on_alive(now, record.identity);
                 self.add_holder_of_all(&record);
+                self.on_member_present(now, record.identity.id);
                 self.on_early_frames(now, record.identity.id);
             }
             MembershipEvent::Updated(update) => self.on_updated(now, update),
@@ -33,12 +34,18 @@ impl Engine {
                 self.end_incarnation(now, after.identity.id, former);
                 self.change_registrations(&before, &after);
                 self.on_alive(now, after.identity);
+                self.on_member_replaced(now, &before, &after);
                 self.on_early_frames(now, after.identity.id);
             }
             MembershipEvent::Left(identity) | MembershipEvent::Down(identity) => {
                 self.end_incarnation(now, identity.id, identity.epoch);
                 let flows = self.receiver.flows.values_mut();
                 flows.for_each(FlowIn::on_incarnation_over);
+                if matches!(event, MembershipEvent::Down(_)) {
+                    self.on_member_down(now, identity.id);
+                } else {
+                    self.forget_absence(identity.id);
+                }
                 self.remove_holder_of_all(identity.id);
                 self.cx.link_layer().end_idle(now, identity.id);
                 self.cx.links.stop_dialling(identity.id);
@@ -48,12 +55,14 @@ impl Engine {
             MembershipEvent::AliveAgain(node) => {
                 self.cx.links.set_may_be_stalled(node, true);
             }
-            MembershipEvent::Suspected(_) | MembershipEvent::Superseded(_) => {}
+            MembershipEvent::Suspected(_) => self.absent.on_out_of_touch(now),
+            MembershipEvent::Superseded(_) => {}
         }
     }
 
     fn on_updated(&mut self, now: Time, update: Update) {
         let Identity { id, epoch, .. } = update.identity;
+        self.on_new_registrations(now, id, update.taken_up.iter().map(|(name, _)| name));
         let group = &mut self.cx.group;
         let mut changed = update.dropped;
         changed.retain(|role| group.delete_holder(role, id));
@@ -126,6 +135,8 @@ impl Engine {
         epoch: Epoch,
         undelivered: Vec<(Cargo, bool)>,
     ) {
+        self.cx.end_copies_with(node, epoch);
+        self.note_lost_copies(now, node, &undelivered);
         let mut unsent = BTreeSet::new();
         for (cargo, handed) in undelivered {
             match cargo {
@@ -159,6 +170,7 @@ impl Engine {
         self.calls.cancel_remote_requests(&mut self.cx);
         let mut unsent = BTreeMap::new();
         for (node, undelivered) in &ended {
+            self.note_lost_copies(now, *node, undelivered);
             for (cargo, handed) in undelivered {
                 if let (Cargo::Call(call), false) = (cargo, handed) {
                     unsent.insert(*call, *node);
@@ -186,6 +198,7 @@ impl Engine {
         self.sender.renew_flows(&mut self.cx);
         self.cx.group.renew(identity.id, identity.epoch);
         self.cx.fan_out.forget_untaken();
+        self.cx.end_all_copies();
         for flow in self.sender.flows.values() {
             let key = self.cx.own_key(flow.id);
             self.cx.fan_out.continue_flow(key, flow.first_epoch);
@@ -206,6 +219,7 @@ impl Engine {
             self.cx.links.session(node, epoch);
             self.cx.links.pump(self.cx.me.epoch, node, &mut self.cx.out);
         }
+        self.repeat_passed_over(now);
         // Calls are retried only once the next incarnation is set up, so that a retried call is not ended with the old sessions.
         for (call, node) in unsent {
             self.calls.retry(&mut self.cx, call, node, Answer::NotSent);

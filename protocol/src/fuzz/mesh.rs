@@ -284,8 +284,8 @@ impl Mesh {
             DataHead::Call { .. } => {
                 self.calls.insert(body.clone());
             }
-            DataHead::Calls { .. } => {
-                let entries = bundle::entries(body).flatten();
+            DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } => {
+                let entries = bundle::entries(body, head.has_terms()).flatten();
                 self.calls
                     .extend(entries.map(|entry| body.slice_ref(entry.payload)));
             }

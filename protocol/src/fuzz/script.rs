@@ -327,16 +327,19 @@ impl<'a> Script<'a> {
         } else {
             self.answer()
         };
+        let head = one
+            .of_bundle(self.byte() % 2 == 1)
+            .expect("it is a call or an answer");
         let mut body = Vec::new();
         for (call, payload) in self.many(|s| (s.number(), s.payload())) {
             let entry = Entry {
                 call,
+                terms: head.has_terms().then(Default::default),
                 headers: &[],
                 payload: &payload,
             };
             entry.write(&mut body);
         }
-        let head = one.of_bundle().expect("it is a call or an answer");
         (head, body.into())
     }
 

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use rolecast_membership::{Epoch, NodeId, Registration, RoleName};
+use rolecast_membership::{Epoch, INTERNAL_PREFIX, NodeId, Registration, RoleName};
 
 use crate::api::InboxId;
+use crate::api::mode::SlowMembers;
 use crate::canary::planted;
 use crate::group::{Group, Holder};
 
@@ -16,6 +17,8 @@ pub(crate) struct Outlet {
     pub(crate) role: RoleName,
     /// The only such inbox, on a node that does not fan out.
     pub(crate) inbox: InboxId,
+    /// What the origin does about slow members, as far as that is known.
+    pub(crate) slow: SlowMembers,
 }
 
 impl Group {
@@ -72,7 +75,8 @@ impl Group {
             self.own_role(role)?.inbox
         };
         let role = role.clone();
-        Some(Outlet { role, inbox })
+        let slow = SlowMembers::Wait;
+        Some(Outlet { role, inbox, slow })
     }
 
     /// Whether this node receives a role's multicasts under this registration.
@@ -93,6 +97,42 @@ impl Group {
             return all.take(1).collect();
         }
         all.collect()
+    }
+
+    #[inline]
+    pub(crate) fn has_observers(&self) -> bool {
+        !self.observers.is_empty()
+    }
+
+    /// The nodes that observe a role's multicasts, each with the names under which it does.
+    pub(crate) fn observers_of(&self, role: &RoleName) -> BTreeMap<(NodeId, Epoch), Vec<RoleName>> {
+        let mut all: BTreeMap<_, Vec<RoleName>> = BTreeMap::new();
+        if !self.has_observers() || role.as_str().starts_with(INTERNAL_PREFIX) {
+            return all;
+        }
+        let place = role.place();
+        let exact = self.observers.get_key_value(&role.base());
+        for (name, nodes) in exact.into_iter().chain(role.patterns_in(&self.observers)) {
+            for (&node, &(epoch, registration)) in nodes.iter() {
+                let record = self.record_of(node);
+                if record.is_some_and(|record| place.registration(record, registration).is_some()) {
+                    all.entry((node, epoch)).or_default().push(name.clone());
+                }
+            }
+        }
+        all
+    }
+
+    /// The inboxes of this node that observe a role.
+    pub(crate) fn own_observers(&self, role: &RoleName) -> Vec<InboxId> {
+        let me = self.membership.record().identity;
+        let names = self.observers_of(role).remove(&(me.id, me.epoch));
+        let names = names
+            .into_iter()
+            .flatten()
+            .filter_map(|name| name.observers().ok());
+        let inboxes = names.filter_map(|name| self.subscriptions.get(&name));
+        inboxes.flatten().copied().collect()
     }
 }
 

@@ -52,7 +52,9 @@ fn data_frames(outputs: impl Iterator<Item = Output>) -> Vec<(DataHead, Bytes)> 
 fn calls_in(frames: &[(DataHead, Bytes)]) -> Vec<usize> {
     let calls = frames.iter().filter_map(|(head, body)| match head {
         DataHead::Call { .. } => Some(1),
-        DataHead::Calls { .. } => Some(bundle::entries(body).count()),
+        DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } => {
+            Some(bundle::entries(body, head.has_terms()).count())
+        }
         _ => None,
     });
     calls.collect()
@@ -68,6 +70,7 @@ fn bundle_of(count: u64, headers: &[u8]) -> Bytes {
         let payload = &[7; 100];
         Entry {
             call,
+            terms: None,
             headers,
             payload,
         }

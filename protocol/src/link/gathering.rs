@@ -32,9 +32,10 @@ impl Context {
         if !self.group.is_current(to.node, to.epoch) {
             return None;
         }
+        let reads_terms = self.group.has_revision(to.node, to.epoch, 2);
         let stream = self.links.data_stream(to)?;
         let is_allowed = stream.is_gathering && stream.is_handed_over();
-        let head = head.of_bundle().filter(|_| is_allowed)?;
+        let head = head.of_bundle(reads_terms).filter(|_| is_allowed)?;
         Some(stream.open_bundle(head, entry))
     }
 

@@ -591,10 +591,10 @@ impl Links {
         let first = self.link_to_relay(next).ok_or(RelayError::NoLink)?;
         self.on_busy(next);
         let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
-        let link = self
-            .by_node
-            .get_mut(&next)
-            .and_then(|peer| peer.link.as_mut());
+        let link = self.by_node.get_mut(&next).and_then(|peer| {
+            peer.has_relayed = true;
+            peer.link.as_mut()
+        });
         let waiting = &mut link.ok_or(RelayError::NoLink)?.stream_mut(stream).waiting;
         if waiting.relayed() >= room {
             return Err(RelayError::NoRoom);

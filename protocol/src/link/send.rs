@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 
+use crate::api::Payload;
 use crate::canary::planted;
 use crate::context::{Context, Notice};
 use crate::flow::retained::RetainedBatch;
@@ -15,6 +16,7 @@ use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::bundle::Entry;
 use crate::wire::digest::{FlowDigest, in_frames};
+use crate::wire::terms::CallTerms;
 use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, WireAnswer, encode_control};
 
 impl Context {
@@ -26,15 +28,16 @@ impl Context {
         body: Bytes,
         cargo: Cargo,
     ) -> Option<u64> {
-        self.push_with_headers(to, head, "", &body, cargo)
+        self.push_with_headers(to, head, "", CallTerms::default(), &body, cargo)
     }
 
-    /// Like `push`, for a call or an answer with these encoded headers.
+    /// Like `push`, for a call or an answer with these encoded headers. Only a call has terms.
     pub(crate) fn push_with_headers(
         &mut self,
         to: Recipient,
         head: &DataHead,
         headers: &str,
+        terms: CallTerms,
         body: &Bytes,
         cargo: Cargo,
     ) -> Option<u64> {
@@ -46,19 +49,18 @@ impl Context {
             self.links.on_small_traffic(self.links.now);
             let entry = Entry {
                 call,
+                terms: Some(terms),
                 headers: headers.as_bytes(),
                 payload: body,
             };
-            if let number @ Some(_) = self.gather(to, head, entry) {
+            if !terms.is_urgent
+                && let number @ Some(_) = self.gather(to, head, entry)
+            {
                 return number;
             }
         }
         let frame = OutFrame {
-            head: if headers.is_empty() {
-                self.links.heads.encode(head)
-            } else {
-                crate::wire::encode_head_with(head, headers)
-            },
+            head: self.links.heads.encode_with(head, headers, terms),
             body: body.clone(),
             cargo,
         };
@@ -72,6 +74,30 @@ impl Context {
             self.begin_gathering(to);
         }
         number
+    }
+
+    /// Like `push_with_headers`, and sends an [express](crate::link::express) copy over these nodes.
+    #[cold]
+    pub(crate) fn push_express(
+        &mut self,
+        hops: Vec<NodeId>,
+        to: Recipient,
+        head: &DataHead,
+        terms: CallTerms,
+        Payload { bytes, headers }: &Payload,
+    ) -> Option<u64> {
+        let is_call = matches!(head, DataHead::Call { .. });
+        let frame = OutFrame {
+            head: self.links.heads.encode_with(head, headers.encoded(), terms),
+            body: bytes.clone(),
+            cargo: if is_call { Cargo::Calls } else { Cargo::Plain },
+        };
+        let copy = [&frame.head[..], bytes].concat();
+        self.send_changes(to);
+        let number =
+            (self.links).push(self.me.epoch, to, StreamName::Data, frame, &mut self.out)?;
+        self.send_express(hops, to, number, &copy);
+        Some(number)
     }
 
     /// Queues the changes of this node's record that the session with a peer has not carried.
@@ -282,7 +308,9 @@ impl Context {
 /// Whether a frame is a call, or a program's reply to one.
 fn is_message(head: &DataHead) -> bool {
     match head {
-        DataHead::Answer { answer, .. } => *answer == WireAnswer::Reply,
+        DataHead::Answer { answer, .. } | DataHead::PartialAnswer { answer, .. } => {
+            *answer == WireAnswer::Reply
+        }
         head => matches!(head, DataHead::Call { .. }),
     }
 }

@@ -36,7 +36,12 @@ pub(crate) struct Session {
     pub(super) version_sent: u64,
     /// The version that the peer has acknowledged.
     pub(crate) version_arrived: u64,
+    /// The numbers of the peer's data frames whose [copies](crate::link::express) were handled, and that are still to come.
+    overtaken: Vec<u64>,
 }
+
+/// The most copies that may be ahead of their originals: a minute of an elector's packets.
+const OVERTAKEN_MAX: usize = 2_048;
 
 /// A stream that has carried nothing.
 static UNUSED: Stream = Stream::new();
@@ -50,7 +55,28 @@ impl Session {
             looked_at: None,
             version_sent: 0,
             version_arrived: 0,
+            overtaken: Vec::new(),
         }
+    }
+
+    /// Records that the copy of a data frame has come. Returns whether to handle it.
+    pub(super) fn on_overtaking(&mut self, number: u64) -> bool {
+        let received = self.stream(StreamName::Data).received();
+        self.overtaken.retain(|earlier| *earlier > received);
+        let is_first = number > received
+            && self.overtaken.len() < OVERTAKEN_MAX
+            && !self.overtaken.contains(&number);
+        self.overtaken.extend(is_first.then_some(number));
+        is_first
+    }
+
+    /// Whether the copy of the data frame that has just come was handled.
+    #[inline]
+    fn was_overtaken(&self) -> bool {
+        !self.overtaken.is_empty()
+            && self
+                .overtaken
+                .contains(&self.stream(StreamName::Data).received())
     }
 
     /// One of the session's streams.
@@ -243,6 +269,8 @@ pub(crate) struct Admitted {
     pub(crate) count: u64,
     /// Whether so much is unacknowledged that the acknowledgement must not wait.
     pub(crate) ack_now: bool,
+    /// Whether its express copy came first.
+    pub(crate) is_handled: bool,
 }
 
 impl Links {
@@ -295,6 +323,7 @@ impl Links {
             from: Origin { node, epoch },
             count,
             ack_now: received.unacknowledged_bytes() >= enough,
+            is_handled: stream == StreamName::Data && session.was_overtaken(),
         }))
     }
 

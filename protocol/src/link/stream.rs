@@ -136,8 +136,12 @@ pub(crate) enum Cargo {
     Set { key: FlowKey, version: u32 },
     /// A call of this node.
     Call(CallId),
-    /// A bundle of such calls. None of them can be withdrawn, and all count as sent.
+    /// A bundle of such calls, or one that has an express copy. None of them can be withdrawn, and all count as sent.
     Calls,
+    /// The copy of a batch of this node's flow, for observers.
+    Copy(FlowId),
+    /// The last of the reports that the peer was passed over.
+    PassedOver,
     /// Changes of this node's record; with this frame, the peer has this version of it.
     Changes(u64),
     /// A `Skipped` frame, which replaces batches that were dropped for lack of room.
@@ -153,6 +157,8 @@ impl Cargo {
             | Cargo::Own { .. }
             | Cargo::Call(_)
             | Cargo::Calls
+            | Cargo::Copy(_)
+            | Cargo::PassedOver
             | Cargo::Changes(_) => false,
         }
     }
@@ -214,14 +220,14 @@ impl Stream {
         if !open.head.bundles(head) || open.body.len() >= BUNDLE_BYTES_FULL {
             return None;
         }
-        entry.write(&mut open.body);
+        entry.for_bundle(&open.head).write(&mut open.body);
         Some(self.last_number())
     }
 
     /// Appends the frame of a bundle with this first entry, and returns its number.
     pub(super) fn open_bundle(&mut self, head: DataHead, entry: Entry<'_>) -> u64 {
         let cargo = match head {
-            DataHead::Calls { .. } => Cargo::Calls,
+            DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } => Cargo::Calls,
             _ => Cargo::Plain,
         };
         let number = self.push(OutFrame {
@@ -230,7 +236,7 @@ impl Stream {
             cargo,
         });
         let mut body = Vec::with_capacity(BUNDLE_CAPACITY_MIN.max(self.last_bundle_bytes * 5 / 4));
-        entry.write(&mut body);
+        entry.for_bundle(&head).write(&mut body);
         self.open = Some(OpenBundle { head, body });
         number
     }
@@ -431,7 +437,12 @@ impl Stream {
                         announces: true, ..
                     } => false,
                     Cargo::Own { flow, upto, .. } => upto <= acknowledged(flow),
-                    Cargo::Plain | Cargo::Call(_) | Cargo::Calls | Cargo::Changes(_) => false,
+                    Cargo::Plain
+                    | Cargo::Call(_)
+                    | Cargo::Calls
+                    | Cargo::Copy(_)
+                    | Cargo::PassedOver
+                    | Cargo::Changes(_) => false,
                 };
                 if let Cargo::Set { key, .. } = queued.frame.cargo {
                     if drops {
@@ -509,6 +520,11 @@ impl Stream {
     /// Bytes received since the last acknowledgement.
     pub(super) fn unacknowledged_bytes(&self) -> usize {
         self.unacknowledged_bytes
+    }
+
+    /// How many frames are kept for the peer.
+    pub(crate) fn len(&self) -> usize {
+        self.queue.len()
     }
 
     /// Bytes kept for the peer.

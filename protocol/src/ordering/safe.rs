@@ -371,7 +371,7 @@ fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
         first,
         upto,
     });
-    let inbox = cx.group.outlet(&flow.role);
+    let inbox = flow.outlet(cx);
     let Some((inbox, (first, last))) = inbox.zip(own) else {
         return;
     };

@@ -46,7 +46,7 @@ impl FlowIn {
 
     /// Sets the inbox that gets the flow's messages; `None` detaches the flow.
     pub(crate) fn bind(&mut self, outlet: Option<&Outlet>) {
-        let Some(Outlet { role, inbox }) = outlet else {
+        let Some(Outlet { role, inbox, .. }) = outlet else {
             self.close_inbox();
             return;
         };
@@ -77,6 +77,7 @@ impl FlowIn {
         Some(Outlet {
             inbox: self.inbox?,
             role: self.role.clone()?,
+            slow: self.slow,
         })
     }
 

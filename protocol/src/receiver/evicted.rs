@@ -143,6 +143,7 @@ impl Receiver {
     ) {
         if let Some(flow) = self.flows.get_mut(&key) {
             flow.on_evicted(now, upto, lags);
+            cx.on_evicted_from(key);
             self.rejoin_if_done(cx, key);
         }
     }

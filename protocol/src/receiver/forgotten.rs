@@ -396,6 +396,7 @@ mod forgotten_tests {
         let mut missed = |key, upto| {
             let addressed = Addressed {
                 inbox: Outlet {
+                    slow: crate::api::mode::SlowMembers::Wait,
                     role: rolecast_membership::RoleName::everyone(),
                     inbox: crate::api::InboxId(1),
                 },

@@ -17,6 +17,7 @@ use crate::receiver::{Arrival, FlowIn, Receiver};
 use crate::wire::batch::{Batch, Body};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
 use crate::wire::digest::Span;
+use crate::wire::terms::{self, BatchTerms};
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
 
 /// The head of a batch.
@@ -361,7 +362,7 @@ impl Receiver {
             self.ack_later(now, key);
         }
         if let Some(inbox) = inbox.filter(|_| before.passed_over && before.goes_on) {
-            cx.report_passed_over(inbox);
+            cx.report_passed_over(inbox, key);
         }
         if let Some(inbox) = inbox.filter(|_| begins) {
             cx.report_start(inbox, key_of_first, first, replayed);
@@ -492,6 +493,13 @@ impl Receiver {
         let batch = batch
             .parse_headers(body.headers)
             .ok_or("malformed headers")?;
+        let batch = if body.terms.is_empty() {
+            batch
+        } else {
+            let terms: BatchTerms<'_> = terms::decode(body.terms);
+            flow.slow = terms.slow.into();
+            batch.with_terms(&terms, now)
+        };
         if batch.has_requests() && from == key.origin && cx.has_too_many_unacked_answers(from) {
             return Err("it asks and does not acknowledge the answers");
         }

@@ -11,7 +11,7 @@
 //! When a lagging member has taken what it had, it asks to rejoin and is sent the kept messages.
 //! They come in order, with their original sequence numbers, and at most a window at a time.
 //! A `LeftOut` frame before each run names the superseded messages.
-//! No other node takes part, so keys never leave the origin.
+//! No other node takes part.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 use crate::api::{Event, FlowId, LargeEnd, Origin, Seq};
 use crate::canary::planted;
 use crate::context::Context;
+use crate::flow::kept::Run;
 use crate::group::Holder;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::sender::Sender;
-use crate::sender::kept::Run;
-use crate::wire::{DataHead, encode_head_with};
+use crate::wire::DataHead;
 
 impl Sender {
     /// Starts the eviction timer of a flow that has no room for a batch.
@@ -162,7 +162,7 @@ impl Sender {
             self.end_own(cx, id, epoch, LargeEnd::Lagged);
         }
         if node == cx.me.id {
-            return;
+            return cx.on_evicted_from(key);
         }
         // This node may have the only copy of these batches, and releases it once it waits for no member.
         for batch in kept {
@@ -240,7 +240,7 @@ impl Sender {
             node,
             start: Seq(start),
         });
-        if let Some(inbox) = cx.group.outlet(&self.flows[&id].role) {
+        if let Some(inbox) = self.flows[&id].outlet(cx) {
             cx.report_lag(&inbox, cx.own_key(id), upto + 1, start - 1);
         }
     }
@@ -341,7 +341,7 @@ impl Sender {
         }
         let flow = self.flows.get_mut(&id).expect("it is open");
         flow.delivered_own = last;
-        if let Some(inbox) = cx.group.outlet(&flow.role) {
+        if let Some(inbox) = flow.outlet(cx) {
             cx.report_superseded(&inbox, cx.own_key(id), first, last);
         }
     }
@@ -369,12 +369,9 @@ impl Sender {
             stability,
             deps: Vec::new(),
         };
-        let headers = batch.encoded_headers();
-        let (prefix, body) = batch.parts();
+        let (_, body) = batch.parts();
         let frame = OutFrame {
-            head: [&encode_head_with(&head, &headers)[..], &prefix[..]]
-                .concat()
-                .into(),
+            head: batch.encode_head(&head, self.flows[&id].slow(), cx.links.now),
             body: body.clone(),
             cargo: Cargo::Own {
                 flow: id,
@@ -526,7 +523,7 @@ mod tests {
                 .engine
                 .open_large(now, alone.flow, None, crate::Headers::new())
         };
-        for _ in 0..crate::sender::large::LARGE_OPEN_MAX {
+        for _ in 0..crate::flow::LARGE_OPEN_MAX {
             let (large, accepted) = begin(&mut alone, at(0)).expect("there is a place");
             assert_eq!(accepted.members, 1);
             let chunk = Bytes::from_static(b"a chunk");

@@ -11,8 +11,8 @@ use rolecast_membership::{Epoch, NodeId, Record, RoleName};
 
 use crate::api::FlowId;
 use crate::context::Context;
+use crate::flow::kept::Run;
 use crate::link::session::Recipient;
-use crate::sender::kept::Run;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::Batch;
 

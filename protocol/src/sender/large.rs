@@ -12,14 +12,12 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 use crate::api::error::{ChunkError, MulticastError};
 use crate::api::{Delivery, Event, FlowId, LargeEnd, Origin, Seq};
 use crate::context::Context;
+use crate::flow::LARGE_OPEN_MAX;
 use crate::flow::dissemination;
 use crate::group::patterns::Outlet;
 use crate::link::stream::StreamName;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::{Batch, Note};
-
-/// The maximum number of large payloads of one flow that are in flight at once.
-pub const LARGE_OPEN_MAX: usize = 16;
 
 /// A large payload at its origin.
 #[derive(Debug)]
@@ -36,6 +34,8 @@ pub(crate) struct Outgoing {
     pub(super) refused_locally: bool,
     /// Whether the local reader has been told how the payload ended.
     pub(super) ended_locally: bool,
+    /// Whether it was published to nobody, and is sent only for its observers.
+    is_only_observed: bool,
     /// All large payloads numbered below this one were over when this payload began.
     pub(crate) oldest: FlowId,
 }
@@ -149,6 +149,7 @@ impl Sender {
         let mut holders = cx.group.receivers_of(&role);
         // Members evicted from the parent flow do not get the announcement.
         holders.retain(|holder| !self.flows[&parent].is_evicted(holder));
+        let is_only_observed = holders.is_empty() && !cx.group.observers_of(&role).is_empty();
         let mut flow = FlowOut::new(id, role, mode, cx.me.id, cx.me.epoch);
         flow.set_slow_policy(slow);
         flow.set_holders(&holders);
@@ -160,6 +161,7 @@ impl Sender {
             ended: false,
             refused_locally: false,
             ended_locally: false,
+            is_only_observed,
             oldest,
         });
         self.flows.insert(id, Box::new(flow));
@@ -229,9 +231,12 @@ impl Sender {
         outgoing.ended = true;
         self.number_and_queue(cx, now, id, Batch::note(Note::End { complete }), Vec::new());
         // The `End` note has no ticket, so acknowledge it here if the local program has already taken every chunk.
-        let taken = self.flows[&id].acknowledged_by(cx.me.id);
-        self.on_own_taken(cx, id, taken);
-        self.settle_flow(cx, id);
+        // Without members, the flow is over already.
+        if let Some(flow) = self.flows.get(&id) {
+            let taken = flow.acknowledged_by(cx.me.id);
+            self.on_own_taken(cx, id, taken);
+            self.settle_flow(cx, id);
+        }
         Ok(())
     }
 
@@ -252,7 +257,7 @@ impl Sender {
             return;
         }
         let flow = &self.flows[&id];
-        let inbox = cx.group.outlet(&flow.role);
+        let inbox = flow.outlet(cx);
         if let Some(inbox) = inbox.filter(|_| flow.any_registration_of(cx.me.id).is_some()) {
             let node = cx.me.id;
             let origin = Origin { node, epoch };
@@ -326,7 +331,8 @@ impl Sender {
         let settled = flow.settle();
         let ended = flow.large.as_ref().is_some_and(|large| large.ended);
         let complete = ended && flow.is_settled();
-        let over = complete || flow.has_no_receivers();
+        let is_only_observed = (flow.large.as_ref()).is_some_and(|large| large.is_only_observed);
+        let over = complete || flow.has_no_receivers() && !is_only_observed;
         if let Some(upto) = settled {
             let upto = Seq(upto);
             cx.event(Event::Settled { flow: id, upto });
@@ -367,6 +373,10 @@ impl Sender {
         };
         self.refused.remove(&id);
         let key = cx.own_key(id);
+        if cx.group.has_observers() && flow.large.as_ref().is_some_and(|large| !large.ended) {
+            let end = Batch::note(Note::End { complete: false });
+            cx.copy_to_observers(&flow.role, key, flow.next(), &end);
+        }
         let notices = flow.left_out().filter_map(|node| {
             let session = cx.links.get(node)?.session.as_ref()?;
             let number = session.stream(StreamName::Bulk).last_number();

@@ -1,6 +1,5 @@
 //! The send path: numbering batches, queueing them for the members, and reporting the outcome to the program.
 
-use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::MulticastError;
@@ -14,7 +13,7 @@ use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::sender::{LostMember, Sender};
 use crate::wire::batch::{Batch, EncodedBatch, Note};
-use crate::wire::{DataHead, Dep, encode_head_with};
+use crate::wire::{DataHead, Dep};
 
 /// The members to which a batch is sent directly.
 struct Targets {
@@ -78,13 +77,11 @@ impl Sender {
             stability,
             deps,
         };
-        let head = encode_head_with(&head, &batch.encoded_headers());
-        let (prefix, body) = batch.parts();
-        let head: Bytes = if prefix.is_empty() {
-            head
-        } else {
-            [&head[..], &prefix[..]].concat().into()
-        };
+        let head = batch.encode_head(&head, flow.slow(), now);
+        let (_, body) = batch.parts();
+        if cx.group.has_observers() {
+            cx.copy_to_observers(&flow.role, key, first, &batch);
+        }
         let announces = matches!(batch.as_note(), Some(Note::Large { .. }));
         let encoded = EncodedBatch {
             first,
@@ -316,8 +313,7 @@ impl Sender {
         last: u64,
         batch: Batch,
     ) {
-        let role = &self.flows[&id].role;
-        let Some(inbox) = cx.group.outlet(role) else {
+        let Some(inbox) = self.flows[&id].outlet(cx) else {
             return;
         };
         let me = cx.me.id;

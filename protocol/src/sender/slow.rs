@@ -7,10 +7,12 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::mode::SlowMembers;
 use crate::canary::planted;
+use crate::context::Context;
+use crate::flow::kept::{KeptLast, Run};
 use crate::flow::retained::RetainedBatch;
 use crate::group::Holder;
+use crate::group::patterns::Outlet;
 use crate::sender::FlowOut;
-use crate::sender::kept::{KeptLast, Run};
 use crate::sender::progress::{LostMember, Progress, State};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::DestEvicted;
@@ -45,6 +47,13 @@ impl FlowOut {
             SlowMembers::Evict { after } => Some(after.max(EVICTION_DELAY_MIN)),
             SlowMembers::Wait | SlowMembers::KeepLast => None,
         }
+    }
+
+    /// Where the flow's messages go in this node, if it receives them.
+    pub(crate) fn outlet(&self, cx: &Context) -> Option<Outlet> {
+        let slow = self.slow();
+        let outlet = cx.group.outlet(&self.role)?;
+        Some(Outlet { slow, ..outlet })
     }
 
     /// Starts the eviction timer because the flow has no room.

@@ -133,7 +133,8 @@ impl Net {
             Event::LargeOver { .. } => format!("{node} is done with a large payload"),
             Event::Writable(_) => format!("{node} may send again"),
             Event::Cancelled(_) => format!("{node} hears that the answer is not wanted"),
-            Event::PassedOver(_) => format!("{node} was passed over"),
+            Event::Stalled(_) => format!("{node} goes on without an inbox"),
+            Event::PassedOver { .. } => format!("{node} was passed over"),
             Event::Answerable(to) => format!("{node} may answer {} again", name(*to)),
             Event::Drained => format!("{node} has drained"),
             Event::SmallPayloads { peer, bytes_max } => {
@@ -173,7 +174,9 @@ impl Net {
     fn frame_text(stream_kind: StreamKind, bytes: &Bytes) -> Option<String> {
         let what = match stream_kind {
             StreamKind::Control => match decode_control(bytes) {
-                Some(Control::Membership(_) | Control::Later) | None => return None,
+                Some(Control::Membership(_) | Control::Express(_) | Control::Later) | None => {
+                    return None;
+                }
                 Some(Control::Hello(hello)) => {
                     let known = hello
                         .known
@@ -240,7 +243,13 @@ impl Net {
             DataHead::Trim { .. } => unreachable!("it is not told"),
             DataHead::Closed(_) => "closed flows".to_owned(),
             DataHead::Changes { .. } => "changes".to_owned(),
-            DataHead::Calls { role, .. } => format!("calls {role}"),
+            DataHead::Calls { role, .. } | DataHead::CallsWithTerms { role, .. } => {
+                format!("calls {role}")
+            }
+            DataHead::PartialAnswer { answer, .. } => format!("partial answer {answer:?}"),
+            DataHead::Copy { role, first, .. } => format!("copy of {role} from {first}"),
+            DataHead::CopiesDropped { role } => format!("dropped copies of {role}"),
+            DataHead::PassedOver { .. } => "passed over".to_owned(),
             DataHead::Answers(answer) => format!("answers {answer:?}"),
             DataHead::Watch { .. } => "watch".to_owned(),
             DataHead::Later => "something that a later version says".to_owned(),

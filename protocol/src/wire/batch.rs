@@ -9,11 +9,14 @@
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use rolecast_membership::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::api::headers::Headers;
+use crate::api::mode::SlowMembers;
 use crate::api::{CallId, FlowId};
-use crate::wire::varint;
+use crate::wire::terms::{BatchTerms, KEY_HASH_BYTES, TimeLeft, key_hash};
+use crate::wire::{DataHead, encode_head_with_terms, varint};
 
 /// The frame that carries the messages `first..=last` of a flow.
 #[derive(Clone, Copy, Debug)]
@@ -25,10 +28,12 @@ pub(crate) struct EncodedBatch<'a> {
 }
 
 /// What follows the known fields of a received frame's head.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Body<'a> {
     /// The encoded headers, not yet validated.
     pub(crate) headers: &'a [u8],
+    /// The encoded [terms](crate::wire::terms) behind them.
+    pub(crate) terms: &'a [u8],
     pub(crate) bytes: Bytes,
 }
 
@@ -49,10 +54,15 @@ pub struct Batch {
 }
 
 /// What most batches do without. Each list ends with the last message that has an entry.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Extras {
-    /// The messages' keys, which are never sent.
+    /// The messages' keys, at their origin.
     keys: Vec<Bytes>,
+    /// Their hashes, back to back, at a receiver.
+    key_hashes: Bytes,
+    /// Only for a request: when its sender stops waiting, by this node's clock, and whether it wants each subscription's answer.
+    deadline: Option<Time>,
+    wants_each: bool,
     headers: Option<Arc<[Headers]>>,
     /// The memory that the headers need.
     header_bytes: usize,
@@ -66,6 +76,7 @@ impl Extras {
                 keys,
                 header_bytes: headers.iter().map(header_cost_bytes).sum(),
                 headers: (!headers.is_empty()).then(|| headers.into()),
+                ..Extras::default()
             })
         })
     }
@@ -204,6 +215,89 @@ impl Batch {
         fits.then_some(Batch { extras, ..self })
     }
 
+    /// Sets what the sender of a request has asked for. Call it last.
+    pub(crate) fn requested(mut self, deadline: Option<Time>, wants_each: bool) -> Self {
+        let extras = Arc::make_mut(self.extras.get_or_insert_default());
+        extras.deadline = deadline;
+        extras.wants_each = wants_each;
+        self
+    }
+
+    /// When the sender of a request stops waiting, if it says so.
+    #[must_use]
+    #[inline]
+    pub fn deadline(&self) -> Option<Time> {
+        self.extras.as_ref()?.deadline
+    }
+
+    pub(crate) fn wants_each_answer(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.wants_each)
+    }
+
+    /// The head of the batch's frame in a flow with this policy, up to its first payload.
+    #[inline]
+    pub(crate) fn encode_head(&self, head: &DataHead, slow: SlowMembers, now: Time) -> Bytes {
+        let mut key_hashes = Vec::new();
+        if slow == SlowMembers::KeepLast {
+            key_hashes.extend(self.keys().iter().flat_map(|key| key_hash(key)));
+        }
+        let deadline = self.deadline();
+        let terms = BatchTerms {
+            slow: slow.into(),
+            time_left: deadline.map_or(TimeLeft(0), |at| TimeLeft::until(at, now)),
+            wants_each: self.wants_each_answer(),
+            key_hashes: &key_hashes,
+        };
+        let head = encode_head_with_terms(head, &self.encoded_headers(), &terms);
+        if self.head.is_empty() {
+            head
+        } else {
+            [&head[..], &self.head].concat().into()
+        }
+    }
+
+    /// Adds the terms that came from a peer. Call it last.
+    #[inline]
+    pub(crate) fn with_terms(self, terms: &BatchTerms<'_>, now: Time) -> Self {
+        if self.has_requests {
+            return self.requested(terms.time_left.deadline(now), terms.wants_each);
+        }
+        let bytes = (terms.key_hashes.len()).min(self.count as usize * KEY_HASH_BYTES);
+        self.with_key_hashes(Bytes::copy_from_slice(&terms.key_hashes[..bytes]))
+    }
+
+    #[inline]
+    fn with_key_hashes(mut self, key_hashes: Bytes) -> Self {
+        if !key_hashes.is_empty() {
+            Arc::make_mut(self.extras.get_or_insert_default()).key_hashes = key_hashes;
+        }
+        self
+    }
+
+    /// The key of the message at this index or, in a batch from a peer, its hash. It is empty if the message has none.
+    pub(crate) fn key_of(&self, index: usize) -> Bytes {
+        let hashes = self.extras.as_ref().map(|extras| &extras.key_hashes);
+        let hash = hashes.and_then(|all| all.chunks_exact(KEY_HASH_BYTES).nth(index));
+        match hash.filter(|hash| **hash != key_hash(&[])) {
+            Some(hash) => Bytes::copy_from_slice(hash),
+            None => self.keys().get(index).cloned().unwrap_or_default(),
+        }
+    }
+
+    /// Gives a part of `whole`, which begins at this index there, its keys.
+    pub(crate) fn with_keys_of(mut self, whole: &Batch, first: usize) -> Self {
+        let Some(extras) = &whole.extras else {
+            return self;
+        };
+        let end = first + self.count as usize;
+        let keys = extras.keys.get(first..end.min(extras.keys.len()));
+        if let Some(keys) = keys.filter(|keys| !keys.is_empty()) {
+            Arc::make_mut(self.extras.get_or_insert_default()).keys = keys.to_vec();
+        }
+        let offset = |index: usize| extras.key_hashes.len().min(index * KEY_HASH_BYTES);
+        self.with_key_hashes(extras.key_hashes.slice(offset(first)..offset(end)))
+    }
+
     /// The keys of the messages, in order; trailing messages without a key may have no entry.
     /// A batch that came from a peer has no keys.
     #[must_use]
@@ -321,19 +415,19 @@ impl Batch {
         rolecast_membership::invariant!(count < self.count, "a batch holds at least one message");
         let left = self.count - count;
         let asks = self.has_requests;
-        let keys = self.keys().get(count as usize..).unwrap_or_default();
         let headers = self.header_list().get(count as usize..).unwrap_or_default();
-        let extras = Extras::of(keys.to_vec(), headers.to_vec());
-        let mut messages = self.into_messages();
+        let extras = Extras::of(Vec::new(), headers.to_vec());
+        let mut messages = self.clone().into_messages();
         messages.by_ref().take(count as usize).for_each(drop);
-        Batch {
+        let rest = Batch {
             count: left,
             has_requests: asks,
             head: messages.head,
             body: messages.body,
             note: None,
             extras,
-        }
+        };
+        rest.with_keys_of(&self, count as usize)
     }
 
     /// The prefix and the body, which are sent one after the other.

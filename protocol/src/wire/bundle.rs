@@ -2,12 +2,15 @@
 //!
 //! The head says what they have in common. The body is a list of [`Entry`]s, without a count.
 
+use crate::wire::terms::{CallTerms, TimeLeft};
 use crate::wire::{DataHead, VARINT_BYTES_MAX, varint};
 
 /// One call or answer of a bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry<'a> {
     pub(crate) call: u64,
+    /// Set in a [`DataHead::CallsWithTerms`], whose calls are never urgent.
+    pub(crate) terms: Option<CallTerms>,
     /// Encoded, and not validated.
     pub(crate) headers: &'a [u8],
     pub(crate) payload: &'a [u8],
@@ -19,10 +22,21 @@ impl Entry<'_> {
         self.headers.len() + self.payload.len() <= SHORT_BYTES
     }
 
+    /// Leaves the terms out if a bundle with this head has none.
+    #[inline]
+    pub(crate) fn for_bundle(self, head: &DataHead) -> Self {
+        let terms = self.terms.filter(|_| head.has_terms());
+        Entry { terms, ..self }
+    }
+
     /// Appends it to the body of a bundle.
     #[inline]
     pub(crate) fn write(&self, body: &mut Vec<u8>) {
         varint::write(self.call, |byte| body.push(byte));
+        if let Some(terms) = self.terms {
+            varint::write(terms.time_left.0.into(), |byte| body.push(byte));
+            varint::write(terms.sticky_key.into(), |byte| body.push(byte));
+        }
         for part in [self.headers, self.payload] {
             varint::write(part.len() as u64, |byte| body.push(byte));
             body.extend_from_slice(part);
@@ -31,10 +45,13 @@ impl Entry<'_> {
 }
 
 /// The entries in the body of a bundle; an error ends them.
-pub(crate) fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, &'static str>> {
+pub(crate) fn entries(
+    mut body: &[u8],
+    has_terms: bool,
+) -> impl Iterator<Item = Result<Entry<'_>, &'static str>> {
     std::iter::from_fn(move || {
         let mut unread = Some(std::mem::take(&mut body)).filter(|unread| !unread.is_empty())?;
-        let Some(entry) = take_entry(&mut unread) else {
+        let Some(entry) = take_entry(&mut unread, has_terms) else {
             return Some(Err("a malformed bundle"));
         };
         body = unread;
@@ -43,14 +60,23 @@ pub(crate) fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Entry<'_>,
 }
 
 #[inline]
-fn take_entry<'a>(rest: &mut &'a [u8]) -> Option<Entry<'a>> {
+fn take_entry<'a>(rest: &mut &'a [u8], has_terms: bool) -> Option<Entry<'a>> {
     let call = varint::take(rest)?;
+    let mut terms = None;
+    if has_terms {
+        terms = Some(CallTerms {
+            time_left: TimeLeft(varint::take(rest)?.try_into().ok()?),
+            sticky_key: varint::take(rest)?.try_into().ok()?,
+            is_urgent: false,
+        });
+    }
     let mut take_part = || {
         let length = usize::try_from(varint::take(rest)?).ok()?;
         rest.split_off(..length)
     };
     Some(Entry {
         call,
+        terms,
         headers: take_part()?,
         payload: take_part()?,
     })
@@ -62,7 +88,8 @@ impl DataHead {
     pub(crate) fn bundles(&self, one: &DataHead) -> bool {
         match (self, one) {
             (
-                DataHead::Calls { role, wants_reply },
+                DataHead::Calls { role, wants_reply }
+                | DataHead::CallsWithTerms { role, wants_reply },
                 DataHead::Call {
                     role: its_role,
                     wants_reply: it_wants_reply,
@@ -74,9 +101,21 @@ impl DataHead {
         }
     }
 
+    /// Whether this is the head of a bundle whose entries have terms.
+    #[inline]
+    pub(crate) fn has_terms(&self) -> bool {
+        matches!(self, DataHead::CallsWithTerms { .. })
+    }
+
     /// The head of the bundle to which this call or answer belongs.
-    pub(crate) fn of_bundle(&self) -> Option<DataHead> {
+    pub(crate) fn of_bundle(&self, reads_terms: bool) -> Option<DataHead> {
         match self {
+            DataHead::Call {
+                role, wants_reply, ..
+            } if reads_terms => Some(DataHead::CallsWithTerms {
+                role: role.clone(),
+                wants_reply: *wants_reply,
+            }),
             DataHead::Call {
                 role, wants_reply, ..
             } => Some(DataHead::Calls {
@@ -96,7 +135,7 @@ pub(crate) const BUNDLE_BYTES_MAX: usize = 16 << 10;
 /// The transport copies frames of up to this length too.
 const SHORT_BYTES: usize = 1 << 10;
 
-const _: () = assert!(BUNDLE_BYTES_FULL + SHORT_BYTES + 3 * VARINT_BYTES_MAX <= BUNDLE_BYTES_MAX);
+const _: () = assert!(BUNDLE_BYTES_FULL + SHORT_BYTES + 5 * VARINT_BYTES_MAX <= BUNDLE_BYTES_MAX);
 
 #[cfg(test)]
 mod tests {
@@ -109,14 +148,16 @@ mod tests {
         #[test]
         fn entries_round_trip_and_a_cut_is_noticed(
             all in vec((any::<u64>(), vec(any::<u8>(), 0..4), vec(any::<u8>(), 0..200)), 1..5),
+            terms in any::<Option<(u32, u32)>>(),
         ) {
-            let written = all.iter().map(|(call, headers, payload)| Entry { call: *call, headers, payload });
+            let terms = terms.map(|(left, sticky_key)| CallTerms { time_left: TimeLeft(left), sticky_key, is_urgent: false });
+            let written = all.iter().map(|(call, headers, payload)| Entry { call: *call, terms, headers, payload });
             let mut body = Vec::new();
             written.clone().for_each(|entry| entry.write(&mut body));
-            prop_assert!(entries(&body).eq(written.map(Ok)));
+            prop_assert!(entries(&body, terms.is_some()).eq(written.map(Ok)));
             body.pop();
-            prop_assert_eq!(entries(&body).count(), all.len());
-            prop_assert!(entries(&body).last().is_some_and(|last| last.is_err()));
+            prop_assert_eq!(entries(&body, terms.is_some()).count(), all.len());
+            prop_assert!(entries(&body, terms.is_some()).last().is_some_and(|last| last.is_err()));
         }
     }
 }

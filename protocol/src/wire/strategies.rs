@@ -29,6 +29,10 @@ pub(crate) fn addr() -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], 7400))
 }
 
+fn role() -> rolecast_membership::RoleName {
+    "r".parse().expect("a role")
+}
+
 /// Mostly small, plausible numbers, and a few extreme ones.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0u64..6, 1 => Just(u64::MAX), 1 => Just(1 << 62), 1 => any::<u64>()]
@@ -200,10 +204,15 @@ pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
         1 => (0..4u32, 0..4u32).prop_map(closed).prop_map(DataHead::Closed),
         1 => any::<bool>().prop_map(|is_awaited| DataHead::Changes { is_awaited }),
         1 => any::<bool>().prop_map(|wants_reply| DataHead::Calls {
-            role: "r".parse().expect("a role"),
+            role: role(),
             wants_reply,
         }),
         1 => Just(DataHead::Answers(WireAnswer::Reply)),
+        1 => Just(DataHead::CallsWithTerms { role: role(), wants_reply: true }),
+        1 => number().prop_map(|call| DataHead::PartialAnswer { call, answer: WireAnswer::Reply }),
+        1 => (flow(), number(), 0..3_u32).prop_map(|(flow, first, count)| DataHead::Copy { role: role(), flow, first, count }),
+        1 => Just(DataHead::CopiesDropped { role: role() }),
+        1 => (any::<bool>(), number()).prop_map(|(is_named, ago_ms)| DataHead::PassedOver { role: is_named.then(role), ago_ms }),
         1 => number().prop_map(|call| DataHead::Watch { call }),
         3 => packed().prop_map(DataHead::Packed),
         1 => (0u16..3).prop_map(|kept| DataHead::Trim { kept }),
@@ -320,7 +329,10 @@ fn forwarded_claims() -> impl Strategy<Value = Vec<ForwardedClaim>> {
 /// A frame on the control stream, except those of the membership layer.
 pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
     prop_oneof![
-        10 => released_control(),
+        10 => released_control().boxed(),
+        1 => (proptest::collection::vec(node(), 0..4), epoch(), epoch(), number()).prop_map(|(hops, from, to, number)| {
+            Control::Express(crate::wire::Express { hops, from, to, number, frame: &[5, 4, 1, 1, b'r', 1] })
+        }),
         1 => (epoch(), 0..4_u32, 0..8_u64, any::<u64>()).prop_map(|(to, flow, first, last)| {
             let spans = vec![Span { first, last }];
             Control::Skips(Skips { to, flow: FlowId(flow), spans })

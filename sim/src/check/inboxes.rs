@@ -77,6 +77,7 @@ struct Inbox {
     cursors: BTreeMap<Stream, Cursor>,
     /// The incarnations of its node that have ended, and of which it was not told.
     untold: Vec<Epoch>,
+    has_stalled: bool,
 }
 
 /// How far one inbox has come in one stream.
@@ -134,6 +135,7 @@ impl Inboxes {
             sent_before,
             cursors: self.passed.iter().map(cursor).collect(),
             untold: Vec::new(),
+            has_stalled: false,
         };
         self.open.insert(id, inbox);
     }
@@ -141,9 +143,25 @@ impl Inboxes {
     /// An inbox closes; what it has left counts as taken.
     pub(crate) fn close(&mut self, id: InboxId) {
         self.open.remove(&id);
+        self.stop_waiting_for(id);
+    }
+
+    fn stop_waiting_for(&mut self, id: InboxId) {
         for untaken in self.untaken.values_mut().flatten() {
             untaken.waiting.retain(|waiting| *waiting != id);
         }
+    }
+
+    /// The node stops waiting for a slow inbox. What that gets from here on is checked by the simulation of programs.
+    pub(crate) fn stall(&mut self, id: InboxId) {
+        if let Some(inbox) = self.open.get_mut(&id) {
+            inbox.has_stalled = true;
+        }
+        self.stop_waiting_for(id);
+    }
+
+    pub(crate) fn has_stalled(&self, id: InboxId) -> bool {
+        self.open.get(&id).is_some_and(|inbox| inbox.has_stalled)
     }
 
     /// The node's incarnation with this epoch has ended.
@@ -217,7 +235,7 @@ impl Inboxes {
         let Some((arrival, parts)) = self.current.take() else {
             return Ok(false);
         };
-        let inboxes = self.open.iter_mut();
+        let inboxes = self.open.iter_mut().filter(|(_, inbox)| !inbox.has_stalled);
         for (id, inbox) in inboxes.filter(|(_, inbox)| matches(&inbox.name, &arrival.role)) {
             let own = parts.iter().filter(|(to, _)| to == id);
             let got = own.flat_map(|(_, part)| items_of(part)).collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -55,13 +55,18 @@ struct Spot {
     process: Process,
     /// Whether its node has started, and not left.
     runs: Arc<AtomicBool>,
+    entries: Arc<AtomicUsize>,
 }
 
-/// Notes whether a node runs.
-struct Running(Arc<AtomicBool>);
+/// Notes whether a node runs, and what its engine keeps for its program.
+struct Running(Arc<AtomicBool>, Arc<AtomicUsize>);
 
 impl Witness for Running {
-    fn saw(&mut self, _: &Engine, sight: Sight<'_>) {
+    fn saw(&mut self, engine: &Engine, sight: Sight<'_>) {
+        if matches!(sight, Sight::AtRest) {
+            self.1
+                .store(engine.entries_for_programs(), Ordering::Relaxed);
+        }
         let runs = !matches!(sight, Sight::Ended { .. });
         self.0.store(runs, Ordering::Relaxed);
     }
@@ -158,6 +163,15 @@ impl Sim {
     #[must_use]
     pub fn sent_by(&self, place: usize) -> BTreeMap<usize, u64> {
         self.0.network.sent_by(slot(place))
+    }
+
+    /// How many inboxes, buffers, untaken deliveries and calls the engine at a place has.
+    ///
+    /// For this crate's tests; not part of the interface for programs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn entries_for_programs(&self, place: usize) -> usize {
+        self.state().spot(place).entries.load(Ordering::Relaxed)
     }
 
     /// From here on, a node has only the seeds that the caller gives it.
@@ -448,7 +462,7 @@ impl Sim {
         spot.addr = Some(next.addr);
         spot.process = next.process.clone();
         spot.runs = Arc::default();
-        let witness = Box::new(Running(Arc::clone(&spot.runs)));
+        let witness = Box::new(Running(Arc::clone(&spot.runs), Arc::clone(&spot.entries)));
         Node::builder()
             .secret(&self.0.secret)
             .listen(next.addr)

@@ -497,6 +497,11 @@ impl ProcessWitness {
             let now = self.watch.now();
             self.watch.count(|statistics| statistics.note_down(now));
         }
+        if let Event::PassedOver { inbox, .. } = event
+            && let Some(role) = self.inboxes.get(inbox)
+        {
+            self.journal.pass_over(role);
+        }
         self.drained |= matches!(event, Event::Drained);
         self.observe(Observation::Told(event.clone()));
     }

@@ -335,6 +335,10 @@ impl World<'_> {
                 }
             }
             Event::Holders(_) => entry.forget_destinations(),
+            Event::Stalled(inbox) => {
+                entry.shared.inboxes.stall(*inbox);
+                self.report_taken(now, process)?;
+            }
             Event::Writable(flow) if flow.is_large() => {
                 let flow = *flow;
                 self.schedule.put(now, Happening::Feed { process, flow });

@@ -214,17 +214,16 @@ impl World<'_> {
         part: Delivery,
     ) -> Result<(), Violation> {
         let inboxes = &mut self.processes[process.0 as usize].shared.inboxes;
-        let position = inboxes.deliver(inbox, role, part.clone());
-        let Position {
-            seat,
-            origin,
-            flow,
-            upto,
-        } = position.map_err(|broken| self.violation(now, process, broken))?;
+        let (origin, flow) = flow_of(&part).expect("a part belongs to a flow");
+        let position =
+            (!inboxes.has_stalled(inbox)).then(|| inboxes.deliver(inbox, role, part.clone()));
+        let position = position
+            .transpose()
+            .map_err(|broken| self.violation(now, process, broken))?;
         let item = |ticket| Item {
             ticket: Some(ticket),
-            upto: Some((origin, flow, upto)),
-            ..Item::word(seat)
+            upto: position.map(|at| (at.origin, at.flow, at.upto)),
+            ..Item::word(position.map_or(inbox, |at| at.seat))
         };
         let app = &mut self.processes[process.0 as usize].app;
         let wake_at = match part {

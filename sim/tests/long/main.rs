@@ -1,4 +1,4 @@
-//! The simulations that take long: electors, queues and keepers on whole nodes, and the planted bugs.
+//! The simulations that take long: electors, queues, keepers and programs on whole nodes, and the planted bugs.
 
 mod canaries;
 mod electors;
@@ -6,6 +6,7 @@ mod kept;
 mod kept_jobs;
 mod kept_members;
 mod planted;
+mod programs;
 mod queues;
 mod quic;
 mod year;

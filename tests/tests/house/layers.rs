@@ -174,7 +174,8 @@ fn modules_in(path: &str, lib: &str) -> Vec<String> {
         .strip_prefix('{')
         .and_then(|list| list.split('}').next());
     let names: Vec<&str> = list.unwrap_or(first).split(", ").collect();
-    let exports = lib.split("\npub use ").skip(1);
+    let exports = lib.split("pub use ").skip(1);
+    let exports = exports.map(|export| export.trim_start_matches("crate::"));
     let exports = exports.filter(|export| {
         let export = export.split(';').next().unwrap_or_default();
         export
@@ -182,7 +183,8 @@ fn modules_in(path: &str, lib: &str) -> Vec<String> {
             .any(|word| names.contains(&word))
     });
     let modules = exports.filter_map(|export| Some(export.split_once("::")?.0));
-    let own = modules.filter(|module| !module.starts_with("rolecast_") && *module != "bytes");
+    let own = modules
+        .filter(|module| !module.starts_with("rolecast_") && !["bytes", "self"].contains(module));
     own.map(str::to_owned).collect()
 }
 

@@ -34,6 +34,7 @@ pub(super) struct Upload {
     core: Core,
     workers: Channel,
     pub(super) worker: NodeId,
+    worker_number: u16,
     pub(super) run: RunId,
     submission: u64,
     /// The number of the next chunk.
@@ -67,6 +68,7 @@ impl Upload {
             run,
             submission,
             is_conditional,
+            worker: worker_number,
             ..
         } = header;
         core.spawn(await_outcome(
@@ -82,6 +84,7 @@ impl Upload {
             core: core.clone(),
             workers,
             worker,
+            worker_number,
             run,
             submission,
             next: 0,
@@ -91,6 +94,13 @@ impl Upload {
             has_sent,
             join_sent,
             end,
+        }
+    }
+
+    pub(super) fn worker_id(&self) -> rolecast_queue::WorkerId {
+        rolecast_queue::WorkerId {
+            node: self.worker,
+            number: self.worker_number,
         }
     }
 

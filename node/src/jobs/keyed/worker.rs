@@ -1,4 +1,4 @@
-//! The keyed jobs of one worker: routes each client's requests to the job's [`Assembly`].
+//! The keyed jobs of one node's workers: routes each client's requests to the job's [`Assembly`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +22,7 @@ use crate::runtime::encode;
 /// How many ended keyed jobs are remembered, because requests of clients may still be in flight to them.
 const ENDED_MAX: usize = 1_024;
 
-/// A worker's state for keyed jobs.
+/// A crew's state for keyed jobs.
 pub(in crate::jobs) struct KeyedJobs {
     assemblies: Mutex<Assemblies>,
     sizer: Arc<ChunkSizer>,
@@ -75,7 +75,7 @@ impl WorkerState {
             let assembly = Arc::new(Assembly::new(
                 header.key.clone(),
                 header.run,
-                Arc::clone(&self.keyed.sizer),
+                Arc::clone(&self.crew.keyed.sizer),
             ));
             let key = header.key.clone();
             assemblies.by_key.insert(key, Arc::clone(&assembly));
@@ -229,7 +229,8 @@ impl WorkerState {
 
     fn assemblies(&self) -> MutexGuard<'_, Assemblies> {
         // A panic while the lock is held leaves lists that are still well-formed.
-        self.keyed
+        self.crew
+            .keyed
             .assemblies
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

@@ -3,6 +3,7 @@
 //! [`Request`] and [`Anycast`] are the public builders; both run as a `OneCall`.
 
 use std::future::{Future, IntoFuture};
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +34,17 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Defines the constructor and the options that [`Request`] and [`Anycast`] share. The argument is further documentation for `sticky`.
 macro_rules! call_options {
     ($(#[$sticky_example:meta])*) => {
-        pub(crate) fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
+        pub(crate) fn new(channel: &Channel, payload: Result<Bytes, NotSent>) -> Self {
             Self {
                 call: OneCall::new(channel, payload),
+                _lifetime: PhantomData,
             }
+        }
+
+        /// Lets a short call and its answer overtake the data that is queued for the holder, and earlier calls.
+        pub(crate) fn urgent(mut self, is_urgent: bool) -> Self {
+            self.call.is_urgent = is_urgent;
+            self
         }
 
         /// Sets how the holder is chosen, instead of the channel's [`Channel::pick`].
@@ -45,7 +53,7 @@ macro_rules! call_options {
             self
         }
 
-        /// Always chooses the same holder for the same key, as long as that node holds the role.
+        /// Always chooses the same holder for the same key, as long as that node holds the role, and the same one of its [subscriptions](crate::Node::subscribe).
         $(#[$sticky_example])*
         pub fn sticky(self, key: impl Into<Bytes>) -> Self {
             self.pick(Pick::Sticky(key.into()))
@@ -103,10 +111,12 @@ macro_rules! call_options {
 /// ```
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Request<'a> {
-    call: OneCall<'a>,
+    call: OneCall,
+    /// It borrows nothing, but released programs name its lifetime.
+    _lifetime: PhantomData<&'a Channel>,
 }
 
-impl<'a> Request<'a> {
+impl Request<'_> {
     call_options! {
         ///
         /// ```
@@ -237,10 +247,12 @@ impl<'a> IntoFuture for Request<'a> {
 /// ```
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Anycast<'a> {
-    call: OneCall<'a>,
+    call: OneCall,
+    /// It borrows nothing, but released programs name its lifetime.
+    _lifetime: PhantomData<&'a Channel>,
 }
 
-impl<'a> Anycast<'a> {
+impl Anycast<'_> {
     call_options! {}
 }
 
@@ -274,8 +286,8 @@ struct Answered {
 }
 
 /// What [`Request`] and [`Anycast`] have in common.
-struct OneCall<'a> {
-    channel: &'a Channel,
+struct OneCall {
+    channel: Channel,
     number: CallId,
     /// An error if the value could not be encoded.
     payload: Result<Bytes, NotSent>,
@@ -285,12 +297,13 @@ struct OneCall<'a> {
     timeout: Duration,
     /// Whether the call may be repeated at another holder after the first one died.
     idempotent: bool,
+    is_urgent: bool,
 }
 
-impl<'a> OneCall<'a> {
-    fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
+impl OneCall {
+    fn new(channel: &Channel, payload: Result<Bytes, NotSent>) -> Self {
         OneCall {
-            channel,
+            channel: channel.clone(),
             number: channel.shared.number_call(),
             payload,
             headers: Draft::EMPTY,
@@ -298,6 +311,7 @@ impl<'a> OneCall<'a> {
             node: None,
             timeout: DEFAULT_TIMEOUT,
             idempotent: false,
+            is_urgent: false,
         }
     }
 
@@ -334,7 +348,7 @@ impl<'a> OneCall<'a> {
         let call = call.map_err(|error| shared.explain(error.into()))?;
         let is_retiring = !shared.startable.retiring_from(&call.role.name).is_empty();
         if self.node.is_none() && is_retiring {
-            Box::pin(replace_retiring(self.channel, call.role, call.deadline)).await;
+            Box::pin(replace_retiring(&self.channel, call.role, call.deadline)).await;
         }
         let mut is_retry = false;
         let mut awaits_mesh = !shared.join_state.is_informed()
@@ -405,7 +419,7 @@ fn await_holder<'a>(
 
 /// A validated call.
 struct Call<'a> {
-    options: &'a OneCall<'a>,
+    options: &'a OneCall,
     shared: &'a Arc<Shared>,
     role: &'a Arc<Role>,
     kind: CallKind,
@@ -419,14 +433,11 @@ impl Call<'_> {
     async fn make(&self) -> Result<Answered, SendError> {
         let shared = self.shared;
         let bytes = self.bytes.len() + self.headers.encoded().len();
-        let room = match shared.try_reserve_call(bytes) {
-            Some(room) => room,
-            None => {
-                let room = Box::pin(shared.timeout_at(self.deadline, shared.reserve_call(bytes)));
-                room.await.unwrap_or(Err(NotSent::TimedOut))?
-            }
+        let at_once = shared.try_reserve_call(bytes);
+        let ended = match at_once.filter(|_| shared.call_line.is_empty()) {
+            Some(room) => self.submit(room)?,
+            None => Box::pin(self.submit_in_turn(bytes)).await?,
         };
-        let ended = self.submit(room)?;
         let cancel = CancelOnDrop(self);
         let ended = ended.await;
         std::mem::forget(cancel);
@@ -440,6 +451,20 @@ impl Call<'_> {
         }
     }
 
+    /// Waits for room behind the earlier calls, which may have the same sticky key.
+    async fn submit_in_turn(
+        &self,
+        bytes: usize,
+    ) -> Result<oneshot::Receiver<Result<CallResult, NotSent>>, NotSent> {
+        let shared = self.shared;
+        let submit = async {
+            let turn = shared.call_line.enter(|time| shared.pause(time)).await;
+            self.submit(turn.place().during(shared.reserve_call(bytes)).await?)
+        };
+        let submitted = shared.timeout_at(self.deadline, submit).await;
+        submitted.unwrap_or(Err(NotSent::TimedOut))
+    }
+
     /// The driver continues in `Driver::call`, and sends the result from `Driver::on_answered`.
     fn submit(
         &self,
@@ -448,6 +473,7 @@ impl Call<'_> {
         let (end, ended) = oneshot::channel();
         self.shared.submit(Command::Call {
             id: self.options.number,
+            is_urgent: self.options.is_urgent,
             target: self.options.target(self.role.name.clone())?,
             kind: self.kind,
             payload: Payload {

@@ -58,6 +58,7 @@ pub struct RequestAll<'a> {
     payload: Result<Bytes, NotSent>,
     headers: Draft,
     timeout: Duration,
+    wants_each: bool,
 }
 
 impl<'a> RequestAll<'a> {
@@ -67,6 +68,7 @@ impl<'a> RequestAll<'a> {
             payload,
             headers: Draft::EMPTY,
             timeout: DEFAULT_TIMEOUT,
+            wants_each: false,
         }
     }
 
@@ -75,6 +77,18 @@ impl<'a> RequestAll<'a> {
     /// Ends the stream of answers after this long instead of [`DEFAULT_TIMEOUT`].
     pub fn timeout(self, timeout: Duration) -> Self {
         RequestAll { timeout, ..self }
+    }
+
+    /// Asks for the answer of each [subscription](crate::Node::subscribe), so that a node may appear several times.
+    ///
+    /// By default a node answers once: with an error if any of its subscriptions has failed, and otherwise with the first reply.
+    /// A node whose subscriptions have not all answered in time appears once more, with the timeout.
+    /// Beyond 4,096 subscriptions, a node's last answer stands for the rest.
+    pub fn each_subscription(self) -> Self {
+        RequestAll {
+            wants_each: true,
+            ..self
+        }
     }
 
     async fn run(self) -> Result<Answers, SendError> {
@@ -94,16 +108,34 @@ impl<'a> RequestAll<'a> {
         };
         let (turn, deadline) = take_turn(shared, outbox, waits).await?;
         let deadline = deadline.expect("it has a timeout");
+        let bytes = payload.bytes.len();
+        let question = Question {
+            payload,
+            deadline,
+            wants_each: self.wants_each,
+        };
         if outbox.role.name.is_pattern() {
-            return pattern::request_all(self.channel, payload, deadline, turn).await;
+            let place = turn.place();
+            return place
+                .during(pattern::request_all(self.channel, question, turn))
+                .await;
         }
-        shared.check_payload(payload.bytes.len())?;
-        let room = reserve(shared, outbox, payload.bytes.len(), Some(deadline)).await?;
+        shared.check_payload(bytes)?;
+        let room = reserve(shared, outbox, bytes, Some(deadline));
+        let room = turn.place().during(room).await?;
         let permit = shared.begin_call()?;
-        let pending = PendingRequestAll::begin(shared, outbox, payload, deadline, room, permit)?;
+        let pending = PendingRequestAll::begin(shared, outbox, question, room, permit)?;
         drop(turn);
         pending.sent(shared, deadline).await
     }
+}
+
+/// What a request to all asks.
+#[derive(Clone)]
+pub(crate) struct Question {
+    pub(crate) payload: Payload,
+    pub(crate) deadline: Instant,
+    pub(crate) wants_each: bool,
 }
 
 /// A request to all holders of one role that the driver has not sent yet.
@@ -117,8 +149,7 @@ impl PendingRequestAll {
     pub(crate) fn begin(
         shared: &Arc<Shared>,
         outbox: &Arc<Outbox>,
-        payload: Payload,
-        deadline: Instant,
+        question: Question,
         room: SemaphorePermit<'_>,
         permit: CallPermit,
     ) -> Result<Self, NotSent> {
@@ -133,7 +164,7 @@ impl PendingRequestAll {
             },
             _permit: permit,
         };
-        outbox.push_request_all(shared, payload, deadline, slot, room)?;
+        outbox.push_request_all(shared, question, slot, room)?;
         Ok(PendingRequestAll {
             queue,
             holders,
@@ -202,7 +233,7 @@ impl Answer {
 
 /// The answers to a request to all holders, as they come; ends after the last holder's.
 ///
-/// Every holder that the request went to is named exactly once, with its reply or with the reason why there is none.
+/// Every holder that the request went to is named exactly once, with its reply or with the reason why there is none; see [`RequestAll::each_subscription`] for the exception.
 /// Dropping the stream before its end cancels the request: holders that still work on it are told.
 ///
 /// ```

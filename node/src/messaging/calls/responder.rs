@@ -4,6 +4,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_protocol::{CallId, Payload, Refusal, ReplyTo};
@@ -160,6 +161,18 @@ impl Responder {
     #[inline]
     pub fn is_cancelled(&self) -> bool {
         self.source.shared().cancelled_requests.contains(&self.to())
+            || self.time_left() == Some(Duration::ZERO)
+    }
+
+    /// The time until the request's deadline, for example as the timeout of a call that serves it.
+    ///
+    /// The sender gives up earlier by the time that the request spent on the network.
+    /// `None` if its timeout is longer than a month, or it runs release 0.1.3 or an earlier one.
+    #[doc(alias = "deadline")]
+    #[must_use]
+    #[inline]
+    pub fn time_left(&self) -> Option<Duration> {
+        self.source.time_left()
     }
 
     /// A receiver that fires when the request is cancelled or answered; `None` if the node is closed.

@@ -1,63 +1,116 @@
 //! The calls to a role that none of its subscriptions has begun.
 //!
-//! A subscription takes one only when its program asks for a message, so no call waits behind a busy one.
-//! A call wakes all that wait, because any of them may have stopped polling since.
+//! A subscription takes one only when its program asks for a message, and [`CallQueue`] says which.
+//! A call without a sticky key wakes all that wait, because any of them may have stopped polling since.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
-use rolecast_protocol::InboxId;
+use rolecast_membership::Time;
+use rolecast_protocol::{CallQueue, Delivery, InboxId};
 
-use super::Arrival;
+use super::arrival::Arrival;
 
-/// The engine bounds it like the calls in one inbox.
 #[derive(Default)]
 pub(crate) struct WaitingCalls(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    calls: VecDeque<Arrival>,
+    calls: CallQueue<Arrival>,
     /// The subscriptions that have found no call.
     idle: BTreeMap<InboxId, Waker>,
 }
 
+/// Whether calls with sticky keys wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyedCalls {
+    None,
+    Waiting,
+    /// They wait although another subscription has nothing to do.
+    WaitingBesideIdle,
+}
+
 impl WaitingCalls {
-    pub(crate) fn push(&self, call: Arrival) {
+    /// Appends a call. Returns the expired requests that waited for the same subscription.
+    pub(crate) fn push(&self, call: Arrival, now: Time) -> Vec<Arrival> {
+        let key = match call {
+            Arrival::Delivery(Delivery::Call { sticky_key, .. }) => sticky_key,
+            _ => None,
+        };
         let mut state = self.lock();
-        state.calls.push_back(call);
-        let idle = std::mem::take(&mut state.idle);
+        let Some(owner) = state.calls.push(key, call) else {
+            wake_all(state);
+            return Vec::new();
+        };
+        let expired = || state.calls.pop_stale(owner, |call| call.has_expired(now));
+        let expired = Vec::from_iter(std::iter::from_fn(expired));
+        let waker = state.idle.remove(&owner);
         drop(state);
-        idle.into_values().for_each(Waker::wake);
+        waker.into_iter().for_each(Waker::wake);
+        expired
     }
 
-    /// The oldest call. If there is none, the next one wakes this subscription.
-    pub(super) fn take(&self, subscription: InboxId, waker: &Waker) -> Option<Arrival> {
+    /// The oldest call for a subscription. If there is none, the next one wakes it.
+    pub(super) fn take(&self, subscription: InboxId, waker: &Waker) -> Result<Arrival, KeyedCalls> {
         let mut state = self.lock();
-        let call = state.calls.pop_front();
-        if call.is_none() {
-            let idle = state.idle.entry(subscription);
-            idle.and_modify(|known| known.clone_from(waker))
-                .or_insert_with(|| waker.clone());
+        if state.calls.release(subscription) {
+            wake_all(state);
+            state = self.lock();
         }
-        call
+        if let Some(call) = state.calls.take(subscription) {
+            return Ok(call);
+        }
+        let idle = state.idle.entry(subscription);
+        idle.and_modify(|known| known.clone_from(waker))
+            .or_insert_with(|| waker.clone());
+        Err(state.keyed())
     }
 
-    /// Forgets a subscription that has ended.
-    pub(crate) fn forget(&self, subscription: InboxId) {
-        self.lock().idle.remove(&subscription);
+    pub(crate) fn keyed(&self) -> KeyedCalls {
+        self.lock().keyed()
+    }
+
+    pub(crate) fn add(&self, subscription: InboxId) {
+        self.lock().calls.add(subscription);
+    }
+
+    /// Forgets a subscription that has ended. After the last one, returns the calls that none has begun.
+    pub(crate) fn remove(&self, subscription: InboxId) -> Vec<Arrival> {
+        let mut state = self.lock();
+        state.idle.remove(&subscription);
+        let unbegun = state.calls.remove(subscription);
+        if state.calls.has_keyed() {
+            wake_all(state);
+        }
+        unbegun
     }
 
     /// Takes calls out, so that no subscription begins them.
-    pub(crate) fn withdraw(&self, is_withdrawn: impl Fn(&Arrival) -> bool) -> VecDeque<Arrival> {
-        let mut state = self.lock();
-        let (withdrawn, rest) = state.calls.drain(..).partition(is_withdrawn);
-        state.calls = rest;
-        withdrawn
+    pub(crate) fn withdraw(&self, is_withdrawn: impl Fn(&Arrival) -> bool) -> Vec<Arrival> {
+        self.lock().calls.withdraw(is_withdrawn)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Both collections are well-formed at every point.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+impl State {
+    fn keyed(&self) -> KeyedCalls {
+        if !self.calls.has_keyed() {
+            KeyedCalls::None
+        } else if self.idle.is_empty() {
+            KeyedCalls::Waiting
+        } else {
+            KeyedCalls::WaitingBesideIdle
+        }
+    }
+}
+
+fn wake_all(mut state: MutexGuard<'_, State>) {
+    let idle = std::mem::take(&mut state.idle);
+    drop(state);
+    idle.into_values().for_each(Waker::wake);
 }

@@ -2,16 +2,18 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
-use rolecast_membership::{Epoch, NodeId, RoleName};
+use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_protocol::{CallId, FlowId, Headers, Origin, Seq};
 use serde::{Deserialize, Serialize};
 
 use crate::error::ReplyError;
 use crate::messaging::calls::responder::{Replying, Responder};
 use crate::messaging::headers::{NO_HEADERS, header_getter};
+use crate::messaging::inbox::reader::InUse;
 use crate::node::shared::Shared;
 
 /// A message, or a request, that came to a role.
@@ -50,6 +52,11 @@ pub(crate) struct Source {
     /// The headers of the messages from `first` on, up to the last one that has any.
     headers: Option<Arc<[Headers]>>,
     first: Seq,
+    /// When the sender of a request stops waiting, if it says so.
+    deadline: Option<Time>,
+    /// Whether the sender is told of a skip.
+    pub(crate) is_in_receipts: bool,
+    pub(super) in_use: Option<InUse>,
 }
 
 /// How a message was addressed, and under which number.
@@ -112,7 +119,20 @@ impl Source {
             role: role.clone(),
             headers: None,
             first: Seq(0),
+            deadline: None,
+            is_in_receipts: true,
+            in_use: None,
         }
+    }
+
+    #[inline]
+    pub(crate) fn with_deadline(self, deadline: Option<Time>) -> Self {
+        Source { deadline, ..self }
+    }
+
+    #[inline]
+    pub(crate) fn time_left(&self) -> Option<Duration> {
+        Some(self.deadline?.since(self.shared.clock.now()))
     }
 
     /// Adds the headers of the messages from `first` on.
@@ -241,6 +261,13 @@ impl Message {
             Some(responder) => responder.send_reply(payload),
             None => Err(ReplyError::NotARequest),
         }
+    }
+
+    /// As [`Responder::time_left`]; `None` for a message that is not a request.
+    #[doc(alias = "deadline")]
+    #[must_use]
+    pub fn time_left(&self) -> Option<Duration> {
+        self.responder.as_ref()?.time_left()
     }
 
     /// As [`Responder::is_cancelled`]; false for a message that is not a request.

@@ -40,11 +40,14 @@ impl<'a> Register<'a> {
     }
 
     /// Makes it the inbox of a subscription.
-    pub(super) fn shared(self) -> Self {
-        Register {
-            access: Access::Shared,
-            ..self
-        }
+    pub(super) fn with_access(self, access: Access) -> Self {
+        Register { access, ..self }
+    }
+
+    /// Refuses a pattern.
+    pub(super) fn exact(self) -> Self {
+        let role = self.role.and_then(|role| RoleName::exact(role.as_str()));
+        Register { role, ..self }
     }
 
     /// Asks every sender for up to this many of its last messages to the role, which come before its next ones.
@@ -129,7 +132,8 @@ impl<'a> Register<'a> {
         let core = self.node.core();
         let consensus = &self.node.shared().layers.consensus;
         let role = self.role?;
-        if role.is_pattern() && role.as_str().starts_with(INTERNAL_PREFIX) {
+        let is_observer = matches!(self.access, Access::Observing { .. });
+        if (role.is_pattern() || is_observer) && role.as_str().starts_with(INTERNAL_PREFIX) {
             return Err(RegisterError::InternalPattern);
         }
         consensus

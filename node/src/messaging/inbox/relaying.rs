@@ -12,8 +12,9 @@ use bytes::Bytes;
 use rolecast_protocol::{Delivery, Refusal, Seq, Ticket};
 use tokio::sync::oneshot;
 
+use super::Inbox;
+use super::arrival::{Arrival, refuse};
 use super::message::{Addressing, Message, Source};
-use super::{Arrival, Inbox, refuse};
 use crate::messaging::calls::responder::Responder;
 use crate::messaging::large::{LargeMessage, PayloadError};
 use crate::node::driver::command::Command;
@@ -40,6 +41,7 @@ impl Inbox {
     #[doc(hidden)]
     pub fn defer_acks(&mut self) {
         self.defers_acks = true;
+        self.reader.exempt();
     }
 
     /// The acknowledgement of the last item and of those before it, if one is due.
@@ -114,7 +116,8 @@ impl LargeMessage {
     pub fn skip_report(&self) -> SkipReport {
         let addressing = Addressing::ToAll(self.payload_flow);
         let source = &self.source;
-        let source = Source::new(source.shared(), source.origin(), addressing, source.role());
+        let mut source = Source::new(source.shared(), source.origin(), addressing, source.role());
+        source.is_in_receipts = self.source.is_in_receipts;
         SkipReport {
             source: Arc::new(source),
             seq: Seq(1),
@@ -145,7 +148,9 @@ impl SkipReport {
     /// Reports the skip.
     pub fn send(&self) {
         let flow = self.source.flow().expect("it is of a multicast");
-        (self.source.shared()).skip(self.source.origin(), flow, self.seq);
+        if self.source.is_in_receipts {
+            (self.source.shared()).skip(self.source.origin(), flow, self.seq);
+        }
     }
 }
 

@@ -10,25 +10,30 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_protocol::{Filter, Gap, Lagged};
+use rolecast_protocol::{Filter, Gap, Lagged, Refusal};
 use tokio::task::coop;
 
+use super::arrival::Arrival;
+use super::calls::KeyedCalls;
 use super::message::Message;
 use super::register::Register;
-use super::{Arrival, Inbox, InboxItem};
+use super::{Inbox, InboxItem};
 use crate::error::{ClosedReason, RegisterError};
 use crate::messaging::large::{LargeMessage, PayloadError};
 use crate::node::Node;
-use crate::node::layer::BoxFuture;
+use crate::node::driver::command::Command;
+use crate::node::layer::{Access, BoxFuture};
 
 /// The longest multicast that a subscription accepts, unless [`StartSubscription::bytes_max`] says otherwise.
 const BYTES_MAX: usize = 16 << 20;
+const OBSERVER_BUFFER_BYTES: usize = 16 << 20;
 
 impl Node {
     /// Subscribes to a role, or to a pattern such as `orders:*`. Any number of tasks can do that for the same name.
     ///
     /// Every subscription gets each multicast and each [request to all](crate::Channel::request_all).
     /// A request or a message to one holder goes to one subscription that is waiting for a message; patterns get none.
+    /// Those with the same [sticky key](crate::Request::sticky) go to the same subscription, one after the other.
     /// To the other nodes, this node is one holder for as long as it has any subscription.
     ///
     /// ```
@@ -51,8 +56,10 @@ impl Node {
     /// As [`Node::register`]. [`RegisterError::Held`] means that this node has an [`Inbox`] for the name, which does not share it.
     pub fn subscribe(&self, role: impl AsRef<str>) -> StartSubscription<'_> {
         StartSubscription {
-            register: Register::new(self, role.as_ref()).shared(),
+            register: Register::new(self, role.as_ref()),
             bytes_max: BYTES_MAX,
+            buffer_bytes: None,
+            is_observer: false,
         }
     }
 }
@@ -65,6 +72,8 @@ impl Node {
 pub struct StartSubscription<'a> {
     register: Register<'a>,
     bytes_max: usize,
+    buffer_bytes: Option<usize>,
+    is_observer: bool,
 }
 
 impl StartSubscription<'_> {
@@ -87,6 +96,70 @@ impl StartSubscription<'_> {
         self.bytes_max = bytes;
         self
     }
+
+    /// Skips multicasts while so many bytes are unread, instead of holding their senders back, and then reports a [`Loss`].
+    ///
+    /// Use it where one reader must not slow down the others, such as the task of a browser's connection.
+    /// Receipts say nothing about this subscription. Of a channel with [`KeepLast`](crate::SlowReceivers::KeepLast), it gets the last message of each key.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut ticks = node.subscribe("ticks").skip_when_behind(1_000).await?;
+    /// for _ in 0..2 {
+    ///     node.channel("ticks").publish(vec![0; 900]).await?.acked().await?;
+    /// }
+    /// assert!(matches!(ticks.next().await, Some(Ok(_))));
+    /// assert!(matches!(ticks.next().await, Some(Err(rolecast::Loss::Lagged(_)))));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn skip_when_behind(mut self, unread_bytes: usize) -> Self {
+        self.buffer_bytes = Some(unread_bytes);
+        self
+    }
+
+    /// Only watches the role's multicasts and ordered messages, as a debugger or an audit page would.
+    ///
+    /// An observer is no holder: it gets no requests, and changes no receipt and no error.
+    /// It sees what is [published](crate::Channel::publish) to nobody, but not a multicast that fails for lack of a holder.
+    /// It [skips](Self::skip_when_behind) when it is 16 MiB behind. What a sender had in flight when it died is lost without a report.
+    /// Senders of release 0.1.3 or an earlier one send it nothing.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut tap = node.subscribe("orders").observe().await?;
+    /// let receipt = node.channel("orders").publish("3 hats").await?;
+    /// assert_eq!(receipt.acked().await?.acknowledged, 0);
+    /// assert_eq!(tap.next().await.expect("the node runs")?.payload(), "3 hats");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn observe(mut self) -> Self {
+        self.is_observer = true;
+        self
+    }
+
+    /// Fails with [`RoleNameError::Star`](crate::RoleNameError::Star) if the name is a pattern; see [`Channel::exact`](crate::Channel::exact).
+    pub fn exact(mut self) -> Self {
+        self.register = self.register.exact();
+        self
+    }
+
+    fn access(&self) -> Access {
+        match self.buffer_bytes {
+            bytes if self.is_observer => Access::Observing {
+                buffer_bytes: bytes.unwrap_or(OBSERVER_BUFFER_BYTES),
+            },
+            Some(buffer_bytes) => Access::Skipping { buffer_bytes },
+            None => Access::Shared,
+        }
+    }
 }
 
 impl<'a> IntoFuture for StartSubscription<'a> {
@@ -95,9 +168,12 @@ impl<'a> IntoFuture for StartSubscription<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let mut inbox = self.register.await?;
+            let access = self.access();
+            let mut inbox = self.register.with_access(access).await?;
             // A skip has to be reported before the acknowledgement.
             inbox.defers_acks = self.bytes_max < inbox.shared.limits.payload_bytes_max;
+            inbox.tracks_use = true;
+            inbox.reader.gather_next(self.bytes_max);
             Ok(Subscription {
                 inbox,
                 bytes_max: self.bytes_max,
@@ -110,7 +186,7 @@ impl<'a> IntoFuture for StartSubscription<'a> {
 
 /// A stream of whole messages, and of reports that some are lost; see [`Node::subscribe`].
 ///
-/// Keep reading it: unread multicasts hold their senders back, and with them the other subscriptions.
+/// Keep reading it: unread multicasts hold their senders back, and with them the other subscriptions, unless it [skips](StartSubscription::skip_when_behind).
 /// When it is dropped, the receipts of its unread multicasts report that.
 /// The calls that it has not begun go to another subscription, or to another holder.
 #[must_use = "dropped, it ends"]
@@ -130,11 +206,11 @@ pub enum Loss {
     /// Messages will never arrive, because their sender failed or this node was declared down.
     #[error("{}", gap_text(.0))]
     Gap(Gap),
-    /// A sender has skipped messages because this node was slow; see [`SlowReceivers`](crate::SlowReceivers).
-    #[error("node {} skipped its messages {} to {}, because this node was too slow", .0.origin.node, .0.first.0, .0.last.0)]
+    /// Messages were skipped because this subscription was slow; see [`SlowReceivers`](crate::SlowReceivers) and [`StartSubscription::skip_when_behind`].
+    #[error("the messages {} to {} of node {} were skipped, because this subscription was too slow", .0.first.0, .0.last.0, .0.origin.node)]
     Lagged(Lagged),
-    /// A sender had declared this node down, and has sent messages without it meanwhile.
-    #[error("node {origin} sent messages while it could not reach this node")]
+    /// A sender has sent messages to the role without this subscription: it could not reach this node, or had no room for an observer.
+    #[error("node {origin} sent messages that could not reach this subscription")]
     PassedOver {
         /// The sender.
         origin: NodeId,
@@ -188,11 +264,17 @@ impl Subscription {
     fn poll_fairly(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         let budget = ready!(coop::poll_proceed(cx));
         loop {
-            let item = ready!(self.poll_item(cx));
-            if !matches!(&item, Some(Ok(message)) if message.is_cancelled()) {
-                budget.made_progress();
-                return Poll::Ready(item);
+            let mut item = ready!(self.poll_item(cx));
+            if let Some(Ok(message)) = &mut item
+                && let Some(responder) = &mut message.responder
+                && responder.is_cancelled()
+            {
+                // If this node's clock runs fast, the sender may still be waiting.
+                responder.refuse(Refusal::Busy);
+                continue;
             }
+            budget.made_progress();
+            return Poll::Ready(item);
         }
     }
 
@@ -218,7 +300,16 @@ impl Subscription {
 
     fn take_call(&mut self, cx: &Context<'_>) -> Option<Message> {
         loop {
-            let call = self.inbox.calls.as_ref()?.take(self.inbox.id, cx.waker())?;
+            let call = match self.inbox.calls.as_ref()?.take(self.inbox.id, cx.waker()) {
+                Ok(call) => call,
+                Err(KeyedCalls::None) => return None,
+                Err(KeyedCalls::Waiting | KeyedCalls::WaitingBesideIdle) => {
+                    // Those calls may be holding back others for this subscription. A closed node has none.
+                    let _ = self.inbox.shared.submit(Command::Review);
+                    return None;
+                }
+            };
+            self.inbox.reader.on_taking();
             if let Some(InboxItem::Message(message)) = self.inbox.open(call) {
                 return Some(message);
             }
@@ -240,14 +331,11 @@ impl Subscription {
                     self.large = Some(large);
                     continue;
                 }
-                Some(InboxItem::Started(started)) => {
-                    if !std::mem::take(&mut self.inbox.was_passed_over) {
-                        continue;
-                    }
-                    let origin = started.origin.node;
-                    Loss::PassedOver { origin }
-                }
-                Some(InboxItem::Gap(gap)) => Loss::Gap(gap),
+                Some(InboxItem::Started(_)) => continue,
+                Some(InboxItem::Gap(gap)) => match self.inbox.passed_over_by.take() {
+                    Some(origin) => Loss::PassedOver { origin },
+                    None => Loss::Gap(gap),
+                },
                 Some(InboxItem::Lagged(lagged)) => Loss::Lagged(lagged),
                 Some(InboxItem::Missed(positions)) => Loss::Missed(positions),
             };
@@ -284,6 +372,8 @@ impl Subscription {
             })
         {
             let role = self.item_role();
+            // A closed node counts nothing.
+            let _ = self.inbox.shared.submit(Command::CountSkip);
             tracing::warn!(%role, %origin, bytes_max = self.bytes_max, "a subscription skips a message that exceeds its limit");
         }
         Loss::Payload { origin, error }
@@ -298,12 +388,18 @@ impl Subscription {
             for arrival in &self.inbox.arrived {
                 if let Arrival::Large(later) = arrival.content() {
                     // Its result is taken in its turn.
-                    let _ = later.poll_whole(&self.inbox.shared, cx, bytes_max);
+                    let _ = later.poll_whole(
+                        &self.inbox.shared,
+                        cx,
+                        bytes_max,
+                        self.inbox.is_in_receipts,
+                    );
                 }
             }
             return Poll::Pending;
         }
         let large = self.large.take().expect("it was just found");
+        self.inbox.reader.gather_next(self.bytes_max);
         let origin = large.origin();
         Poll::Ready(large.into_whole().map_err(|error| self.lose(origin, error)))
     }

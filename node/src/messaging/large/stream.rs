@@ -18,7 +18,7 @@ use crate::error::{CutShort, NotSent, SendError};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, header_setters};
 use crate::messaging::multicast::receipt::Receipt;
-use crate::messaging::multicast::{Outbox, Waits, reserve, take_turn};
+use crate::messaging::multicast::{Outbox, Waits, reserve_for, take_turn};
 use crate::runtime::clock::deadline_in;
 
 /// A multicast whose payload is read while it is sent, to be awaited; see [`Channel::multicast_reader`] and [`Channel::multicast_stream`].
@@ -131,7 +131,7 @@ impl<'a> MulticastStream<'a> {
         MulticastStream { timeout, ..self }
     }
 
-    pub(crate) async fn run(mut self, waits_for_mesh: bool) -> Result<Receipt, SendError> {
+    pub(crate) async fn run(mut self, is_published: bool) -> Result<Receipt, SendError> {
         let outbox = match &self.channel.outbox {
             Ok(outbox) => Arc::clone(outbox),
             Err(error) => return Err(NotSent::from(error.clone()).into()),
@@ -139,7 +139,7 @@ impl<'a> MulticastStream<'a> {
         let headers = self.headers.get().map_err(NotSent::from)?.clone();
         let waits = Waits {
             timeout: self.timeout.or(self.channel.slow.deadline()),
-            for_mesh: waits_for_mesh,
+            for_mesh: is_published,
         };
         let (turn, reserve_deadline) = take_turn(&self.channel.shared, &outbox, waits).await?;
         let deadline = reserve_deadline.filter(|_| self.timeout.is_some());
@@ -149,8 +149,9 @@ impl<'a> MulticastStream<'a> {
             self.length,
             headers,
             reserve_deadline,
+            is_published,
         );
-        let (upload, receipt) = within(self.channel, reserve_deadline, begin)
+        let (upload, receipt) = within(self.channel, reserve_deadline, turn.place().during(begin))
             .await
             .unwrap_or(Err(NotSent::TimedOut))?;
         drop(turn);
@@ -184,10 +185,11 @@ async fn begin(
     length: Option<u64>,
     headers: Headers,
     deadline: Option<Instant>,
+    is_published: bool,
 ) -> Result<(Arc<Upload>, Receipt), NotSent> {
     let shared = &channel.shared;
     let permit = outbox.reserve_large(shared).await?;
-    let room = reserve(shared, outbox, 0, deadline).await?;
+    let room = reserve_for(shared, outbox, 0, deadline, is_published).await?;
     let upload = Arc::new(Upload::new(length, headers, permit));
     let mut receipt = outbox.push_large(shared, &upload, room)?;
     receipt.upload = Some(Arc::clone(&upload));

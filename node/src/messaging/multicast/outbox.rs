@@ -11,17 +11,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::{
-    BATCH_BYTES_FULL, Batch, BatchBuilder, FlowId, Headers, LARGE_OPEN_MAX, Mode, Payload,
-    SINGLE_BYTES_MIN, Seq, SlowMembers,
+    BATCH_BYTES_FULL, Batch, BatchBuilder, FlowId, Headers, LARGE_OPEN_MAX, Mode, SINGLE_BYTES_MIN,
+    Seq, SlowMembers,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
-use tokio::time::Instant;
 
 use super::opening::Stage;
 use super::receipt::Receipt;
 use super::sequence::Sequence;
 use crate::error::{ClosedReason, NotSent};
 use crate::messaging::calls::CallSlot;
+use crate::messaging::calls::request_all::Question;
 use crate::messaging::large::upload::{Announcement, Upload};
 use crate::messaging::role::Role;
 use crate::node::driver::command::Command;
@@ -67,8 +67,7 @@ pub(crate) enum Content {
 
 /// A request to all holders.
 pub(crate) struct QueuedRequestAll {
-    pub(crate) payload: Payload,
-    pub(crate) deadline: Instant,
+    pub(crate) question: Question,
     pub(crate) slot: CallSlot,
 }
 
@@ -230,16 +229,11 @@ impl Outbox {
     pub(crate) fn push_request_all(
         self: &Arc<Self>,
         shared: &Shared,
-        payload: Payload,
-        deadline: Instant,
+        question: Question,
         slot: CallSlot,
         room: SemaphorePermit<'_>,
     ) -> Result<Receipt, NotSent> {
-        let request = QueuedRequestAll {
-            payload,
-            deadline,
-            slot,
-        };
+        let request = QueuedRequestAll { question, slot };
         self.push_alone(shared, || Content::RequestAll(request), room)
     }
 

@@ -16,6 +16,7 @@ use super::{Outbox, Waits, check_key, reserve, take_turn};
 use crate::error::{ClosedReason, NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::calls::request_all::Answers;
 use crate::messaging::calls::request_all::PendingRequestAll;
+use crate::messaging::calls::request_all::Question;
 use crate::messaging::channel::Channel;
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
@@ -38,9 +39,11 @@ pub(crate) async fn multicast(
     let bytes = bytes + key.len() + payload.headers.encoded().len();
     let own = channel.outbox.as_ref();
     let own = own.map_err(|error| NotSent::from(error.clone()))?;
-    let (_turn, deadline) = take_turn(shared, own, waits).await?;
-    let outboxes = outboxes_with_room(channel, bytes, deadline).await?;
-    let reservations = reserve_all(channel, &outboxes, bytes, deadline).await?;
+    let (turn, deadline) = take_turn(shared, own, waits).await?;
+    let outboxes = outboxes_with_room(channel, bytes, deadline);
+    let outboxes = turn.place().during(outboxes).await?;
+    let reservations = reserve_all(channel, &outboxes, bytes, deadline);
+    let reservations = turn.place().during(reservations).await?;
     let mut receipts = Vec::with_capacity(reservations.len());
     for (outbox, room) in reservations {
         match outbox.push(shared, &payload.bytes, &key, &payload.headers, room) {
@@ -50,6 +53,7 @@ pub(crate) async fn multicast(
             Err(_) => return Err(Unknown::Closed(shared.closed_reason()).into()),
         }
     }
+    shared.note_unheard(&own.role);
     let first = receipts.remove(0);
     Ok(Receipt {
         others: (!receipts.is_empty()).then(|| receipts.into()),
@@ -60,10 +64,14 @@ pub(crate) async fn multicast(
 /// Asks all holders of all matching roles.
 pub(crate) async fn request_all(
     channel: &Channel,
-    payload: Payload,
-    deadline: Instant,
+    question: Question,
     turn: Turn<'_>,
 ) -> Result<Answers, SendError> {
+    let Question {
+        ref payload,
+        deadline,
+        ..
+    } = question;
     let shared = &channel.shared;
     shared.check_payload(payload.bytes.len())?;
     let outboxes = outboxes_with_room(channel, payload.bytes.len(), Some(deadline)).await?;
@@ -74,7 +82,7 @@ pub(crate) async fn request_all(
     }
     let mut pending = Vec::with_capacity(reservations.len());
     for ((outbox, room), permit) in reservations.into_iter().zip(permits) {
-        match PendingRequestAll::begin(shared, outbox, payload.clone(), deadline, room, permit) {
+        match PendingRequestAll::begin(shared, outbox, question.clone(), room, permit) {
             Ok(asked) => pending.push((outbox, asked)),
             Err(why) if pending.is_empty() => return Err(why.into()),
             // The others may have gone out before the node was closed.

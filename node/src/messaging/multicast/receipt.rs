@@ -71,6 +71,7 @@ impl Receipt {
             .outbox
             .as_ref()
             .expect("a role without a holder has a valid name");
+        channel.shared.note_unheard(&outbox.role);
         Ok(Receipt::new(&channel.shared, outbox.sequence(), Seq(0)))
     }
 
@@ -122,10 +123,14 @@ impl Receipt {
         std::iter::once(self).chain(others)
     }
 
-    /// How many holders the role has in this node's view.
+    /// How many holders the message is for. Until it has left this node's queue, that is the number of holders in its view.
     #[must_use]
     pub fn holders(&self) -> usize {
-        self.sequence.role.holders().unwrap_or(0)
+        if self.is_for_nobody() {
+            return 0;
+        }
+        let sent = self.sequence.settlement.holder_count(self.seq);
+        sent.or(self.sequence.role.holders()).unwrap_or(0)
     }
 
     /// Waits until every holder has taken the message, was lost, was evicted or got a later message instead, and reports which.
@@ -335,7 +340,7 @@ pub struct Outcome {
     pub evicted: Vec<NodeId>,
     /// The holders that lagged and got a later message with the same key instead ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)), which they were told.
     pub superseded: Vec<NodeId>,
-    /// The holders that serve programs over HTTP, and at which one of these was too slow for the message, or went without confirming it.
+    /// The holders at which a subscription, an inbox or an HTTP reader was too slow for the message, refused its length, or ended without it.
     pub skipped: Vec<NodeId>,
     /// Whether the message was not sent after all, because fewer nodes held the role when its turn came than the channel's [`k_safe`](crate::Channel::k_safe) asks for.
     pub refused: bool,
@@ -406,7 +411,7 @@ pub enum HolderOutcome {
     TooLarge,
     /// The message was given up, because too few holders had received it for the channel's [`k_safe`](crate::Channel::k_safe); this holder gets a gap, unless it had taken the message already.
     GivenUp,
-    /// The holder serves programs over HTTP, and one of these was too slow for the message, or went without confirming it.
+    /// One of the holder's subscriptions, inboxes or HTTP readers was too slow for the message, refused its length, or ended without it.
     Skipped,
 }
 

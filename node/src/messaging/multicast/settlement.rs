@@ -82,7 +82,7 @@ impl Settlement {
         last: Seq,
         version: u32,
         members: MemberCount,
-        nodes: impl FnOnce() -> Arc<[NodeId]>,
+        nodes: impl FnOnce() -> Addressees,
     ) {
         self.history().on_sent(first, last, version, members, nodes);
     }
@@ -284,6 +284,13 @@ impl Settlement {
         }
     }
 
+    /// How many holders message `seq` was for, once it is sent and while that is remembered.
+    pub(crate) fn holder_count(&self, seq: Seq) -> Option<usize> {
+        let history = self.history();
+        let nodes = history.nodes(seq).filter(|_| history.is_sent(seq))?;
+        Some(nodes.len())
+    }
+
     /// The members that message `seq` went to, if that is remembered.
     pub(crate) fn nodes(&self, seq: Seq) -> Option<Arc<[NodeId]>> {
         self.history().nodes(seq)
@@ -297,6 +304,25 @@ impl Settlement {
     fn history(&self) -> MutexGuard<'_, History> {
         // The lists are well-formed at every point.
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The holders that a message was for.
+#[derive(Debug, Default)]
+pub(crate) struct Addressees {
+    /// Those that it went to.
+    pub(crate) members: Arc<[NodeId]>,
+    /// Those that it did not go to, because they were evicted at the time.
+    pub(crate) evicted: Vec<NodeId>,
+}
+
+#[cfg(test)]
+impl FromIterator<NodeId> for Addressees {
+    fn from_iter<T: IntoIterator<Item = NodeId>>(members: T) -> Self {
+        Addressees {
+            members: members.into_iter().collect(),
+            evicted: Vec::new(),
+        }
     }
 }
 
@@ -362,7 +388,7 @@ mod tests {
         let node = |byte| NodeId::from_bytes([byte; 32]);
         let settlement = Settlement::default();
         let members = |all| MemberCount { all, others: all };
-        let nodes = |count: u8| (0..count).map(|number| node(7 - number)).collect();
+        let nodes = |count: u8| Addressees::from_iter((0..count).map(|number| node(7 - number)));
         let sent = |first, version, count: u8| {
             let last = Seq(first + 3);
             let first = Seq(first);
@@ -382,7 +408,7 @@ mod tests {
         ] {
             let outcome = MessageOutcome {
                 members: members(all.into()),
-                nodes: nodes(all),
+                nodes: nodes(all).members,
                 lost,
                 evicted: Vec::new(),
                 superseded: Vec::new(),
@@ -397,7 +423,8 @@ mod tests {
         let node = |byte| NodeId::from_bytes([byte; 32]);
         let settlement = Settlement::default();
         let members = MemberCount { all: 3, others: 2 };
-        settlement.sent(Seq(1), Seq(8), 1, members, || Arc::from([]));
+        let nodes = || Addressees::from_iter([6, 7, 8].map(node));
+        settlement.sent(Seq(1), Seq(8), 1, members, nodes);
         settlement.superseded(node(7), Seq(2), Seq(4));
         settlement.superseded(node(7), Seq(6), Seq(7));
         settlement.superseded(node(8), Seq(4), Seq(4));
@@ -426,8 +453,12 @@ mod tests {
         let node = |byte| NodeId::from_bytes([byte; 32]);
         let settlement = Settlement::default();
         let members = MemberCount { all: 1, others: 1 };
-        settlement.sent(Seq(1), Seq(1), 1, members, || Arc::from([node(1)]));
-        settlement.sent(Seq(2), Seq(2), 2, members, || Arc::from([node(2)]));
+        settlement.sent(Seq(1), Seq(1), 1, members, || {
+            Addressees::from_iter([node(1)])
+        });
+        settlement.sent(Seq(2), Seq(2), 2, members, || {
+            Addressees::from_iter([node(2)])
+        });
         settlement.lost(node(1), HolderOutcome::DeclaredDown, Seq(0), Seq(1));
         settlement.settle(Seq(1));
         settlement.stable(Seq(2));

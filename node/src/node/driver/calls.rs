@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 use rolecast_protocol::{
-    Answer as EngineAnswer, CallError, CallId, CallKind, CallTable, Engine, Headers, Origin,
-    Payload, Reach, ReplyError as EngineReplyError, ReplyTo, Target,
+    Answer as EngineAnswer, CallError, CallId, CallKind, CallOptions, CallTable, Engine, Headers,
+    Origin, Payload, Reach, ReplyError as EngineReplyError, ReplyTo, Target,
 };
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -118,7 +118,7 @@ impl Calls {
 impl Driver {
     pub(super) fn call(
         &mut self,
-        id: CallId,
+        options: CallOptions,
         target: Target,
         kind: CallKind,
         payload: Payload,
@@ -139,9 +139,9 @@ impl Driver {
         self.witnessed.saw(&self.engine, || Sight::Asks);
         let called = self
             .engine
-            .call_numbered(self.now, id, target, kind, payload, deadline);
+            .call_with(self.now, options, target, kind, payload, deadline);
         match called {
-            Ok(()) => {
+            Ok(id) => {
                 if let Some((target, payload)) = &shown {
                     let sight = || Sight::Calls {
                         call: id,

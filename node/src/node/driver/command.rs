@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rolecast_membership::{Description, Epoch, NodeId, RecordError, Revocation, RoleName};
 use rolecast_protocol::{
-    CallId, CallKind, Filter, InboxId, LastTaken, Payload, Refusal, ReplyTo, Target,
+    CallId, CallKind, CallOptions, Filter, InboxId, LastTaken, Payload, Refusal, ReplyTo, Target,
 };
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -81,6 +81,7 @@ pub(crate) enum Command {
     Call {
         /// Its number, which no other call of this node has.
         id: CallId,
+        is_urgent: bool,
         target: Target,
         kind: CallKind,
         payload: Payload,
@@ -142,8 +143,12 @@ pub(crate) enum Command {
     Sever { peer: NodeId },
     /// Refuse the requests that the program has not taken.
     RefuseWaiting,
-    /// A task of the node has finished its work for the shutdown.
-    CheckShutdown,
+    /// Something has changed that the driver looks at in every turn, such as the work that a shutdown waits for.
+    Review,
+    /// A message was published to nobody, or sent to a pattern.
+    Unheard { role: RoleName },
+    /// A subscription has skipped a message for its length.
+    CountSkip,
     /// Drain, leave and stop.
     Shutdown {
         reason: ClosedReason,
@@ -178,6 +183,7 @@ impl Driver {
         match command {
             Command::Call {
                 id,
+                is_urgent,
                 target,
                 kind,
                 payload,
@@ -185,7 +191,11 @@ impl Driver {
                 slot,
                 cost,
             } => {
-                self.call(id, target, kind, payload, deadline, slot);
+                let options = CallOptions {
+                    number: Some(id),
+                    is_urgent,
+                };
+                self.call(options, target, kind, payload, deadline, slot);
                 self.calls.taken_cost += cost;
             }
             Command::Reply(reply) => self.reply(reply),
@@ -267,8 +277,9 @@ impl Driver {
             #[cfg(feature = "simulation")]
             Command::Sever { peer } => self.sever(peer),
             Command::RefuseWaiting => self.refuse_waiting(),
-            // Every turn checks this.
-            Command::CheckShutdown => {}
+            Command::Review => {}
+            Command::Unheard { role } => self.engine.note_unheard(self.now, &role),
+            Command::CountSkip => self.counters.skips.increment(1),
             Command::Shutdown { reason, patience } => {
                 if !self
                     .shared

@@ -11,7 +11,7 @@ use crate::error::NotSent;
 use crate::messaging::large::upload::Announcement;
 use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::messaging::multicast::sequence::Sequence;
-use crate::messaging::multicast::settlement::MemberCount;
+use crate::messaging::multicast::settlement::{Addressees, MemberCount};
 use crate::messaging::multicast::{Content, Outbox, OutboxEntry, QueuedRequestAll};
 use crate::node::simulation::Sight;
 
@@ -231,7 +231,10 @@ impl Flow {
         };
         let last = self.skipped.to_outbox_seq(accepted.last);
         let version = engine.destination_version(id);
-        let nodes = || engine.destinations(id).into();
+        let nodes = || Addressees {
+            members: engine.destinations(id).into(),
+            evicted: engine.left_out(id),
+        };
         let settlement = &self.sequence.settlement;
         settlement.sent(first, last, version, members, nodes);
         let epoch = engine.identity().epoch;
@@ -411,6 +414,11 @@ impl Driver {
                 let awaited = flow.outbox.has_large_waiters();
                 let seq = flow.skipped.to_outbox_seq(accepted.last);
                 let to = flow.sequence.settlement.nodes(seq);
+                let members = self.engine.destinations(id);
+                let left_out = self.engine.left_out(id).into_iter();
+                for node in left_out.filter(|node| !members.contains(node)) {
+                    upload.evicted(node);
+                }
                 self.begin_upload(large, &upload, to.expect("it was just sent"));
                 if awaited {
                     self.engine.await_large(self.now, id);
@@ -437,20 +445,17 @@ impl Driver {
         cost: usize,
     ) -> Option<Content> {
         let flow = self.flows.flows.get_mut(&id)?;
-        let QueuedRequestAll {
-            payload,
-            deadline,
-            mut slot,
-        } = request;
+        let QueuedRequestAll { question, mut slot } = request;
         if slot.is_cancelled() {
             flow.skip(cost, 1);
             return None;
         }
-        let until = self.clock.time(deadline);
+        let until = self.clock.time(question.deadline);
+        let payload = question.payload.clone();
         self.witnessed.saw(&self.engine, || Sight::Asks);
         match self
             .engine
-            .request_all(self.now, id, payload.clone(), until)
+            .request_all_with(self.now, id, payload, until, question.wants_each)
         {
             Ok((call, accepted)) => {
                 flow.taken(id, cost, &accepted, &self.engine);
@@ -461,6 +466,7 @@ impl Driver {
                         deadline: until,
                     };
                     self.witnessed.saw(&self.engine, gathers);
+                    let payload = question.payload;
                     let batch =
                         Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);
                     let sight = || flow.accepted(id, &accepted, &batch);
@@ -472,11 +478,7 @@ impl Driver {
                 self.begin_call(call, slot);
             }
             Err(MulticastError::Full) => {
-                return Some(Content::RequestAll(QueuedRequestAll {
-                    payload,
-                    deadline,
-                    slot,
-                }));
+                return Some(Content::RequestAll(QueuedRequestAll { question, slot }));
             }
             Err(error) => {
                 flow.skip(cost, 1);

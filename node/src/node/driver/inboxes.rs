@@ -1,28 +1,34 @@
 //! From the engine into the inboxes of the application.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::task::{Context, Waker};
 
-use rolecast_membership::RoleName;
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName};
 use rolecast_protocol::{Delivery, Filter, InboxId, LagReason, LastTaken, Subscribed, TakeUpError};
 use tokio::sync::oneshot;
 
 use super::Driver;
 use super::large::DownloadKey;
 use crate::error::{ClosedReason, RegisterError};
-use crate::messaging::inbox::calls::WaitingCalls;
-use crate::messaging::inbox::{Announced, Arrival, Inbox, InboxQueue, refuse};
+use crate::messaging::inbox::Inbox;
+use crate::messaging::inbox::arrival::{Announced, Arrival, InboxQueue, refuse};
+use crate::messaging::inbox::calls::{KeyedCalls, WaitingCalls};
+use crate::messaging::inbox::reader::Reader;
 use crate::node::layer::Access;
 use crate::node::simulation::Sight;
 use crate::runtime::queue::Queue;
 
 /// Where deliveries go.
 pub(super) struct Inboxes {
-    queues: BTreeMap<InboxId, Arc<InboxQueue>>,
+    pub(super) queues: BTreeMap<InboxId, Arc<InboxQueue>>,
+    /// For the inboxes of the program's own roles.
+    pub(super) readers: BTreeMap<InboxId, Arc<Reader>>,
     /// The inbox for calls that each subscription shares with its siblings.
     subscriptions: BTreeMap<InboxId, InboxId>,
     shared_calls: BTreeMap<InboxId, SharedCalls>,
+    /// Those of them in which calls may be waiting for one of several subscriptions.
+    keyed: BTreeSet<InboxId>,
     /// The inbox for broadcasts, which the program need not open.
     everyone: InboxId,
     /// The callers that wait until the members have a version of this node's record, in ascending order.
@@ -38,6 +44,8 @@ impl Inboxes {
     pub(super) fn new(everyone: InboxId) -> Self {
         Inboxes {
             queues: BTreeMap::new(),
+            readers: BTreeMap::new(),
+            keyed: BTreeSet::new(),
             subscriptions: BTreeMap::new(),
             shared_calls: BTreeMap::new(),
             everyone,
@@ -55,11 +63,8 @@ impl Inboxes {
         }
     }
 
-    pub(super) fn on_passed_over(&self, inbox: InboxId) {
-        if let Some(queue) = self.queues.get(&inbox) {
-            // The subscription may have been dropped.
-            let _ = queue.push(Arrival::PassedOver);
-        }
+    pub(super) fn is_subscription(&self, inbox: InboxId) -> bool {
+        self.subscriptions.contains_key(&inbox)
     }
 
     /// Ends all inboxes; what was delivered may still be taken.
@@ -71,7 +76,7 @@ impl Inboxes {
         }
         for queue in std::mem::take(&mut self.queues).into_values() {
             // The inbox may have been dropped.
-            let _ = queue.push(Arrival::Closed(reason));
+            let _ = queue.push_past_seal(Arrival::Closed(reason));
             queue.close();
         }
     }
@@ -119,7 +124,7 @@ impl Driver {
             } => {
                 self.counters.messages_delivered.increment(1);
                 let download = self.downloads.announced(key(origin, large));
-                Arrival::Large(Announced {
+                let announced = Announced {
                     origin,
                     flow,
                     seq,
@@ -128,7 +133,9 @@ impl Driver {
                     headers,
                     download,
                     ticket,
-                })
+                };
+                self.gather_ahead(inbox, &announced);
+                Arrival::Large(announced)
             }
             other => {
                 self.count(&other);
@@ -141,14 +148,86 @@ impl Driver {
         };
         let left = match self.inboxes.queues.get(&inbox) {
             Some(queue) => queue.push(arrival),
-            None => match self.inboxes.shared_calls.get(&inbox) {
-                Some(calls) => return calls.waiting.push(arrival),
-                None => Err(arrival),
-            },
+            None if self.inboxes.shared_calls.contains_key(&inbox) => {
+                return self.queue_call(inbox, arrival);
+            }
+            None => Err(arrival),
         };
-        if let Err(arrival) = left {
+        if let Some(arrival) = left
+            .err()
+            .and_then(|left| self.on_not_accepted(inbox, left))
+        {
             refuse(&self.shared, arrival, inbox == self.inboxes.everyone);
         }
+    }
+
+    fn queue_call(&mut self, inbox: InboxId, call: Arrival) {
+        let calls = &self.inboxes.shared_calls[&inbox];
+        if matches!(
+            call,
+            Arrival::Delivery(Delivery::Call {
+                sticky_key: Some(_),
+                ..
+            })
+        ) {
+            self.inboxes.keyed.insert(inbox);
+        }
+        for expired in calls.waiting.push(call, self.now) {
+            if let Arrival::Delivery(Delivery::Call { ticket, .. }) = expired {
+                self.shared.consume(ticket);
+            }
+            refuse(&self.shared, expired, false);
+        }
+    }
+
+    /// Keeps the calls for a busy subscription from holding back those for an idle one. Returns whether the engine has further outputs.
+    #[inline]
+    pub(super) fn invite_calls(&mut self) -> bool {
+        let Inboxes {
+            keyed,
+            shared_calls,
+            ..
+        } = &mut self.inboxes;
+        if keyed.is_empty() {
+            return false;
+        }
+        keyed.retain(|inbox| {
+            let state = shared_calls.get(inbox).map(|calls| calls.waiting.keyed());
+            if state == Some(KeyedCalls::WaitingBesideIdle) {
+                self.engine.invite_calls(self.now, *inbox);
+            }
+            state.is_some_and(|state| state != KeyedCalls::None)
+        });
+        self.engine.outputs_waiting() > 0
+    }
+
+    /// A payload that is too long, or whose length is unknown, waits for its subscription.
+    fn gather_ahead(&self, inbox: InboxId, announced: &Announced) {
+        let reader = self.inboxes.readers.get(&inbox);
+        if let Some(bytes_max) = reader.and_then(|reader| reader.begin_gathering())
+            && announced.length.is_some_and(|length| length <= bytes_max)
+        {
+            let cx = Context::from_waker(Waker::noop());
+            let _ = announced.poll_whole(&self.shared, &cx, bytes_max, false);
+        }
+    }
+
+    pub(super) fn on_passed_over(&mut self, inbox: InboxId, origin: NodeId) {
+        if let Some(queue) = self.inboxes.queues.get(&inbox) {
+            self.counters.gaps.increment(1);
+            let role = self.engine.role_of_inbox(inbox).map(RoleName::as_str);
+            tracing::warn!(role, %origin, "a sender has sent messages that could not reach an inbox");
+            let is_same = |last: &Arrival| matches!(last, Arrival::PassedOver(_));
+            queue.push_once(Arrival::PassedOver(origin), is_same);
+        }
+    }
+
+    pub(super) fn on_stalled(&self, inbox: InboxId) {
+        let role = self.engine.role_of_inbox(inbox).map(RoleName::as_str);
+        tracing::warn!(
+            role,
+            "an inbox is not being read, so this node goes on without it"
+        );
     }
 
     fn count(&mut self, delivery: &Delivery) {
@@ -172,10 +251,8 @@ impl Driver {
                 tracing::debug!(?lagged, "some messages were superseded by later ones");
             }
             Delivery::Lagged(lagged) => {
-                tracing::warn!(
-                    ?lagged,
-                    "a sender went on without this node, which was too slow"
-                );
+                self.counters.skips.increment(1);
+                tracing::warn!(?lagged, "an inbox was too slow, and has skipped messages");
             }
             Delivery::Started(started) => {
                 tracing::debug!(?started, "an inbox begins in the middle of a flow");
@@ -215,7 +292,13 @@ impl Driver {
         self.witnessed.saw(&self.engine, || Sight::Asks);
         let opened = match access {
             Access::Exclusive => self.take_up(&role, replay, &filter),
-            Access::Shared => self.subscribe(&role, &filter),
+            Access::Shared | Access::Skipping { .. } => {
+                self.subscribe(&role, &role, &filter, access)
+            }
+            Access::Observing { .. } => match role.observers() {
+                Ok(registered) => self.subscribe(&role, &registered, &filter, access),
+                Err(error) => return drop(done.send(Err(error.into()))),
+            },
         };
         let result = match opened {
             Ok(inbox) => Ok(inbox.filtered(filter)),
@@ -249,46 +332,60 @@ impl Driver {
             filter,
         };
         self.witnessed.saw(&self.engine, sight);
+        self.work.on_registered(inbox, role);
         Ok(self.open_inbox(inbox, role))
     }
 
-    fn subscribe(&mut self, role: &RoleName, filter: &Filter) -> Result<Inbox, TakeUpError> {
+    fn subscribe(
+        &mut self,
+        role: &RoleName,
+        registered: &RoleName,
+        filter: &Filter,
+        access: Access,
+    ) -> Result<Inbox, TakeUpError> {
+        let buffer_bytes = access.buffer_bytes();
         let Subscribed { inbox, calls } =
-            self.engine
-                .subscribe(self.now, role.clone(), filter.clone())?;
-        tracing::debug!(%role, "began a subscription");
+            (self.engine).subscribe(self.now, registered.clone(), filter.clone(), buffer_bytes)?;
+        tracing::debug!(role = %registered, "began a subscription");
         self.inboxes.subscriptions.insert(inbox, calls);
-        self.work.on_registered(calls, role);
+        self.work.on_registered(inbox, registered);
+        self.work.on_registered(calls, registered);
         let shared = self.inboxes.shared_calls.entry(calls);
         let shared = shared.or_insert_with(|| SharedCalls {
             waiting: Arc::default(),
             subscriptions: 0,
         });
         shared.subscriptions += 1;
+        shared.waiting.add(inbox);
         let waiting = Arc::clone(&shared.waiting);
-        Ok(self.open_inbox(inbox, role).sharing(waiting))
+        Ok(self
+            .open_inbox(inbox, role)
+            .sharing(waiting, buffer_bytes.is_none()))
     }
 
     fn open_inbox(&mut self, id: InboxId, role: &RoleName) -> Inbox {
         let queue = Arc::new(Queue::new());
         self.inboxes.queues.insert(id, Arc::clone(&queue));
-        self.work.on_registered(id, role);
-        Inbox::new(Arc::clone(&self.shared), id, role.clone(), queue)
+        let inbox = Inbox::new(Arc::clone(&self.shared), id, role.clone(), queue);
+        if !role.as_str().starts_with(INTERNAL_PREFIX) {
+            self.inboxes.readers.insert(id, Arc::clone(inbox.reader()));
+        }
+        inbox
     }
 
     /// Ends a subscription. With the last one, the calls that none has begun go back to their senders.
     fn unsubscribe(&mut self, inbox: InboxId, calls: InboxId, last_taken: Option<LastTaken>) {
         self.engine.unsubscribe(self.now, inbox, last_taken);
-        let Entry::Occupied(mut shared) = self.inboxes.shared_calls.entry(calls) else {
+        let Some(shared) = self.inboxes.shared_calls.get_mut(&calls) else {
             return;
         };
-        shared.get().waiting.forget(inbox);
-        shared.get_mut().subscriptions -= 1;
-        if shared.get().subscriptions == 0 {
-            let unbegun = shared.remove().waiting.withdraw(|_| true);
+        let unbegun = shared.waiting.remove(inbox);
+        shared.subscriptions -= 1;
+        if shared.subscriptions == 0 {
+            self.inboxes.shared_calls.remove(&calls);
             self.work.on_unregistered(calls);
-            unbegun.into_iter().for_each(|call| self.hand_back(call));
         }
+        unbegun.into_iter().for_each(|call| self.hand_back(call));
     }
 
     /// Leaves the one-way messages of other nodes that no subscription has taken to other holders, because this node stops.
@@ -330,15 +427,17 @@ impl Driver {
             if inbox != self.inboxes.everyone {
                 self.downloads.close(inbox);
                 self.work.on_unregistered(inbox);
+                self.inboxes.readers.remove(&inbox);
+                let is_held = self.sealed.remove(inbox);
                 if let Some(calls) = self.inboxes.subscriptions.remove(&inbox) {
                     self.unsubscribe(inbox, calls, last_taken);
-                } else {
+                } else if is_held {
                     self.witnessed.saw(&self.engine, || Sight::Drops { inbox });
                     self.engine.drop_role(self.now, inbox);
                 }
             }
             // A dropped inbox is closed already.
-            let _ = queue.push(Arrival::Closed(ClosedReason::Unregistered));
+            let _ = queue.push_past_seal(Arrival::Closed(ClosedReason::Unregistered));
             queue.close();
         }
         if let Some(done) = done {

@@ -158,6 +158,11 @@ impl Driver {
 
     /// Refreshes the holders of a role, of its scoped roles and of the patterns that match it, as far as these are in use.
     pub(super) fn on_holders(&mut self, role: &RoleName) {
+        if let Some(observed) = role.observed() {
+            for role in self.shared.roles_in_use(&observed) {
+                self.refresh_holders(&role);
+            }
+        }
         if *role == RoleName::everyone() {
             let holders = self.engine.holder_count(role);
             self.counters.members.set(holders as f64);
@@ -237,6 +242,8 @@ impl Driver {
         let holders = self.engine.registrations(&role.name).into_iter();
         let retiring = self.shared.startable.retiring_from(&role.name);
         let holders = holders.filter(|holder| !retiring.contains(&holder.node));
+        let is_observed = self.engine.is_observed(&role.name);
+        role.is_observed.store(is_observed, Ordering::Release);
         role.set_holders(holders.map(entry).collect());
     }
 

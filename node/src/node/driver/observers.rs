@@ -29,6 +29,8 @@ pub(crate) struct Counters {
     pub(crate) full: Counter,
     /// Gaps put into inboxes.
     pub(crate) gaps: Counter,
+    /// Reports that a slow inbox has skipped messages, and messages that a subscription has skipped for their length.
+    pub(crate) skips: Counter,
     /// Links open.
     pub(crate) links: Gauge,
     /// Dials that failed.
@@ -82,6 +84,10 @@ impl Counters {
                 "Batches that waited for the slowest holder.",
             ),
             gaps: counter("rolecast_gaps_total", "Gaps put into inboxes."),
+            skips: counter(
+                "rolecast_skips_total",
+                "Times that an inbox has skipped messages, because it was too slow or one was too long.",
+            ),
             links: gauge("rolecast_links", "Open links."),
             dials_failed: counter("rolecast_dials_failed_total", "Dials that failed."),
             refused: counter(

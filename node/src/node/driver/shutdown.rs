@@ -1,9 +1,10 @@
 //! How a node shuts down.
 //!
 //! 1. The program answers the requests that it has taken, while other requests go to other holders.
-//! 2. The contents of the outboxes are handed to the engine.
-//! 3. The engine waits for their acknowledgements.
-//! 4. The node announces that it leaves, and closes its links.
+//! 2. The program works off the multicasts in its inboxes.
+//! 3. The contents of the outboxes are handed to the engine.
+//! 4. The engine waits for their acknowledgements.
+//! 5. The node announces that it leaves, and closes its links.
 //!
 //! When the shutdown's timeout expires, the driver skips to the last step.
 
@@ -15,6 +16,7 @@ use tokio::time::timeout;
 
 use super::Driver;
 use super::command::Command;
+use super::finishing::Sealed;
 use super::mesh::IncarnationWatches;
 use super::opening::Blocked;
 use crate::error::ClosedReason;
@@ -23,6 +25,9 @@ use crate::node::simulation::Sight;
 
 /// How long a shutdown waits for the epoch to be written to disk.
 const EPOCH_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How much of a shutdown's time its readers leave for the acknowledgements, unless that is more than half.
+const DRAINS_WITHIN: Duration = Duration::from_secs(1);
 
 /// Added to two round trips, because the announcement is not sent at once and peers may be busy.
 const ANNOUNCE_MARGIN: Duration = Duration::from_millis(10);
@@ -43,6 +48,12 @@ pub(super) enum Phase {
         /// Whether the requests that the program had not taken are refused.
         refused: bool,
     },
+    /// The program works off its inboxes, and may still send.
+    Finishing {
+        reason: ClosedReason,
+        until: Time,
+        since: Time,
+    },
     /// The outboxes and the queued replies are handed to the engine, until this time at the latest.
     Emptying { reason: ClosedReason, until: Time },
     /// What was sent is being acknowledged, until this time at the latest.
@@ -57,6 +68,7 @@ impl Phase {
         match self {
             Phase::Running => None,
             Phase::Answering { reason, .. }
+            | Phase::Finishing { reason, .. }
             | Phase::Emptying { reason, .. }
             | Phase::Draining { reason, .. }
             | Phase::Over(reason) => Some(reason),
@@ -67,11 +79,17 @@ impl Phase {
     fn until(&mut self) -> Option<&mut Time> {
         match self {
             Phase::Answering { until, .. }
+            | Phase::Finishing { until, .. }
             | Phase::Emptying { until, .. }
             | Phase::Draining { until, .. } => Some(until),
             Phase::Running | Phase::Over(_) => None,
         }
     }
+}
+
+fn finishing_ends_at(since: Time, until: Time) -> Time {
+    let left = until.since(since);
+    since + left.saturating_sub(DRAINS_WITHIN.min(left / 2))
 }
 
 impl Driver {
@@ -143,6 +161,7 @@ impl Driver {
     pub(super) fn next_step(&self) -> Option<Time> {
         match self.phase {
             Phase::Answering { until, known, .. } if known > self.now => Some(until.min(known)),
+            Phase::Finishing { until, since, .. } => Some(finishing_ends_at(since, until)),
             _ => self.deadline(),
         }
     }
@@ -161,11 +180,29 @@ impl Driver {
             && answered
             && self.shared.is_shutdown_unblocked()
         {
+            let since = self.now;
+            self.phase = Phase::Finishing {
+                reason,
+                until,
+                since,
+            };
+            self.seal_inboxes();
+        }
+        if let Phase::Finishing {
+            reason,
+            until,
+            since,
+        } = self.phase
+            && (self.have_readers_finished() || finishing_ends_at(since, until) <= self.now)
+        {
             self.phase = Phase::Emptying { reason, until };
             for outbox in self.shared.refuse_multicasts(reason) {
                 self.send_outbox(&outbox);
             }
             self.carry_out();
+        }
+        if matches!(self.phase, Phase::Emptying { .. } | Phase::Draining { .. }) {
+            self.give_up_withholding_roles();
         }
         if let Phase::Emptying { reason, until } = self.phase
             && self.flows.is_empty()
@@ -217,6 +254,7 @@ impl Driver {
     pub(super) fn close_everything(&mut self, reason: ClosedReason) {
         self.refuse_everything(reason);
         self.shared.close();
+        self.sealed = Sealed::default();
         self.inboxes.close(reason);
         self.downloads.close_all();
         for queue in std::mem::take(&mut self.watchers) {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use rolecast_membership::NodeId;
+use rolecast_queue::WorkerId;
 use rolecast_quorum::LogIndex;
 
 use super::QueryId;
@@ -88,12 +89,17 @@ impl Roster {
 
 impl LeaderState {
     /// The nodes that have a worker for a consumer.
-    pub(super) fn workers_of(&self, consumer: &ConsumerId) -> Vec<NodeId> {
+    pub(super) fn workers_of(&self, consumer: &ConsumerId) -> Vec<WorkerId> {
         let nodes = self
             .rosters
             .get(consumer)
             .and_then(|roster| roster.nodes.as_ref());
-        nodes.into_iter().flatten().copied().collect()
+        nodes
+            .into_iter()
+            .flatten()
+            .copied()
+            .map(WorkerId::from)
+            .collect()
     }
 }
 

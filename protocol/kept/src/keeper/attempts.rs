@@ -13,7 +13,7 @@ use rand::RngExt as _;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::{
     AttemptId, Decision, Fence, LISTED_ERROR_BYTES_MAX, Life, Outcome, Restriction, RetryPolicy,
-    truncate,
+    WorkerId, truncate,
 };
 use rolecast_quorum::SEATS_MAX;
 
@@ -54,7 +54,7 @@ pub struct Delivery {
 #[derive(Clone, Debug)]
 pub enum AttemptEvent {
     /// It is being sent to this worker.
-    Assigned(NodeId),
+    Assigned(WorkerId),
     /// That worker has not begun it, and the driver looks for another one.
     Unassigned,
     /// It is over.
@@ -268,7 +268,7 @@ impl Leader<'_> {
         };
         for position in scheduler.positions_where(Stage::is_running) {
             if let Some(Stage::Running(attempt, worker)) = scheduler.stage_of(position) {
-                self.order(id, Order::Cancel(attempt, worker));
+                self.order(id, Order::Cancel(attempt, worker.node));
             }
         }
         self.order(id, Order::Retire);
@@ -435,7 +435,7 @@ impl Leader<'_> {
         if let Stage::Running(attempt, worker) = selected.stage
             && selected.is_cancelled
         {
-            self.order(id, Order::Cancel(attempt, worker));
+            self.order(id, Order::Cancel(attempt, worker.node));
         }
     }
 
@@ -469,6 +469,7 @@ impl Leader<'_> {
             AttemptEvent::Assigned(worker) => {
                 let selected = scheduler.get_mut(position).expect("it has a stage");
                 selected.stage = Stage::Running(attempt, worker);
+                let worker = worker.node;
                 if selected.is_cancelled {
                     self.order(turn.id, Order::Cancel(attempt, worker));
                 }
@@ -501,7 +502,7 @@ impl Leader<'_> {
             return false;
         };
         let fetched = Fetched { position, message };
-        let stage = Stage::Running(attempt, worker);
+        let stage = Stage::Running(attempt, worker.into());
         scheduler.admit(turn, &self.store.state, &fetched, stage);
         true
     }
@@ -560,6 +561,7 @@ impl Leader<'_> {
         if selected.is_rewound && !is_returned {
             return scheduler.release(turn, state, position);
         }
+        let worker = worker.map(NodeId::from);
         selected.stage = Stage::Ending { worker };
         let workers = self.state.workers_of(turn.id);
         let decision = life.on_outcome(outcome, &workers, self.rng.random());

@@ -84,9 +84,12 @@ impl Facts<'_> {
     pub(super) fn lane(&self, position: u64) -> Lane {
         let restriction = self.restrictions.get(&position).cloned();
         let setback = self.consumer.setbacks.get(&position);
+        let is_suspect = setback.is_some_and(|setback| setback.is_suspect);
         Lane {
             restriction: restriction.unwrap_or_else(|| Restriction {
-                is_suspect: setback.is_some_and(|setback| setback.is_suspect),
+                is_suspect,
+                // Only the former leader knew whether that was its first death.
+                is_isolated: is_suspect,
                 ..Restriction::default()
             }),
             priority: Reverse(self.role.tags(position).priority),

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rolecast_membership::NodeId;
-use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction};
+use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, WorkerId};
 
 use super::index::{Facts, Index, Lane, Pause};
 use super::leading::message_id;
@@ -102,7 +102,7 @@ pub(super) enum Stage {
     Beginning,
     /// The driver looks for a worker.
     Offered(AttemptId),
-    Running(AttemptId, NodeId),
+    Running(AttemptId, WorkerId),
     /// The end of its attempt waits for the commit.
     Ending {
         worker: Option<NodeId>,
@@ -397,7 +397,7 @@ impl Scheduler {
         match (self.stage_of(position), facts.pause(position)) {
             (
                 Some(
-                    Stage::Running(_, worker)
+                    Stage::Running(_, WorkerId { node: worker, .. })
                     | Stage::Ending {
                         worker: Some(worker),
                     },

@@ -157,7 +157,7 @@ fn a_store_of_release_0_1_3_opens_whole() {
             assert_eq!(Vec::from_iter(numbers), expected);
             for attempt in attempts {
                 let done = AttemptEvent::Ended(rolecast_queue::Outcome::Done("".into()));
-                for event in [AttemptEvent::Assigned(CLIENT), done] {
+                for event in [AttemptEvent::Assigned(CLIENT.into()), done] {
                     cluster.give(leader, Input::Attempt(jobs.clone(), attempt, event));
                 }
             }

@@ -88,7 +88,7 @@ impl Cluster {
     }
 
     fn end(&mut self, delivery: &Delivery, outcome: Outcome) {
-        self.report(delivery, AttemptEvent::Assigned(CLIENT));
+        self.report(delivery, AttemptEvent::Assigned(CLIENT.into()));
         self.report(delivery, AttemptEvent::Ended(outcome));
     }
 }
@@ -252,7 +252,7 @@ fn a_message_that_runs_during_a_rewind_runs_again_in_its_turn() {
     let mut order = Vec::new();
     while let Some(delivery) = cluster.delivered_within(1_000).pop() {
         order.push(delivery.attempt.position);
-        cluster.report(&delivery, AttemptEvent::Assigned(CLIENT));
+        cluster.report(&delivery, AttemptEvent::Assigned(CLIENT.into()));
         if order.len() == 2 {
             cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
         }
@@ -267,7 +267,7 @@ fn a_message_that_runs_during_a_rewind_runs_again_under_the_next_leader() {
     cluster.run_for(1_000);
     cluster.store_all("jobs", &[job(0, None)]);
     let running = cluster.delivered_within(1_000).remove(0);
-    cluster.report(&running, AttemptEvent::Assigned(CLIENT));
+    cluster.report(&running, AttemptEvent::Assigned(CLIENT.into()));
     cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
     let leader = cluster.await_leader();
     cluster.kill(leader);
@@ -292,7 +292,7 @@ fn a_running_message_holds_up_its_group_after_it_has_expired() {
     };
     cluster.store_all("jobs", &[Message::new(&brief, b""), next.clone()]);
     let running = cluster.delivered_within(1_000).remove(0);
-    cluster.report(&running, AttemptEvent::Assigned(CLIENT));
+    cluster.report(&running, AttemptEvent::Assigned(CLIENT.into()));
     cluster.run_for(3_000);
     cluster.ask(Query::Rewind(jobs(), Start::Position(2)));
     assert!(cluster.delivered_within(1_000).is_empty());
@@ -338,7 +338,7 @@ fn a_cancelled_job_can_be_rescheduled_while_its_worker_is_stopping() {
     let reminder = [Message::new(&reminder(), b"job")];
     cluster.store_all("jobs", &reminder);
     let running = cluster.delivered_within(1_000).remove(0);
-    cluster.report(&running, AttemptEvent::Assigned(CLIENT));
+    cluster.report(&running, AttemptEvent::Assigned(CLIENT.into()));
     cluster.ask(purge_all());
     cluster.ask(reschedule(&reminder));
     assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);

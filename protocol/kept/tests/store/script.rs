@@ -329,7 +329,7 @@ impl Cluster {
         let before = self.status(leader).map(|status| status.commit_index);
         for delivery in taken {
             for event in [
-                AttemptEvent::Assigned(CLIENT),
+                AttemptEvent::Assigned(CLIENT.into()),
                 AttemptEvent::Ended(end.clone()),
             ] {
                 self.give(leader, Input::Attempt(id.clone(), delivery.attempt, event));

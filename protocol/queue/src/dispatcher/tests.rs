@@ -1,5 +1,6 @@
 //! The dispatcher's replies to scripted queries.
 
+use super::worker::GRANT_TIMEOUT;
 use super::*;
 use crate::messages::{Locate, Location, Released, RunId, Suspects};
 use crate::retry::FailedWorkers;
@@ -41,7 +42,9 @@ fn ask(dispatcher: &mut Dispatcher, from: u8, query: DispatchQuery) -> Vec<(u64,
 fn grants(dispatcher: &mut Dispatcher) -> Vec<(u64, Vec<NodeId>)> {
     let replies = std::iter::from_fn(|| dispatcher.poll_reply());
     let granted = replies.filter_map(|(id, reply)| match reply {
-        DispatchReply::Grants(grants) => Some((id.0, grants.workers)),
+        DispatchReply::Grants(grants) => {
+            Some((id.0, grants.workers.into_iter().map(NodeId::from).collect()))
+        }
         _ => None,
     });
     granted.collect()
@@ -87,7 +90,7 @@ fn a_retry_waits_for_another_worker_while_there_is_one() {
                 priority: 0,
                 age_ms: 900,
             }],
-            avoids: vec![vec![node(100)].into()],
+            avoids: vec![vec![node(100).into()].into()],
             ..Demand::default()
         })
     };
@@ -131,15 +134,15 @@ fn grants_that_lead_to_nothing_are_taken_back() {
     let late = grants(&mut dispatcher);
     assert_eq!(late, [(2, vec![])], "it has waited for a second");
     ask(&mut dispatcher, 2, demand(&[(0, 0)]));
-    assert_eq!(dispatcher.workers[&node(100)].in_flight(), 1);
+    assert_eq!(dispatcher.workers[&node(100).into()].in_flight(), 1);
 
     let returned = DispatchQuery::Demand(Demand {
-        returned: vec![node(100)],
+        returned: vec![node(100).into()],
         seen: 1,
         ..Demand::default()
     });
     ask(&mut dispatcher, 2, returned);
-    assert_eq!(dispatcher.workers[&node(100)].in_flight(), 0);
+    assert_eq!(dispatcher.workers[&node(100).into()].in_flight(), 0);
 }
 
 #[test]
@@ -188,6 +191,8 @@ fn locate(text: &str, excluded: Option<RunId>) -> DispatchQuery {
         asks_if_ended: true,
         avoids: FailedWorkers::default(),
         is_suspect: false,
+        may_share: false,
+        numbers: crate::WorkerNumbers::default(),
     })
 }
 
@@ -218,7 +223,11 @@ fn release(text: &str, run: RunId) -> DispatchQuery {
 
 fn at(worker: u8, run: RunId) -> DispatchReply {
     let worker = node(worker);
-    DispatchReply::Located(Location::At { worker, run })
+    DispatchReply::Located(Location::At {
+        worker,
+        run,
+        number: WorkerId::ANY,
+    })
 }
 
 fn report_ack(lost: &[(&str, RunId)]) -> DispatchReply {
@@ -226,6 +235,7 @@ fn report_ack(lost: &[(&str, RunId)]) -> DispatchReply {
     DispatchReply::ReportAck {
         lost: lost.collect(),
         has_demand: false,
+        knows_numbers: true,
     }
 }
 
@@ -395,4 +405,115 @@ fn a_worker_gets_the_next_suspect_only_when_it_says_that_it_has_none() {
     assert_eq!(granted_after(later, 4, suspect()), 0);
     assert_eq!(granted_after(later, 101, unmarked(0)), 0);
     assert_eq!(granted_after(later, 101, unmarked(1)), 1);
+}
+
+fn numbered(free: u32, details: ReportDetails) -> DispatchQuery {
+    let report = WorkerReport {
+        free,
+        ..WorkerReport::default()
+    };
+    let suspects = details.suspects.or(Some(Suspects::default()));
+    DispatchQuery::Report(
+        report,
+        ReportDetails {
+            suspects,
+            ..details
+        },
+    )
+}
+
+fn worker(number: u16) -> ReportDetails {
+    ReportDetails {
+        number,
+        ..ReportDetails::default()
+    }
+}
+
+/// The numbers of the workers that a client is granted at once.
+fn numbers_for(dispatcher: &mut Dispatcher, client: u8, demand: Demand) -> Vec<u16> {
+    dispatcher.handle_query(NOW, QueryId(0), node(client), DispatchQuery::Demand(demand));
+    let replies = std::iter::from_fn(|| dispatcher.poll_reply());
+    let granted = replies.filter_map(|(_, reply)| match reply {
+        DispatchReply::Grants(grants) => Some([grants.workers, grants.for_suspects?].concat()),
+        _ => None,
+    });
+    granted.flatten().map(|worker| worker.number).collect()
+}
+
+fn jobs(count: usize) -> Demand {
+    let head = QueueHead {
+        priority: 0,
+        age_ms: 0,
+    };
+    Demand {
+        heads: vec![head; count],
+        ..Demand::default()
+    }
+}
+
+#[test]
+fn the_workers_of_one_node_are_told_apart() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, numbered(9, worker(1)));
+    ask(&mut dispatcher, 100, numbered(1, worker(2)));
+    ask(
+        &mut dispatcher,
+        100,
+        numbered(
+            99,
+            ReportDetails {
+                is_away: true,
+                ..worker(3)
+            },
+        ),
+    );
+    ask(&mut dispatcher, 100, numbered(99, worker(4)));
+    ask(
+        &mut dispatcher,
+        100,
+        numbered(
+            0,
+            ReportDetails {
+                has_left: true,
+                ..worker(4)
+            },
+        ),
+    );
+    assert_eq!(dispatcher.status(NOW).workers.len(), 3);
+    let first = WorkerId {
+        node: node(100),
+        number: 1,
+    };
+    let retries = Demand {
+        avoids: vec![vec![first].into(); 2],
+        ..jobs(2)
+    };
+    assert_eq!(numbers_for(&mut dispatcher, 1, retries), [2, 3]);
+    assert_eq!(numbers_for(&mut dispatcher, 2, jobs(1)), [1]);
+    dispatcher.handle_timeout(NOW + Duration::from_secs(60));
+    assert!(dispatcher.workers.is_empty() && dispatcher.free.is_empty());
+}
+
+#[test]
+fn suspects_run_side_by_side_unless_one_is_isolated() {
+    let suspects = |count: u16, are_sharing: bool| Demand {
+        suspects: (0..count).collect(),
+        sharing: (0..count).filter(|_| are_sharing).collect(),
+        ..jobs(count.into())
+    };
+    for (first, second, granted) in [
+        (true, true, [2, 2]),
+        (true, false, [2, 0]),
+        (false, true, [1, 0]),
+    ] {
+        let mut dispatcher = Dispatcher::new();
+        // A job that kills its process takes the jobs of all its workers with it.
+        for number in 1..=4 {
+            ask(&mut dispatcher, 100, numbered(2, worker(number)));
+        }
+        let counts = [(1, first), (2, second)].map(|(client, are_sharing)| {
+            numbers_for(&mut dispatcher, client, suspects(2, are_sharing)).len()
+        });
+        assert_eq!(counts, granted);
+    }
 }

@@ -241,19 +241,6 @@ fn a_new_worker_has_work_within_50_ms_and_three_round_trips() {
     });
 }
 
-#[test]
-fn a_second_worker_on_one_node_is_refused_in_the_words_of_its_program() {
-    check(|sim| async move {
-        let nodes = sim.start(1).await;
-        let _jobs = nodes[0].worker("resize").await.unwrap();
-        let error = nodes[0].worker("resize").await.unwrap_err().to_string();
-        assert!(
-            error.contains("already has a worker for the queue resize"),
-            "{error}"
-        );
-    });
-}
-
 /// A client that is held up sends jobs to a worker that has left meanwhile.
 #[test]
 fn a_worker_that_drains_loses_no_job() {

@@ -1,12 +1,12 @@
 //! The bounded history of a flow's destination sets and losses.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use rolecast_membership::NodeId;
 use rolecast_protocol::{Seq, SeqRuns};
 
-use super::{MemberCount, MessageOutcome};
+use super::{Addressees, MemberCount, MessageOutcome};
 use crate::messaging::multicast::receipt::HolderOutcome;
 
 /// The record from which the outcome of a message is reconstructed.
@@ -48,8 +48,11 @@ struct DestinationSet {
     first: Seq,
     /// The version of the destination set.
     version: u32,
-    members: MemberCount,
+    /// How many it went to.
+    sent_to: MemberCount,
+    /// The holders that it was for, and those of them that were evicted already.
     nodes: Arc<[NodeId]>,
+    evicted: Vec<NodeId>,
 }
 
 impl History {
@@ -60,16 +63,25 @@ impl History {
         last: Seq,
         version: u32,
         members: MemberCount,
-        nodes: impl FnOnce() -> Arc<[NodeId]>,
+        nodes: impl FnOnce() -> Addressees,
     ) {
         self.last = last;
         let before = self.sent.back();
-        if before.is_none_or(|before| (before.version, before.members) != (version, members)) {
+        if before.is_none_or(|before| (before.version, before.sent_to) != (version, members)) {
+            let Addressees {
+                members: mut nodes,
+                mut evicted,
+            } = nodes();
+            evicted.retain(|node| !nodes.contains(node));
+            if !evicted.is_empty() {
+                nodes = [&nodes[..], &evicted].concat().into();
+            }
             self.remember_sent(DestinationSet {
                 first,
                 version,
-                members,
-                nodes: nodes(),
+                sent_to: members,
+                nodes,
+                evicted,
             });
         }
     }
@@ -208,13 +220,17 @@ impl History {
         });
         let skipped = self.skipped.iter().filter(|(_, runs)| runs.contains(seq.0));
         let mut outcome = MessageOutcome {
-            members: sent.map_or(MemberCount::default(), |sent| sent.members),
+            members: sent.map_or(MemberCount::default(), DestinationSet::members),
             nodes: sent.map_or_else(|| Arc::from([]), |sent| Arc::clone(&sent.nodes)),
             lost: members_without(&self.lost, seq),
             evicted: members_without(&self.evicted, seq),
             superseded: superseded.map(|(&node, _)| node).collect(),
             skipped: skipped.map(|(&node, _)| node).collect(),
         };
+        outcome
+            .evicted
+            .extend(sent.into_iter().flat_map(|sent| &sent.evicted));
+        outcome.count_each_holder_once();
         if self.is_unstable(seq) {
             let left: Vec<_> = outcome.acknowledgers().collect();
             let given_up = left.into_iter().map(|node| (node, HolderOutcome::GivenUp));
@@ -264,7 +280,28 @@ impl History {
     }
 }
 
+impl MessageOutcome {
+    /// A holder that got the message in a replay is none of its holders, and one that was lost twice is still one.
+    fn count_each_holder_once(&mut self) {
+        if self.missing() == 0 {
+            return;
+        }
+        let mut unlisted = BTreeSet::from_iter(self.nodes.iter().copied());
+        self.lost.retain(|(node, _)| unlisted.remove(node));
+        for nodes in [&mut self.evicted, &mut self.superseded, &mut self.skipped] {
+            nodes.retain(|node| unlisted.remove(node));
+        }
+    }
+}
+
 impl DestinationSet {
+    fn members(&self) -> MemberCount {
+        MemberCount {
+            all: self.sent_to.all + self.evicted.len(),
+            others: self.sent_to.others + self.evicted.len(),
+        }
+    }
+
     fn cost(&self) -> usize {
         self.nodes.len() + SET_OVERHEAD
     }
@@ -313,7 +350,7 @@ mod tests {
     fn settled(last: u64) -> Settlement {
         let settlement = Settlement::default();
         let members = MemberCount { all: 2, others: 2 };
-        let nodes = || Arc::from([1, 2].map(|byte| NodeId::from_bytes([byte; 32])));
+        let nodes = || Addressees::from_iter([1, 2].map(|byte| NodeId::from_bytes([byte; 32])));
         settlement.sent(Seq(1), Seq(last), 1, members, nodes);
         settlement.settle(Seq(last));
         settlement
@@ -412,7 +449,10 @@ mod tests {
         let most = (NODE_IDS_MAX / (each + SET_OVERHEAD)) as u32;
         let send = |version: u32| {
             let seq = Seq(version.into());
-            settlement.sent(seq, seq, version, members, || Arc::clone(&nodes));
+            settlement.sent(seq, seq, version, members, || Addressees {
+                members: Arc::clone(&nodes),
+                evicted: Vec::new(),
+            });
         };
         (1..=most).for_each(send);
         let counted = |seq| settlement.outcome(Seq(seq)).map(|outcome| outcome.members);

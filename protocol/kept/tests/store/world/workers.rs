@@ -101,7 +101,7 @@ impl World {
             if attempt.number > 1 {
                 self.count("later attempts");
             }
-            let assigned = AttemptEvent::Assigned(CLIENT);
+            let assigned = AttemptEvent::Assigned(CLIENT.into());
             self.cluster
                 .give(node, Input::Attempt(id.clone(), attempt, assigned));
         }

@@ -1,4 +1,4 @@
-//! The last message of each key, kept for the lagging members of a `KeepLast` flow.
+//! The last message of each key, kept for the members or inboxes that lag behind a `KeepLast` flow.
 
 use std::collections::BTreeMap;
 
@@ -44,10 +44,9 @@ impl KeptLast {
     /// Drops the oldest messages while the total exceeds `bytes_max`.
     pub(crate) fn keep(&mut self, first: u64, batch: &Batch, bytes_max: usize) {
         let whole = batch.len_bytes();
-        let keys = batch.keys();
         for (seq, message) in (first..).zip(batch.clone().into_messages()) {
             let index = usize::try_from(seq - first).expect("a batch fits into memory");
-            let key = keys.get(index).cloned().unwrap_or_default();
+            let key = batch.key_of(index);
             // A slice would keep the whole batch in memory for the sake of one message.
             let payload = if 2 * message.payload.len() >= whole {
                 message.payload
@@ -90,7 +89,7 @@ impl KeptLast {
     }
 
     /// Drops the messages up to `upto`, which no member needs.
-    pub(super) fn forget_upto(&mut self, upto: u64) {
+    pub(crate) fn forget_upto(&mut self, upto: u64) {
         while self
             .messages
             .first_key_value()
@@ -112,17 +111,18 @@ impl KeptLast {
                 first,
                 last: first,
                 batch: Batch::single(message.payload.clone(), None)
+                    .keyed(message.key.clone())
                     .with_headers(message.headers.clone()),
             };
             let mut builder = BatchBuilder::new();
             if message.payload.len() < SINGLE_BYTES_MIN {
-                builder.push(&message.payload, None);
+                builder.push_keyed(&message.payload, message.key.clone());
                 builder.set_headers(&message.headers);
                 while builder.len_bytes() < BATCH_BYTES_FULL.min(bytes_max)
                     && let Some((_, next)) = left.next_if(|&(&seq, _)| seq == run.last + 1)
                 {
                     run.last += 1;
-                    builder.push(&next.payload, None);
+                    builder.push_keyed(&next.payload, next.key.clone());
                     builder.set_headers(&next.headers);
                 }
             }
@@ -134,7 +134,7 @@ impl KeptLast {
     }
 
     /// Whether any message after `after` is kept.
-    pub(super) fn has_after(&self, after: u64) -> bool {
+    pub(crate) fn has_after(&self, after: u64) -> bool {
         self.messages.range(after + 1..).next().is_some()
     }
 

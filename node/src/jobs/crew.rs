@@ -1,0 +1,355 @@
+//! The workers of one queue in one node.
+//!
+//! They share the queue's role, the campaign for its dispatcher, and the tables of keyed jobs and kept attempts.
+//! One task reads the role's inbox, and hands each job to the worker for which it was granted.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use rolecast_membership::{NodeId, Right, RoleName};
+use rolecast_protocol::InboxId;
+use rolecast_queue::{Direction, JobInfo, WorkerId};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::Instant;
+
+use super::adoption::KeptAttempts;
+use super::dispatching::dispatch;
+use super::job::Content;
+use super::keyed::KeyedJobs;
+use super::packet::{Address, JobReply, Marks, WorkerRequest, send_reply, unpack};
+use super::worker::{Client, ReadyJob, WorkerState};
+use crate::error::RegisterError;
+use crate::node::layer::Core;
+use crate::runtime::encode;
+use crate::{Inbox, InboxItem, Message, Responder};
+
+/// The most inbox items that one turn handles.
+const ITEMS_MAX: usize = 64;
+/// The most running jobs that a node lists.
+const LISTED_MAX: usize = 1_000;
+
+/// The crews of a node, each from its first worker until its last one has ended.
+#[derive(Default)]
+pub(super) struct Crews(Mutex<BTreeMap<RoleName, Arc<Crew>>>);
+
+pub(super) struct Crew {
+    core: Core,
+    queue: RoleName,
+    pub(super) keyed: KeyedJobs,
+    pub(super) kept: KeptAttempts,
+    workers: Mutex<BTreeMap<u16, Arc<WorkerState>>>,
+    /// The first worker to get its turn here registers the role.
+    starting: Semaphore,
+    inbox: OnceLock<InboxId>,
+}
+
+/// A worker's place in its crew. Dropping it stops the worker, also if the node's runtime has ended.
+pub(super) struct Member(pub(super) Arc<WorkerState>);
+
+impl Crews {
+    /// Adds a worker, with the lowest number that is free. So one that replaces another is avoided by the jobs that have failed there.
+    pub(super) fn join(
+        &self,
+        core: &Core,
+        queue: &RoleName,
+        create: impl FnOnce(Arc<Crew>, u16) -> WorkerState,
+    ) -> Result<Member, RegisterError> {
+        let mut crews = self.lock();
+        let crew = crews.entry(queue.clone()).or_insert_with(|| {
+            Arc::new(Crew {
+                core: core.clone(),
+                queue: queue.clone(),
+                keyed: KeyedJobs::new(core.limits()),
+                kept: KeptAttempts::new(),
+                workers: Mutex::default(),
+                starting: Semaphore::new(1),
+                inbox: OnceLock::new(),
+            })
+        });
+        let mut workers = crew.workers();
+        let is_dense = workers
+            .keys()
+            .next_back()
+            .map_or(0, |last| usize::from(*last))
+            == workers.len();
+        let first = if is_dense { workers.len() + 1 } else { 1 };
+        let mut numbers = (first..).map_while(|number| u16::try_from(number).ok());
+        let number = numbers.find(|number| !workers.contains_key(number));
+        let number = number.ok_or(RegisterError::TooManyWorkers)?;
+        let worker = Arc::new(create(Arc::clone(crew), number));
+        workers.insert(number, Arc::clone(&worker));
+        Ok(Member(worker))
+    }
+
+    /// Whether a worker of this queue takes jobs, other than the one with this number.
+    pub(super) fn has_open_worker(&self, queue: &RoleName, except: u16) -> bool {
+        let crew = self.lock().get(queue).cloned();
+        let workers = crew.map(|crew| crew.all()).unwrap_or_default();
+        (workers.iter()).any(|worker| worker.id.number != except && worker.is_open())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<RoleName, Arc<Crew>>> {
+        // The map is well-formed at every point.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        let Member(worker) = self;
+        worker.stop();
+        let crew = &worker.crew;
+        let mut crews = crew.core.backlogs().crews.lock();
+        let mut workers = crew.workers();
+        workers.remove(&worker.id.number);
+        if workers.is_empty() {
+            crews.remove(&crew.queue);
+            // The program of a closed node may still be waiting for parts.
+            worker.lose(&worker.keys());
+            // The driver sees this before the registration of the next crew.
+            if let Some(inbox) = crew.inbox.get() {
+                crew.core.unregister(*inbox);
+            }
+        }
+    }
+}
+
+impl Crew {
+    /// Registers the queue's role and starts the crew's tasks, unless another worker has done that. Cancel safe.
+    pub(super) async fn start(self: &Arc<Self>, role: RoleName) -> Result<(), RegisterError> {
+        let _turn = self.starting.acquire().await;
+        if self.inbox.get().is_some() {
+            return if *self.core.watch_closed().borrow() {
+                Err(self.core.closed_reason().into())
+            } else {
+                Ok(())
+            };
+        }
+        let inbox = self.core.hold(role, 0).await?;
+        self.inbox.get_or_init(|| inbox.id());
+        let (alive, ended) = oneshot::channel();
+        (self.core).spawn_without_span(dispatch(self.core.clone(), self.queue.clone(), ended));
+        (self.core).spawn_without_span(Arc::clone(self).receive_all(inbox, alive));
+        Ok(())
+    }
+
+    async fn receive_all(self: Arc<Self>, mut inbox: Inbox, _alive: oneshot::Sender<()>) {
+        let mut items = Vec::new();
+        while inbox.next_many(&mut items, ITEMS_MAX).await > 0 {
+            let now = Instant::now();
+            for message in items.drain(..).filter_map(InboxItem::into_message) {
+                self.receive(message, now);
+            }
+        }
+    }
+
+    /// Handles a client's message. One that is malformed or not allowed is refused when its responder is dropped.
+    fn receive(&self, message: Message, now: Instant) -> Option<()> {
+        let from = message.origin();
+        let headers = message.headers().clone();
+        let (packet, responder) = message.into_parts();
+        let responder = responder?;
+        let (mut address, next) = match unpack(packet)? {
+            (WorkerRequest::Addressed(address), rest) => (address, unpack(rest)?),
+            unaddressed => (Address::default(), unaddressed),
+        };
+        let (marks, (mut request, payload)) = match next {
+            (WorkerRequest::Marked(marks), rest) => (marks, unpack(rest)?),
+            unmarked => (Marks::default(), unmarked),
+        };
+        self.authorize(from, &mut request)?;
+        let mut is_suspect = marks.is_suspect;
+        match &mut request {
+            WorkerRequest::Detached(_, retries) => {
+                (address.failed).carry(Direction::In, retries.failed_workers.iter_mut());
+            }
+            WorkerRequest::Join(join) => {
+                address.worker = join.worker;
+                address.may_share = join.may_share;
+                is_suspect = join.is_suspect;
+            }
+            _ => {}
+        }
+        let Some(worker) = self.choose(address.worker, now) else {
+            responder.hand_back();
+            return None;
+        };
+        let content = Content {
+            payload,
+            headers,
+            kept: None,
+            is_suspect,
+            is_isolated: is_suspect && !address.may_share,
+            begins_within: address
+                .begins_within_ms
+                .map(|ms| Duration::from_millis(ms.into())),
+        };
+        worker.handle(from, request, marks, content, responder, now);
+        Some(())
+    }
+
+    /// `None` if a node may not make a request. A guest speaks in no other node's name.
+    fn authorize(&self, from: NodeId, request: &mut WorkerRequest) -> Option<()> {
+        use WorkerRequest::{Adopt, Cancel, Census, Detached, Follow, Kept};
+        let is_guest = || self.core.rights_of(from).is_guest();
+        match request {
+            Kept(..) | Census(_) | Follow(..) | Cancel(..) if is_guest() => return None,
+            Adopt { .. } if !self.may_hand_off(from) => {
+                self.core
+                    .log_refusal(from, Right::Hold, self.queue.as_str());
+                return None;
+            }
+            Detached(_, retries) | Adopt { retries, .. } if is_guest() => retries.origin = from,
+            _ => {}
+        }
+        Some(())
+    }
+
+    /// Whether a node may be a worker of this queue. An adopted job takes capacity that all queues of this node share, for as long as its sender says.
+    fn may_hand_off(&self, node: NodeId) -> bool {
+        let workers = super::role(super::WORKER_PREFIX, &self.queue);
+        workers.is_ok_and(|workers| self.core.rights_of(node).hold(&workers))
+    }
+
+    /// The worker with this number. For any other, the one that the dispatcher would have chosen.
+    fn choose(&self, number: u16, now: Instant) -> Option<Arc<WorkerState>> {
+        if let Some(worker) = self
+            .workers()
+            .get(&number)
+            .filter(|_| number != WorkerId::ANY)
+        {
+            return Some(Arc::clone(worker));
+        }
+        self.all().into_iter().max_by_key(|worker| worker.rank(now))
+    }
+
+    /// The slots that are free at all its workers, for a dispatcher that takes a node for one worker.
+    pub(super) fn free(&self, now: Instant) -> u32 {
+        let workers = self.all().into_iter();
+        workers
+            .map(|worker| worker.unreserved(now))
+            .fold(0, u32::saturating_add)
+    }
+
+    /// A worker that has not stopped.
+    pub(super) fn any_running(&self) -> Option<Arc<WorkerState>> {
+        let mut workers = self.all().into_iter();
+        workers.find(|worker| !*worker.is_stopped.borrow())
+    }
+
+    fn running_jobs(&self) -> Vec<JobInfo> {
+        let workers = self.all().into_iter();
+        workers
+            .flat_map(|worker| worker.running_jobs(LISTED_MAX))
+            .take(LISTED_MAX)
+            .collect()
+    }
+
+    fn all(&self) -> Vec<Arc<WorkerState>> {
+        self.workers().values().cloned().collect()
+    }
+
+    fn workers(&self) -> MutexGuard<'_, BTreeMap<u16, Arc<WorkerState>>> {
+        // The map is well-formed at every point.
+        self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl WorkerState {
+    fn handle(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: WorkerRequest,
+        marks: Marks,
+        mut content: Content,
+        responder: Responder,
+        now: Instant,
+    ) {
+        match request {
+            WorkerRequest::Job(header) => {
+                let client = Client::Single(responder, None);
+                self.admit(
+                    ReadyJob {
+                        header,
+                        content,
+                        from,
+                        client,
+                    },
+                    now,
+                );
+            }
+            WorkerRequest::Kept(header, from, mut kept, fence) => {
+                kept.group = marks.group;
+                content.kept = Some(kept);
+                let client = match marks.attempt {
+                    _ if !self.crew.kept.follow_leader(fence) => Err(responder),
+                    Some(id) => self
+                        .crew
+                        .kept
+                        .begin(id, responder)
+                        .map(|()| Client::Keepers(id)),
+                    None => Ok(Client::Single(responder, None)),
+                };
+                match client {
+                    Ok(client) => self.admit(
+                        ReadyJob {
+                            header,
+                            content,
+                            from,
+                            client,
+                        },
+                        now,
+                    ),
+                    Err(responder) => {
+                        self.lock().on_arrived(header, &content);
+                        self.changed.notify_one();
+                        send_reply(responder, &JobReply::Busy);
+                    }
+                }
+            }
+            WorkerRequest::Census(fence) if self.crew.kept.follow_leader(fence) => {
+                // The leader may have gone.
+                let _ = responder.send_reply(encode(&self.crew.kept.census()));
+            }
+            WorkerRequest::Follow(fence, id) if self.crew.kept.follow_leader(fence) => {
+                self.crew.kept.follow(id, responder);
+            }
+            WorkerRequest::Cancel(fence, id) if self.crew.kept.follow_leader(fence) => {
+                self.crew.kept.cancel(id);
+                send_reply(responder, &JobReply::Done);
+            }
+            WorkerRequest::Detached(header, retries) => {
+                self.receive_detached(header, *retries, content, responder, now);
+            }
+            WorkerRequest::Adopt {
+                header,
+                retries,
+                pause_ms,
+            } => {
+                self.adopt(
+                    header,
+                    *retries,
+                    Duration::from_millis(pause_ms),
+                    content,
+                    responder,
+                );
+            }
+            WorkerRequest::Join(header) => self.join(from, header, content, responder, now),
+            WorkerRequest::Chunk(header) => {
+                self.receive_chunk(from, header, None, content.payload, responder);
+            }
+            WorkerRequest::NamedChunk(header, name) => {
+                self.receive_chunk(from, header, Some(name), content.payload, responder);
+            }
+            WorkerRequest::Withdraw { submission } => self.withdraw(from, submission, responder),
+            WorkerRequest::List => drop(responder.send_reply(encode(&self.crew.running_jobs()))),
+            // A prefix out of its place, or a request of a former leader.
+            WorkerRequest::Marked(_)
+            | WorkerRequest::Addressed(_)
+            | WorkerRequest::Census(_)
+            | WorkerRequest::Follow(..)
+            | WorkerRequest::Cancel(..) => {}
+        }
+    }
+}

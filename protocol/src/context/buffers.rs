@@ -1,0 +1,325 @@
+//! Inboxes that their flows do not wait for. Each has a buffer of its own, and skips what does not fit.
+//!
+//! A subscription can choose that, and an observer always does.
+//! Any other inbox gets a buffer while it is [stalled](super::fan_out), for the flows that do not wait for slow members.
+//!
+//! From the first message that does not fit, the inbox gets none until it has read half of its buffer. Then it is told what it has missed.
+//! Of a `KeepLast` flow, the last message of each key is kept for it meanwhile, as the origin does for a node that lags.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use rolecast_membership::{NodeId, RoleName};
+
+use crate::api::mode::SlowMembers;
+use crate::api::{
+    Delivery, Event, Gap, InboxId, LagReason, Lagged, LargeEnd, Seq, Started, Ticket, TicketKind,
+};
+use crate::context::fan_out::{cost_bytes, span_of, ticket_of};
+use crate::context::{Context, Notice};
+use crate::flow::kept::KeptLast;
+use crate::wire::FlowKey;
+use crate::wire::digest::Span;
+
+#[derive(Debug, Default)]
+pub(crate) struct Buffers(BTreeMap<InboxId, Buffer>);
+
+#[derive(Debug)]
+struct Buffer {
+    cause: Cause,
+    /// What the inbox has got for its buffer, and not taken.
+    bytes: usize,
+    bytes_max: usize,
+    holes: BTreeMap<FlowKey, Hole>,
+    /// The origins of the flows for which `holes` had no room.
+    unlisted: BTreeSet<NodeId>,
+    /// The large payloads that were cut short for it, and have not ended yet.
+    cut: BTreeSet<FlowKey>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    /// Its program has chosen to skip, so receipts say nothing about it.
+    Chosen,
+    /// Receipts count what it gets as skipped.
+    Stalled {
+        /// How many parts it has yet to take of those that it had when it stalled.
+        earlier_parts: usize,
+        /// Whether it has held up a flow with `Evict`. Otherwise those still wait for it, since `KeepLast` has no patience at all.
+        is_evictable: bool,
+    },
+}
+
+/// The messages of one flow that an inbox has not got.
+#[derive(Debug)]
+struct Hole {
+    role: RoleName,
+    messages: Span,
+    reason: LagReason,
+    kept: KeptLast,
+}
+
+/// The flow that a delivery belongs to.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a> {
+    pub(super) key: FlowKey,
+    pub(super) role: &'a RoleName,
+    pub(super) slow: SlowMembers,
+}
+
+impl Buffer {
+    fn new(cause: Cause, bytes_max: usize) -> Self {
+        Buffer {
+            cause,
+            bytes: 0,
+            bytes_max,
+            holes: BTreeMap::new(),
+            unlisted: BTreeSet::new(),
+            cut: BTreeSet::new(),
+        }
+    }
+
+    /// An empty buffer takes a delivery of any size.
+    fn has_room(&self, bytes: usize) -> bool {
+        self.bytes == 0 || self.bytes.saturating_add(bytes) <= self.bytes_max
+    }
+
+    fn leave_out(&mut self, source: Source<'_>, part: &Delivery, kept_bytes_max: usize) {
+        let (messages, reason) = match *part {
+            Delivery::Messages { .. } if source.slow == SlowMembers::KeepLast => {
+                (span_of(part), LagReason::Superseded)
+            }
+            Delivery::Messages { .. } | Delivery::Large { .. } => {
+                (span_of(part), LagReason::Evicted)
+            }
+            Delivery::Lagged(lagged) => (span(lagged.first, lagged.last), lagged.reason),
+            Delivery::Gap(Gap::Range { first, last, .. }) => {
+                (span(first, last), LagReason::Evicted)
+            }
+            // The report of a hole says where the flow continues.
+            _ => return,
+        };
+        let has_room = self.holes.len() < HOLES_MAX;
+        let hole = match self.holes.entry(source.key) {
+            Entry::Occupied(hole) => hole.into_mut(),
+            Entry::Vacant(hole) if has_room => hole.insert(Hole {
+                role: source.role.clone(),
+                messages,
+                reason,
+                kept: KeptLast::default(),
+            }),
+            Entry::Vacant(_) => {
+                self.unlisted.insert(source.key.origin);
+                return;
+            }
+        };
+        hole.messages.first = hole.messages.first.min(messages.first);
+        hole.messages.last = hole.messages.last.max(messages.last);
+        if reason == LagReason::Evicted {
+            hole.reason = reason;
+        } else if let Delivery::Messages { batch, .. } = part {
+            hole.kept.keep(messages.first, batch, kept_bytes_max);
+        }
+    }
+}
+
+impl Buffers {
+    /// Gives a buffer to an inbox whose program has chosen to skip.
+    pub(crate) fn insert(&mut self, inbox: InboxId, bytes_max: usize) {
+        self.0.insert(inbox, Buffer::new(Cause::Chosen, bytes_max));
+    }
+
+    /// Gives a buffer to an inbox that has stalled with so many parts, in a flow with this policy.
+    pub(super) fn insert_stalled(
+        &mut self,
+        inbox: InboxId,
+        slow: SlowMembers,
+        parts: usize,
+        bytes_max: usize,
+    ) {
+        let cause = Cause::Stalled {
+            earlier_parts: 0,
+            is_evictable: false,
+        };
+        let buffer = self
+            .0
+            .entry(inbox)
+            .or_insert_with(|| Buffer::new(cause, bytes_max));
+        if let Cause::Stalled {
+            earlier_parts,
+            is_evictable,
+        } = &mut buffer.cause
+        {
+            *earlier_parts += parts;
+            *is_evictable |= slow != SlowMembers::KeepLast;
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn remove(&mut self, inbox: InboxId) {
+        self.0.remove(&inbox);
+    }
+
+    /// Whether a flow with this policy delivers to the inbox's buffer.
+    #[inline]
+    pub(super) fn applies(&self, inbox: InboxId, slow: SlowMembers) -> bool {
+        let buffer = self.0.get(&inbox);
+        buffer.is_some_and(|buffer| match (buffer.cause, slow) {
+            (Cause::Chosen, _) | (_, SlowMembers::KeepLast) => true,
+            (Cause::Stalled { is_evictable, .. }, SlowMembers::Evict { .. }) => is_evictable,
+            (Cause::Stalled { .. }, SlowMembers::Wait) => false,
+        })
+    }
+}
+
+impl Context {
+    /// Delivers to an inbox that has a buffer, or leaves the part out. Returns false for a request that does not fit.
+    pub(super) fn deliver_buffered(
+        &mut self,
+        inbox: InboxId,
+        source: Source<'_>,
+        mut part: Delivery,
+    ) -> bool {
+        let Source { key, role, .. } = source;
+        let Some(buffer) = self.buffers.0.get_mut(&inbox) else {
+            return false;
+        };
+        if buffer.cause != Cause::Chosen && ticket_of(&mut part).is_some() {
+            self.notices.push_back(Notice::Skipped(key, span_of(&part)));
+        }
+        let bytes = cost_bytes(&part);
+        let origin = key.origin();
+        let fits = buffer.has_room(bytes);
+        let mut part = match part {
+            Delivery::Chunk { .. } if buffer.cut.contains(&key) => return true,
+            Delivery::LargeEnd { .. } if buffer.cut.remove(&key) => return true,
+            Delivery::Chunk { flow, .. } if !fits => {
+                buffer.cut.insert(key);
+                let end = LargeEnd::Lagged;
+                Delivery::LargeEnd { origin, flow, end }
+            }
+            Delivery::Chunk { .. } | Delivery::LargeEnd { .. } | Delivery::Unannounced { .. } => {
+                part
+            }
+            _ if fits && buffer.holes.is_empty() => part,
+            Delivery::Messages { ref batch, .. } if batch.has_requests() => return false,
+            _ => {
+                buffer.leave_out(source, &part, self.limits.session_bytes_max);
+                let Delivery::Large { large, .. } = part else {
+                    return true;
+                };
+                if buffer.cause != Cause::Chosen {
+                    self.report_missed_payload(FlowKey { flow: large, ..key });
+                }
+                self.deliver_part(inbox, role, Delivery::Unannounced { origin, large });
+                return true;
+            }
+        };
+        if let Some(ticket) = ticket_of(&mut part) {
+            ticket.kind = TicketKind::Buffered { inbox, bytes };
+            buffer.bytes += bytes;
+        }
+        self.deliver_part(inbox, role, part);
+        true
+    }
+
+    /// An inbox has taken something out of its buffer.
+    pub(crate) fn on_buffered_taken(&mut self, inbox: InboxId, bytes: usize) {
+        let Some(buffer) = self.buffers.0.get_mut(&inbox) else {
+            return;
+        };
+        buffer.bytes = buffer.bytes.saturating_sub(bytes);
+        if buffer.bytes <= buffer.bytes_max / 2 {
+            let holes = std::mem::take(&mut buffer.holes);
+            for origin in std::mem::take(&mut buffer.unlisted) {
+                self.event(Event::PassedOver { inbox, origin });
+            }
+            for (key, hole) in holes {
+                self.report_hole(inbox, key, &hole);
+            }
+        }
+        self.end_stall_if_caught_up(inbox);
+    }
+
+    /// An inbox has taken a part that its flow had stopped waiting for.
+    pub(super) fn on_earlier_part_taken(&mut self, inbox: InboxId) {
+        let cause = self.buffers.0.get_mut(&inbox).map(|own| &mut own.cause);
+        if let Some(Cause::Stalled { earlier_parts, .. }) = cause {
+            *earlier_parts = earlier_parts.saturating_sub(1);
+            self.end_stall_if_caught_up(inbox);
+        }
+    }
+
+    pub(super) fn end_stall_if_caught_up(&mut self, inbox: InboxId) {
+        let is_caught_up = |buffer: &Buffer| {
+            matches!(
+                buffer.cause,
+                Cause::Stalled {
+                    earlier_parts: 0,
+                    ..
+                }
+            ) && buffer.bytes == 0
+                && buffer.cut.is_empty()
+        };
+        if self.buffers.0.get(&inbox).is_some_and(is_caught_up) {
+            self.buffers.remove(inbox);
+        }
+    }
+
+    /// Delivers what was kept of a hole, and reports the rest.
+    fn report_hole(&mut self, inbox: InboxId, key: FlowKey, hole: &Hole) {
+        let origin = key.origin();
+        let flow = key.flow;
+        let lagged = |first, last| {
+            Delivery::Lagged(Lagged {
+                origin,
+                flow,
+                first: Seq(first),
+                last: Seq(last),
+                reason: hole.reason,
+            })
+        };
+        let mut next = hole.messages.first;
+        for run in hole.kept.runs(0, usize::MAX) {
+            if next < run.first {
+                self.deliver_part(inbox, &hole.role, lagged(next, run.first - 1));
+            }
+            next = run.last + 1;
+            let bytes = run.batch.cost_bytes();
+            let buffer = self.buffers.0.get_mut(&inbox);
+            buffer.expect("the hole was in it").bytes += bytes;
+            let kind = TicketKind::Buffered { inbox, bytes };
+            let messages = Delivery::Messages {
+                origin,
+                flow,
+                first: Seq(run.first),
+                batch: run.batch,
+                ticket: Ticket { kind },
+            };
+            self.deliver_part(inbox, &hole.role, messages);
+        }
+        if next > hole.messages.last {
+            return;
+        }
+        self.deliver_part(inbox, &hole.role, lagged(next, hole.messages.last));
+        if hole.reason == LagReason::Evicted {
+            let started = Started {
+                origin,
+                flow,
+                first: Seq(hole.messages.last + 1),
+                replayed: 0,
+            };
+            self.deliver_part(inbox, &hole.role, Delivery::Started(started));
+        }
+    }
+}
+
+fn span(Seq(first): Seq, Seq(last): Seq) -> Span {
+    Span { first, last }
+}
+
+/// The most flows whose holes one inbox lists. Of further ones, it is only told the origins.
+const HOLES_MAX: usize = 4_096;

@@ -1,0 +1,362 @@
+//! Tells the subscribers that this node could not know of when it sent: it was cut off from them, or had not found its mesh.
+//!
+//! They were in no destination set, so neither a receipt nor a gap accounts for them.
+//! The node therefore notes when it last sent to each role. It does that all the time, since it learns only later that it was cut off.
+//! When an absent member comes, it is told how long ago that was for each role that it receives, and tells those of its inboxes that are older.
+//! So is a member whose registration this node learns of after it has been out of touch.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, Record, Registration, RoleName, Time};
+
+use crate::api::Event;
+use crate::engine::Engine;
+use crate::group::InboxKind;
+use crate::link::session::Recipient;
+use crate::link::stream::Cargo;
+use crate::wire::DataHead;
+
+#[derive(Debug)]
+pub(super) struct Absent {
+    started: Time,
+    /// Since when this node may not know all members.
+    uninformed_since: Option<Time>,
+    /// The members that were declared down, and have not acknowledged what they missed.
+    members: BTreeMap<NodeId, Absence>,
+    /// A time at or after the last send to each role.
+    sent: BTreeMap<RoleName, Time>,
+    /// The same for the roles for which `sent` had no room.
+    sent_to_others: Option<Time>,
+    /// Until when this node catches up on the registrations that it has missed while it was out of touch.
+    catches_up_until: Time,
+}
+
+/// Roles, each with the time of the last send. `None` stands for all roles.
+type Missed = Vec<(Option<RoleName>, Time)>;
+
+#[derive(Debug)]
+struct Absence {
+    since: Time,
+    /// The member's latest registration that this node knew of.
+    known: Registration,
+    /// What the member is told, once it is back.
+    missed: Option<Missed>,
+}
+
+impl Absent {
+    pub(super) fn new(now: Time) -> Self {
+        Absent {
+            started: now,
+            uninformed_since: Some(now),
+            members: BTreeMap::new(),
+            sent: BTreeMap::new(),
+            sent_to_others: None,
+            catches_up_until: Time::ZERO,
+        }
+    }
+
+    /// This node has stalled, suspects a member or was declared down, so it may have missed registrations.
+    pub(super) fn on_out_of_touch(&mut self, now: Time) {
+        self.catches_up_until = now + CATCHES_UP_WITHIN;
+    }
+
+    pub(super) fn note(&mut self, now: Time, role: &RoleName) {
+        if role.as_str().starts_with(INTERNAL_PREFIX) {
+            return;
+        }
+        if self.sent.len() >= ROLES_MAX && !self.sent.contains_key(role) {
+            self.sent_to_others = self.sent.values().copied().max();
+            self.sent.clear();
+        }
+        self.sent.insert(role.clone(), now + SEND_NOTED_FOR);
+    }
+
+    /// Counts a member as absent, since now unless it was before.
+    fn begin(&mut self, now: Time, node: NodeId, known: Registration) -> &mut Absence {
+        let before = self.members.remove(&node);
+        let since = before.as_ref().map_or(now, |absence| absence.since);
+        let known = before.map_or(known, |absence| absence.known.min(known));
+        if self.members.len() >= MEMBERS_MAX {
+            let oldest = self.members.iter().min_by_key(|(_, absence)| absence.since);
+            let oldest = *oldest.expect("there are many").0;
+            self.members.remove(&oldest);
+        }
+        self.members.entry(node).or_insert(Absence {
+            since,
+            known,
+            missed: None,
+        })
+    }
+
+    /// The sends that new registrations of these names may have missed. Their times are moved back, so that only inboxes which had to wait for this node are told.
+    fn sent_before<'a>(&self, names: impl Iterator<Item = &'a RoleName>) -> Missed {
+        let mut missed = Vec::new();
+        for name in names {
+            let name = name.observed().unwrap_or_else(|| name.clone());
+            let mut add = |(role, at): (&RoleName, &Time)| {
+                missed.push((Some(role.clone()), before_announcement(*at)));
+            };
+            if name.is_pattern() {
+                let sent = self.sent.iter();
+                sent.filter(|(role, _)| name.subscribes_to(role))
+                    .for_each(add);
+            } else if let Some(sent) = self.sent.get_key_value(&name) {
+                add(sent);
+            }
+        }
+        missed
+    }
+}
+
+impl Engine {
+    /// Notes a message that was published to nobody, or sent to a pattern. That covers those to the same role for [`SEND_NOTED_FOR`].
+    pub fn note_unheard(&mut self, now: Time, role: &RoleName) {
+        self.cx.links.now = now;
+        self.absent.note(now, role);
+        // This node may have learnt of receivers since the publisher looked.
+        if !role.is_pattern() && !role.as_str().starts_with(INTERNAL_PREFIX) {
+            let group = &self.cx.group;
+            let holders = group
+                .receivers_of(role)
+                .into_iter()
+                .map(|holder| holder.node);
+            let observers = group.observers_of(role).into_keys().map(|(node, _)| node);
+            for node in BTreeSet::from_iter(holders.chain(observers)) {
+                self.add_missed(
+                    now,
+                    node,
+                    vec![(Some(role.clone()), before_announcement(now))],
+                );
+            }
+        }
+        self.finish_step(now);
+    }
+
+    /// Tells a live member of further sends that it has missed.
+    fn add_missed(&mut self, now: Time, node: NodeId, missed: Missed) {
+        if missed.is_empty() || node == self.cx.me.id {
+            return;
+        }
+        let before = self.absent.members.get_mut(&node);
+        let mut all = BTreeMap::from_iter(
+            before
+                .and_then(|own| own.missed.take())
+                .into_iter()
+                .flatten(),
+        );
+        all.extend(missed);
+        self.absent.begin(now, node, ALL_KNOWN).missed = Some(Vec::from_iter(all));
+        self.send_passed_over(now, node);
+    }
+
+    /// Handles registrations of a member that are new to this node.
+    pub(super) fn on_new_registrations<'a>(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        names: impl Iterator<Item = &'a RoleName>,
+    ) {
+        if now < self.absent.catches_up_until {
+            self.add_missed(now, node, self.absent.sent_before(names));
+        }
+    }
+
+    /// Call it before the member's registrations are removed.
+    pub(super) fn on_member_down(&mut self, now: Time, node: NodeId) {
+        let known = self.cx.group.latest_registration(node);
+        self.absent.begin(now, node, known);
+        if self.cx.group.holder_count(&RoleName::everyone()) <= 2 {
+            self.absent.uninformed_since.get_or_insert(now);
+        }
+    }
+
+    /// Counts a peer as absent if its session has ended with copies for its observers.
+    pub(super) fn note_lost_copies(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        unacknowledged: &[(Cargo, bool)],
+    ) {
+        for (cargo, _) in unacknowledged {
+            if let Cargo::Copy(flow) = cargo
+                && let Some(flow) = self.sender.flows.get(flow)
+            {
+                self.absent.begin(now, node, ALL_KNOWN);
+                self.absent.note(now, &flow.role);
+            }
+        }
+    }
+
+    pub(super) fn forget_absence(&mut self, node: NodeId) {
+        self.absent.members.remove(&node);
+    }
+
+    /// Tells a member that has joined what it has missed.
+    pub(super) fn on_member_present(&mut self, now: Time, node: NodeId) {
+        let known = self.absent.members.get(&node);
+        let Some(since) = known.map(|own| own.since).or(self.absent.uninformed_since) else {
+            return;
+        };
+        if known.is_none_or(|absence| absence.missed.is_none()) {
+            let sent = self.absent.sent.iter();
+            let missed = sent
+                .filter(|(_, at)| **at > since)
+                .flat_map(|(address, at)| {
+                    let roles = self.received_by(node, address).into_iter();
+                    roles.map(|role| (Some(role), *at))
+                });
+            let others = self.absent.sent_to_others.filter(|at| *at > since);
+            let latest = known.map_or(ALL_KNOWN, |absence| absence.known);
+            let record = self.cx.group.record_of(node).into_iter();
+            let new = self
+                .absent
+                .sent_before(record.flat_map(|own| names_after(own, latest)));
+            // Of two times for one role, the later one counts.
+            let missed = new
+                .into_iter()
+                .chain(missed)
+                .chain(others.map(|at| (None, at)));
+            let missed = Vec::from_iter(BTreeMap::from_iter(missed));
+            if known.is_none() && missed.is_empty() {
+                return;
+            }
+            self.absent.begin(since, node, latest).missed = Some(missed);
+        }
+        self.send_passed_over(now, node);
+    }
+
+    /// Repeats what the session with a member's former incarnation may not have delivered.
+    pub(super) fn on_member_replaced(&mut self, now: Time, before: &Record, after: &Record) {
+        let node = after.identity.id;
+        if self.absent.members.contains_key(&node) {
+            self.on_member_present(now, node);
+        }
+        self.on_new_registrations(now, node, names_after(after, Registration(before.version)));
+    }
+
+    /// Repeats what the sessions of this node's former incarnation may not have delivered.
+    pub(super) fn repeat_passed_over(&mut self, now: Time) {
+        self.absent.on_out_of_touch(now);
+        for node in Vec::from_iter(self.absent.members.keys().copied()) {
+            if self.cx.group.live_epoch(node).is_some() {
+                self.on_member_present(now, node);
+            }
+        }
+    }
+
+    /// Notes that this node knows its mesh, if it does. All members that it has learnt of must have been handled.
+    pub(super) fn review_informed(&mut self) {
+        if self.absent.uninformed_since.is_some()
+            && self.has_fetched_members()
+            && self.cx.group.holder_count(&RoleName::everyone()) > 1
+        {
+            self.absent.uninformed_since = None;
+        }
+    }
+
+    /// The roles of a member that a send to this role or pattern would have reached.
+    fn received_by(&self, node: NodeId, address: &RoleName) -> Vec<RoleName> {
+        let group = &self.cx.group;
+        let Some(record) = group.record_of(node) else {
+            return Vec::new();
+        };
+        if address.is_pattern() {
+            let held = record.roles.keys().filter(|role| !role.is_pattern());
+            return held
+                .filter(|role| address.subscribes_to(role))
+                .cloned()
+                .collect();
+        }
+        let is_received = record.registration(address).is_some()
+            || group
+                .observers_of(address)
+                .keys()
+                .any(|(own, _)| *own == node);
+        Vec::from_iter(is_received.then(|| address.clone()))
+    }
+
+    fn send_passed_over(&mut self, now: Time, node: NodeId) {
+        let missed = self
+            .absent
+            .members
+            .get(&node)
+            .and_then(|own| own.missed.as_ref());
+        let Some((missed, epoch)) = missed.zip(self.cx.group.live_epoch(node)) else {
+            return;
+        };
+        if missed.is_empty() || !self.cx.group.has_revision(node, epoch, 2) {
+            return self.forget_absence(node);
+        }
+        let to = Recipient { node, epoch };
+        for (index, (role, at)) in missed.iter().enumerate() {
+            let head = DataHead::PassedOver {
+                role: role.clone(),
+                ago_ms: now.since(*at).as_millis() as u64,
+            };
+            let is_last = index + 1 == missed.len();
+            let cargo = if is_last {
+                Cargo::PassedOver
+            } else {
+                Cargo::Plain
+            };
+            self.cx.push(to, &head, Bytes::new(), cargo);
+        }
+    }
+
+    /// A peer last sent to a role, or to any role, so long ago without knowing of this node.
+    pub(super) fn on_passed_over(&mut self, from: NodeId, role: Option<&RoleName>, ago: Duration) {
+        let now = self.cx.links.now;
+        // A node that has just started is not expected to be known.
+        if now.since(self.absent.started).saturating_sub(JOINS_WITHIN)
+            < ago.max(Duration::from_micros(1))
+        {
+            return;
+        }
+        let group = &self.cx.group;
+        let inboxes = match role {
+            Some(role) => [group.inboxes_for(role), group.own_observers(role)].concat(),
+            None => group.inboxes.keys().copied().collect(),
+        };
+        let may = group.membership.may(from);
+        let is_concerned = |id: &_| {
+            let inbox = &group.inboxes[id];
+            let name = inbox.role.observed().unwrap_or_else(|| inbox.role.clone());
+            inbox.kind != InboxKind::Calls
+                && now.since(inbox.opened) >= ago
+                && !name.as_str().starts_with(INTERNAL_PREFIX)
+                && may.send_to(role.unwrap_or(&name))
+        };
+        for inbox in Vec::from_iter(inboxes.into_iter().filter(is_concerned)) {
+            let origin = from;
+            self.cx.event(Event::PassedOver { inbox, origin });
+        }
+    }
+}
+
+/// The roles and patterns that a node has registered after this registration.
+fn names_after(record: &Record, known: Registration) -> impl Iterator<Item = &RoleName> {
+    let new = record.roles.iter().filter(move |(_, own)| **own > known);
+    new.map(|(name, _)| name)
+}
+
+fn before_announcement(at: Time) -> Time {
+    Time::from_micros(at.as_micros().saturating_sub(ANNOUNCED_WITHIN_US))
+}
+
+/// A timer that is this late shows that the process has stalled.
+pub(super) const STALL_MIN: Duration = Duration::from_secs(1);
+const ALL_KNOWN: Registration = Registration(u64::MAX);
+/// A subscription that is younger than this cannot expect its senders to know of it.
+const ANNOUNCED_WITHIN_US: u64 = 1_000_000;
+/// A guess: many rounds of anti-entropy.
+const CATCHES_UP_WITHIN: Duration = Duration::from_secs(60);
+/// A send to a role is noted at most this often.
+pub const SEND_NOTED_FOR: Duration = Duration::from_millis(100);
+/// How long a node takes to join, as far as `publish` waits for that.
+const JOINS_WITHIN: Duration = Duration::from_secs(2);
+/// Beyond so many roles, a member that comes is told that any of its roles may have missed something.
+const ROLES_MAX: usize = 4_096;
+/// The most members that are remembered as absent. Most have crashed, and never return.
+const MEMBERS_MAX: usize = 1_024;

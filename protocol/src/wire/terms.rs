@@ -1,0 +1,138 @@
+//! The fields that follow the headers in the head of a call or a batch. Nodes before revision 2 skip them.
+
+use std::hash::Hasher;
+use std::time::Duration;
+
+use rolecast_membership::Time;
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use crate::api::mode::SlowMembers;
+use crate::wire::serialize_bytes;
+
+/// What a holder is told about a call besides its content.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CallTerms {
+    pub(crate) time_left: TimeLeft,
+    /// The hash of its sticky key; 0 if it has none.
+    pub(crate) sticky_key: u32,
+    /// Whether its answer should [overtake](crate::link::express) data.
+    pub(crate) is_urgent: bool,
+}
+
+/// What a member is told about a batch besides its content.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BatchTerms<'a> {
+    pub(crate) slow: Policy,
+    /// Only for a request.
+    pub(crate) time_left: TimeLeft,
+    /// Whether the sender of a request wants each subscription's answer.
+    pub(crate) wants_each: bool,
+    /// With `KeepLast`, a [`key_hash`] for each message, up to the last one that has a key.
+    #[serde(borrow, serialize_with = "serialize_bytes")]
+    pub(crate) key_hashes: &'a [u8],
+}
+
+/// The milliseconds until a deadline, rounded up; 0 if there is none, or it is weeks away.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TimeLeft(pub(crate) u32);
+
+/// A flow's [`SlowMembers`]: 0 to wait, 1 to keep the last messages, or else 2 plus the milliseconds before an eviction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Policy(u32);
+
+impl TimeLeft {
+    #[inline]
+    pub(crate) fn until(deadline: Time, now: Time) -> Self {
+        let left_us = deadline.as_micros().saturating_sub(now.as_micros());
+        TimeLeft(u32::try_from(left_us.div_ceil(1_000).max(1)).unwrap_or(0))
+    }
+
+    /// The deadline at a receiver. It is later than the sender's by the time that the frame took.
+    #[inline]
+    pub(crate) fn deadline(self, now: Time) -> Option<Time> {
+        let left_us = u64::from(self.0) * 1_000;
+        (left_us > 0).then(|| Time::from_micros(now.as_micros().saturating_add(left_us)))
+    }
+}
+
+impl From<SlowMembers> for Policy {
+    #[inline]
+    fn from(slow: SlowMembers) -> Self {
+        Policy(match slow {
+            SlowMembers::Wait => 0,
+            SlowMembers::KeepLast => 1,
+            SlowMembers::Evict { after } => {
+                u32::try_from(after.as_millis()).map_or(u32::MAX, |ms| ms.saturating_add(2))
+            }
+        })
+    }
+}
+
+impl From<Policy> for SlowMembers {
+    #[inline]
+    fn from(Policy(code): Policy) -> Self {
+        match code {
+            0 => SlowMembers::Wait,
+            1 => SlowMembers::KeepLast,
+            code => SlowMembers::Evict {
+                after: Duration::from_millis(u64::from(code - 2)),
+            },
+        }
+    }
+}
+
+/// Reads the terms behind a head's headers. A head without valid ones has the defaults.
+#[inline]
+pub(crate) fn decode<'a, T: Deserialize<'a> + Default>(bytes: &'a [u8]) -> T {
+    if bytes.is_empty() {
+        return T::default();
+    }
+    postcard::take_from_bytes(bytes).map_or_else(|_| T::default(), |(terms, _later)| terms)
+}
+
+/// Stands for a key at the receivers, which only compare keys.
+pub(crate) fn key_hash(key: &[u8]) -> [u8; KEY_HASH_BYTES] {
+    if key.is_empty() {
+        return [0; KEY_HASH_BYTES];
+    }
+    let mut hasher = SipHasher13::new();
+    hasher.write(key);
+    hasher.finish().to_le_bytes()
+}
+
+/// The [`CallTerms::sticky_key`] of a key.
+pub(crate) fn sticky_key(key: &[u8]) -> u32 {
+    (u64::from_le_bytes(key_hash(key)) as u32).max(1)
+}
+
+pub(crate) const KEY_HASH_BYTES: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receivers_deadline_is_never_early() {
+        let now = Time::from_micros(5_000);
+        let deadline = |at_us| TimeLeft::until(Time::from_micros(at_us), now).deadline(now);
+        assert_eq!(deadline(7_001), Some(Time::from_micros(8_000)));
+        assert_eq!(deadline(0), Some(Time::from_micros(6_000)));
+        assert_eq!(deadline(u64::MAX), None);
+    }
+
+    #[test]
+    fn policies_round_trip() {
+        let evict = |ms| SlowMembers::Evict {
+            after: Duration::from_millis(ms),
+        };
+        for slow in [
+            SlowMembers::Wait,
+            SlowMembers::KeepLast,
+            evict(0),
+            evict(900),
+        ] {
+            assert_eq!(SlowMembers::from(Policy::from(slow)), slow);
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Careless programs with many tasks in each node, and what they may rely on.
+//!
+//! The tasks use only the public API: they keep many calls in flight, stall, drop their handles and mix the options.
+//! They write what they see into a [`History`], which `model.rs` checks without any code of the product.
+//! Nothing is broken in two runs of five, so that delays and losses can be checked too.
+//!
+//! `ROLECAST_SIM_SEEDS=0..5000 cargo test-long programs::` runs a sweep.
+
+mod history;
+mod model;
+mod tasks;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rolecast::{Limits, Node, NodeBuilder};
+use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_test_support::effort;
+
+use history::History;
+use tasks::{Phase, Program, Progress};
+
+/// The elector, which never fails.
+const ELECTOR: usize = 0;
+/// The place whose program only observes.
+const OBSERVER: usize = 3;
+
+/// Small, so that little traffic fills them.
+const WINDOW_BYTES: usize = 32 << 10;
+const WHOLE_BYTES_MAX: usize = 2 << 10;
+
+struct Run {
+    sim: Sim,
+    history: Arc<History>,
+    phase: Arc<Progress>,
+    /// The node and the number of the process at each place.
+    running: Vec<(Node, usize)>,
+}
+
+#[test]
+fn programs_with_many_tasks_get_what_they_are_promised() {
+    let check = Check::new().seeds(0..effort(6, 300)).within(secs(900));
+    check.run(|sim| async move {
+        let is_calm = sim.below(5) < 2;
+        let mut run = Run::start(sim, is_calm).await;
+        if is_calm {
+            run.stall_the_observer().await;
+        } else {
+            for _ in 0..=run.sim.below(3) {
+                run.break_something().await;
+            }
+        }
+        run.come_to_rest().await;
+        model::check(&run.history.lock());
+        run.assert_nothing_is_left().await;
+    });
+}
+
+fn limited(builder: NodeBuilder) -> NodeBuilder {
+    builder.limits(Limits {
+        flow_window_bytes: WINDOW_BYTES,
+        large_bytes_min: WHOLE_BYTES_MAX,
+        ..Limits::default()
+    })
+}
+
+impl Run {
+    async fn start(sim: Sim, is_calm: bool) -> Run {
+        let mut nodes = Vec::new();
+        for place in 0..=OBSERVER {
+            let mut builder = limited(sim.builder());
+            if place == ELECTOR {
+                builder = builder.elector(1, 1);
+            }
+            nodes.push(builder.start().await.unwrap());
+        }
+        sim.meet(&nodes).await;
+        sim.sleep(secs(3)).await;
+        let mut run = Run {
+            history: Arc::new(History::new(is_calm)),
+            phase: Arc::default(),
+            running: Vec::new(),
+            sim,
+        };
+        for (place, node) in nodes.into_iter().enumerate() {
+            let process = run.launch(place, &node);
+            run.running.push((node, process));
+        }
+        run.sim.sleep(secs(3)).await;
+        run.phase.advance(Phase::Sending);
+        run
+    }
+
+    fn launch(&self, place: usize, node: &Node) -> usize {
+        let process = self.history.begin_process(node.id(), place == OBSERVER);
+        let program = Program {
+            sim: self.sim.clone(),
+            node: node.clone(),
+            place,
+            process,
+            history: Arc::clone(&self.history),
+            phase: Arc::clone(&self.phase),
+        };
+        program.start();
+        process
+    }
+
+    async fn stall_the_observer(&self) {
+        self.pause_up_to(secs(2)).await;
+        if self.sim.below(2) == 0 {
+            self.sim.pause(OBSERVER);
+        }
+        self.sim.sleep(secs(3)).await;
+        self.sim.resume(OBSERVER);
+    }
+
+    async fn break_something(&mut self) {
+        self.pause_up_to(secs(3)).await;
+        let place = 1 + self.sim.below(OBSERVER);
+        match self.sim.below(6) {
+            0 => {
+                self.sim.isolate(self.sim.below(OBSERVER + 1));
+            }
+            1 => {
+                self.sim
+                    .partition([0, place], (1..=OBSERVER).filter(|other| *other != place));
+            }
+            2 => self.sim.pause(place),
+            3 => {
+                self.sim.lose(20);
+            }
+            kind => return self.restart(place, kind == 4).await,
+        }
+        // The longer ones get nodes declared down.
+        let longest = if self.sim.below(2) == 0 { 3 } else { 40 };
+        self.pause_up_to(secs(longest)).await;
+        self.sim.heal();
+        self.sim.resume(place);
+    }
+
+    async fn restart(&mut self, place: usize, is_graceful: bool) {
+        let (node, process) = self.running[place].clone();
+        self.history.end_process(process);
+        if is_graceful {
+            node.shutdown().await;
+        }
+        self.sim.crash(place);
+        self.pause_up_to(secs(3)).await;
+        let node = limited(self.sim.builder_at(place)).start().await.unwrap();
+        let process = self.launch(place, &node);
+        self.running[place] = (node, process);
+    }
+
+    async fn come_to_rest(&self) {
+        self.pause_up_to(secs(2)).await;
+        self.phase.advance(Phase::Draining);
+        let is_settled = async || self.history.lock().unfinished == 0;
+        self.sim.until(secs(400), is_settled).await;
+        self.sim
+            .meet(self.running.iter().map(|(node, _)| node))
+            .await;
+        let is_calm = self.history.lock().is_calm;
+        self.sim.sleep(secs(if is_calm { 12 } else { 45 })).await;
+    }
+
+    /// Invariant 8.
+    async fn assert_nothing_is_left(&self) {
+        self.phase.advance(Phase::Over);
+        for place in 0..=OBSERVER {
+            // Every node has an inbox for broadcasts and two long polls. The elector has two more inboxes, and all those polls.
+            let own = 3 + usize::from(place == ELECTOR) * (2 + 2 * self.running.len());
+            let is_empty = async || self.sim.entries_for_programs(place) <= own;
+            self.sim.until(secs(120), is_empty).await;
+        }
+    }
+
+    async fn pause_up_to(&self, longest: Duration) {
+        let ms = self.sim.below(longest.as_millis() as usize);
+        self.sim.sleep(millis(ms as u64)).await;
+    }
+}
