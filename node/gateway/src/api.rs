@@ -112,6 +112,14 @@ impl<'a> Call<'a> {
         RoleName::address(&self.names[0]).map_err(|error| Problem::malformed(error.to_string()))
     }
 
+    /// To whom something is sent: a role, or unless the query says `exact`, a pattern or every node.
+    fn destination(&self) -> Result<RoleName, Problem> {
+        if !self.query.flag("exact")? {
+            return self.role_or_pattern();
+        }
+        RoleName::exact(&self.names[0]).map_err(|error| Problem::malformed(error.to_string()))
+    }
+
     /// One of the names in the path, as an id.
     fn number(&self, index: usize) -> Result<u64, Problem> {
         let text = &self.names[index];

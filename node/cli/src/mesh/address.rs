@@ -7,10 +7,20 @@ use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::nearest::nearest;
 
+/// Whether a name may stand for many roles.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(crate) struct Naming {
+    /// Refuse a ROLE with '*' instead of sending to many roles; for a name that comes from a user
+    #[arg(long)]
+    exact: bool,
+}
+
 /// Which of the holders a command means.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Selecting holders")]
 pub(crate) struct PlaceOptions {
+    #[command(flatten)]
+    naming: Naming,
     /// Send only to holders in this site
     #[arg(long, value_name = "SITE")]
     in_site: Option<String>,
@@ -26,6 +36,15 @@ pub(crate) struct PlaceOptions {
     /// Prefer a holder in this site, and fall back to any other
     #[arg(long, value_name = "SITE")]
     prefer_site: Option<String>,
+}
+
+impl From<Naming> for PlaceOptions {
+    fn from(naming: Naming) -> Self {
+        PlaceOptions {
+            naming,
+            ..PlaceOptions::default()
+        }
+    }
 }
 
 /// To whom a command sends.
@@ -57,7 +76,12 @@ impl Address {
             return Err(Failure::usage("a service's name cannot be empty"));
         }
         if !place.of_service {
-            RoleName::address(name).map_err(|error| Failure::usage(error.to_string()))?;
+            let check = if place.naming.exact {
+                RoleName::exact
+            } else {
+                RoleName::address
+            };
+            check(name).map_err(|error| Failure::usage(error.to_string()))?;
         }
         let name = name.to_owned();
         Ok(Address {

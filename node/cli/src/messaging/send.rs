@@ -13,7 +13,7 @@ use rolecast::{
 use tokio::io::AsyncReadExt as _;
 
 use crate::kept::{KeptSend, SendOptions, one_role};
-use crate::mesh::address::{Address, PlaceOptions};
+use crate::mesh::address::{Address, Naming, PlaceOptions};
 use crate::mesh::obstacles::refusal;
 use crate::mesh::session::{OnInterrupt, interrupted, with_node};
 use crate::mesh::view::{View, find_holders, find_member, find_mesh};
@@ -84,6 +84,8 @@ pub(crate) struct PublishArgs {
     role: String,
     /// The message [default: one message for each line of stdin]
     message: Option<String>,
+    #[command(flatten)]
+    naming: Naming,
     #[command(flatten)]
     headers: HeaderOptions,
     /// How long to wait for the mesh
@@ -219,7 +221,7 @@ pub(crate) fn run(args: SendArgs, output: &Output) -> Result<(), Failure> {
 
 /// Sends to a role that may have no receiver.
 pub(crate) fn run_publish(args: PublishArgs, output: &Output) -> Result<(), Failure> {
-    let address = Address::parse(&args.role, PlaceOptions::default())?;
+    let address = Address::parse(&args.role, args.naming.into())?;
     warn_of_foreign_wildcard(&args.role, output);
     let sending = Sending {
         address: address.with_subscribers(),

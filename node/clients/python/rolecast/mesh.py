@@ -110,6 +110,7 @@ class Mesh(BaseMesh):
         - `headers`: up to 32 names with text as values, and 8 KiB together.
         - `order="total"`: every holder gets the messages of all senders in the same order.
         - `ack=True`: wait until every holder has acknowledged the message, or has lost it.
+        - `exact=True`: refuse a `role` with `*`. Pass it whenever a part of the name comes from a user.
         - `site`, `host`: only the holders there. `service=True`: `role` names a service, and
           `instance` one of its instances.
         - `prefer_site`, `sticky`: with `to="one"`, a holder in this site if there is any, or always

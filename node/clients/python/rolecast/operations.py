@@ -54,6 +54,7 @@ _LATER_PARAMETERS = {
     "where": ("filters", "where="),
     "if_nobody": ("publishing to nobody", "publish()"),
     "release": ("early release", "release="),
+    "exact": ("exact names", "exact="),
     "slow": ("back-pressure", "slow="),
     **{
         name: ("addressing", f"{name}=")
@@ -167,6 +168,7 @@ class KeepOptions(TypedDict, total=False):
 class Place(TypedDict, total=False):
     """The keyword arguments that say which of a role's holders are meant."""
 
+    exact: bool
     site: str | None
     host: str | None
     service: bool

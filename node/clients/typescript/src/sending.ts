@@ -19,6 +19,8 @@ import { type Abortable, type Duration, toMs, toSeconds } from "./time.js";
 export interface RoleOptions extends Abortable {
   /** How long the call may take; by default the client's timeout. */
   timeout?: Duration | undefined;
+  /** Refuse a name with `*` instead of sending to many roles; for a name that comes from a user. */
+  exact?: boolean | undefined;
   /** Only the holders in this site. */
   site?: string | undefined;
   /** Only the holders on this host. */
@@ -164,6 +166,7 @@ type IfNobody = "drop" | undefined;
 
 const ROLE_OPTIONS: OptionNames<RoleOptions> = {
   timeout: true,
+  exact: true,
   site: true,
   host: true,
   service: true,
@@ -306,11 +309,12 @@ function roleCall(
 ): Call {
   const { to, site, host, instance, sticky, signal } = options;
   const timeoutMs = toMs(options.timeout) ?? caller.timeoutMs;
-  const service = options.service || undefined;
+  const place = { site, host, instance, service: options.service || undefined };
+  const exact = options.exact || undefined;
   return {
     method: "POST",
     path: `${rolePath(caller, role)}/${resource}`,
-    query: { ...query, to, site, host, service, instance, sticky, prefer_site: options.preferSite },
+    query: { ...query, to, ...place, exact, sticky, prefer_site: options.preferSite },
     limits: { timeout: timeoutMs },
     timeoutMs,
     patienceMs: timeoutMs,

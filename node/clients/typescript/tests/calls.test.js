@@ -316,3 +316,14 @@ test("a generator that does not run to its end fails its kept message", async (t
     assert.match(ends[0], /failed/);
   }
 });
+
+test("an exact send asks the node to refuse a pattern", async (t) => {
+  const calls = [];
+  const mesh = new Mesh(await mockNode(t, simpleNode({ calls })));
+  await mesh.publish("user:17", "x", { exact: true });
+  await mesh.publish("user:17", "x", { exact: false });
+  assert.deepEqual(
+    calls.map((call) => call.includes("exact=true")),
+    [true, false],
+  );
+});

@@ -124,7 +124,7 @@ struct Checked {
 
 impl Api {
     pub(super) async fn send_many(&self, call: Call<'_>) -> Answer {
-        let role = call.role_or_pattern()?;
+        let role = call.destination()?;
         let mut keep = unchecked_message_options(&call.query, &call.parts.headers)?;
         let (mut batch, _permit) =
             read::<OutgoingMessages>(call.body, &self.new_work_budget).await?;

@@ -60,7 +60,7 @@ impl Deadlines {
 
 impl Api {
     pub(super) async fn post_message(&self, call: Call<'_>) -> Answer {
-        let role = call.role_or_pattern()?;
+        let role = call.destination()?;
         let headers = message_headers(&call.parts.headers, &call.query)?;
         let Call { query, body, .. } = call;
         if let Some(keep) = kept::message_options(&query, &call.parts.headers)? {
@@ -166,7 +166,7 @@ impl Api {
     }
 
     pub(super) async fn request(&self, call: Call<'_>) -> Answer {
-        let role = call.role_or_pattern()?;
+        let role = call.destination()?;
         match self.ask(&role, call).await {
             Err(problem) => Err(Box::pin(self.explain(problem, &role)).await),
             answered => answered,

@@ -36,6 +36,11 @@ fn holders_are_chosen_by_place_service_and_key() {
         send("cache/messages")["holders"] == 2 && send("db/messages?service=true")["holders"] == 1
     });
 
+    assert_eq!(send("cache/messages?exact=true")["holders"], 2);
+    assert_eq!(send("cach*/messages")["holders"], 2);
+    for target in ["cach*/messages?", "*/messages?", "cach*/requests?to=all&"] {
+        try_send(&format!("{target}exact=true")).is_problem(400, "malformed", false);
+    }
     assert_eq!(send("cache/messages?site=fra")["holders"], 1);
     for _ in 0..3 {
         assert_eq!(send("cache/messages?to=one&site=fra")["node"], in_fra);

@@ -56,6 +56,11 @@ fn what_is_published_to_nobody_is_dropped() {
     let unread = publish();
     assert_eq!(unread.code, Some(0), "{unread:?}");
     assert!(unread.stdout.contains("no acknowledgement"), "{unread:?}");
+    for verb in ["publish", "send", "request"] {
+        let refused = place.visit(&served.addr(), &[verb, "user:*", "hello", "--exact"]);
+        assert_eq!(refused.code, Some(2), "{refused:?}");
+        assert!(refused.stderr.contains("cannot contain"), "{refused:?}");
+    }
     let habit = place.visit(&served.addr(), &["publish", "user.>", "hello"]);
     assert!(habit.stderr.contains("'user.*'"), "{habit:?}");
 }

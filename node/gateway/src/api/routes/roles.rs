@@ -294,7 +294,12 @@ const HISTORY: Parameter = query(
     "With `keep`: it stays for its whole time to live, also after its consumers have finished with it",
 );
 /// Which of the holders are meant.
-const PLACE: [Parameter; 4] = [
+const PLACE: [Parameter; 5] = [
+    query(
+        "exact",
+        Kind::Flag,
+        "Refuse a `role` with `*` instead of sending to many roles; for a name that comes from a user",
+    ),
     query("site", Kind::NonEmpty, "Only the holders in this site"),
     query("host", Kind::NonEmpty, "Only the holders on this host"),
     query(
