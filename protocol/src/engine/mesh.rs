@@ -115,6 +115,8 @@ impl Engine {
         self.cx
             .links
             .pump(self.cx.me.epoch, identity.id, &mut self.cx.out);
+        let unaware = &mut self.receiver.forgotten.unaware;
+        unaware.reset_notified_of(identity.id, identity.epoch);
         repair::missing::notify_unaware(&mut self.cx, &mut self.receiver, now);
         self.sender
             .tell_newcomer_of_closed(&mut self.cx, identity.id);

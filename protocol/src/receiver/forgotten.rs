@@ -304,6 +304,13 @@ impl Unaware {
         members.for_each(|member| member.notified = false);
     }
 
+    /// The same for a member that has come back. Until then, frames for it may have been dropped.
+    pub(crate) fn reset_notified_of(&mut self, node: NodeId, epoch: Epoch) {
+        let flows = self.by_flow.values_mut();
+        let members = flows.filter_map(|of| of.members.get_mut(&(node, epoch)));
+        members.for_each(|member| member.notified = false);
+    }
+
     /// Takes the members that this node has to notify; `live` returns the epoch in which a node is a member.
     pub(crate) fn take_due(
         &mut self,
