@@ -179,6 +179,9 @@ impl Crew {
             payload,
             headers,
             kept: None,
+            // The clients of a keyed job would have to send their parts again.
+            has_lost_worker: !matches!(request, WorkerRequest::Join(_))
+                && ![WorkerId::ANY, worker.id.number].contains(&address.worker),
             is_suspect,
             is_isolated: is_suspect && !address.may_share,
             begins_within: address

@@ -37,6 +37,8 @@ pub(super) struct Content {
     pub(super) is_isolated: bool,
     /// How long it may wait for the program, if its client has a deadline.
     pub(super) begins_within: Option<Duration>,
+    /// Whether the worker for which it was granted has gone. If another ran it, its client would blame the wrong one for a failure.
+    pub(super) has_lost_worker: bool,
 }
 
 /// A job to be done; see [`Node::worker`](crate::Node::worker).

@@ -459,7 +459,7 @@ impl WorkerState {
     pub(super) fn admit(self: &Arc<Self>, job: ReadyJob, now: Instant) {
         let mut inner = self.lock();
         inner.on_arrived(job.header, &job.content);
-        if inner.free(now) == 0 {
+        if inner.free(now) == 0 || job.content.has_lost_worker {
             drop(inner);
             self.refuse(job);
             return self.changed.notify_one();

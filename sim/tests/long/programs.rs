@@ -40,6 +40,8 @@ struct Run {
 #[test]
 fn programs_with_many_tasks_get_what_they_are_promised() {
     let check = Check::new().seeds(0..effort(6, 300)).within(secs(900));
+    // A job for a worker that had just gone ran at a broken one, twice.
+    let check = check.also(930_490);
     check.run(|sim| async move {
         let is_calm = sim.below(5) < 2;
         let mut run = Run::start(sim, is_calm).await;
