@@ -164,11 +164,7 @@ impl Crew {
             WorkerRequest::Detached(_, retries) => {
                 (address.failed).carry(Direction::In, retries.failed_workers.iter_mut());
             }
-            WorkerRequest::Join(join) => {
-                address.worker = join.worker;
-                address.may_share = join.may_share;
-                is_suspect = join.is_suspect;
-            }
+            WorkerRequest::Join(join) => is_suspect = join.is_suspect,
             _ => {}
         }
         let Some(worker) = self.choose(address.worker, now) else {

@@ -183,12 +183,27 @@ pub(super) struct Join {
     /// As in [`Marks`].
     #[serde(deserialize_with = "or_default")]
     pub(super) is_suspect: bool,
-    /// As in [`Address`].
-    #[serde(deserialize_with = "or_default")]
+    /// Travels in an [`Address`]: an older worker would take a further field for the job's payload.
+    #[serde(skip)]
     pub(super) worker: u16,
-    /// As in [`Address`].
-    #[serde(deserialize_with = "or_default")]
+    /// Travels in an [`Address`]: an older worker would take a further field for the job's payload.
+    #[serde(skip)]
     pub(super) may_share: bool,
+}
+
+impl Join {
+    pub(super) fn into_packet(self) -> Bytes {
+        let address = Address {
+            worker: self.worker,
+            may_share: self.may_share,
+            ..Address::default()
+        };
+        let join = pack(&WorkerRequest::Join(self), &[]);
+        if address.worker == rolecast_queue::WorkerId::ANY {
+            return join;
+        }
+        pack(&WorkerRequest::Addressed(address), &join)
+    }
 }
 
 /// Precedes a chunk of a part.

@@ -268,12 +268,12 @@ async fn await_outcome(
 ) {
     let until_end = async {
         loop {
-            let header = WorkerRequest::Join(Join {
+            let join = Join {
                 has_sent: has_sent.load(Ordering::Relaxed),
                 ..header.clone()
-            });
+            };
             let request = workers
-                .request(pack(&header, &[]))
+                .request(join.into_packet())
                 .headers(&headers)
                 .to(worker);
             let mut request = request.timeout(Duration::MAX).into_future();
