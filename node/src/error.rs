@@ -9,10 +9,7 @@ mod sending;
 use std::io;
 use std::path::PathBuf;
 
-use rolecast_membership::{
-    CONSUMER_PREFIX, Epoch, NodeId, OLD_ROLES_MAX, RecordError, RoleNameError, RoleRefusal,
-    WORKER_PREFIX,
-};
+use rolecast_membership::{Epoch, NodeId, OLD_ROLES_MAX, RecordError, RoleNameError, RoleRefusal};
 use rolecast_protocol::{HeaderError, Refusal};
 use rolecast_transport::{BindError, ParseSecretError, TrustError};
 
@@ -154,7 +151,9 @@ pub enum RegisterError {
     #[error(transparent)]
     Name(#[from] RoleNameError),
     /// This node holds the role already.
-    #[error("{}", already_held(role))]
+    #[error(
+        "this node already holds the role {role}: drop the other inbox or the subscriptions first, or use only `subscribe`, which shares a role"
+    )]
     Held {
         /// The role.
         role: String,
@@ -377,22 +376,3 @@ fn refusal_text(refusal: Refusal) -> &'static str {
 pub(crate) const DEPTH_MAX: usize = 256;
 const SKIPPED_FIELD: &str =
     "which postcard cannot express: remove `skip_serializing_if`, or send JSON with `.json()`";
-
-/// Says that a node holds a role, in the words of the program that has asked for it.
-fn already_held(role: &str) -> String {
-    let Some(queue) = role.strip_prefix(WORKER_PREFIX) else {
-        return format!(
-            "this node already holds the role {role}: drop the other inbox or the subscriptions first, or use only `subscribe`, which shares a role"
-        );
-    };
-    let named = queue
-        .strip_prefix(CONSUMER_PREFIX)
-        .and_then(|rest| rest.split_once(':'));
-    let what = match named {
-        Some((consumer, role)) => format!("the consumer {consumer} of {role}"),
-        None => format!("the queue {queue}"),
-    };
-    format!(
-        "this node already has a worker for {what}: let that one take several jobs with `at_once`, or drop it and wait until its jobs have ended"
-    )
-}

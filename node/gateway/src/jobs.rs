@@ -35,8 +35,6 @@ const BATCH_WITHIN: Duration = Duration::from_millis(2);
 const BATCH_BYTES_FULL: usize = 1 << 20;
 /// How long a worker has to end a kept job that was cancelled.
 const WINDS_UP_WITHIN: Duration = Duration::from_secs(10);
-/// The queue's former worker at this node gives up its role within this time, even if its last report finds no dispatcher.
-const RELEASED_WITHIN: Duration = Duration::from_secs(3);
 /// Avoids a busy loop while the node is leaving and ends each of its workers at once.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -274,13 +272,9 @@ impl Jobs {
             reads_parts,
             ..
         } = options;
-        let released_by = Instant::now() + RELEASED_WITHIN;
         loop {
             let (offer, offered) = oneshot::channel();
-            let pollers = match self.pollers_of(queue, interval).await {
-                Err(RegisterError::Held { .. }) if Instant::now() < released_by => continue,
-                pollers => pollers?,
-            };
+            let pollers = self.pollers_of(queue, interval).await?;
             // The queue's task exits when it is idle, which may race with this request.
             if pollers
                 .send(Poller {

@@ -144,7 +144,6 @@ fn take() -> Route {
             field("Rolecast-Start-Ignored", Kind::Text, "Present if `from`, `since` or `new` had no effect, because the consumer exists"),
         ]))
         .fails(&[504, 507])
-        .fails_with(409, "The node's own program holds the role or works for the queue, or the electors refuse the lease")
 }
 
 fn done() -> Route {
@@ -250,7 +249,6 @@ fn take_many() -> Route {
         .answers(Success::new(200, "At least one job").json::<TakenJobs>())
         .answers(Success::new(204, "No job came in time"))
         .fails(&[504, 507])
-        .fails_with(409, "The node's own program works for the queue")
 }
 
 fn end_many() -> Route {

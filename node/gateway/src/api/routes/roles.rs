@@ -140,7 +140,7 @@ fn listen() -> Route {
             query("slow", Kind::Choice(&["skip", "wait"]), "`wait`: the reader confirms what it has handled at `ack`, and only that is acknowledged. Otherwise it misses events when it lags by 16 MiB"),
         ])
         .answers(Success::new(200, "Events, each with a `RoleEvent` in `data`").text("text/event-stream"))
-        .fails_with(409, "The node's own program holds the role or works for the queue, or the electors refuse the lease")
+        .fails_with(409, "The node's own program holds the role, or the electors refuse the lease")
 }
 
 fn ask() -> Route {
