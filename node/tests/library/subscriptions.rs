@@ -506,6 +506,21 @@ async fn a_subscription_that_skips_holds_nobody_back_and_is_told_what_it_missed(
 }
 
 #[tokio::test]
+async fn a_subscription_that_skips_and_has_nothing_unread_gets_a_message_above_its_buffer() {
+    within(async {
+        let mesh = mesh(2).await;
+        let skipping = mesh[1].subscribe("maps").skip_when_behind(100_000);
+        let mut skipping = skipping.await.unwrap();
+        skipping.announced().await.unwrap();
+        let maps = mesh[0].channel("maps");
+        let receipt = maps.multicast(vec![0; 1_500_000]).await.unwrap();
+        receipt.acked().await.unwrap();
+        assert_eq!(message(&mut skipping).await.payload().len(), 1_500_000);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn an_exact_name_never_stands_for_many_roles() {
     within(async {
         let node = mesh(1).await.remove(0);

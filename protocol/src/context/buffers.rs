@@ -35,6 +35,8 @@ struct Buffer {
     unlisted: BTreeSet<NodeId>,
     /// The large payloads that were cut short for it, and have not ended yet.
     cut: BTreeSet<FlowKey>,
+    /// The one large payload that may exceed `bytes_max`, because the buffer had room when it came.
+    admitted: Option<FlowKey>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,12 +78,23 @@ impl Buffer {
             holes: BTreeMap::new(),
             unlisted: BTreeSet::new(),
             cut: BTreeSet::new(),
+            admitted: None,
         }
     }
 
     /// An empty buffer takes a delivery of any size.
     fn has_room(&self, bytes: usize) -> bool {
         self.bytes == 0 || self.bytes.saturating_add(bytes) <= self.bytes_max
+    }
+
+    /// Whether a chunk fits. A program that has chosen a small buffer still gets a message that is longer.
+    fn admit_chunk(&mut self, payload: FlowKey, bytes: usize, payload_bytes_max: usize) -> bool {
+        if self.cause == Cause::Chosen && self.bytes < self.bytes_max.max(1) {
+            self.admitted.get_or_insert(payload);
+        }
+        self.has_room(bytes)
+            || (self.admitted == Some(payload)
+                && self.bytes < self.bytes_max.saturating_add(payload_bytes_max))
     }
 
     fn leave_out(&mut self, source: Source<'_>, part: &Delivery, kept_bytes_max: usize) {
@@ -192,7 +205,13 @@ impl Context {
         }
         let bytes = cost_bytes(&part);
         let origin = key.origin();
-        let fits = buffer.has_room(bytes);
+        let fits = match part {
+            Delivery::Chunk { .. } => buffer.admit_chunk(key, bytes, self.limits.payload_bytes_max),
+            _ => buffer.has_room(bytes),
+        };
+        if matches!(part, Delivery::LargeEnd { .. }) {
+            buffer.admitted.take_if(|admitted| *admitted == key);
+        }
         let mut part = match part {
             Delivery::Chunk { .. } if buffer.cut.contains(&key) => return true,
             Delivery::LargeEnd { .. } if buffer.cut.remove(&key) => return true,
