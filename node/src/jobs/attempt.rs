@@ -200,20 +200,16 @@ impl Attempt<'_> {
     async fn request(&self, job: &Bytes) -> Result<Bytes, SendError> {
         let workers = &self.backlog.workers;
         let time_left = |end_by: Instant| end_by.saturating_duration_since(Instant::now());
-        let request = || {
-            workers
-                .request(job.clone())
-                .headers(self.headers)
-                .to(self.slot.worker.node)
-                .timeout(self.end_by.map_or(Duration::MAX, time_left))
-                .into_future()
-        };
-        match request().await {
-            Err(SendError::NotSent(NotSent::NoHolder { .. })) => {}
-            reply => return reply.map(|reply| reply.payload),
+        let node = self.slot.worker.node;
+        let mut is_first = true;
+        loop {
+            let timeout = self.end_by.map_or(Duration::MAX, time_left);
+            match (workers.request_node(node, job.clone(), self.headers, timeout)).await {
+                Err(SendError::NotSent(NotSent::NoHolder { .. })) if is_first => is_first = false,
+                reply => return reply,
+            }
+            Box::pin(wait_for_worker(workers, node)).await;
         }
-        Box::pin(wait_for_worker(workers, self.slot.worker.node)).await;
-        request().await.map(|reply| reply.payload)
     }
 }
 

@@ -17,7 +17,7 @@ use super::adoption::KeptAttempts;
 use super::dispatching::dispatch;
 use super::job::Content;
 use super::keyed::KeyedJobs;
-use super::packet::{Address, JobReply, Marks, WorkerRequest, send_reply, unpack};
+use super::packet::{JobReply, Marks, WorkerRequest, send_reply, take_address, unpack};
 use super::worker::{Client, ReadyJob, WorkerState};
 use crate::error::RegisterError;
 use crate::node::layer::Core;
@@ -148,13 +148,10 @@ impl Crew {
     fn receive(&self, message: Message, now: Instant) -> Option<()> {
         let from = message.origin();
         let headers = message.headers().clone();
-        let (packet, responder) = message.into_parts();
+        let (mut packet, responder) = message.into_parts();
         let responder = responder?;
-        let (mut address, next) = match unpack(packet)? {
-            (WorkerRequest::Addressed(address), rest) => (address, unpack(rest)?),
-            unaddressed => (Address::default(), unaddressed),
-        };
-        let (marks, (mut request, payload)) = match next {
+        let mut address = take_address(&mut packet)?;
+        let (marks, (mut request, payload)) = match unpack(packet)? {
             (WorkerRequest::Marked(marks), rest) => (marks, unpack(rest)?),
             unmarked => (Marks::default(), unmarked),
         };
@@ -265,18 +262,18 @@ impl WorkerState {
         responder: Responder,
         now: Instant,
     ) {
+        let admit = |header, content, from, client| {
+            let job = ReadyJob {
+                header,
+                content,
+                from,
+                client,
+            };
+            self.admit(job, now);
+        };
         match request {
             WorkerRequest::Job(header) => {
-                let client = Client::Single(responder, None);
-                self.admit(
-                    ReadyJob {
-                        header,
-                        content,
-                        from,
-                        client,
-                    },
-                    now,
-                );
+                admit(header, content, from, Client::Single(responder, None));
             }
             WorkerRequest::Kept(header, from, mut kept, fence) => {
                 kept.group = marks.group;
@@ -291,15 +288,7 @@ impl WorkerState {
                     None => Ok(Client::Single(responder, None)),
                 };
                 match client {
-                    Ok(client) => self.admit(
-                        ReadyJob {
-                            header,
-                            content,
-                            from,
-                            client,
-                        },
-                        now,
-                    ),
+                    Ok(client) => admit(header, content, from, client),
                     Err(responder) => {
                         self.lock().on_arrived(header, &content);
                         self.changed.notify_one();

@@ -19,6 +19,10 @@ use crate::Responder;
 pub(super) const HEADER_BYTES_MAX: usize = 64;
 /// The longest header with [`Retries`] or a [`PartName`].
 pub(super) const LONG_HEADER_BYTES_MAX: usize = 512;
+/// A header of up to this length is encoded on the stack.
+const USUAL_HEADER_BYTES_MAX: usize = 224;
+/// The first byte of [`WorkerRequest::Addressed`].
+const ADDRESSED: u8 = 13;
 /// Follows [`JobReply::Failed`] if the job must not be retried.
 const REJECTED: &[u8] = &[1];
 /// Follows [`JobReply::Failed`] if the program has died. To a legacy client that is an ordinary failure.
@@ -231,10 +235,13 @@ pub(super) enum ChunkReply {
 
 /// Encodes a header, and appends the payload unchanged.
 pub(super) fn pack(header: &impl Serialize, payload: &[u8]) -> Bytes {
-    let mut usual = [0; LONG_HEADER_BYTES_MAX];
+    let mut usual = [0; USUAL_HEADER_BYTES_MAX];
     if let Ok(header) = postcard::to_slice(header, &mut usual) {
         // Without spare capacity, it becomes `Bytes` without a second allocation.
-        return [header, payload].concat().into();
+        let mut packet = Vec::with_capacity(header.len() + payload.len());
+        packet.extend_from_slice(header);
+        packet.extend_from_slice(payload);
+        return packet.into();
     }
     let mut packet = postcard::to_stdvec(header).expect("writing to a Vec cannot fail");
     packet.extend_from_slice(payload);
@@ -247,6 +254,17 @@ pub(super) fn unpack<T: DeserializeOwned>(mut packet: Bytes) -> Option<(T, Bytes
     // A slice would allocate a reference count.
     packet.advance(packet.len() - payload.len());
     Some((header, packet))
+}
+
+/// Takes the [`Address`] off a request, or gives it the default one; `None` if it is malformed.
+pub(super) fn take_address(packet: &mut Bytes) -> Option<Address> {
+    // Nearly every job has one, and decoding it as a `WorkerRequest` costs twice as much.
+    let Some((&ADDRESSED, encoded)) = packet.split_first() else {
+        return Some(Address::default());
+    };
+    let (address, rest) = postcard::take_from_bytes(encoded).ok()?;
+    packet.advance(packet.len() - rest.len());
+    Some(address)
 }
 
 /// Sends a reply without a payload, and does not wait.
@@ -311,6 +329,20 @@ mod tests {
         assert!(packet.len() <= HEADER_BYTES_MAX + 5);
         assert_eq!(unpack(packet), Some((header, Bytes::from_static(b"photo"))));
         assert_eq!(unpack::<JobReply>(Bytes::from_static(&[9])), None);
+    }
+
+    #[test]
+    fn an_address_is_taken_off_a_request_only_if_it_has_one() {
+        let address = Address {
+            worker: 300,
+            ..Address::default()
+        };
+        let list = pack(&WorkerRequest::List, b"rest");
+        let mut packet = pack(&WorkerRequest::Addressed(address.clone()), &list);
+        assert_eq!(take_address(&mut packet.slice(..2)), None);
+        assert_eq!(take_address(&mut packet), Some(address));
+        assert_eq!(take_address(&mut packet), Some(Address::default()));
+        assert_eq!(packet, list);
     }
 
     #[test]

@@ -223,15 +223,16 @@ impl Submit {
         let core = &self.queue.core;
         let backlog = core.backlogs().of(core, self.check()?);
         // A million jobs may wait at a time, so all that only a job with an attempt needs is boxed.
-        let slot = match backlog.take_free().map(Box::new) {
-            Some(slot) => slot,
+        let live = |slot| Box::pin(self.live(&backlog, submitted, slot, &report));
+        let living = match backlog.take_free().map(live) {
+            Some(living) => living,
             None => match self.wait_for_slot(&backlog, submitted, None).await {
-                Some(Some(slot)) => slot,
+                Some(Some(slot)) => Box::pin(self.live(&backlog, submitted, *slot, &report)),
                 Some(None) => return Err(closed(core)),
                 None => return Err(Box::pin(self.too_late()).await),
             },
         };
-        Box::pin(self.live(&backlog, submitted, *slot, report)).await
+        living.await
     }
 
     /// `None` if the job's time is over first, and `Some(None)` if the node is closed.

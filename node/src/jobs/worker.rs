@@ -590,7 +590,9 @@ impl WorkerState {
     /// The free slots that are not reserved for a client.
     pub(super) fn unreserved(&self, now: Instant) -> u32 {
         let mut inner = self.lock();
-        inner.reserved.retain(|until| *until > now);
+        while inner.reserved.front().is_some_and(|until| *until <= now) {
+            inner.reserved.pop_front();
+        }
         inner.free(now).saturating_sub(inner.reserved.len() as u32)
     }
 

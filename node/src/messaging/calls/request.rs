@@ -36,6 +36,7 @@ macro_rules! call_options {
     ($(#[$sticky_example:meta])*) => {
         pub(crate) fn new(channel: &Channel, payload: Result<Bytes, NotSent>) -> Self {
             Self {
+                channel: channel.clone(),
                 call: OneCall::new(channel, payload),
                 _lifetime: PhantomData,
             }
@@ -70,7 +71,7 @@ macro_rules! call_options {
         /// The id of the message, which the holder sees as [`Message::id`](crate::Message::id).
         #[must_use]
         pub fn id(&self) -> MessageId {
-            self.call.id()
+            MessageId::of_call(self.channel.shared.id, self.call.number)
         }
 
         /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
@@ -111,6 +112,7 @@ macro_rules! call_options {
 /// ```
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Request<'a> {
+    channel: Channel,
     call: OneCall,
     /// It borrows nothing, but released programs name its lifetime.
     _lifetime: PhantomData<&'a Channel>,
@@ -206,7 +208,7 @@ impl<'a> IntoFuture for Request<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            match self.call.run(CallKind::Request).await? {
+            match self.call.run(&self.channel, CallKind::Request).await? {
                 Answered {
                     holder: Origin { node, epoch },
                     answer: EngineAnswer::Reply(payload),
@@ -247,6 +249,7 @@ impl<'a> IntoFuture for Request<'a> {
 /// ```
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Anycast<'a> {
+    channel: Channel,
     call: OneCall,
     /// It borrows nothing, but released programs name its lifetime.
     _lifetime: PhantomData<&'a Channel>,
@@ -272,7 +275,8 @@ impl<'a> IntoFuture for Anycast<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let Origin { node, epoch } = self.call.run(CallKind::OneWay).await?.holder;
+            let Origin { node, epoch } =
+                self.call.run(&self.channel, CallKind::OneWay).await?.holder;
             Ok(Delivered { node, epoch })
         })
     }
@@ -287,7 +291,6 @@ struct Answered {
 
 /// What [`Request`] and [`Anycast`] have in common.
 struct OneCall {
-    channel: Channel,
     number: CallId,
     /// An error if the value could not be encoded.
     payload: Result<Bytes, NotSent>,
@@ -300,10 +303,29 @@ struct OneCall {
     is_urgent: bool,
 }
 
+impl Channel {
+    /// A [request](Channel::request) to one node, without a copy of the channel or an allocation for the future.
+    pub(crate) async fn request_node(
+        &self,
+        node: NodeId,
+        payload: Bytes,
+        headers: &Headers,
+        timeout: Duration,
+    ) -> Result<Bytes, SendError> {
+        let mut call = OneCall::new(self, Ok(payload));
+        call.node = Some(node);
+        call.timeout = timeout;
+        call.headers.set_all(headers);
+        match call.run(self, CallKind::Request).await?.answer {
+            EngineAnswer::Reply(payload) => Ok(payload),
+            _ => Err(SendError::Unknown(Unknown::HolderGone)),
+        }
+    }
+}
+
 impl OneCall {
     fn new(channel: &Channel, payload: Result<Bytes, NotSent>) -> Self {
         OneCall {
-            channel: channel.clone(),
             number: channel.shared.number_call(),
             payload,
             headers: Draft::EMPTY,
@@ -316,16 +338,12 @@ impl OneCall {
     }
 
     /// The id of the message.
-    fn id(&self) -> MessageId {
-        MessageId::of_call(self.channel.shared.id, self.number)
-    }
-
-    fn target(&self, role: RoleName) -> Result<Target, NotSent> {
+    fn target(&self, channel: &Channel, role: RoleName) -> Result<Target, NotSent> {
         if let Some(node) = self.node {
             return Ok(Target::Node(node, role));
         }
-        let pick = self.pick.as_ref().unwrap_or(&self.channel.pick).clone();
-        Ok(match &self.channel.near {
+        let pick = self.pick.as_ref().unwrap_or(&channel.pick).clone();
+        Ok(match &channel.near {
             None => Target::Any(role, pick),
             Some(near) => {
                 // A preferred site chooses within the destination set, and never widens it.
@@ -342,13 +360,13 @@ impl OneCall {
     /// Makes the call, and repeats it if it is idempotent and its holder died, or if the role gets a holder in time.
     ///
     /// Every call allocates and copies this future, so it borrows what it can, and all that is rare is boxed.
-    async fn run(&self, kind: CallKind) -> Result<Answered, SendError> {
-        let shared = &self.channel.shared;
-        let call = self.validate(kind);
+    async fn run(&self, channel: &Channel, kind: CallKind) -> Result<Answered, SendError> {
+        let shared = &channel.shared;
+        let call = self.validate(channel, kind);
         let call = call.map_err(|error| shared.explain(error.into()))?;
         let is_retiring = !shared.startable.retiring_from(&call.role.name).is_empty();
         if self.node.is_none() && is_retiring {
-            Box::pin(replace_retiring(&self.channel, call.role, call.deadline)).await;
+            Box::pin(replace_retiring(channel, call.role, call.deadline)).await;
         }
         let mut is_retry = false;
         let mut awaits_mesh = !shared.join_state.is_informed()
@@ -375,9 +393,9 @@ impl OneCall {
         }
     }
 
-    fn validate(&self, kind: CallKind) -> Result<Call<'_>, NotSent> {
-        let shared = &self.channel.shared;
-        let outbox = self.channel.outbox.as_ref();
+    fn validate<'a>(&'a self, channel: &'a Channel, kind: CallKind) -> Result<Call<'a>, NotSent> {
+        let shared = &channel.shared;
+        let outbox = channel.outbox.as_ref();
         let role = &outbox.map_err(|error| NotSent::from(error.clone()))?.role;
         shared.restrictions.check_sending(&role.name)?;
         let bytes = self.payload.as_ref().map_err(NotSent::clone)?;
@@ -385,6 +403,7 @@ impl OneCall {
         shared.check_payload(bytes.len())?;
         Ok(Call {
             options: self,
+            channel,
             shared,
             role,
             kind,
@@ -420,6 +439,7 @@ fn await_holder<'a>(
 /// A validated call.
 struct Call<'a> {
     options: &'a OneCall,
+    channel: &'a Channel,
     shared: &'a Arc<Shared>,
     role: &'a Arc<Role>,
     kind: CallKind,
@@ -474,7 +494,7 @@ impl Call<'_> {
         self.shared.submit(Command::Call {
             id: self.options.number,
             is_urgent: self.options.is_urgent,
-            target: self.options.target(self.role.name.clone())?,
+            target: self.options.target(self.channel, self.role.name.clone())?,
             kind: self.kind,
             payload: Payload {
                 bytes: self.bytes.clone(),
