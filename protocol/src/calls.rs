@@ -1,18 +1,18 @@
 //! The state of calls: anycasts, unicasts, requests and scatter-gathers.
 //!
 //! `Calls` has this node's outstanding calls. `PendingRequests` has the requests that this node received and has not answered.
-//! `call.rs` has what happens to them, and `window.rs` decides which requests wait at this node.
+//! `call.rs` has what happens to them, and `window.rs` and `sticky.rs` decide which of them wait at this node.
 //!
 //! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
 pub(crate) mod call;
 pub(crate) mod queue;
 mod shared;
+mod sticky;
 pub(crate) mod table;
 mod window;
 
 use std::cmp::Reverse;
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::hash::Hasher;
 use std::time::Duration;
@@ -22,6 +22,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::api::{CallId, CallKind, InboxId, Origin, Payload, Pick, ReplyTo, Target};
 use crate::calls::shared::{PARTIAL_ANSWERS_MAX, SharedRequests};
+use crate::calls::sticky::{StickyKey, StickyKeys};
 use crate::calls::table::CallTable;
 use crate::calls::window::{WindowKey, Windows};
 use crate::link::session::Recipient;
@@ -33,7 +34,11 @@ pub(crate) struct Calls {
     by_id: CallTable<Box<Call>>,
     /// The first entry is that of an outstanding call. Others may be left from calls that have ended.
     by_deadline: BinaryHeap<Reverse<(Time, CallId)>>,
+    /// The boxes of calls that were answered, for the next ones.
+    #[expect(clippy::vec_box, reason = "the boxes are what is kept")]
+    spare: Vec<Box<Call>>,
     windows: Windows,
+    sticky_keys: StickyKeys,
     /// The subscribers that were sent a request to all and have not passed it over, each with the request's deadline.
     /// One that has registered the role meanwhile delivers the request, and has to learn when it ends.
     unawaited: BTreeMap<(CallId, NodeId), (Epoch, Time)>,
@@ -76,12 +81,16 @@ pub(crate) struct SingleCall {
     pub(crate) target: Target,
     pub(crate) kind: CallKind,
     pub(crate) is_urgent: bool,
+    /// The hash of its sticky key; 0 if it has none.
+    sticky_key: u32,
+    /// Whether it keeps its order among the calls with that key. One that a busy holder has refused does not.
+    keeps_order: bool,
     pub(crate) payload: Payload,
     /// The holder to which the call was sent, and its incarnation.
     pub(crate) at: Recipient,
     /// The role that the call names there.
     pub(crate) role: RoleName,
-    /// Its place in the line of its window, while it has not been sent.
+    /// Its place in the line of its window, or [`BEHIND_ITS_KEY`], while it has not been sent.
     pub(crate) turn: Option<u64>,
     /// The number of the call's frame in the session with that holder; `None` if it was not sent, or the holder is this node itself.
     pub(crate) frame: Option<u64>,
@@ -95,6 +104,12 @@ impl SingleCall {
     fn window(&self) -> WindowKey {
         let Recipient { node, epoch } = self.at;
         (Origin { node, epoch }, self.role.clone())
+    }
+
+    fn key(&self) -> StickyKey {
+        let (Target::Any(role, _) | Target::Node(_, role) | Target::Near { role, .. }) =
+            &self.target;
+        (role.clone(), self.sticky_key)
     }
 }
 
@@ -123,17 +138,37 @@ impl Calls {
     pub(crate) fn entries(&self) -> usize {
         let pending = &self.pending;
         self.len()
+            + self.sticky_keys.len()
             + pending.len()
             + pending.watched.len()
             + pending.urgent.len()
             + pending.shared.len()
     }
 
+    #[inline]
     fn insert_one(&mut self, id: CallId, one: SingleCall, deadline: Time) {
         self.add_outstanding(one.at.node, 1);
         self.by_deadline.push(Reverse((deadline, id)));
         let kind = Kind::SingleCall(one);
-        self.by_id.insert(id, Box::new(Call { deadline, kind }));
+        let call = match self.spare.pop() {
+            Some(mut call) => {
+                *call = Call { deadline, kind };
+                call
+            }
+            None => Box::new(Call { deadline, kind }),
+        };
+        self.by_id.insert(id, call);
+    }
+
+    /// Keeps the box of a call that has ended, without its payload.
+    #[inline]
+    fn recycle(&mut self, mut call: Box<Call>) {
+        if self.spare.len() < SPARE_MAX
+            && let Kind::SingleCall(one) = &mut call.kind
+        {
+            one.payload = Payload::default();
+            self.spare.push(call);
+        }
     }
 
     pub(crate) fn insert_all(
@@ -165,6 +200,9 @@ impl Calls {
                 self.add_outstanding(one.at.node, -1);
                 if let Some(turn) = one.turn {
                     self.windows.end_waiting(&one.window(), turn);
+                }
+                if one.keeps_order {
+                    self.sticky_keys.leave(one.key(), id);
                 }
             }
             Kind::All { waiting, .. } => {
@@ -291,7 +329,7 @@ impl Calls {
         }
     }
 
-    /// Whether a request waits in its window, and so has not left this node.
+    /// Whether a call waits in its window or behind its key, and so has not left this node.
     pub(crate) fn is_waiting(&self, call: CallId) -> bool {
         let kind = self.by_id.get(call).map(|call| &call.kind);
         matches!(kind, Some(Kind::SingleCall(one)) if one.turn.is_some())
@@ -360,7 +398,9 @@ impl Calls {
 
     /// Resets a node's count of timeouts, because it has answered a call.
     fn clear_timeouts(&mut self, node: NodeId) {
-        self.timeouts.remove(&node);
+        if !self.timeouts.is_empty() {
+            self.timeouts.remove(&node);
+        }
     }
 
     /// Counts a call to this incarnation of a node that timed out.
@@ -392,11 +432,15 @@ impl Calls {
     }
 
     fn add_outstanding(&mut self, node: NodeId, change: i32) {
-        if self.outstanding.len() > NODE_COUNTERS_MAX {
-            self.outstanding.retain(|_, undelivered| *undelivered > 0);
+        if let Some(count) = self.outstanding.get_mut(&node) {
+            *count = count.saturating_add_signed(change);
+            return;
         }
-        let undelivered = self.outstanding.entry(node).or_default();
-        *undelivered = undelivered.saturating_add_signed(change);
+        if self.outstanding.len() >= NODE_COUNTERS_MAX {
+            self.outstanding.retain(|_, count| *count > 0);
+        }
+        self.outstanding
+            .insert(node, change.try_into().unwrap_or(0));
     }
 }
 
@@ -453,6 +497,18 @@ impl PendingRequests {
         // A peer may repeat a number.
         calls.remove(to.call);
         calls.insert(to.call, keeper);
+    }
+
+    /// The same, but only if the caller has other pending requests, and so is known or being watched. Returns whether it had.
+    #[inline]
+    fn insert_further(&mut self, to: ReplyTo, keeper: RequestLocation) -> bool {
+        let calls = self.open.get_mut(&to.origin);
+        let Some(calls) = calls.filter(|_| self.cancelled_early.is_empty()) else {
+            return false;
+        };
+        calls.remove(to.call);
+        calls.insert(to.call, keeper);
+        true
     }
 
     /// Records how many inboxes have got a request to all.
@@ -533,13 +589,13 @@ impl PendingRequests {
 
     /// Removes a request that was answered or needs no answer. Returns whether it was pending.
     pub(crate) fn remove(&mut self, to: &ReplyTo) -> bool {
-        let Entry::Occupied(mut calls) = self.open.entry(to.origin) else {
+        let Some(calls) = self.open.get_mut(&to.origin) else {
             return false;
         };
-        let open = calls.get_mut().remove(to.call).is_some();
+        let open = calls.remove(to.call).is_some();
         self.shared.remove(to);
-        if calls.get().len() == 0 {
-            self.spare = calls.remove();
+        if calls.len() == 0 {
+            self.spare = self.open.remove(&to.origin).unwrap_or_default();
         }
         open
     }
@@ -597,6 +653,10 @@ impl PendingRequests {
     }
 }
 
+/// The turn of a call that waits for earlier ones with its sticky key. A window's turns begin with 1.
+const BEHIND_ITS_KEY: u64 = 0;
+/// As many as one bundle of short answers ends.
+const SPARE_MAX: usize = 64;
 /// How many nodes' counters are kept before they are pruned. A counter at 0 is kept until then, because it is likely to be used again.
 const NODE_COUNTERS_MAX: usize = 1_024;
 /// This many deadlines of ended calls are kept in any case.

@@ -644,7 +644,8 @@ impl Inbox {
     }
 
     /// What the messages from `first` on have in common.
-    #[inline]
+    // A call would copy the result.
+    #[inline(always)]
     fn source(
         &self,
         origin: Origin,

@@ -19,6 +19,17 @@ struct State<T> {
     is_sealed: bool,
 }
 
+/// The locked end of a queue. An item that cannot be given back is copied less often on its way in.
+pub(crate) struct QueueEnd<'a, T>(MutexGuard<'a, State<T>>);
+
+impl<T> QueueEnd<'_, T> {
+    #[inline]
+    pub(crate) fn push(mut self, item: T) {
+        self.0.items.push_back(item);
+        wake(self.0);
+    }
+}
+
 impl<T> Queue<T> {
     pub(crate) fn new() -> Self {
         let state = State {
@@ -30,6 +41,13 @@ impl<T> Queue<T> {
         Queue {
             state: Mutex::new(state),
         }
+    }
+
+    /// The place for a further item, unless the queue is closed or sealed.
+    #[inline]
+    pub(crate) fn end(&self) -> Option<QueueEnd<'_, T>> {
+        let state = self.lock();
+        (!state.closed && !state.is_sealed).then_some(QueueEnd(state))
     }
 
     /// Appends an item; gives it back if the queue is closed or sealed.
@@ -51,12 +69,11 @@ impl<T> Queue<T> {
 
     #[inline]
     fn push_unless(&self, item: T, is_refused: impl FnOnce(&State<T>) -> bool) -> Result<(), T> {
-        let mut state = self.lock();
+        let state = self.lock();
         if state.closed || is_refused(&state) {
             return Err(item);
         }
-        state.items.push_back(item);
-        wake(state);
+        QueueEnd(state).push(item);
         Ok(())
     }
 

@@ -124,10 +124,17 @@ impl Headers {
     /// Reads the wire format; `None` if [`Headers::insert`] could not have made it.
     #[doc(hidden)]
     #[must_use]
+    #[inline]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
-            return Some(Headers::new());
+            Some(Headers::new())
+        } else {
+            Headers::decode_lines(bytes)
         }
+    }
+
+    #[inline(never)]
+    fn decode_lines(bytes: &[u8]) -> Option<Self> {
         let text = str::from_utf8(bytes).ok()?;
         let mut names = [""; HEADERS_MAX];
         let mut count = 0;

@@ -15,8 +15,9 @@ use crate::api::{
     Refusal, ReplyTo, Target, Ticket, TicketKind,
 };
 use crate::calls::shared::Combined;
+use crate::calls::sticky::Admission;
 use crate::calls::window::{Request, Verdict};
-use crate::calls::{Call, Calls, Kind, RequestLocation, SingleCall, Watch};
+use crate::calls::{BEHIND_ITS_KEY, Call, Calls, Kind, RequestLocation, SingleCall, Watch};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::group::InboxKind;
@@ -69,8 +70,18 @@ impl Calls {
         }
         let call = number.unwrap_or_else(|| self.next_id());
         let tried = BTreeSet::new();
+        let sticky_key = match &target {
+            Target::Any(_, Pick::Sticky(key))
+            | Target::Near {
+                pick: Pick::Sticky(key),
+                ..
+            } => sticky_key(key),
+            _ => 0,
+        };
         let one = SingleCall {
             role,
+            sticky_key,
+            keeps_order: sticky_key != 0,
             turn: None,
             target,
             kind,
@@ -169,8 +180,12 @@ impl Calls {
         chosen.or_else(|| self.choose(now, role, pick, untried))
     }
 
-    /// Records a call as outstanding, and sends it to the chosen holder unless it has to wait in its window.
+    /// Records a call as outstanding, and sends it to the chosen holder unless it has to wait behind its key or in its window.
     fn place(&mut self, cx: &mut Context, call: CallId, mut one: SingleCall, deadline: Time) {
+        if one.keeps_order && self.waits_behind_key(cx, call, &one) {
+            one.turn = Some(BEHIND_ITS_KEY);
+            return self.insert_one(call, one, deadline);
+        }
         let outstanding = self.outstanding_at(one.at.node);
         let verdict = if self.windows.may_apply(outstanding) && has_window(cx, &one) {
             let request = Request {
@@ -188,6 +203,53 @@ impl Calls {
         self.insert_one(call, one, deadline);
         if let Verdict::Send { is_mark } = verdict {
             self.send(cx, call, is_mark);
+        }
+    }
+
+    /// Enters a call in the line of its sticky key, and returns whether it has to wait there.
+    fn waits_behind_key(&mut self, cx: &mut Context, call: CallId, one: &SingleCall) -> bool {
+        let key = one.key();
+        let has_given_up = |Recipient { node, epoch }| {
+            let mut holders = cx.group.holders_of(&key.0).into_iter();
+            one.tried.contains(&node)
+                || cx.links.is_stopping(node, epoch)
+                || !holders.any(|holder| holder.node == node && holder.epoch == epoch)
+        };
+        match (self.sticky_keys).enter(key.clone(), call, one.at, has_given_up) {
+            Admission::Send => false,
+            Admission::Wait => true,
+            Admission::WaitFor(earlier) => {
+                self.watch_last_request(cx, &earlier);
+                true
+            }
+        }
+    }
+
+    /// Asks when the last of these requests leaves its inbox, because its answer may take much longer.
+    fn watch_last_request(&mut self, cx: &mut Context, calls: &[CallId]) {
+        for &call in calls.iter().rev() {
+            let Some(one) = self.single_mut(call).filter(|one| has_window(cx, one)) else {
+                continue;
+            };
+            let at = one.at;
+            let is_sent = one.turn.is_none();
+            let key = one.key();
+            self.sticky_keys.watch(key, call);
+            if is_sent {
+                self.send_watch(cx, call, at);
+            }
+            return;
+        }
+    }
+
+    fn send_watch(&mut self, cx: &mut Context, call: CallId, at: Recipient) {
+        let Recipient { node, epoch } = at;
+        if node == cx.me.id {
+            let origin = Origin { node, epoch };
+            self.on_watch(cx, ReplyTo { origin, call });
+        } else {
+            let head = DataHead::Watch { call: call.0 };
+            cx.push(at, &head, Bytes::new(), Cargo::Plain);
         }
     }
 
@@ -212,6 +274,7 @@ impl Calls {
 
     /// Sends an outstanding call to its holder.
     fn send(&mut self, cx: &mut Context, call: CallId, is_mark: bool) {
+        let is_watched = is_mark || self.sticky_keys.is_watched(call);
         let Some(Call {
             deadline,
             kind: Kind::SingleCall(one),
@@ -221,14 +284,7 @@ impl Calls {
         };
         let terms = CallTerms {
             time_left: TimeLeft::until(*deadline, cx.links.now),
-            sticky_key: match &one.target {
-                Target::Any(_, Pick::Sticky(key))
-                | Target::Near {
-                    pick: Pick::Sticky(key),
-                    ..
-                } => sticky_key(key),
-                _ => 0,
-            },
+            sticky_key: one.sticky_key,
             is_urgent: one.is_urgent,
         };
         let at = one.at;
@@ -251,8 +307,8 @@ impl Calls {
                 payload: one.payload.clone(),
             };
             self.on_call(cx, incoming);
-            if is_mark {
-                self.on_watch(cx, from);
+            if is_watched {
+                self.send_watch(cx, call, at);
             }
             return;
         }
@@ -262,7 +318,8 @@ impl Calls {
             wants_reply,
         };
         let Payload { bytes, headers } = &one.payload;
-        let is_queued = match express_hops(cx, one.is_urgent, at, &one.payload) {
+        let hops = one.is_urgent.then(|| express_hops(cx, at, &one.payload));
+        let is_queued = match hops.flatten() {
             // Its place in the session says nothing about when it arrives.
             Some(hops) => cx
                 .push_express(hops, at, &head, terms, &one.payload)
@@ -283,23 +340,32 @@ impl Calls {
             self.windows
                 .end_marks_at(|holder| holder.node == at.node && holder.epoch == at.epoch);
             self.retry(cx, call, at.node, Answer::NotSent);
-        } else if is_mark {
-            let head = DataHead::Watch { call: call.0 };
-            cx.push(at, &head, Bytes::new(), Cargo::Plain);
+        } else if is_watched {
+            self.send_watch(cx, call, at);
         }
     }
 
-    /// Whether a window has opened in this step.
+    /// Whether a window has opened in this step, or a sticky key is free to move.
     #[inline]
     pub(crate) fn may_send_waiting(&self) -> bool {
-        self.windows.may_have_due()
+        self.windows.may_have_due() || self.sticky_keys.may_have_due()
     }
 
-    /// Sends the requests for which their windows have room again.
+    /// Sends the requests for which their windows have room again, and the calls whose keys are free to move.
     #[cold]
     pub(crate) fn send_waiting(&mut self, cx: &mut Context) {
         while let Some((call, is_mark)) = self.windows.pop_due(cx.links.now) {
             self.send(cx, call, is_mark);
+        }
+        while let Some(calls) = self.sticky_keys.pop_due() {
+            for call in calls {
+                let Some(node) = self.single_mut(call).map(|one| one.at.node) else {
+                    continue;
+                };
+                if let Some((one, deadline)) = self.remove_one_at(call, node) {
+                    self.place_again(cx, call, one, Answer::NotSent, deadline);
+                }
+            }
         }
     }
 
@@ -338,16 +404,24 @@ impl Calls {
             return;
         };
         one.tried.insert(node);
-        match &one.target {
-            Target::Any(..) | Target::Near { .. } => {
-                match self.choose_holder(cx, &one.target.clone(), &one.tried) {
-                    Some((node, epoch)) => {
-                        self.place_at(cx, call, one, Recipient { node, epoch }, deadline);
-                    }
-                    None => report_answer(cx, call, node, answer, true),
-                }
+        one.keeps_order &= !matches!(answer, Answer::Refused(Refusal::Busy));
+        self.place_again(cx, call, one, answer, deadline);
+    }
+
+    /// Places a call at a holder that it has not tried. If there is none, it ends with `answer`.
+    fn place_again(
+        &mut self,
+        cx: &mut Context,
+        call: CallId,
+        one: SingleCall,
+        answer: Answer,
+        deadline: Time,
+    ) {
+        match self.choose_holder(cx, &one.target, &one.tried) {
+            Some((node, epoch)) => {
+                self.place_at(cx, call, one, Recipient { node, epoch }, deadline);
             }
-            Target::Node(..) => report_answer(cx, call, node, answer, true),
+            None => report_answer(cx, call, one.at.node, answer, true),
         }
     }
 
@@ -471,6 +545,7 @@ impl Calls {
         self.windows.on_answer(cx.links.now, call, from, in_inbox);
         if in_inbox_us.is_some() {
             // This answers a watch, and not the call.
+            self.sticky_keys.on_left_inbox(call);
             return;
         }
         if !self.awaits(call, from.node, from.epoch) {
@@ -484,7 +559,8 @@ impl Calls {
             report_reply(cx, call, from.node, answer, payload.headers, last);
         } else if elsewhere {
             self.retry(cx, call, from.node, answer);
-        } else if self.remove(call).is_some() {
+        } else if let Some(ended) = self.remove(call) {
+            self.recycle(ended);
             report_reply(cx, call, from.node, answer, payload.headers, true);
         }
     }
@@ -592,7 +668,9 @@ impl Calls {
         if let Some(location) = self.pending.location_mut(&to) {
             *location = RequestLocation::Application;
         }
-        if let Some(watch) = self.pending.watched.remove(&to) {
+        if !self.pending.watched.is_empty()
+            && let Some(watch) = self.pending.watched.remove(&to)
+        {
             self.answer_watch(cx, to, cx.links.now.since(watch.since));
         }
     }
@@ -621,6 +699,9 @@ impl Calls {
         to: ReplyTo,
         keeper: RequestLocation,
     ) {
+        if self.pending.insert_further(to, keeper) {
+            return;
+        }
         let Origin { node, epoch } = to.origin;
         let over = node != cx.me.id && cx.links.is_over(node, epoch);
         if over || self.pending.take_cancelled_early(&to) {
@@ -798,7 +879,8 @@ impl Calls {
         let to = Recipient { node, epoch };
         let terms = CallTerms::default();
         let Payload { bytes, headers } = &payload;
-        let number = match express_hops(cx, is_urgent, to, &payload) {
+        let hops = is_urgent.then(|| express_hops(cx, to, &payload));
+        let number = match hops.flatten() {
             Some(hops) => cx.push_express(hops, to, &head, terms, &payload),
             None => cx.push_with_headers(to, &head, headers.encoded(), terms, bytes, Cargo::Plain),
         };
@@ -806,15 +888,9 @@ impl Calls {
     }
 }
 
-#[inline]
-fn express_hops(
-    cx: &Context,
-    is_urgent: bool,
-    to: Recipient,
-    payload: &Payload,
-) -> Option<Vec<NodeId>> {
-    let bytes = || payload.bytes.len() + payload.headers.encoded().len();
-    is_urgent.then(|| cx.express_hops(to, bytes())).flatten()
+#[cold]
+fn express_hops(cx: &Context, to: Recipient, payload: &Payload) -> Option<Vec<NodeId>> {
+    cx.express_hops(to, payload.bytes.len() + payload.headers.encoded().len())
 }
 
 #[inline]

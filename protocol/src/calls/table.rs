@@ -66,6 +66,7 @@ impl<T> CallTable<T> {
         let slot = self.slots.get_mut(index_of(call));
         let value = match slot.and_then(|slot| slot.take_if(|(found, _)| *found == call)) {
             Some((_, value)) => value,
+            None if self.others.is_empty() => return None,
             None => self.others.remove(&call)?,
         };
         self.len -= 1;

@@ -323,7 +323,8 @@ impl FanOut {
 
 impl Context {
     /// Hands a delivery of a flow to the inboxes behind its outlet.
-    #[inline]
+    // A call would copy the delivery once more.
+    #[inline(always)]
     pub(crate) fn deliver_to(&mut self, outlet: &Outlet, delivery: Delivery) {
         if matches!(delivery, Delivery::LargeEnd { .. }) {
             let newest = InboxId(self.group.last_inbox);

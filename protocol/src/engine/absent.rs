@@ -21,6 +21,8 @@ use crate::wire::DataHead;
 #[derive(Debug)]
 pub(super) struct Absent {
     started: Time,
+    /// The role that every member holds.
+    everyone: RoleName,
     /// Since when this node may not know all members.
     uninformed_since: Option<Time>,
     /// The members that were declared down, and have not acknowledged what they missed.
@@ -49,6 +51,7 @@ impl Absent {
     pub(super) fn new(now: Time) -> Self {
         Absent {
             started: now,
+            everyone: RoleName::everyone(),
             uninformed_since: Some(now),
             members: BTreeMap::new(),
             sent: BTreeMap::new(),
@@ -167,7 +170,7 @@ impl Engine {
     pub(super) fn on_member_down(&mut self, now: Time, node: NodeId) {
         let known = self.cx.group.latest_registration(node);
         self.absent.begin(now, node, known);
-        if self.cx.group.holder_count(&RoleName::everyone()) <= 2 {
+        if self.cx.group.holder_count(&self.absent.everyone) <= 2 {
             self.absent.uninformed_since.get_or_insert(now);
         }
     }
@@ -250,7 +253,7 @@ impl Engine {
     pub(super) fn review_informed(&mut self) {
         if self.absent.uninformed_since.is_some()
             && self.has_fetched_members()
-            && self.cx.group.holder_count(&RoleName::everyone()) > 1
+            && self.cx.group.holder_count(&self.absent.everyone) > 1
         {
             self.absent.uninformed_since = None;
         }

@@ -14,8 +14,10 @@ use crate::vec_map::VecMap;
 impl Group {
     /// This node's registration of a role.
     pub(crate) fn own_role(&self, role: &RoleName) -> Option<OwnRole> {
-        if !role.is_narrowed() {
-            return self.roles.get(role).copied();
+        // Searching the name for a scope costs more than this lookup.
+        let unscoped = self.roles.get(role).copied();
+        if unscoped.is_some() || !role.is_narrowed() {
+            return unscoped;
         }
         let own = *self.roles.get(&role.base())?;
         let record = self.membership.record();

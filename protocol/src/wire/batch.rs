@@ -194,10 +194,15 @@ impl Batch {
 
     /// Adds headers that came from a peer; `None` if they are malformed, or more than an origin puts into a batch.
     #[inline]
-    pub(crate) fn parse_headers(self, mut encoded: &[u8]) -> Option<Self> {
+    pub(crate) fn parse_headers(self, encoded: &[u8]) -> Option<Self> {
         if encoded.is_empty() {
-            return Some(self);
+            Some(self)
+        } else {
+            self.with_header_list(encoded)
         }
+    }
+
+    fn with_header_list(self, mut encoded: &[u8]) -> Option<Self> {
         if encoded.len() > ENCODED_HEADERS_MAX {
             return None;
         }

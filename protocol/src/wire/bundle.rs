@@ -37,10 +37,14 @@ impl Entry<'_> {
             varint::write(terms.time_left.0.into(), |byte| body.push(byte));
             varint::write(terms.sticky_key.into(), |byte| body.push(byte));
         }
-        for part in [self.headers, self.payload] {
-            varint::write(part.len() as u64, |byte| body.push(byte));
-            body.extend_from_slice(part);
+        if self.headers.is_empty() {
+            body.push(0);
+        } else {
+            varint::write(self.headers.len() as u64, |byte| body.push(byte));
+            body.extend_from_slice(self.headers);
         }
+        varint::write(self.payload.len() as u64, |byte| body.push(byte));
+        body.extend_from_slice(self.payload);
     }
 }
 

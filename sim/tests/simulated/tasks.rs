@@ -1,9 +1,12 @@
-//! The subscriptions and locks of a node's tasks, while it is cut off.
+//! The subscriptions and locks of a node's tasks, while they come and go or the node is cut off.
 
 use std::future::IntoFuture as _;
+use std::sync::{Arc, Mutex};
 
-use rolecast::{InboxItem, Loss, LostReason};
-use rolecast_sim::{millis, secs};
+use futures_util::future::join_all;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use rolecast::{InboxItem, Loss, LostReason, SlowReceivers};
+use rolecast_sim::{Check, millis, secs};
 use tokio::time::timeout;
 
 use crate::check;
@@ -140,5 +143,110 @@ fn a_subscriber_hears_of_a_publish_whose_sender_did_not_know_that_it_was_declare
             matches!(told, Some(Err(Loss::PassedOver { .. }))),
             "{told:?}"
         );
+    });
+}
+
+#[test]
+fn a_sticky_key_moves_to_another_node_in_order_and_without_waiting_for_a_long_request() {
+    const COUNT: u16 = 400;
+    const LONG: u16 = 20;
+    check(|sim| async move {
+        let nodes = sim.start(3).await;
+        let begun = Arc::new(Mutex::new(Vec::new()));
+        for node in &nodes[1..] {
+            let mut cart = node.subscribe("cart").await.unwrap();
+            cart.announced().await.unwrap();
+            let begun = Arc::clone(&begun);
+            let sim = sim.clone();
+            tokio::spawn(async move {
+                while let Some(Ok(request)) = cart.next().await {
+                    let number = u16::from_le_bytes(request.payload()[..].try_into().unwrap());
+                    begun.lock().unwrap().push(number);
+                    if number == LONG {
+                        drop(cart);
+                        sim.sleep(secs(50)).await;
+                        return request.reply("").await.unwrap();
+                    }
+                    request.reply("").await.unwrap();
+                    sim.sleep(millis(2)).await;
+                }
+            });
+        }
+        let cart = nodes[0].channel("cart");
+        let requests = stream::iter(0..COUNT).map(|number| {
+            let request = cart.request(number.to_le_bytes().to_vec()).sticky("ada");
+            let patience = if number == LONG { 60 } else { 30 };
+            request.timeout(secs(patience)).into_future()
+        });
+        let mut replies = requests.buffer_unordered(300);
+        while let Some(reply) = replies.next().await {
+            reply.unwrap();
+        }
+        assert_eq!(*begun.lock().unwrap(), Vec::from_iter(0..COUNT));
+    });
+}
+
+#[test]
+fn a_subscription_gets_the_next_ordered_message_although_its_siblings_come_and_go() {
+    check(|sim| async move {
+        let sender = sim.builder().elector(1, 1).start().await.unwrap();
+        let node = sim.start(1).await.remove(0);
+        drop(node.lock("ready").await.unwrap());
+        let log = sender.channel("log:1").total_order();
+        for _ in 0..4 {
+            let sibling = node.subscribe("log:*").await.unwrap();
+            let mut joining = Box::pin(node.subscribe("log:*").into_future());
+            assert!((&mut joining).now_or_never().is_none());
+            sim.sleep(millis(1)).await;
+            drop(sibling);
+            // This finds the sibling gone.
+            log.multicast("before").await.unwrap();
+            sim.sleep(secs(1)).await;
+            let mut joined = joining.await.unwrap();
+            let position = log.multicast("after").await.unwrap().position();
+            let mut own = (&mut joined).filter(|item| {
+                std::future::ready(item.as_ref().unwrap().position() >= Some(position))
+            });
+            let message = timeout(secs(30), own.next()).await.expect("it arrives");
+            assert_eq!(message.unwrap().unwrap().payload(), "after");
+        }
+    });
+}
+
+#[test]
+fn a_stalled_pattern_costs_its_sibling_nothing_among_more_roles_than_a_node_has_flows() {
+    const ROLES: usize = 4_200;
+    Check::new().seeds(0..1).run(|sim| async move {
+        let nodes = sim.start(2).await;
+        let _stalled = nodes[1].subscribe("user:*").await.unwrap();
+        let reading = nodes[1].subscribe("user:*").await.unwrap();
+        reading.announced().await.unwrap();
+        let read = tokio::spawn(reading.take(ROLES).all(async |item| item.is_ok()));
+        for first in (0..ROLES).step_by(200) {
+            let sends = (first..first + 200).map(|user| {
+                let channel = nodes[0].channel(format!("user:{user}"));
+                let channel = channel.slow_receivers(SlowReceivers::KeepLast);
+                async move { channel.publish("online").timeout(secs(10)).await.map(drop) }
+            });
+            join_all(sends).await.into_iter().for_each(Result::unwrap);
+        }
+        assert!(read.await.unwrap());
+    });
+}
+
+#[test]
+fn a_request_does_not_wait_for_subscriptions_that_have_stopped_asking() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let mut before = nodes[1].subscribe("price").await.unwrap();
+        let mut asking = nodes[1].subscribe("price").await.unwrap();
+        let mut after = nodes[1].subscribe("price").await.unwrap();
+        after.announced().await.unwrap();
+        for stopped in [&mut before, &mut after] {
+            assert!(stopped.next().now_or_never().is_none());
+        }
+        tokio::spawn(async move { asking.next().await.unwrap().unwrap().reply("17").await });
+        let reply = nodes[0].channel("price").request("shoes").await.unwrap();
+        assert_eq!(reply.payload, "17");
     });
 }

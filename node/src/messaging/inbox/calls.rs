@@ -4,6 +4,7 @@
 //! A call without a sticky key wakes all that wait, because any of them may have stopped polling since.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
@@ -32,15 +33,18 @@ pub(crate) enum KeyedCalls {
 }
 
 impl WaitingCalls {
-    /// Appends a call. Returns the expired requests that waited for the same subscription.
-    pub(crate) fn push(&self, call: Arrival, now: Time) -> Vec<Arrival> {
-        let key = match call {
-            Arrival::Delivery(Delivery::Call { sticky_key, .. }) => sticky_key,
-            _ => None,
-        };
+    /// Appends a call without a sticky key.
+    #[inline]
+    pub(crate) fn push(&self, call: Delivery) {
         let mut state = self.lock();
-        let Some(owner) = state.calls.push(key, call) else {
-            wake_all(state);
+        state.calls.push(None, Arrival::Delivery(call));
+        wake_all(state);
+    }
+
+    /// Appends a call with a sticky key. Returns the expired requests that waited for the same subscription.
+    pub(crate) fn push_keyed(&self, key: NonZeroU32, call: Arrival, now: Time) -> Vec<Arrival> {
+        let mut state = self.lock();
+        let Some(owner) = state.calls.push(Some(key), call) else {
             return Vec::new();
         };
         let expired = || state.calls.pop_stale(owner, |call| call.has_expired(now));
@@ -52,6 +56,7 @@ impl WaitingCalls {
     }
 
     /// The oldest call for a subscription. If there is none, the next one wakes it.
+    #[inline]
     pub(super) fn take(&self, subscription: InboxId, waker: &Waker) -> Result<Arrival, KeyedCalls> {
         let mut state = self.lock();
         if state.calls.release(subscription) {
@@ -109,7 +114,11 @@ impl State {
     }
 }
 
+#[inline]
 fn wake_all(mut state: MutexGuard<'_, State>) {
+    if state.idle.is_empty() {
+        return;
+    }
     let idle = std::mem::take(&mut state.idle);
     drop(state);
     idle.into_values().for_each(Waker::wake);

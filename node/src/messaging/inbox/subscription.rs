@@ -26,6 +26,8 @@ use crate::node::layer::{Access, BoxFuture};
 
 /// The longest multicast that a subscription accepts, unless [`StartSubscription::bytes_max`] says otherwise.
 const BYTES_MAX: usize = 16 << 20;
+/// So many calls may pass a batch of multicasts.
+const CALLS_PER_TURN: u8 = 8;
 const OBSERVER_BUFFER_BYTES: usize = 16 << 20;
 
 impl Node {
@@ -178,7 +180,7 @@ impl<'a> IntoFuture for StartSubscription<'a> {
                 inbox,
                 bytes_max: self.bytes_max,
                 large: None,
-                has_taken_call: false,
+                calls_in_a_row: 0,
             })
         })
     }
@@ -196,7 +198,7 @@ pub struct Subscription {
     /// The next multicast, while its payload arrives.
     large: Option<LargeMessage>,
     /// Calls and multicasts take turns.
-    has_taken_call: bool,
+    calls_in_a_row: u8,
 }
 
 /// Messages that a [`Subscription`] does not get. It goes on after them.
@@ -283,12 +285,13 @@ impl Subscription {
         if let Some(message) = self.inbox.next_of_batch() {
             return Poll::Ready(Some(self.check_length(message)));
         }
-        let is_multicast_due = std::mem::take(&mut self.has_taken_call);
+        let is_multicast_due = self.calls_in_a_row == CALLS_PER_TURN;
+        self.calls_in_a_row %= CALLS_PER_TURN;
         if is_multicast_due && let Poll::Ready(item) = self.poll_multicast(cx) {
             return Poll::Ready(item);
         }
         if let Some(call) = self.take_call(cx) {
-            self.has_taken_call = true;
+            self.calls_in_a_row += 1;
             return Poll::Ready(Some(Ok(call)));
         }
         if is_multicast_due {
@@ -298,6 +301,7 @@ impl Subscription {
         }
     }
 
+    #[inline]
     fn take_call(&mut self, cx: &Context<'_>) -> Option<Message> {
         loop {
             let call = match self.inbox.calls.as_ref()?.take(self.inbox.id, cx.waker()) {
@@ -350,7 +354,9 @@ impl Subscription {
         } else {
             Ok(message)
         };
-        self.inbox.deferred = None;
+        if self.inbox.defers_acks {
+            self.inbox.deferred = None;
+        }
         item
     }
 

@@ -1,14 +1,18 @@
 //! From the engine into the inboxes of the application.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName};
-use rolecast_protocol::{Delivery, Filter, InboxId, LagReason, LastTaken, Subscribed, TakeUpError};
+use rolecast_protocol::{
+    Delivery, Filter, InboxId, LagReason, LastTaken, Refusal, Subscribed, TakeUpError,
+};
 use tokio::sync::oneshot;
 
 use super::Driver;
+use super::command::Reply;
 use super::large::DownloadKey;
 use crate::error::{ClosedReason, RegisterError};
 use crate::messaging::inbox::Inbox;
@@ -94,6 +98,30 @@ impl Driver {
         self.witnessed.saw(&self.engine, sight);
         self.work
             .on_delivered(&self.engine, &self.shared.other_work, inbox, &delivery);
+        self.count(&delivery);
+        let is_usual =
+            role.is_none() && matches!(delivery, Delivery::Messages { .. } | Delivery::Call { .. });
+        let queue = self.inboxes.queues.get(&inbox).filter(|_| is_usual);
+        if let Some(end) = queue.and_then(|queue| queue.end()) {
+            return end.push(Arrival::Delivery(delivery));
+        }
+        match (self.inboxes.shared_calls.get(&inbox), &delivery) {
+            (
+                Some(_),
+                &Delivery::Call {
+                    sticky_key: Some(key),
+                    ..
+                },
+            ) => {
+                self.queue_keyed_call(inbox, key, Arrival::Delivery(delivery));
+            }
+            (Some(calls), _) => calls.waiting.push(delivery),
+            (None, _) => self.deliver_other(inbox, role, delivery),
+        }
+    }
+
+    #[inline(never)]
+    fn deliver_other(&mut self, inbox: InboxId, role: Option<RoleName>, delivery: Delivery) {
         let key = |origin, flow| DownloadKey {
             inbox,
             origin,
@@ -137,10 +165,7 @@ impl Driver {
                 self.gather_ahead(inbox, &announced);
                 Arrival::Large(announced)
             }
-            other => {
-                self.count(&other);
-                Arrival::Delivery(other)
-            }
+            other => Arrival::Delivery(other),
         };
         let arrival = match role {
             None => arrival,
@@ -148,9 +173,6 @@ impl Driver {
         };
         let left = match self.inboxes.queues.get(&inbox) {
             Some(queue) => queue.push(arrival),
-            None if self.inboxes.shared_calls.contains_key(&inbox) => {
-                return self.queue_call(inbox, arrival);
-            }
             None => Err(arrival),
         };
         if let Some(arrival) = left
@@ -161,18 +183,10 @@ impl Driver {
         }
     }
 
-    fn queue_call(&mut self, inbox: InboxId, call: Arrival) {
+    fn queue_keyed_call(&mut self, inbox: InboxId, key: NonZeroU32, call: Arrival) {
         let calls = &self.inboxes.shared_calls[&inbox];
-        if matches!(
-            call,
-            Arrival::Delivery(Delivery::Call {
-                sticky_key: Some(_),
-                ..
-            })
-        ) {
-            self.inboxes.keyed.insert(inbox);
-        }
-        for expired in calls.waiting.push(call, self.now) {
+        self.inboxes.keyed.insert(inbox);
+        for expired in calls.waiting.push_keyed(key, call, self.now) {
             if let Arrival::Delivery(Delivery::Call { ticket, .. }) = expired {
                 self.shared.consume(ticket);
             }
@@ -375,17 +389,17 @@ impl Driver {
 
     /// Ends a subscription. With the last one, the calls that none has begun go back to their senders.
     fn unsubscribe(&mut self, inbox: InboxId, calls: InboxId, last_taken: Option<LastTaken>) {
-        self.engine.unsubscribe(self.now, inbox, last_taken);
-        let Some(shared) = self.inboxes.shared_calls.get_mut(&calls) else {
-            return;
-        };
-        let unbegun = shared.waiting.remove(inbox);
-        shared.subscriptions -= 1;
-        if shared.subscriptions == 0 {
-            self.inboxes.shared_calls.remove(&calls);
-            self.work.on_unregistered(calls);
+        if let Some(shared) = self.inboxes.shared_calls.get_mut(&calls) {
+            let unbegun = shared.waiting.remove(inbox);
+            shared.subscriptions -= 1;
+            if shared.subscriptions == 0 {
+                self.inboxes.shared_calls.remove(&calls);
+                self.work.on_unregistered(calls);
+            }
+            // This comes first, or a sender would take these calls for begun, and let later ones pass them.
+            unbegun.into_iter().for_each(|call| self.hand_back(call));
         }
-        unbegun.into_iter().for_each(|call| self.hand_back(call));
+        self.engine.unsubscribe(self.now, inbox, last_taken);
     }
 
     /// Leaves the one-way messages of other nodes that no subscription has taken to other holders, because this node stops.
@@ -405,7 +419,13 @@ impl Driver {
                 ticket,
                 ..
             }) => self.engine.hand_back(self.now, ticket),
-            request => refuse(&self.shared, request, false),
+            Arrival::Delivery(Delivery::Call { from, .. }) => self.reply(Reply {
+                to: from,
+                answer: Err(Refusal::NotHolder),
+                done: None,
+                _unanswered: None,
+            }),
+            _ => unreachable!("only calls wait for subscriptions"),
         }
     }
 
