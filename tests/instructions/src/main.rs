@@ -120,13 +120,13 @@ fn measure() -> Result<Vec<Row>, String> {
 
 fn judge(rows: &[Row]) -> Result<(), String> {
     println!(
-        "{:<24} {:>10} {:>9} {:>9}",
+        "{:<38} {:>10} {:>9} {:>9}",
         "", "count", "to kept", "to release"
     );
     for Row { what, count, kept } in rows {
         let percent = |of: f64| format!("{:+.2} %", 100.0 * (count / of - 1.0));
         println!(
-            "{what:<24} {count:>10.1} {:>9} {:>9}  {}",
+            "{what:<38} {count:>10.1} {:>9} {:>9}  {}",
             percent(kept.present),
             kept.released.map(percent).unwrap_or_default(),
             kept.fault(*count).unwrap_or("ok")

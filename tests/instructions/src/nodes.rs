@@ -6,8 +6,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast::{InboxItem, MeshSecret, Node};
-use tokio::task::JoinSet;
+use rolecast::{Inbox, InboxItem, MeshSecret, Node, Subscription};
+use tokio::task::{JoinHandle, JoinSet};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -17,25 +17,35 @@ pub(crate) enum Operation {
     Multicast,
     Request,
     Job,
+    /// The same as the first two, with a subscription instead of an inbox.
+    SubscribedMulticast,
+    SubscribedRequest,
 }
 
 impl Operation {
-    pub(crate) const ALL: [Operation; 3] =
-        [Operation::Multicast, Operation::Request, Operation::Job];
+    pub(crate) const ALL: [Operation; 5] = [
+        Operation::Multicast,
+        Operation::Request,
+        Operation::Job,
+        Operation::SubscribedMulticast,
+        Operation::SubscribedRequest,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Operation::Multicast => "a multicast",
             Operation::Request => "a request",
             Operation::Job => "a job",
+            Operation::SubscribedMulticast => "a multicast to a subscription",
+            Operation::SubscribedRequest => "a request to a subscription",
         }
     }
 
     /// So many that starting the nodes adds little to the count.
     pub(crate) fn count(self) -> u32 {
         match self {
-            Operation::Multicast => TASKS * 8_000,
-            Operation::Request => TASKS * 500,
+            Operation::Multicast | Operation::SubscribedMulticast => TASKS * 8_000,
+            Operation::Request | Operation::SubscribedRequest => TASKS * 500,
             Operation::Job => TASKS * 300,
         }
     }
@@ -54,45 +64,84 @@ impl Operation {
             let builder = || Node::builder().secret(&secret).listen("127.0.0.1:0");
             let first = builder().start().await?;
             let second = builder().seeds(first.addr()).start().await?;
+            let count = self.count();
             match self {
-                Operation::Multicast => multicast(&first, &second, self.count()).await,
-                Operation::Request => request(&first, &second, self.count()).await,
-                Operation::Job => submit(&first, &second, self.count()).await,
+                Operation::Multicast => {
+                    let inbox = second.register(ROLE).await?;
+                    multicast(&first, count, tokio::spawn(read_inbox(inbox, count))).await
+                }
+                Operation::SubscribedMulticast => {
+                    let subscription = second.subscribe(ROLE).await?;
+                    multicast(
+                        &first,
+                        count,
+                        tokio::spawn(read_subscription(subscription, count)),
+                    )
+                    .await
+                }
+                Operation::Request => {
+                    tokio::spawn(answer_inbox(second.register(ROLE).await?));
+                    request(&first, count).await
+                }
+                Operation::SubscribedRequest => {
+                    tokio::spawn(answer_subscription(second.subscribe(ROLE).await?));
+                    request(&first, count).await
+                }
+                Operation::Job => submit(&first, &second, count).await,
             }
         })
     }
 }
 
-async fn multicast(sender: &Node, holder: &Node, count: u32) -> Result<(), Failure> {
-    let mut inbox = holder.register(ROLE).await?;
+async fn multicast(
+    sender: &Node,
+    count: u32,
+    reading: JoinHandle<Result<(), Failure>>,
+) -> Result<(), Failure> {
     let channel = sender.channel(ROLE);
     channel.wait_for_holders(1).await?;
-    let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
-    tasks.spawn(async move {
+    let sending: JoinHandle<Result<(), Failure>> = tokio::spawn(async move {
         for _ in 0..count {
             channel.multicast(PAYLOAD).await?;
         }
         Ok(())
     });
-    tasks.spawn(async move {
-        for _ in 0..count {
-            let message = inbox.next().await.and_then(InboxItem::into_message);
-            message.ok_or("a message was lost")?;
-        }
-        Ok(())
-    });
-    tasks.join_all().await.into_iter().collect()
+    sending.await??;
+    reading.await?
 }
 
-async fn request(caller: &Node, holder: &Node, count: u32) -> Result<(), Failure> {
-    let mut inbox = holder.register(ROLE).await?;
-    tokio::spawn(async move {
-        while let Some(InboxItem::Message(message)) = inbox.next().await {
-            let payload = message.payload().clone();
-            // The caller notices a failure.
-            let _ = message.reply(payload).await;
-        }
-    });
+async fn read_inbox(mut inbox: Inbox, count: u32) -> Result<(), Failure> {
+    for _ in 0..count {
+        let message = inbox.next().await.and_then(InboxItem::into_message);
+        message.ok_or("a message was lost")?;
+    }
+    Ok(())
+}
+
+async fn read_subscription(mut subscription: Subscription, count: u32) -> Result<(), Failure> {
+    for _ in 0..count {
+        subscription.next().await.ok_or("the node is closed")??;
+    }
+    Ok(())
+}
+
+async fn answer_inbox(mut inbox: Inbox) {
+    while let Some(InboxItem::Message(message)) = inbox.next().await {
+        let payload = message.payload().clone();
+        // The caller notices a failure.
+        let _ = message.reply(payload).await;
+    }
+}
+
+async fn answer_subscription(mut subscription: Subscription) {
+    while let Some(Ok(message)) = subscription.next().await {
+        let payload = message.payload().clone();
+        // The caller notices a failure.
+        let _ = message.reply(payload).await;
+    }
+}
+
+async fn request(caller: &Node, count: u32) -> Result<(), Failure> {
     caller.channel(ROLE).wait_for_holders(1).await?;
     let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
     for _ in 0..TASKS {
