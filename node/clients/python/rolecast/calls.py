@@ -35,6 +35,8 @@ _GRACE_S = 10.0
 
 _PATIENCE_S = 2.0
 
+_VISITOR_TOKEN_PREFIX = "rcv1."
+
 # The parameters that count from when the program made its call.
 _TIME_LIMITS = ("timeout", "deadline", "wait")
 # The least time that the node accepts.
@@ -123,6 +125,7 @@ class Endpoint:
         timeout: float,
         patience: float | None,
         tls: ssl.SSLContext | None,
+        program: str | None = None,
     ) -> None:
         own_url = os.environ.get("ROLECAST_URL") or "http://127.0.0.1:7480"
         url = own_url if url is None else url
@@ -138,6 +141,9 @@ class Endpoint:
         """How long a stream waits for a node that it has never reached; None is for ever."""
         self.worker_patience = None if self.is_supervised else patience
         """The same for a worker."""
+        is_visitor = token is not None and token.strip().startswith(_VISITOR_TOKEN_PREFIX)
+        self.program = None if is_visitor else program
+        """The name that listeners and workers send. A visitor holds nothing, so it has none."""
         # The node's page tells the programs of one machine apart by this.
         self._headers = {"User-Agent": f"rolecast-python (pid {os.getpid()})"}
         if token is not None:

@@ -18,12 +18,12 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import Any, TypeVar
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, TypeVar
 
 from .caller import Caller
-from .calls import Call
-from .errors import NotSent, RolecastError
+from .calls import Call, Steps
+from .errors import NotSent, RolecastError, is_unknown_parameter
 from .event_source import Arrival, Cursor, EventSource
 from .events import MESSAGE_EVENTS
 from .lease import Lease, now
@@ -53,10 +53,23 @@ class _Claim:
 
     number: int
     lease_s: float
+    begun_id: str
+    """The id of the last message that the program has taken, or else that of the greeting."""
     renew_at: float = 0.0
     lease: Lease | None = None
     is_over: bool = False
     is_released: bool = False
+
+
+class _Queued(NamedTuple):
+    """An event that the program has not taken."""
+
+    id: str
+    arrival: Arrival
+
+    @property
+    def is_message(self) -> bool:
+        return self.arrival[0] in MESSAGE_EVENTS
 
 
 class Claimant:
@@ -84,7 +97,7 @@ class Claimant:
         self._error: Exception | None = None
         # The lease of which the program was told `owner`, and not yet `lost`.
         self._announced: Lease | None = None
-        self._queue: deque[Arrival] = deque()
+        self._queue: deque[_Queued] = deque()
         self._queued_bytes = 0
         self._dropped = 0
         # The stream is read on demand, so that the node sees how far the program really is.
@@ -216,7 +229,9 @@ class Claimant:
         if self._dropped:
             dropped, self._dropped = self._dropped, 0
             return "skipped", {"event": "skipped", "events": dropped}
-        while self._queue and (self._announced or self._queue[0][0] not in MESSAGE_EVENTS):
+        while self._queue and (self._announced or not self._queue[0].is_message):
+            if self._claim is not None and self._queue[0].is_message:
+                self._claim.begun_id = self._queue[0].id
             arrival = self._pop()
             # The stream may lag behind the renewal that made this program the owner.
             if not (self._announced and arrival[0] == "taken"):
@@ -234,7 +249,7 @@ class Claimant:
         return name, {"event": name, "role": self.role, "unix_ms": int(time.time() * 1000), **data}
 
     def _pop(self) -> Arrival:
-        arrival = self._queue.popleft()
+        arrival = self._queue.popleft().arrival
         self._queued_bytes -= _size(arrival)
         return arrival
 
@@ -248,7 +263,7 @@ class Claimant:
             self._claim.is_over = True
             if self._claim.lease is not None:
                 self._claim.lease.end(reason)
-        kept = deque(arrival for arrival in self._queue if arrival[0] not in MESSAGE_EVENTS)
+        kept = deque(queued for queued in self._queue if not queued.is_message)
         self._dropped += len(self._queue) - len(kept)
         self._queue, self._queued_bytes = kept, 0
         self._is_wanted = False
@@ -271,10 +286,11 @@ class Claimant:
         return self.is_closed or self._error is not None
 
     def _release(self, claim: _Claim | None) -> None:
+        """Release the role, and leave the messages that the program has not taken to its next owner."""
         if claim is None or claim.is_released:
             return
         try:
-            self._caller.call(_quick("DELETE", f"/v1/claims/{claim.number}", _RELEASE_WITHIN_S))
+            self._caller.run(_release_steps(claim))
         except RolecastError as error:
             logger.debug("the claim to %s is left to expire: %s", self.role, error)
         claim.is_released = True
@@ -314,10 +330,10 @@ class Claimant:
 
     def _follow(self, source: EventSource) -> None:
         while not source.is_closed:
-            for arrival in source.read():
+            for event_id, arrival in source.read_with_ids():
                 if arrival[0] == "holding":
-                    self._on_holding(arrival[1])
-                self._on_event(arrival if source.is_closed else source.complete(arrival))
+                    self._on_holding(event_id, arrival[1])
+                self._on_event(event_id, arrival if source.is_closed else source.complete(arrival))
             with self._changed:
                 self._is_wanted = self._claim is None
                 self._notify()
@@ -325,10 +341,10 @@ class Claimant:
                     lambda: self._is_wanted or not self._readers or source.is_closed
                 )
 
-    def _on_holding(self, data: dict[str, Any]) -> None:
+    def _on_holding(self, event_id: str, data: dict[str, Any]) -> None:
         if "claim" not in data:
             raise self._caller.endpoint.foreign("it renews no claims")
-        claim = _Claim(data["claim"], data["lease_ms"] / 1000)
+        claim = _Claim(data["claim"], data["lease_ms"] / 1000, begun_id=event_id)
         with self._changed:
             if self._claim is None and not self._source.is_closed:
                 self._claim = claim
@@ -338,7 +354,7 @@ class Claimant:
             self._end_claim("gone")
         self._release(claim)
 
-    def _on_event(self, arrival: Arrival) -> None:
+    def _on_event(self, event_id: str, arrival: Arrival) -> None:
         name, data = arrival
         with self._changed:
             if name == "no-quorum" and self._verdict != name:
@@ -352,7 +368,7 @@ class Claimant:
             elif self._source.is_closed and name != "closed":
                 self._dropped += name in MESSAGE_EVENTS
             else:
-                self._queue.append(arrival)
+                self._queue.append(_Queued(event_id, arrival))
                 self._queued_bytes += _size(arrival)
                 if not self._readers:
                     self._trim()
@@ -369,7 +385,7 @@ class Claimant:
     def _warn_of_unread(self) -> None:
         if self._has_warned or self._readers:
             return
-        if self._warn_at is None and any(name in MESSAGE_EVENTS for name, _ in self._queue):
+        if self._warn_at is None and any(queued.is_message for queued in self._queue):
             self._warn_at = now() + _UNREAD_WARN_AFTER_S
         if self._warn_at is not None and now() >= self._warn_at:
             self._has_warned = True
@@ -470,6 +486,17 @@ class BaseOwnership:
 def verdict_within(timeout: float | None) -> float:
     """Say how much longer `own` waits for the electors' first answer, so that `timeout=0` tries once."""
     return max(0.0, _VERDICT_WITHIN_S - (timeout or 0.0))
+
+
+def _release_steps(claim: _Claim) -> Steps[None]:
+    call = _quick("DELETE", f"/v1/claims/{claim.number}", _RELEASE_WITHIN_S)
+    try:
+        yield replace(call, query={"after": claim.begun_id or None})
+    except RolecastError as error:
+        # A node of release 0.1.3 takes nothing back.
+        if not is_unknown_parameter(error, "after"):
+            raise
+        yield call
 
 
 def _quick(method: str, path: str, within: float) -> Call:

@@ -21,8 +21,9 @@ class BaseMesh:
         timeout: float = 30.0,
         patience: float | None = None,
         tls: ssl.SSLContext | None = None,
+        program: str | None = None,
     ) -> None:
-        self._endpoint = Endpoint(url, token, timeout, patience, tls)
+        self._endpoint = Endpoint(url, token, timeout, patience, tls, program)
         self._blocking = Caller(self._endpoint)
         self._workers = Workers()
 

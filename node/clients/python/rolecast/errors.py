@@ -110,6 +110,11 @@ def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
     return error
 
 
+def is_unknown_parameter(error: RolecastError, name: str) -> bool:
+    """Say whether a node has refused a call because its release lacks this parameter."""
+    return f'no parameter "{name}"' in error.detail
+
+
 def reason_of(error: BaseException) -> str:
     """Describe an error of the system or of a connection in a few words."""
     if isinstance(error, ConnectionError) and error.errno:

@@ -25,6 +25,7 @@ from .caller import Caller, answer_of
 from .calls import Answer, Call, Endpoint, Query, Steps, segment
 from .connection import Interrupt, shut_down
 from .errors import MayHaveArrived, RolecastError, reason_of
+from .events import MESSAGE_EVENTS
 from .greenlets import call_from_signal_handler
 from .retry import Retry
 from .wildcards import warn_of_foreign_wildcard
@@ -138,6 +139,8 @@ class Cursor:
     def __init__(self, endpoint: Endpoint, call: Call, patience: float | None) -> None:
         self.call = call
         self.retry = Retry(f"the stream of {call.path}", patience)
+        self.latest_ids: list[str] = []
+        """The ids of the events that `feed` gave last."""
         self._endpoint = endpoint
         self._last_id = ""
         self._has_events = False
@@ -175,6 +178,7 @@ class Cursor:
             "where": where,
             "release": release or None,
             "slow": "wait" if confirms else None,
+            "program": endpoint.program,
         }
         cursor = cls(
             endpoint,
@@ -217,6 +221,7 @@ class Cursor:
         if not piece:
             raise MayHaveArrived("the node ended the stream", type="cut-off")
         ids, arrivals = self._parser.decode(piece)
+        self.latest_ids = ids
         if ids:
             if self.awaits_greeting and arrivals[0][0] == "holding":
                 # A program that closes without reading hands back everything after the greeting.
@@ -231,7 +236,7 @@ class Cursor:
         """Record that the program has got the next event."""
         if self._untaken:
             self._taken_id = self._untaken.popleft()
-            self._is_taken_repeatable = self.confirms and _is_multicast(arrival)
+            self._is_taken_repeatable = self.confirms and _is_repeatable(arrival)
 
     def confirm(self) -> Steps[None] | None:
         """Record that the program has handled its events; give the steps that say so, if that is due."""
@@ -281,11 +286,11 @@ class Cursor:
 
     @property
     def has_unhandled(self) -> bool:
-        """Whether `hand_back` would confirm a multicast that the program may still be handling."""
+        """Whether `hand_back` would confirm a message that the program may still be handling."""
         return self._is_taken_repeatable and self._taken_id not in ("", self._handled_id)
 
     def note_interrupted(self) -> None:
-        """Record that the program may not have finished its last event, so a multicast comes again."""
+        """Record that the program may not have finished its last event, so a message comes again."""
         if self._is_taken_repeatable and self._handled_id:
             self._taken_id = self._taken_id and self._handled_id
 
@@ -401,6 +406,11 @@ class EventSource(Iterator[Arrival]):
             except BaseException as error:
                 self._recover(error)
 
+    def read_with_ids(self) -> list[tuple[str, Arrival]]:
+        """Do what `read` does, and give each event with its id."""
+        arrivals = self.read()
+        return list(zip(self._cursor.latest_ids, arrivals, strict=True)) if arrivals else []
+
     def complete(self, arrival: Arrival) -> Arrival:
         """Fetch the payload of an event, if it was too long for the stream."""
         name, data = arrival
@@ -478,9 +488,10 @@ def stream_broke(error: BaseException) -> RolecastError:
     return MayHaveArrived(f"the connection broke ({reason_of(error)})", type="cut-off")
 
 
-def _is_multicast(arrival: Arrival) -> bool:
+def _is_repeatable(arrival: Arrival) -> bool:
+    """Say whether the node delivers an unconfirmed event again. It never repeats a request."""
     name, data = arrival
-    return name == "large" or data.get("kind") == "multicast"
+    return name in MESSAGE_EVENTS and data.get("kind") != "request"
 
 
 def _read_piece(response: HTTPResponse) -> bytes:

@@ -48,6 +48,8 @@ class Message(Event, Readable):
     owner writes to."""
     _reply: Callable[[Body], Any] | None = field(default=None, repr=False, compare=False)
     headers: Headers = NO_HEADERS
+    is_redelivered: bool = False
+    """Whether another listener of this program may have begun to handle it."""
 
     @property
     def is_request(self) -> bool:
@@ -266,6 +268,8 @@ class RoleParser:
         }
         if headers := get("headers"):
             fields["headers"] = Headers(headers)
+        if get("redelivered"):
+            fields["is_redelivered"] = True
         object.__setattr__(message, "__dict__", fields)
         return message
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 import sys
 import time
 import traceback
@@ -16,7 +17,7 @@ from urllib.parse import unquote
 from . import operations
 from .caller import Caller
 from .calls import Answer, Call, Query, Seconds, Steps, range_of, segment, since_of
-from .errors import MayHaveArrived, RolecastError
+from .errors import MayHaveArrived, RolecastError, is_unknown_parameter
 from .headers import Headers, conditions_of, from_fields
 from .payload import Body, Readable, body_of_result
 from .pool import CallKind
@@ -41,6 +42,8 @@ _PART_SILENT_S = 35.0
 _HEARTBEATS = 3
 _TELL_WITHIN_S = 30.0
 _REASON_CHARS_MAX = 4_000
+# A worker can do without these parameters. Release 0.1.2 lacks both, and 0.1.3 lacks `worker`.
+_DISPENSABLE = ("parts", "worker")
 
 
 class ConsumerOptions(TypedDict, total=False):
@@ -323,7 +326,11 @@ class BaseWorker:
         """The job in hand."""
         self.blocking = blocking
         self._take = config.take()
-        self._is_node_legacy = False
+        self._refused: set[str] = set()
+        self._id = ""
+        self._id_process: int | None = None
+        # A take that fails is repeated with its number, so that the node requeues the jobs in it.
+        self._take_number = 1
         self._is_first_answer = True
         self._is_standby = False
         self._retry = Retry(f"the worker of {config.queue}", blocking.endpoint.worker_patience)
@@ -341,10 +348,16 @@ class BaseWorker:
         return [] if (job := self.job) is None else [job]
 
     def _poll_call(self) -> Call:
-        """Describe the call that waits for a job. A node of release 0.1.2 hands out no parts."""
-        if not self._is_node_legacy:
-            return self._take
-        return replace(self._take, query={**self._take.query, "parts": None})
+        """Describe the call that waits for a job, without the parameters that the node has refused."""
+        # A forked child is another worker.
+        if self._id_process != os.getpid():
+            self._id, self._id_process = os.urandom(8).hex(), os.getpid()
+        query: Query = {**self._take.query, "program": self.blocking.endpoint.program}
+        if "parts" in self._refused:
+            del query["parts"]
+        if "worker" not in self._refused:
+            query |= {"worker": self._id, "take_id": self._take_number}
+        return replace(self._take, query=query)
 
     def _begin(self, job: BaseJob) -> None:
         job._is_draining = lambda: self.is_draining
@@ -353,7 +366,8 @@ class BaseWorker:
     def _heartbeat(self, job: BaseJob, watches: bool = True) -> Steps[float]:
         """Send a heartbeat, and give the pause before the next one. Watching takes a connection."""
         interval = self.config.heartbeat_s
-        wait = None if self._is_node_legacy or not watches else min(interval, operations.POLL_S)
+        can_watch = watches and "parts" not in self._refused
+        wait = min(interval, operations.POLL_S) if can_watch else None
         is_heard = yield from job._heartbeat(wait)
         job._give_up_after(self.config.alive)
         if not is_heard:
@@ -361,9 +375,10 @@ class BaseWorker:
         return interval if wait is None else 0.0
 
     def _has_job(self, answer: Answer, is_batch: bool = False) -> bool:
-        """Say whether the answer to a poll has a job."""
+        """Record that a poll has succeeded, and say whether its answer has a job."""
         if answer.status != 204 and "rolecast-job" not in answer.headers and not is_batch:
             raise self.blocking.endpoint.foreign("it sends no jobs", answer.status)
+        self._take_number += 1
         self._retry.worked()
         self._log_warnings(answer)
         return answer.status != 204
@@ -389,11 +404,13 @@ class BaseWorker:
 
     def _pause_after(self, error: RolecastError) -> float:
         """Say how long to wait after a poll that failed; a job in it goes back to the queue."""
+        refused = {name for name in _DISPENSABLE if is_unknown_parameter(error, name)}
+        if refused - self._refused:
+            self._refused |= refused
+            return 0.0
         # After any other error, the node may come back with another release.
-        self._is_node_legacy = 'no parameter "parts"' in error.detail
-        return (
-            0.0 if self.is_draining or self._is_node_legacy else self._retry.pause_for_node(error)
-        )
+        self._refused = set()
+        return 0.0 if self.is_draining else self._retry.pause_for_node(operations.explained(error))
 
 
 def is_failure(error: BaseException) -> bool:

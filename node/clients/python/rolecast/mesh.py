@@ -80,6 +80,8 @@ class Mesh(BaseMesh):
       node does not answer, is busy, or knows no holder; 2 by default, and 0 tries once. Without it, a
       worker waits for ever for a node that it has never reached.
     - `tls`: whom to trust with https, if not the authorities that the system knows.
+    - `program`: the name of this program, which all its processes share. What a listener leaves unread
+      goes only to a listener with the same name. Listeners without a name count as one program.
     """
 
     def __enter__(self) -> Mesh:

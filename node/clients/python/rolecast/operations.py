@@ -12,7 +12,14 @@ from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, cast
 from urllib.parse import quote
 
 from .calls import Answer, Call, Endpoint, Query, Seconds, Steps, range_of, segment
-from .errors import JobFailed, MayHaveArrived, NotSent, RolecastError, Unreachable
+from .errors import (
+    JobFailed,
+    MayHaveArrived,
+    NotSent,
+    RolecastError,
+    Unreachable,
+    is_unknown_parameter,
+)
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
 from .pool import CallKind
@@ -56,6 +63,7 @@ _LATER_PARAMETERS = {
     "release": ("early release", "release="),
     "exact": ("exact names", "exact="),
     "slow": ("back-pressure", "slow="),
+    "program": ("names of programs", "program="),
     **{
         name: ("addressing", f"{name}=")
         for name in ("site", "host", "service", "instance", "prefer_site", "sticky")
@@ -503,7 +511,7 @@ def addressed(call: Call, function: str, given: Mapping[str, object], known: typ
 def explained(error: RolecastError) -> RolecastError:
     """Add what to do to the refusal of a node that does not know a parameter."""
     for parameter, (feature, argument) in _LATER_PARAMETERS.items():
-        if f'no parameter "{parameter}"' in error.detail:
+        if is_unknown_parameter(error, parameter):
             detail = f"the node is of a release without {feature}: upgrade it to use {argument}"
             return NotSent(f"{detail} ({error.detail})", type=error.type, status=error.status)
     return error

@@ -90,6 +90,12 @@ def problem(status, name, may_have_arrived=False):
     return Respond(status, json.dumps(data).encode(), {"Content-Type": "application/problem+json"})
 
 
+def refusal(parameter):
+    """The answer of a node whose release lacks a parameter."""
+    detail = f'this resource has no parameter "{parameter}"'
+    return document({"type": "urn:rolecast:malformed", "detail": detail}, 400)
+
+
 def event(name, id=None, **data):
     """An event as a node sends it."""
     text = json.dumps({"event": name, **data}, ensure_ascii=False)

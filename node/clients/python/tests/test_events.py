@@ -215,6 +215,13 @@ class Confirming(ClientCase):
             messages.__exit__(KeyError)
         self.assertEqual(self.handed_back(), ["1"])
 
+    def test_a_message_to_one_holder_comes_again_but_a_request_does_not(self):
+        for kind, after in (("single", "1"), ("request", "2")):
+            messages = self.listen(event("message", 2, kind=kind, payload="x"))
+            next(messages)
+            (messages.__aexit__ if self.is_aio else messages.__exit__)(KeyError)
+            self.assertEqual(self.handed_back(), [after])
+
     def test_finished_messages_are_confirmed_during_a_slow_one(self):
         backlog = [event("message", n, kind="multicast", payload="x") for n in range(2, 7)]
         # However slow the machine is, no read is late enough to confirm by itself.

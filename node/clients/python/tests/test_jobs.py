@@ -3,13 +3,15 @@
 import asyncio
 import itertools
 import threading
+from contextlib import closing
 from unittest import mock
+from unittest.mock import ANY
 
-from rolecast import NotSent, aio
+from rolecast import Mesh, NotSent, aio
 
 from .case import NodeCase
 from .harness import PATIENCE_S, eventually
-from .mock_node import Respond, problem
+from .mock_node import BreakOff, Respond, problem, refusal
 
 SUBMIT = "POST /v1/queues/resize/jobs"
 TAKE = "POST /v1/queues/resize/take"
@@ -58,8 +60,33 @@ class Jobs(NodeCase):
         self.assertEqual(self.ended(2, "failed"), [b"no photo"])
         self.assertIn(b"neither a result nor a reason", self.ended(3, "failed")[0])
         self.assertEqual(
-            self.node.of(TAKE)[0].query, {"wait": "20.000", "parts": "true", "alive": "60.000"}
+            self.node.of(TAKE)[0].query,
+            {"wait": "20.000", "parts": "true", "alive": "60.000", "worker": ANY, "take_id": ANY},
         )
+
+    def take_one(self):
+        self.accept(1)
+        with closing(self.mesh.work("resize")) as jobs:
+            next(jobs).done()
+        return [request.query for request in self.node.of(TAKE)]
+
+    def test_only_a_take_that_has_failed_is_repeated_with_its_id(self):
+        self.node.on(TAKE, Respond(204), BreakOff(), job(1))
+        self.take_one()
+        empty, failed, repeated, other = self.take_one()
+        self.assertNotEqual(empty["take_id"], failed["take_id"])
+        self.assertEqual(failed, repeated)
+        self.assertEqual(empty["worker"], failed["worker"])
+        self.assertNotEqual(empty["worker"], other["worker"])
+
+    def test_a_worker_leaves_out_what_an_older_node_refuses(self):
+        self.node.on(TAKE, refusal("parts"), refusal("worker"), job(1))
+        self.assertEqual(self.take_one()[-1].keys(), {"wait", "alive"})
+
+    def test_a_refused_program_is_an_error(self):
+        self.node.on(TAKE, refusal("worker"), refusal("program"))
+        with self.assertRaisesRegex(NotSent, "upgrade it to use program="):
+            next(Mesh(self.node.url, program="shop").work("resize"))
 
     def test_a_function_does_them_and_its_exceptions_are_failures(self):
         self.node.on(TAKE, job(1), job(2), job(3), job(4), problem(401, "unauthorized"))

@@ -9,7 +9,7 @@ from rolecast import Holding, Lost, Message, NotSent, Owner, Skipped
 
 from .clients import ClientCase, in_thread, next_of
 from .harness import PATIENCE_S, eventually
-from .mock_node import BreakOff, MockNode, Respond, Stream, document, event, problem
+from .mock_node import BreakOff, MockNode, Respond, Stream, document, event, problem, refusal
 
 READ = "GET /v1/roles/cron/messages"
 RENEW = "POST /v1/claims/1/renew"
@@ -51,6 +51,15 @@ class Leases(ClientCase):
         self.addCleanup(self.node.close)
         self.node.on(RELEASE, Respond(204))
         self.mesh = self.connect(self.node.url)
+
+    def test_a_release_names_the_last_begun_message_unless_the_node_refuses_that(self):
+        self.node.on("DELETE /v1/claims/2", refusal("after"), Respond(204))
+        self.node.on("POST /v1/claims/2/renew", valid(60_000))
+        self.node.on(READ, Stream([holding(2) + message(2) + message(3)]))
+        with self.mesh.listen("cron", unique=True) as messages:
+            next(messages)
+        releases = self.node.of("DELETE /v1/claims/2")
+        self.assertEqual([request.query for request in releases], [{"after": "1-1-2"}, {}])
 
     def test_validity_counts_from_when_the_renewal_was_sent(self):
         self.node.on(READ, Stream([holding(), event("owner", "1-1-1", fence=7), message(2)]))

@@ -14,7 +14,7 @@ import { type CallKind, type Quota, quotasOf } from "./pool.js";
 import { Retry } from "./retry.js";
 import { pollSockets, process } from "./runtime.js";
 import { after, CLOSE_WITHIN_MS, type Duration, now, sleep, toMs, toSeconds } from "./time.js";
-import { type Token, TokenCache } from "./token.js";
+import { isVisitorToken, type Token, TokenCache } from "./token.js";
 
 /** The settings of a client. */
 export interface MeshOptions {
@@ -22,6 +22,11 @@ export interface MeshOptions {
   url?: string | URL | undefined;
   /** The node's token, or a function that gets one. For the default URL, it is `ROLECAST_TOKEN`. */
   token?: Token | undefined;
+  /**
+   * The name of this program, which all its processes share. What a listener leaves unread goes
+   * only to a listener with the same name. Listeners without a name count as one program.
+   */
+  program?: string | undefined;
   /** The timeout of messages and requests that do not set their own; 30 s by default. */
   timeout?: Duration | undefined;
   /** For how long a call that delivered nothing is retried; 2 s by default. */
@@ -84,6 +89,7 @@ export class Caller {
   /** The same for a worker or a ticket. */
   readonly workerPatienceMs: number;
   readonly connections: number;
+  readonly program: string | undefined;
   readonly warn: (message: string, cause?: unknown) => void;
   readonly #url: string;
   readonly #tokens: TokenCache;
@@ -97,6 +103,7 @@ export class Caller {
     this.#url = options.url === undefined ? ownUrl : baseOf(options.url);
     const env = this.#url === ownUrl ? process?.env : undefined;
     this.#tokens = new TokenCache(options.token ?? (env?.ROLECAST_TOKEN || undefined));
+    this.program = options.program;
     this.timeoutMs = toMs(options.timeout ?? "30s");
     this.patienceMs = toMs(options.patience ?? "2s");
     // An address that a daemon has given this program is known to be right.
@@ -156,9 +163,9 @@ export class Caller {
   /** Sends a call once, and returns its successful response with the body unread. */
   async open(call: Call, silenceMs: number, waitedMs = 0): Promise<Exchange> {
     const { method, body, signal } = call;
-    const url = `${this.#url}${call.path}${searchOf(call, waitedMs)}`;
     for (let isFirst = true; ; isFirst = false) {
       const issued = await this.#tokens.obtain(silenceMs, signal);
+      const url = `${this.#url}${call.path}${searchOf(call, waitedMs, issued?.token)}`;
       const headers = headersOf(call, issued?.token);
       await pollSockets();
       signal?.throwIfAborted();
@@ -279,7 +286,7 @@ function canResend(call: Call): boolean {
   return call.body === undefined || call.body.length !== undefined;
 }
 
-function searchOf(call: Call, waitedMs: number): string {
+function searchOf(call: Call, waitedMs: number, token: string | undefined): string {
   const search = new URLSearchParams();
   for (const [name, values] of Object.entries(call.query ?? {})) {
     for (const value of [values ?? []].flat()) search.append(name, String(value));
@@ -288,6 +295,8 @@ function searchOf(call: Call, waitedMs: number): string {
     // A limit of 0 has a meaning of its own, so no other limit may shrink to that.
     if (ms !== undefined) search.append(name, `${toSeconds(ms && Math.max(1, ms - waitedMs))}`);
   }
+  // A visitor holds nothing, so the node refuses its program's name.
+  if (isVisitorToken(token)) search.delete("program");
   const text = search.toString();
   return text && `?${text}`;
 }

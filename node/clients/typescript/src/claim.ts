@@ -7,7 +7,7 @@
  */
 
 import type { Call, Caller } from "./caller.js";
-import { foreign, hasType, isTemporary } from "./errors.js";
+import { foreign, hasType, isTemporary, isUnknownParameter } from "./errors.js";
 import { type Arrival, EventReader } from "./event-reader.js";
 import { isMessage } from "./events.js";
 import { conditionsOf } from "./headers.js";
@@ -52,6 +52,8 @@ export class Claim {
   #queue: Arrival[] = [];
   #queuedBytes = 0;
   #dropped = 0;
+  /** The id of the last message that the program has taken, or else that of the greeting. */
+  #begunId = "";
   /** With a reader, the stream is read no faster than the program reads. */
   #hasReader: boolean;
   #hasWarnedOfUnread = false;
@@ -65,7 +67,8 @@ export class Claim {
     patienceMs: number,
   ) {
     const where = conditionsOf(options.where);
-    const query = { unique: true, renew: true, lease: toSeconds(options.lease), where };
+    const lease = toSeconds(options.lease);
+    const query = { unique: true, renew: true, lease, where, program: caller.program };
     this.role = role;
     this.#caller = caller;
     this.#hasReader = options.unique ?? false;
@@ -81,8 +84,13 @@ export class Claim {
 
   /** Whether `take` has an event. A message waits until the program owns the role. */
   get hasEvent(): boolean {
+    return this.hasNotice || (this.#queue.length > 0 && this.grant !== undefined);
+  }
+
+  /** Whether `take` has an event that is not a message. */
+  get hasNotice(): boolean {
     const [first] = this.#queue;
-    return this.#dropped > 0 || (first !== undefined && (!isMessage(first) || !!this.grant));
+    return this.#dropped > 0 || (first !== undefined && !isMessage(first));
   }
 
   /** Records that the program reads the events, so that none is dropped from here on. */
@@ -90,7 +98,7 @@ export class Claim {
     this.#hasReader = true;
   }
 
-  /** Returns the next event, if one has arrived. */
+  /** Returns the next event, if one has arrived. A message then counts as begun. */
   take(): Arrival | undefined {
     if (!this.hasEvent) return undefined;
     if (this.#dropped > 0) {
@@ -99,7 +107,10 @@ export class Claim {
       return { name: "skipped", data, id: "" };
     }
     const arrival = this.#shift();
-    if (arrival && isMessage(arrival)) arrival.data.fence = this.grant?.fence;
+    if (arrival && isMessage(arrival)) {
+      arrival.data.fence = this.grant?.fence;
+      this.#begunId = arrival.id;
+    }
     this.changed.notify();
     return arrival;
   }
@@ -117,17 +128,23 @@ export class Claim {
       await this.changed.until(isSettled, undefined, RELEASE_WITHIN_MS);
     }
     this.#end("released");
-    if (this.number !== undefined) await this.#delete(this.number);
+    if (this.number !== undefined) await this.#delete(this.number, this.#begunId);
   }
 
-  async #delete(number: number): Promise<void> {
-    // A claim that cannot be released expires.
-    await this.#caller.call(quickCall("DELETE", `${number}`, RELEASE_WITHIN_MS)).catch(() => {});
+  /** Releases a claim, and leaves the messages that follow the event `after` to the next owner. */
+  async #delete(number: number, after: string): Promise<void> {
+    const call = quickCall("DELETE", `${number}`, RELEASE_WITHIN_MS);
+    try {
+      await this.#caller.call({ ...call, query: { after: after || undefined } });
+    } catch (error) {
+      // A node of release 0.1.3 takes nothing back. A claim that cannot be released expires.
+      if (isUnknownParameter(error, "after")) await this.#caller.call(call).catch(() => {});
+    }
   }
 
   async #follow(): Promise<void> {
     for (let arrival = await this.#reader.next(); arrival; arrival = await this.#reader.next()) {
-      if (arrival.name === "holding") await this.#onHolding(arrival.data);
+      if (arrival.name === "holding") await this.#onHolding(arrival);
       this.#onEvent(arrival);
       this.changed.notify();
       await this.changed.until(
@@ -136,17 +153,19 @@ export class Claim {
     }
   }
 
-  async #onHolding({ claim, lease_ms: leaseMs }: Arrival["data"]): Promise<void> {
+  async #onHolding({ id, data }: Arrival): Promise<void> {
+    const { claim, lease_ms: leaseMs } = data;
     if (typeof claim !== "number" || typeof leaseMs !== "number") {
       throw foreign("it renews no claims");
     }
     if (this.number === undefined) {
       this.number = claim;
+      this.#begunId = id;
       this.#keepRenewing(leaseMs).catch((error) => this.#fail(error));
     } else if (this.number !== claim) {
       // The node has forgotten the claim, and took the reconnect for another one.
       this.#end("gone");
-      await this.#delete(claim);
+      await this.#delete(claim, id);
     }
   }
 

@@ -145,6 +145,11 @@ export function isTemporary(error: unknown): error is RolecastError {
   return error instanceof RolecastError && error.isTemporary;
 }
 
+/** Says whether a node has refused a call because its release lacks this parameter. */
+export function isUnknownParameter(error: unknown, name: string): boolean {
+  return error instanceof RolecastError && error.message.includes(`no parameter "${name}"`);
+}
+
 /** Describes anything that a program can throw. */
 export function describe(thrown: unknown): string {
   try {

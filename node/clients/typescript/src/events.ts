@@ -15,6 +15,7 @@ interface WireMessage extends WirePayload {
   position?: number | null;
   request?: number | null;
   headers?: MessageHeaders;
+  redelivered?: boolean;
   /** The client adds this for the owner of a unique role. */
   fence?: number;
 }
@@ -41,6 +42,8 @@ export class Message extends Received {
   readonly unixMs: number;
   /** For a unique role: the fencing token under which it arrived. */
   readonly fence: number | undefined;
+  /** Whether another listener of this program may have begun to handle it. */
+  readonly isRedelivered: boolean;
   readonly #caller: Caller;
   readonly #request: number | undefined;
 
@@ -56,6 +59,7 @@ export class Message extends Received {
     this.position = wire.position ?? undefined;
     this.unixMs = wire.unix_ms;
     this.fence = wire.fence;
+    this.isRedelivered = wire.redelivered ?? false;
     this.#caller = caller;
     this.#request = wire.request ?? undefined;
   }

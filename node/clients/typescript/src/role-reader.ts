@@ -3,6 +3,7 @@
 import type { Call, Caller } from "./caller.js";
 import { hasType } from "./errors.js";
 import { type Arrival, EventReader, type Source } from "./event-reader.js";
+import { isMessage } from "./events.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
 import type { OptionNames } from "./options.js";
 import { Retry } from "./retry.js";
@@ -57,7 +58,13 @@ export class RoleReader implements Source {
   constructor(caller: Caller, role: string, options: ListenOptions) {
     const { slow, release, observe } = options;
     const where = conditionsOf(options.where);
-    const query = { where, slow, release: release || undefined, observe: observe || undefined };
+    const query = {
+      where,
+      slow,
+      release: release || undefined,
+      observe: observe || undefined,
+      program: observe ? undefined : caller.program,
+    };
     this.#caller = caller;
     this.#path = rolePath(caller, role);
     this.#reader = new EventReader(
@@ -71,8 +78,10 @@ export class RoleReader implements Source {
   }
 
   get isHeldForEvent(): boolean {
-    const isMulticast = this.#taken?.name === "large" || this.#taken?.data.kind === "multicast";
-    return this.confirms && isMulticast;
+    const taken = this.#taken;
+    // The node delivers an unconfirmed message again, but it never repeats a request.
+    const isRepeatable = taken !== undefined && isMessage(taken) && taken.data.kind !== "request";
+    return this.confirms && isRepeatable;
   }
 
   async open(signal?: AbortSignal): Promise<void> {

@@ -99,7 +99,7 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
 
   /**
    * Closes the stream when a loop is left. The loop may have thrown, so with `slow: "wait"` its
-   * last multicast is not acknowledged, and goes to the next listener.
+   * last message is not acknowledged, and goes to the next listener.
    */
   async return(): Promise<IteratorResult<T, undefined>> {
     const closing = this.#end(false);

@@ -15,6 +15,11 @@ interface Issue {
 /** A function that has not returned after this long is called again. This is a guess. */
 const RETURNS_WITHIN_MS = 20_000;
 
+/** Says whether a token is one that `Mesh.visitorToken` has issued. */
+export function isVisitorToken(token: string | undefined): boolean {
+  return token?.startsWith("rcv1.") ?? false;
+}
+
 /** Shares one token among all calls, so that many refusals cause one call of the function. */
 export class TokenCache {
   readonly #source: Token | undefined;

@@ -3,7 +3,6 @@
 import type { Caller } from "./caller.js";
 import { CLAIM_AGAIN_AFTER_MS, Claim } from "./claim.js";
 import type { Arrival, Source } from "./event-reader.js";
-import { isMessage } from "./events.js";
 import type { ListenOptions } from "./role-reader.js";
 import { sleep, unlessAborted } from "./time.js";
 
@@ -20,8 +19,6 @@ export class UniqueReader implements Source {
   #claim: Claim;
   /** What the program was last told about this claim. */
   #announced: "nothing" | "owner" | "lost" = "nothing";
-  /** A message that waits for `owner` to be announced first. */
-  #held: Arrival | undefined;
   #isClosed = false;
 
   constructor(caller: Caller, role: string, options: ListenOptions) {
@@ -69,21 +66,20 @@ export class UniqueReader implements Source {
   }
 
   #take(): Arrival | undefined {
-    const arrival = this.#held ?? this.#claim.take();
-    this.#held = undefined;
+    const claim = this.#claim;
+    if (this.#announced !== "owner") {
+      // A message stays with the claim until `owner` has been announced.
+      return claim.grant && !claim.hasNotice ? this.#announce("owner") : claim.take();
+    }
+    const arrival = claim.take();
     // The stream may lag behind the renewal that made this program the owner.
-    if (this.#announced === "owner") return arrival?.name === "taken" ? this.#take() : arrival;
-    if (!this.#claim.grant || (arrival && !isMessage(arrival))) return arrival;
-    this.#held = arrival;
-    return this.#announce("owner");
+    return arrival?.name === "taken" ? this.#take() : arrival;
   }
 
   #takeAfterEnd(): Arrival | undefined {
     if (this.#announced === "owner") return this.#announce("lost");
     if (this.#claim.failure) throw this.#claim.failure.error;
-    if (this.#held === undefined) return this.#claim.take();
-    this.#held = undefined;
-    return { name: "skipped", data: { events: 1 }, id: "" };
+    return this.#claim.take();
   }
 
   #announce(name: "owner" | "lost"): Arrival {

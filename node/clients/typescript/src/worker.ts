@@ -1,7 +1,7 @@
 /** Takes the jobs of a queue, runs a handler for each, and drains. */
 
 import { ACCEPT_JSON, type Answer, type Call, type Caller, parse, segment } from "./caller.js";
-import { describe, foreign } from "./errors.js";
+import { describe, foreign, isUnknownParameter } from "./errors.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
 import { Attempt, type Job, type WireJob, type WorkerState } from "./job.js";
 import { BATCH_MAX, JobEnds } from "./job-ends.js";
@@ -98,11 +98,16 @@ export class Worker implements Drainable {
   readonly #options: WorkOptions;
   readonly #atOnce: number;
   readonly #take: Call;
+  readonly #id = randomId();
   readonly #attempts = new Set<Attempt>();
   readonly #changed = new Condition();
   readonly #draining = new AbortController();
   readonly #abandonPoll = new AbortController();
   #failure: { error: unknown } | undefined;
+  /** A take that fails is repeated with its number, so that the node requeues the jobs in it. */
+  #takeNumber = 1;
+  /** A node of release 0.1.3 refuses the ids of workers and takes. */
+  #areIdsRefused = false;
   #hasAnswer = false;
   #isStandby = false;
 
@@ -174,12 +179,17 @@ export class Worker implements Drainable {
         const polledAt = now();
         const jobs = await this.#poll();
         const isStale = now() - polledAt >= staleAfterMs;
+        this.#takeNumber++;
         retry.noteSuccess();
         // All their leases begin before a handler can block the event loop.
         const attempts = jobs.map((job) => new Attempt(this.#state, job));
         for (const attempt of attempts) void this.#occupySlot(attempt, handler, isStale);
       } catch (error) {
-        if (!draining.aborted) await sleep(retry.pauseForNode(error), draining);
+        // After any other error, the node may come back with another release.
+        this.#areIdsRefused = !this.#areIdsRefused && isUnknownParameter(error, "worker");
+        if (!draining.aborted && !this.#areIdsRefused) {
+          await sleep(retry.pauseForNode(error), draining);
+        }
       }
       await this.#changed.until(() => draining.aborted || this.#attempts.size < this.#atOnce);
     }
@@ -187,7 +197,8 @@ export class Worker implements Drainable {
 
   async #poll(): Promise<WireJob[]> {
     const count = Math.min(this.#atOnce - this.#attempts.size, BATCH_MAX);
-    const take = this.#take;
+    const ids = this.#areIdsRefused ? {} : { worker: this.#id, take_id: this.#takeNumber };
+    const take = { ...this.#take, query: { ...this.#take.query, ...ids } };
     const call =
       count === 1 ? take : { ...take, path: `${take.path}/batch`, query: { ...take.query, count } };
     const answer = await this.#state.caller.call(call);
@@ -333,7 +344,13 @@ function kindOf(value: unknown): unknown {
   return Object(value)[Symbol.toStringTag];
 }
 
-function takeCall({ queue, aliveMs }: WorkerState, options: WorkOptions): Call {
+/** `crypto.randomUUID` would need a secure context in a browser. */
+function randomId(): string {
+  const bytes = crypto.getRandomValues(new Uint8Array(8));
+  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
+function takeCall({ caller, queue, aliveMs }: WorkerState, options: WorkOptions): Call {
   const { rate, attempts, from } = options;
   const conditions = conditionsOf(options.where);
   return {
@@ -353,6 +370,7 @@ function takeCall({ queue, aliveMs }: WorkerState, options: WorkOptions): Call {
       from: from === "new" ? undefined : from,
       new: from === "new" || undefined,
       since: toSince(options.since),
+      program: caller.program,
     },
     headers: ACCEPT_JSON,
     timeoutMs: POLL_SILENCE_MS_MAX,

@@ -327,3 +327,36 @@ test("an exact send asks the node to refuse a pattern", async (t) => {
     [true, false],
   );
 });
+
+test("a worker and an owner leave out what an older node refuses", async (t) => {
+  const calls = [];
+  const respond = simpleNode({ calls });
+  const url = await mockNode(t, (request, response) => {
+    const [, name] = request.url.match(/[?&](worker|take_id|after|program)=/) ?? [];
+    if (name === undefined) return respond(request, response);
+    const detail = `this resource has no parameter "${name}"`;
+    sendJson(response, { type: "urn:rolecast:malformed", detail }, 400);
+  });
+  const mesh = new Mesh({ url });
+  await mesh.work("jobs", () => mesh.drain());
+  await mesh.own("leader", () => {});
+  assert.ok(calls.includes("DELETE /v1/claims/17"));
+  const named = new Mesh({ url, program: "shop" });
+  await assert.rejects(named.work("jobs", assert.fail), /no parameter "program"/);
+  await (await named.listen("chat", { observe: true })).close();
+});
+
+test("a loop that is left confirms a request, but not a message to one holder", async (t) => {
+  const handedBack = [];
+  const url = await mockNode(t, (request, response) => {
+    const { pathname, searchParams } = new URL(request.url, "http://node");
+    if (request.method === "DELETE") handedBack.push(searchParams.get("after"));
+    if (request.method !== "GET") return response.writeHead(204).end();
+    sendEvent(response, 1, "holding");
+    sendEvent(response, 2, "message", { kind: pathname.split("/")[3], payload: "x" });
+  });
+  for (const kind of ["single", "request"]) {
+    for await (const _ of await new Mesh({ url }).listen(kind, { slow: "wait" })) break;
+  }
+  assert.deepEqual(handedBack, ["1", "2"]);
+});

@@ -69,7 +69,7 @@ for (const how of ["close", "a signal"]) {
       assert.equal(await nextOf(calls), "POST /v1/claims/17/renew");
     };
     await mesh.own("leader", lead, { signal: stopping.signal });
-    assert.deepEqual(deletes(), ["DELETE /v1/claims/17"]);
+    assert.deepEqual(deletes(), ["DELETE /v1/claims/17?after=1"]);
   });
 }
 

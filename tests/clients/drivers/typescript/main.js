@@ -32,8 +32,8 @@ const withHandle = (value) => ({ ...describe(value), ...handleOf(value) });
 
 /** Each step gets its arguments and a `signal`, and returns its result in the protocol's form. */
 const steps = {
-  connect({ patience, token }) {
-    mesh = new Mesh({ patience, token });
+  connect({ patience, token, program }) {
+    mesh = new Mesh({ patience, token, program });
   },
   ping() {},
   openFile: () => closeSync(openSync(devNull)),

@@ -152,7 +152,7 @@ class Poller(BaseWorker):
         """Poll once. After `drain`, a job that was already on its way still arrives."""
         count = min(self._at_once - len(self._held), _BATCH_MAX)
         is_batch = count > 1 and self._has_batches and self._are_payloads_short
-        call = batches.take_many(self._take, count) if is_batch else self._poll_call()
+        call = batches.take_many(self._poll_call(), count) if is_batch else self._poll_call()
         poll = asyncio.create_task(self._caller.call(call, withdrawal=self._withdrawal))
         answered_by = time.monotonic() + _ANSWERED_WITHIN_S
         either: list[asyncio.Future[Any]] = [poll, woken]
