@@ -63,7 +63,8 @@ struct Pressure {
     patience: Duration,
     /// How much of the window the untaken deliveries use.
     bytes: usize,
-    /// Since when that is half of it, without any progress.
+    window: usize,
+    /// Since when that is half of it, without progress that the origin would notice.
     since: Option<Time>,
     is_evicted: bool,
 }
@@ -544,7 +545,10 @@ impl Context {
             self.notices.push_back(Notice::Taken(taken.ticket));
             if let Some(pressure) = &mut pressure {
                 pressure.bytes -= taken.bytes;
-                pressure.since = None;
+                // A batch may overfill the window, and the origin's timer runs until that has room.
+                if pressure.bytes < pressure.window {
+                    pressure.since = None;
+                }
             }
         }
         let has_released = untaken.len() < before;
@@ -567,8 +571,9 @@ impl Context {
             SlowMembers::Evict { after } => after / 4 * 3,
             SlowMembers::KeepLast => Duration::ZERO,
         };
+        let window = self.window_with(key.origin);
         let bytes = match delivery {
-            Delivery::Large { .. } => self.window_with(key.origin) / LARGE_OPEN_MAX,
+            Delivery::Large { .. } => window / LARGE_OPEN_MAX,
             other => cost_bytes(other),
         };
         let pressure = self
@@ -580,6 +585,7 @@ impl Context {
                 slow,
                 patience,
                 bytes: 0,
+                window,
                 since: None,
                 is_evicted: false,
             });
@@ -616,14 +622,13 @@ impl Context {
 
     /// Whether a flow has run out of patience. If it is about to, schedules the next review.
     fn is_held_up(&mut self, key: FlowKey) -> bool {
-        let window = self.window_with(key.origin);
         let now = self.links.now;
         if self.fan_out.pressures.len() >= FLOWS_PRESSING {
             return true;
         }
         let pressure = self.fan_out.pressures.get_mut(&key);
         let pressure = pressure.expect("its caller has checked");
-        if pressure.is_evicted || pressure.bytes < window / 2 {
+        if pressure.is_evicted || pressure.bytes < pressure.window / 2 {
             return pressure.is_evicted;
         }
         let due = *pressure.since.get_or_insert(now) + pressure.patience;

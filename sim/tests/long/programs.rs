@@ -42,6 +42,8 @@ fn programs_with_many_tasks_get_what_they_are_promised() {
     let check = Check::new().seeds(0..effort(6, 300)).within(secs(900));
     // A job for a worker that had just gone ran at a broken one, twice.
     let check = check.also(930_490);
+    // A slow subscription made too little progress to open the window, and its whole node was evicted.
+    let check = check.also(953_734);
     check.run(|sim| async move {
         let is_calm = sim.below(5) < 2;
         let mut run = Run::start(sim, is_calm).await;
