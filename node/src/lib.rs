@@ -96,9 +96,13 @@ pub use self::{
 };
 
 #[doc(hidden)]
+pub use electors::lock::LockWait;
+#[doc(hidden)]
 pub use kept::{Admission, JobOptions, KeepOptions, Spelling};
 #[doc(hidden)]
-pub use messaging::inbox::relaying::{DeferredAck, SkipReport};
+pub use messaging::inbox::relayed_call::{Availability, RelayedCall};
+#[doc(hidden)]
+pub use messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
 #[cfg(feature = "simulation")]
 pub use node::simulation;
 

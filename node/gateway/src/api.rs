@@ -28,7 +28,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use rolecast::{Headers, Node, NodeId, RoleName};
 use serde::Serialize;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use self::access::Client;
@@ -36,6 +36,7 @@ use self::clients::Clients;
 use self::kept::KeeperCache;
 use self::route::Route;
 use self::routes::Resolved;
+use self::visitors::Visitors;
 use crate::daemon::programs::Programs;
 use crate::daemon::tenant::Tenant;
 use crate::describe;
@@ -51,7 +52,7 @@ use crate::jobs::{Handoff, Jobs};
 use crate::metrics::rates::Rates;
 use crate::metrics::{Counters, Losses};
 use crate::streams::arrivals::Arrivals;
-use crate::streams::backlog::fair_share;
+use crate::streams::backlog::{Trimmed, fair_share};
 use crate::streams::claims::Claims;
 use crate::streams::hub::Hub;
 use crate::streams::readers::Readers;
@@ -135,6 +136,17 @@ impl<'a> Call<'a> {
     }
 }
 
+/// How many connections of a listener may be used for what.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ConnectionLimits {
+    pub(crate) all: usize,
+    /// For callers and visitors together.
+    pub(crate) lasting: usize,
+    /// For requests that wait for the mesh.
+    pub(crate) callers: usize,
+    pub(crate) visitors: usize,
+}
+
 /// The state that all connections share.
 pub(crate) struct Api {
     pub(crate) node: Node,
@@ -149,6 +161,9 @@ pub(crate) struct Api {
     pub(crate) new_work_budget: MemoryBudget,
     /// Bounds the requests that wait for the mesh.
     callers: Arc<Semaphore>,
+    /// Bounds those and the streams of visitors together, so that workers and readers find a connection.
+    lasting: Arc<Semaphore>,
+    visitors: Arc<Visitors>,
     /// The instance to which these resources belong, unless they are the node's own.
     tenant: Option<Tenant>,
     /// The resources that the instance had until its node left, with what its readers have yet to confirm or fetch.
@@ -174,10 +189,12 @@ impl Api {
         public_url: Option<PublicUrl>,
         programs: Programs,
         examiner: Examiner,
-        callers: usize,
+        limits: ConnectionLimits,
     ) -> Self {
-        let callers = Arc::new(Semaphore::new(callers));
+        let callers = Arc::new(Semaphore::new(limits.callers));
         Api {
+            lasting: Arc::new(Semaphore::new(limits.lasting)),
+            visitors: Visitors::new(limits.visitors),
             expects_others,
             programs,
             examiner,
@@ -209,6 +226,7 @@ impl Api {
         );
         api.issuer = self.node.clone();
         api.former = former;
+        api.lasting = Arc::clone(&self.lasting);
         if !is_restricted {
             api.tickets = Arc::clone(&self.tickets);
             api.ticket_node = self.node.clone();
@@ -243,6 +261,8 @@ impl Api {
             new_work_budget: budget.for_new_work(),
             arrivals,
             callers,
+            lasting: Arc::new(Semaphore::new(0)),
+            visitors: Visitors::new(0),
             public_url,
             tenant,
             former: None,
@@ -295,36 +315,46 @@ impl Api {
     /// Fails the jobs and refuses the requests of an instance that has exited.
     pub(crate) fn abandon(&self) {
         self.jobs.abandon();
-        self.arrivals.requests.refuse_all();
+        self.arrivals.requests.fail_all();
         self.readers.begin_drain();
     }
 
     /// Counts a request that waits for the mesh, until the result is dropped.
-    pub(crate) fn admit_caller(&self) -> Result<SemaphorePermit<'_>, Problem> {
-        let detail = "too many jobs and requests wait at this node: try again later";
-        self.callers
-            .try_acquire()
-            .map_err(|_| Problem::busy(detail))
+    pub(crate) fn admit_caller(&self) -> Result<[SemaphorePermit<'_>; 2], Problem> {
+        let permits = self.callers.try_acquire().ok();
+        let permits = permits.zip(self.lasting.try_acquire().ok());
+        permits.map(Into::into).ok_or_else(too_many_callers)
+    }
+
+    fn admit_lasting_caller(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        let permit = Arc::clone(&self.lasting).try_acquire_owned();
+        permit.map_err(|_| too_many_callers())
+    }
+
+    /// See [`Claims::surrender`].
+    pub(crate) async fn surrender_claims(&self) {
+        self.claims.surrender().await;
     }
 
     /// Keeps the backlogs and the outcomes of tickets within their limits.
     pub(crate) fn prune(&self) {
         let hubs = self.hubs();
         let share = || {
-            let sizes = hubs.iter().map(|hub| hub.backlog().bytes()).collect();
+            let sizes = hubs.iter().map(|hub| hub.bytes()).collect();
             fair_share(sizes, BACKLOG_BYTES_MAX)
         };
         // Roles whose readers keep up leave room for those whose readers lag.
         let sent_share = share() / 2;
         for hub in &hubs {
-            hub.backlog().expire_disconnected(Instant::now());
-            hub.backlog().trim_sent(sent_share);
+            hub.expire(Instant::now());
+            hub.trim(sent_share, Trimmed::Sent);
         }
         let share = share();
         for hub in &hubs {
-            hub.backlog().trim(share);
-            self.arrivals.settle(hub);
+            hub.trim(share, Trimmed::Any);
+            hub.count_losses();
         }
+        self.arrivals.requests.prune();
         self.tickets.prune();
     }
 
@@ -340,6 +370,10 @@ impl Api {
     pub(crate) async fn handle(&self, call: Call<'_>) -> Answer {
         (call.route.handler)(self, call).await
     }
+}
+
+fn too_many_callers() -> Problem {
+    Problem::busy("too many jobs and requests wait at this node: try again later")
 }
 
 pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {

@@ -1,12 +1,14 @@
 //! Jobs that workers take over HTTP.
 //!
+//! Each worker that states who it is becomes one of the library's workers. Those that do not are one worker together.
 //! A worker has no connection while it works, so it sends heartbeats: a job without one for too long has failed.
 
 pub(crate) mod parts;
 mod pollers;
+mod takes;
 pub(crate) mod tickets;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,18 +16,24 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
-use rolecast::{Job, Node, RegisterError, ReplyError, RoleName};
+use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::parts::PartReader;
 use self::pollers::{Offer, Poller, serve};
+use self::takes::{Take, Takes};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 
 /// The limit on jobs that workers hold.
 const JOBS_MAX: usize = 4_096;
+/// The limit on workers, of all queues together.
+const WORKERS_MAX: usize = 16_384;
+/// How long a worker lasts after its last poll or job. One with an id stands for a single process, and retries wait for it meanwhile.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const PROCESS_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest wait for a job, which also applies without `wait`.
 pub(crate) const WAIT_MIN: Duration = Duration::from_millis(200);
 
@@ -42,20 +50,33 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub(crate) struct Jobs {
     node: Node,
     budget: MemoryBudget,
-    /// The channel to each queue's polling task.
-    queues: tokio::sync::Mutex<BTreeMap<RoleName, mpsc::Sender<Poller>>>,
+    /// The channel to each worker's task.
+    workers: tokio::sync::Mutex<BTreeMap<WorkerKey, mpsc::Sender<Poller>>>,
     taken: Mutex<BTreeMap<u64, TakenJob>>,
-    /// Whether the node is about to leave.
-    is_draining: watch::Sender<bool>,
+    takes: Arc<Takes>,
+    /// Set once the node is about to leave, to the names that its workers may still take jobs from.
+    draining: watch::Sender<Option<BTreeSet<RoleName>>>,
     /// Whether the one program that these workers belong to has ended.
     is_abandoned: watch::Sender<bool>,
     /// Has a receiver for each job that a worker has.
     unfinished: watch::Sender<()>,
+    /// The same for those that were taken before the node began to drain.
+    earlier: watch::Sender<()>,
+}
+
+/// Which worker asks for a job.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WorkerKey {
+    /// The name in the request's path, and the queue that it stands for. They differ for a consumer.
+    pub(crate) name: RoleName,
+    pub(crate) queue: RoleName,
+    pub(crate) program: Option<String>,
+    pub(crate) id: Option<String>,
 }
 
 /// The parameters of a worker's request for a job.
 #[derive(Clone, Copy)]
-pub(crate) struct TakeOptions {
+pub(crate) struct TakeOptions<'a> {
     /// The most jobs that it takes.
     pub(crate) count: usize,
     pub(crate) wait: Duration,
@@ -66,6 +87,8 @@ pub(crate) struct TakeOptions {
     pub(crate) interval: Option<Duration>,
     /// Whether the worker can read the parts of a keyed job.
     pub(crate) reads_parts: bool,
+    /// The same for each repeat of a request whose response the worker did not get.
+    pub(crate) take_id: Option<&'a str>,
 }
 
 /// A job that a worker has.
@@ -117,9 +140,11 @@ impl Jobs {
         Jobs {
             node,
             budget,
-            queues: tokio::sync::Mutex::default(),
+            workers: tokio::sync::Mutex::default(),
+            takes: Arc::default(),
             taken: Mutex::default(),
-            is_draining: watch::Sender::new(false),
+            draining: watch::Sender::new(None),
+            earlier: watch::Sender::new(()),
             is_abandoned: watch::Sender::new(false),
             unfinished: watch::Sender::new(()),
         }
@@ -127,7 +152,7 @@ impl Jobs {
 
     /// Hands out no more jobs; returns how many the workers have.
     pub(crate) fn begin_drain(&self) -> usize {
-        self.is_draining.send_replace(true);
+        (self.draining).send_modify(|open| _ = open.get_or_insert_default());
         self.unfinished.receiver_count()
     }
 
@@ -137,24 +162,46 @@ impl Jobs {
     }
 
     pub(crate) fn is_draining(&self) -> bool {
-        *self.is_draining.borrow()
+        self.draining.borrow().is_some()
     }
 
     /// Resolves when the node is about to leave. Cancel safe.
     pub(crate) async fn draining(&self) {
         // The sender lives as long as `self`.
-        let _ = self
-            .is_draining
-            .subscribe()
-            .wait_for(|is_draining| *is_draining)
-            .await;
+        let _ = self.draining.subscribe().wait_for(Option::is_some).await;
     }
 
-    /// Waits until the workers have no job; returns whether they had any. Cancel safe.
-    pub(crate) async fn drained(&self) -> bool {
-        let had_jobs = !self.unfinished.is_closed();
-        self.unfinished.closed().await;
+    /// Resolves when the workers get no more jobs from this name, because the node is about to leave. Cancel safe.
+    pub(crate) fn closed_to(&self, name: &RoleName) -> impl Future<Output = ()> + use<> {
+        let mut draining = self.draining.subscribe();
+        let name = name.clone();
+        async move { drop(draining.wait_for(|open| is_closed(open, &name)).await) }
+    }
+
+    /// Admits a job for a node that is about to leave, if it may be the next step of one that was running by then. The node's workers then serve its queue again.
+    pub(crate) fn admit_next_step(&self, queue: &RoleName) -> bool {
+        let is_admitted = !self.earlier.is_closed();
+        self.draining.send_if_modified(|open| {
+            is_admitted && open.as_mut().is_some_and(|open| open.insert(queue.clone()))
+        });
+        is_admitted
+    }
+
+    pub(crate) fn has_next_steps(&self) -> bool {
+        (self.draining.borrow().as_ref()).is_some_and(|open| !open.is_empty())
+    }
+
+    /// Waits for the jobs that were taken before the node began to drain; returns whether there were any. Cancel safe.
+    pub(crate) async fn earlier_jobs_ended(&self) -> bool {
+        let had_jobs = !self.earlier.is_closed();
+        self.earlier.closed().await;
         had_jobs
+    }
+
+    /// Hands out no next steps either, and waits until the workers have no job. Cancel safe.
+    pub(crate) async fn drained(&self) {
+        self.draining.send_replace(Some(BTreeSet::new()));
+        self.unfinished.closed().await;
     }
 
     /// Takes the next jobs of a queue, if one arrives in time; `describe` says what the worker gets of each.
@@ -162,8 +209,8 @@ impl Jobs {
     /// Each job has a future from `attend`, which runs until the job ends. Cancel safe.
     pub(crate) async fn take<T, Attending: Future<Output = Infallible> + Send + 'static>(
         self: &Arc<Self>,
-        queue: &RoleName,
-        options: TakeOptions,
+        worker: &WorkerKey,
+        options: TakeOptions<'_>,
         attend: impl Fn() -> Attending,
         describe: impl Fn(u64, &Job) -> T,
     ) -> Result<Vec<(Handoff, T)>, Problem> {
@@ -172,14 +219,23 @@ impl Jobs {
             let detail = format!("workers have {JOBS_MAX} jobs, and none of these has ended");
             return Err(Problem::busy(detail));
         }
+        let take = self.takes.begin(worker, options.take_id);
         let offers = tokio::select! {
             biased;
-            () = self.draining() => return Err(Problem::draining()),
-            offers = self.gather_offers(queue, options, options.count.min(room)) => offers?,
+            () = self.closed_to(&worker.name) => return Err(Problem::draining()),
+            () = take.repeated() => return Ok(Vec::new()),
+            offers = self.gather_offers(worker, options, options.count.min(room)) => offers?,
         };
         let mut taken = Vec::new();
         for offer in offers {
-            match self.accept(offer, options, attend(), &describe) {
+            match self.accept(
+                offer,
+                &worker.name,
+                take.clone(),
+                options,
+                attend(),
+                &describe,
+            ) {
                 Ok(job) => taken.push(job),
                 Err(problem) if taken.is_empty() => return Err(problem),
                 // Dropping the other offers requeues their jobs.
@@ -192,12 +248,12 @@ impl Jobs {
     /// Waits for a job, and adds those that follow it at once. Cancel safe.
     async fn gather_offers(
         &self,
-        queue: &RoleName,
-        options: TakeOptions,
+        worker: &WorkerKey,
+        options: TakeOptions<'_>,
         count: usize,
     ) -> Result<Vec<Offer>, Problem> {
         let mut polls =
-            FuturesUnordered::from_iter((0..count).map(|_| self.poll_queue(queue, options)));
+            FuturesUnordered::from_iter((0..count).map(|_| self.poll_queue(worker, options)));
         let mut offers = Vec::new();
         let mut bytes = 0;
         let mut until = Instant::now() + options.wait.max(WAIT_MIN);
@@ -218,15 +274,23 @@ impl Jobs {
     fn accept<T>(
         self: &Arc<Self>,
         offer: Offer,
-        options: TakeOptions,
+        name: &RoleName,
+        take: Take,
+        options: TakeOptions<'_>,
         attending: impl Future<Output = Infallible> + Send + 'static,
         describe: impl FnOnce(u64, &Job) -> T,
     ) -> Result<(Handoff, T), Problem> {
         // Counted before the check, so that a drain that begins meanwhile waits for it.
         let unfinished = self.unfinished.subscribe();
-        if self.is_draining() {
+        let earlier = Some(self.earlier.subscribe()).filter(|_| !self.is_draining());
+        if is_closed(&self.draining.borrow(), name) {
             return Err(Problem::draining());
         }
+        let TakeOptions {
+            heartbeat_timeout,
+            time_limit,
+            ..
+        } = options;
         // If the budget is exhausted, dropping the offer requeues the job.
         let permit = self.budget.reserve(offer.job().payload().len())?;
         let number = next_id();
@@ -244,14 +308,14 @@ impl Jobs {
             let (job, _busy) = offer.accept();
             let cancelled = tokio::select! {
                 biased;
-                cancelled = supervise(job, options, update_rx, jobs.is_abandoned.subscribe()) => cancelled,
+                cancelled = supervise(job, take, heartbeat_timeout, time_limit, update_rx, jobs.is_abandoned.subscribe()) => cancelled,
                 never = attending => match never {},
             };
-            drop((permit, unfinished));
+            drop((permit, unfinished, earlier));
             if let Some(job) = cancelled {
                 // The next message of a group must not start while the worker is still at this one.
                 if job.kept().is_some() {
-                    let within = options.heartbeat_timeout.min(WINDS_UP_WITHIN);
+                    let within = heartbeat_timeout.min(WINDS_UP_WITHIN);
                     drop(timeout(within, ended.notified()).await);
                 }
                 job.give_back();
@@ -266,7 +330,11 @@ impl Jobs {
     }
 
     /// Cancel safe.
-    async fn poll_queue(&self, queue: &RoleName, options: TakeOptions) -> Result<Offer, Problem> {
+    async fn poll_queue(
+        &self,
+        worker: &WorkerKey,
+        options: TakeOptions<'_>,
+    ) -> Result<Offer, Problem> {
         let TakeOptions {
             interval,
             reads_parts,
@@ -274,8 +342,8 @@ impl Jobs {
         } = options;
         loop {
             let (offer, offered) = oneshot::channel();
-            let pollers = self.pollers_of(queue, interval).await?;
-            // The queue's task exits when it is idle, which may race with this request.
+            let pollers = self.pollers_of(worker, interval).await?;
+            // The worker's task exits when it is idle, which may race with this request.
             if pollers
                 .send(Poller {
                     offer,
@@ -292,26 +360,33 @@ impl Jobs {
         }
     }
 
-    /// Returns the channel to a queue's polling task, and starts that task if necessary.
+    /// Returns the channel to a worker's task, and starts that worker if necessary.
     async fn pollers_of(
         &self,
-        queue: &RoleName,
+        key: &WorkerKey,
         interval: Option<Duration>,
-    ) -> Result<mpsc::Sender<Poller>, RegisterError> {
-        let mut queues = self.queues.lock().await;
-        queues.retain(|_, pollers| !pollers.is_closed());
-        if let Some(pollers) = queues.get(queue) {
+    ) -> Result<mpsc::Sender<Poller>, Problem> {
+        let mut workers = self.workers.lock().await;
+        if let Some(pollers) = workers.get(key).filter(|pollers| !pollers.is_closed()) {
             return Ok(pollers.clone());
         }
-        let worker = self.node.worker(queue.as_str());
+        workers.retain(|_, pollers| !pollers.is_closed());
+        if workers.len() >= WORKERS_MAX {
+            let detail = format!(
+                "this node has {WORKERS_MAX} workers: give each one `worker` id for all its takes"
+            );
+            return Err(Problem::busy(detail));
+        }
+        let worker = self.node.worker(key.queue.as_str());
         let worker = match interval {
             Some(interval) => worker.rate_per(1, interval).await?,
             None => worker.await?,
         };
         let (pollers, poller_rx) = mpsc::channel(JOBS_MAX);
-        let is_draining = self.is_draining.subscribe();
-        tokio::spawn(serve(worker, interval, poller_rx, is_draining));
-        queues.insert(queue.clone(), pollers.clone());
+        let idle_timeout = (key.id.as_ref()).map_or(IDLE_TIMEOUT, |_| PROCESS_IDLE_TIMEOUT);
+        let closed = self.closed_to(&key.name);
+        tokio::spawn(serve(worker, interval, idle_timeout, poller_rx, closed));
+        workers.insert(key.clone(), pollers.clone());
         Ok(pollers)
     }
 
@@ -352,6 +427,10 @@ impl Jobs {
     }
 }
 
+fn is_closed(open: &Option<BTreeSet<RoleName>>, name: &RoleName) -> bool {
+    open.as_ref().is_some_and(|open| !open.contains(name))
+}
+
 /// The error for a worker that was too slow, or whose job was cancelled.
 fn gone() -> Problem {
     let detail = "this job was cancelled, its time limit has passed, or another worker has it";
@@ -361,13 +440,15 @@ fn gone() -> Problem {
 /// Holds a job until its worker ends it, misses a heartbeat or exceeds the time limit. Returns the job if it is cancelled instead.
 async fn supervise(
     job: Job,
-    options: TakeOptions,
+    take: Take,
+    heartbeat_timeout: Duration,
+    time_limit: Option<Duration>,
     mut update_rx: mpsc::Receiver<JobUpdate>,
     mut is_abandoned: watch::Receiver<bool>,
 ) -> Option<Job> {
-    let heartbeat_timeout = options.heartbeat_timeout;
-    let limit = options.time_limit.unwrap_or(Duration::MAX);
+    let limit = time_limit.unwrap_or(Duration::MAX);
     let mut overdue = std::pin::pin!(sleep(limit));
+    let mut is_received = false;
     loop {
         let update = tokio::select! {
             biased;
@@ -376,6 +457,7 @@ async fn supervise(
                 return None;
             }
             update = update_rx.recv() => update.unwrap_or(JobUpdate::Requeue),
+            () = take.repeated(), if !is_received => JobUpdate::Requeue,
             () = job.cancelled() => return Some(job),
             () = async { drop(is_abandoned.wait_for(|is| *is).await) } => {
                 let _ = job.crashed("its worker's program has ended").await;
@@ -388,7 +470,7 @@ async fn supervise(
             }
         };
         match update {
-            JobUpdate::Heartbeat => {}
+            JobUpdate::Heartbeat => is_received = true,
             JobUpdate::Requeue => {
                 job.give_back();
                 return None;

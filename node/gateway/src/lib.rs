@@ -23,4 +23,4 @@ pub use daemon::tenant::{Host, Tenant};
 pub use http::public_url::PublicUrl;
 pub use metrics::recorder::collect_metrics;
 pub use server::keys::Keys;
-pub use server::{Drain, Gateway, OpenError, Settings};
+pub use server::{Drain, Gateway, InMemory, OpenError, Settings};

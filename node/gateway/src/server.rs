@@ -4,6 +4,7 @@ mod connection;
 pub(crate) mod keys;
 #[cfg(target_os = "linux")]
 mod liveness;
+mod memory;
 mod socket;
 mod tenants;
 
@@ -28,9 +29,10 @@ use tokio_rustls::TlsAcceptor;
 
 use self::connection::Connection;
 use self::keys::{Certificate, Keys};
+pub use self::memory::InMemory;
 use self::socket::{ClientSocket, Responding, enable_keepalive};
 use self::tenants::Tenants;
-use crate::api::Api;
+use crate::api::{Api, ConnectionLimits};
 use crate::auth::guard::Guard;
 use crate::auth::tokens::Tokens;
 use crate::daemon::programs::{AskDaemon, LogRefusal, Programs};
@@ -43,7 +45,7 @@ use crate::streams::readers::ROLES_MAX;
 
 /// How many requests may wait for a job's result, a reply or a receipt; more are refused.
 const CALLERS_MAX: usize = 4_096;
-/// Additional connections, so that workers and readers can connect however many callers wait.
+/// Additional connections, so that workers and readers can connect however many callers and visitors there are.
 const SPARE_CONNECTIONS: usize = 512;
 /// Connections beyond the limit, each of which serves one health check or scrape, and refuses any other request.
 const HEALTH_CONNECTIONS: usize = 8;
@@ -290,14 +292,14 @@ impl Gateway {
         let files = usize::try_from(files).unwrap_or(usize::MAX);
         // A daemon keeps a share for its programs. Each listener has its own, so idle clients at one cannot starve the other.
         let shares = listeners.len() + usize::from(tenants.is_some());
-        let (connections, callers) = limits(files / shares.max(1));
+        let limits = limits(files / shares.max(1));
         let api = Api::new(
             node.clone(),
             self.expects_others,
             self.public_url,
             self.programs,
             examiner,
-            callers,
+            limits,
         );
         let shared = Drain {
             api: Arc::new(api),
@@ -321,13 +323,14 @@ impl Gateway {
             };
             let accepting = listeners
                 .iter()
-                .map(|listener| listener.accept(&shared, connections));
+                .map(|listener| listener.accept(&shared, limits.all));
             tokio::select! {
+                biased;
                 _ = node.closed() => {}
                 () = pruning => {}
                 () = renewing => {}
                 () = self.history.follow(&node) => {}
-                _ = join_all(accepting) => {}
+                _ = join_all(accepting), if !listeners.is_empty() => {}
             }
         };
         (serving, drain)
@@ -379,6 +382,7 @@ impl Listener {
             owner: OnceCell::new(),
             grant: Mutex::default(),
             responding: Responding::default(),
+            expires_at: watch::Sender::new(None),
         };
         let tls = self.tls.clone();
         let within = connection.header_timeout();
@@ -405,11 +409,17 @@ impl Listener {
     }
 }
 
-/// Returns the limits on connections and on waiting callers, for a process that may open `files` files.
-fn limits(files: usize) -> (usize, usize) {
-    let connections = files - RESERVED_FILES.min(files / 2);
-    let callers = connections - SPARE_CONNECTIONS.min(connections / 4);
-    (connections.min(CONNECTIONS_MAX), callers.min(CALLERS_MAX))
+/// The limits on connections, for a process that may open `files` files.
+fn limits(files: usize) -> ConnectionLimits {
+    let all = (files - RESERVED_FILES.min(files / 2)).min(CONNECTIONS_MAX);
+    let lasting = all - SPARE_CONNECTIONS.min(all / 4);
+    let callers = lasting.min(CALLERS_MAX);
+    ConnectionLimits {
+        all,
+        lasting,
+        callers,
+        visitors: lasting - callers / 4,
+    }
 }
 
 /// Lets the HTTP workers of a gateway end their jobs before its node leaves.
@@ -448,14 +458,22 @@ impl Drain {
         self.apis().map(|api| api.begin_drain()).sum()
     }
 
-    /// Resolves when the jobs of tickets have ended or stalled, the workers have no job, and the nodes of instances have left. Cancel safe.
+    /// Resolves when the jobs of tickets have ended or stalled, the workers have no job, the owners of unique roles know of their loss, and the nodes of instances have left. Cancel safe.
     pub async fn finished(&self) {
         let mut had_jobs = self.api.tickets.unfinished() > 0;
         self.api.tickets.drain().await;
         self.stop_workers();
         for api in self.apis() {
-            had_jobs |= api.jobs.drained().await;
+            had_jobs |= api.jobs.earlier_jobs_ended().await;
         }
+        if self.apis().any(|api| api.jobs.has_next_steps()) {
+            self.api.tickets.drain().await;
+        }
+        for api in self.apis() {
+            api.jobs.drained().await;
+        }
+        let apis = Vec::from_iter(self.apis());
+        join_all(apis.iter().map(|api| api.surrender_claims())).await;
         if let jobs @ 1.. = self.api.tickets.unfinished() {
             tracing::warn!(
                 jobs,

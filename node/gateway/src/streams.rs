@@ -1,7 +1,17 @@
-//! Event streams: the roles that the node holds for readers, and what has arrived for them.
+//! Event streams: the library's subscriptions and locks, held for programs that read over HTTP.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `readers.rs`, `claims.rs` | the roles that have readers, and the claims to unique roles |
+//! | `hub.rs` | the programs that read one role, with their subscriptions and connections |
+//! | `backlog.rs` | one program's recent events, and each of its readers' position in them |
+//! | `calls.rs`, `requests.rs` | the calls that one reader has, and the requests that await a reply |
+//! | `arrivals.rs`, `event_log.rs` | events, and a log of them |
+//! | `payloads.rs`, `spool.rs` | payloads that readers fetch |
 
 pub(crate) mod arrivals;
 pub(crate) mod backlog;
+mod calls;
 pub(crate) mod claims;
 pub(crate) mod event_log;
 pub(crate) mod hub;

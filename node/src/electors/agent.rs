@@ -407,7 +407,10 @@ pub(crate) enum ClaimKind {
         outlasts_node: bool,
     },
     /// Its owner holds no role, and the claim ends with its first lease.
-    Lock,
+    Lock {
+        /// As for a role.
+        outlasts_node: bool,
+    },
 }
 
 impl Claim {
@@ -571,12 +574,8 @@ impl Claims {
     fn release_all(&mut self, now: Time) {
         for (role, mut claim) in std::mem::take(&mut self.claims) {
             let owned = claim.owned.take();
-            let outlasts_node = matches!(
-                claim.kind,
-                ClaimKind::Role {
-                    outlasts_node: true
-                }
-            );
+            let (ClaimKind::Role { outlasts_node } | ClaimKind::Lock { outlasts_node }) =
+                claim.kind;
             let runs_out = outlasts_node && owned.is_some();
             self.end(owned, LostReason::Closed);
             if !runs_out {
@@ -627,7 +626,7 @@ impl Claims {
                 let claim = self.claims.get_mut(&grant.role);
                 let is_lock = claim
                     .as_ref()
-                    .is_some_and(|own| own.kind == ClaimKind::Lock);
+                    .is_some_and(|own| matches!(own.kind, ClaimKind::Lock { .. }));
                 let owned =
                     claim.and_then(|claim| claim.owned.take_if(|owned| owned.fence == grant.fence));
                 let is_lost = owned.is_some();
@@ -696,7 +695,7 @@ impl Claims {
             inbox: None,
             _owned: None,
         });
-        if claim.kind == ClaimKind::Lock {
+        if matches!(claim.kind, ClaimKind::Lock { .. }) {
             let owner = OwnerState::new(&self.core, grant.role, None, grant.fence, lease);
             return claim.events.push(Ownership::Owner(Arc::new(owner).into()));
         }

@@ -8,7 +8,7 @@ use std::future::IntoFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rolecast_membership::{RoleName, RoleNameError};
+use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_quorum::LeaseLength;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::unconstrained;
@@ -19,6 +19,7 @@ use super::unique::{Lost, Owner, Ownership, UniqueRole, claim_with};
 use crate::Node;
 use crate::error::RegisterError;
 use crate::node::layer::{BoxFuture, Core};
+use crate::runtime::watch;
 
 impl Node {
     /// Waits for a lock that only one task in the whole mesh has at a time, and returns its guard.
@@ -50,6 +51,7 @@ impl Node {
             core: self.core(),
             name: RoleName::new(name.as_ref()),
             lease: Some(LeaseLength::DEFAULT),
+            outlasts_node: false,
         }
     }
 }
@@ -63,6 +65,19 @@ pub struct Lock {
     name: Result<RoleName, RoleNameError>,
     /// `None` if it is out of range.
     lease: Option<LeaseLength>,
+    outlasts_node: bool,
+}
+
+/// Why a task does not have a lock yet. This is not part of the library's stable interface.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockWait {
+    /// It waits in line, or the electors have its claim.
+    Queued,
+    /// As [`Ownership::Taken`].
+    Taken { by: NodeId, fence: u64 },
+    /// As [`Ownership::NoQuorum`].
+    NoQuorum,
 }
 
 impl Lock {
@@ -74,7 +89,14 @@ impl Lock {
         }
     }
 
-    async fn run(self) -> Result<LockGuard, RegisterError> {
+    /// Takes the lock for another program, which is told why it waits. A shutdown does not release it, because that program may not know yet. Cancel safe.
+    #[doc(hidden)]
+    pub async fn relay(mut self, tell: impl Fn(LockWait)) -> Result<LockGuard, RegisterError> {
+        self.outlasts_node = true;
+        self.run(tell).await
+    }
+
+    async fn run(self, tell: impl Fn(LockWait)) -> Result<LockGuard, RegisterError> {
         let core = &self.core;
         let lease = self.lease.ok_or(RegisterError::LeaseOutOfRange)?;
         let name = self.name?;
@@ -84,7 +106,7 @@ impl Lock {
         let mut closed = core.watch_closed();
         tokio::select! {
             biased;
-            () = place.wait() => {}
+            () = place.wait(&tell) => {}
             _ = stopping.wait_for(|stopping| *stopping) => return Err(core.closed_reason().into()),
             _ = closed.wait_for(|closed| *closed) => return Err(core.closed_reason().into()),
         }
@@ -97,17 +119,30 @@ impl Lock {
             });
         }
         loop {
-            let mut claim = claim_with(core, name.clone(), lease, ClaimKind::Lock).await?;
+            let kind = ClaimKind::Lock {
+                outlasts_node: self.outlasts_node,
+            };
+            let mut claim = claim_with(core, name.clone(), lease, kind).await?;
+            tell(LockWait::Queued);
             let owner = loop {
-                match claim.next().await {
+                let status = match claim.next().await {
                     Some(Ownership::Owner(owner)) => break owner,
-                    Some(Ownership::Taken { .. } | Ownership::NoQuorum) => {}
+                    Some(Ownership::Taken { by, fence }) => LockWait::Taken { by, fence },
+                    Some(Ownership::NoQuorum) => LockWait::NoQuorum,
                     None if claim.is_refused() => return Err(RegisterError::TooManyClaims),
                     None => return Err(core.closed_reason().into()),
-                }
+                };
+                place.line.status.send_replace(status);
+                tell(status);
             };
             // The lease may have ended before this task ran again.
             if owner.is_owner() {
+                let by = core.id();
+                let fence = owner.fence();
+                place
+                    .line
+                    .status
+                    .send_replace(LockWait::Taken { by, fence });
                 return Ok(LockGuard {
                     owner,
                     claim,
@@ -123,7 +158,7 @@ impl IntoFuture for Lock {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
+        Box::pin(self.run(|_| ()))
     }
 }
 
@@ -192,8 +227,15 @@ impl fmt::Debug for LockGuard {
 pub(super) struct LockLines(Mutex<BTreeMap<RoleName, LockLine>>);
 
 struct LockLine {
-    turn: Arc<Semaphore>,
+    line: Line,
     length: usize,
+}
+
+#[derive(Clone)]
+struct Line {
+    turn: Arc<Semaphore>,
+    /// What the first task knows of the lock.
+    status: Arc<watch::Sender<LockWait>>,
 }
 
 impl LockLines {
@@ -207,7 +249,7 @@ impl LockLines {
 struct PlaceInLine {
     core: Core,
     name: RoleName,
-    line: Arc<Semaphore>,
+    line: Line,
     turn: Option<OwnedSemaphorePermit>,
 }
 
@@ -215,22 +257,39 @@ impl PlaceInLine {
     fn new(core: &Core, name: RoleName) -> Self {
         let mut lines = core.electors().lock_lines.lock();
         let line = lines.entry(name.clone()).or_insert_with(|| LockLine {
-            turn: Arc::new(Semaphore::new(1)),
+            line: Line {
+                turn: Arc::new(Semaphore::new(1)),
+                status: Arc::new(watch::Sender::new(LockWait::Queued)),
+            },
             length: 0,
         });
         line.length += 1;
         PlaceInLine {
             core: core.clone(),
             name,
-            line: Arc::clone(&line.turn),
+            line: line.line.clone(),
             turn: None,
         }
     }
 
-    async fn wait(&mut self) {
+    async fn wait(&mut self, tell: impl Fn(LockWait)) {
         // A task that has used up its cooperative budget would yield without taking a place.
-        let turn = unconstrained(Arc::clone(&self.line).acquire_owned()).await;
-        self.turn = Some(turn.expect("a line is never closed"));
+        let turn = unconstrained(Arc::clone(&self.line.turn).acquire_owned());
+        let mut status = self.line.status.subscribe();
+        let telling = async {
+            tell(LockWait::Queued);
+            loop {
+                let present = *status.borrow_and_update();
+                tell(present);
+                // This place keeps the sender.
+                let _ = status.changed().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            turn = turn => self.turn = Some(turn.expect("a line is never closed")),
+            () = telling => {}
+        }
     }
 }
 

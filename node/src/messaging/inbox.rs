@@ -12,13 +12,14 @@
 //! | `arrival.rs` | what the driver puts into an inbox |
 //! | `reader.rs` | what a shutdown has to know of the reading task |
 //! | `message.rs` | a received message and its id |
-//! | `relaying.rs` | reading on behalf of other programs |
+//! | `relaying.rs`, `relayed_call.rs` | reading on behalf of other programs |
 
 pub(crate) mod arrival;
 pub(crate) mod calls;
 pub(crate) mod message;
 pub(crate) mod reader;
 pub(crate) mod register;
+pub(crate) mod relayed_call;
 pub(crate) mod relaying;
 pub(crate) mod subscription;
 
@@ -43,7 +44,7 @@ use tokio::task::coop;
 use crate::error::ClosedReason;
 use crate::messaging::calls::responder::Responder;
 use crate::messaging::inbox::arrival::{Announced, Arrival, InboxQueue, refuse};
-use crate::messaging::inbox::calls::WaitingCalls;
+use crate::messaging::inbox::calls::{KeyedCalls, WaitingCalls};
 use crate::messaging::inbox::message::{Addressing, Message, Source};
 use crate::messaging::inbox::reader::{InUse, Reader};
 use crate::messaging::inbox::relaying::DeferredAck;
@@ -397,10 +398,12 @@ impl Inbox {
     fn release(&mut self, done: Option<oneshot::Sender<()>>) -> Result<(), ClosedReason> {
         self.held = false;
         let inbox = self.id;
+        // What a relay has taken may not have reached its program.
+        let current = self.current.as_ref().filter(|_| !self.reader.is_exempt());
         // The role is free here before the electors can grant it to this node again.
         let submitted = self.shared.submit(Command::Unregister {
             inbox,
-            last_taken: self.current.as_ref().and_then(CurrentBatch::last_taken),
+            last_taken: current.and_then(CurrentBatch::last_taken),
             done,
         });
         if let Some(lease) = &self.lease {
@@ -484,6 +487,20 @@ impl Inbox {
             self.matched = None;
             if let Some(item) = self.open(arrival) {
                 return Poll::Ready(Some(item));
+            }
+        }
+    }
+
+    /// The next call for a subscription. If there is none, the next one wakes the task.
+    #[inline]
+    fn take_call(&self, cx: &Context<'_>) -> Option<Arrival> {
+        match self.calls.as_ref()?.take(self.id, cx.waker()) {
+            Ok(call) => Some(call),
+            Err(KeyedCalls::None) => None,
+            Err(KeyedCalls::Waiting | KeyedCalls::WaitingBesideIdle) => {
+                // Those calls may be holding back others for this subscription. A closed node has none.
+                let _ = self.shared.submit(Command::Review);
+                None
             }
         }
     }
@@ -635,6 +652,7 @@ impl Inbox {
                 let epoch = self.shared.epoch();
                 Some(InboxItem::Gap(Gap::DeclaredDown { epoch }))
             }
+            Arrival::Returned(call) => Some(InboxItem::Message(call.into_message())),
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
             Arrival::Closed(reason) => {
                 self.ended = true;

@@ -35,6 +35,7 @@ mod links;
 mod mesh;
 mod observers;
 mod opening;
+mod shared_calls;
 mod shutdown;
 pub(crate) mod vitals;
 pub(crate) mod work;
@@ -344,7 +345,7 @@ impl Driver {
                 self.on_output(output);
             }
             // Flows that became writable send again, which may produce more outputs.
-            if !self.send_writable() && !self.rotate_flows() && !self.invite_calls() {
+            if !self.send_writable() && !self.rotate_flows() && !self.review_calls() {
                 break;
             }
         }
@@ -394,6 +395,7 @@ impl Driver {
             Event::Membership(event) => {
                 self.departed = mesh::departed(&event);
                 self.incarnations.note_change();
+                self.inboxes.shared_calls.is_review_due = true;
                 self.on_membership(*event);
             }
             Event::Holders(role) => self.on_holders(&role),

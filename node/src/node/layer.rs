@@ -90,6 +90,8 @@ pub(crate) trait Consensus: Any + Send + Sync {
 pub(crate) enum Access {
     Exclusive,
     Shared,
+    /// A subscription that leaves the calls to others.
+    WithoutCalls,
     /// A subscription that skips what exceeds its buffer.
     Skipping {
         buffer_bytes: usize,
@@ -103,7 +105,7 @@ pub(crate) enum Access {
 impl Access {
     pub(crate) fn buffer_bytes(self) -> Option<usize> {
         match self {
-            Access::Exclusive | Access::Shared => None,
+            Access::Exclusive | Access::Shared | Access::WithoutCalls => None,
             Access::Skipping { buffer_bytes } | Access::Observing { buffer_bytes } => {
                 Some(buffer_bytes)
             }

@@ -618,6 +618,10 @@ impl Calls {
             return;
         }
         kept.call_bytes += bytes;
+        let key = match terms.sticky_key {
+            0 if !payload.headers.is_empty() => sticky_key_in(&payload.headers),
+            key => key,
+        };
         let is_unconfirmed = !wants_reply && kept.kind == InboxKind::Calls;
         let ticket = Ticket {
             kind: TicketKind::Call {
@@ -635,7 +639,7 @@ impl Calls {
                 payload: payload.bytes,
                 headers: payload.headers,
                 deadline: terms.time_left.deadline(cx.links.now),
-                sticky_key: NonZeroU32::new(terms.sticky_key),
+                sticky_key: NonZeroU32::new(key),
                 ticket,
             },
         );
@@ -900,6 +904,12 @@ fn answer_of(answer: WireAnswer, payload: Bytes) -> Answer {
         WireAnswer::Reply => Answer::Reply(payload),
         WireAnswer::Refused(refusal) => Answer::Refused(refusal),
     }
+}
+
+/// The key of a call from a node of release 0.1.3 or an earlier one, whose gateway states it in a header.
+fn sticky_key_in(headers: &Headers) -> u32 {
+    let key = headers.get("rolecast-sticky");
+    key.map_or(0, |key| sticky_key(key.as_bytes()))
 }
 
 /// Whether a call is subject to flow control. An old holder does not report marks.

@@ -12,9 +12,12 @@ use crate::api::InboxId;
 /// The waiting calls of one role. The engine bounds them like the calls in one inbox.
 #[derive(Debug)]
 pub struct CallQueue<T> {
-    /// Numbers the calls in the order of their arrival.
-    arrivals: u64,
+    /// The lowest and the highest of the numbers that order the calls.
+    first: u64,
+    last: u64,
     unkeyed: VecDeque<(u64, T)>,
+    /// The calls with keys, while there is no subscription.
+    unowned: BTreeMap<u64, (NonZeroU32, T)>,
     subscriptions: BTreeMap<InboxId, Subscription<T>>,
     keyed_count: usize,
     /// How many subscriptions were ever added.
@@ -32,7 +35,9 @@ struct Subscription<T> {
 impl<T> Default for CallQueue<T> {
     fn default() -> Self {
         CallQueue {
-            arrivals: 0,
+            first: u64::MAX / 2,
+            last: u64::MAX / 2,
+            unowned: BTreeMap::new(),
             unkeyed: VecDeque::new(),
             subscriptions: BTreeMap::new(),
             keyed_count: 0,
@@ -45,7 +50,7 @@ impl<T> CallQueue<T> {
     /// Adds a subscription, which takes over its share of the keys.
     pub fn add(&mut self, id: InboxId) {
         self.additions += 1;
-        let mut keyed = BTreeMap::new();
+        let mut keyed = std::mem::take(&mut self.unowned);
         if self.keyed_count > 0 {
             for (&other, own) in &mut self.subscriptions {
                 let in_hand = own.in_hand.map(|(key, _)| key);
@@ -62,33 +67,39 @@ impl<T> CallQueue<T> {
             .insert(id, Subscription { keyed, in_hand });
     }
 
-    /// Removes a subscription. Its keys go to the others; after the last one, all calls are returned.
-    pub fn remove(&mut self, id: InboxId) -> Vec<T> {
-        if self.subscriptions.len() == 1 && self.subscriptions.contains_key(&id) {
-            let unbegun = self.withdraw(|_| true);
-            self.subscriptions.clear();
-            return unbegun;
-        }
+    /// Removes a subscription. Its keys go to the others, or wait for the next one.
+    pub fn remove(&mut self, id: InboxId) {
         if let Some(ended) = self.subscriptions.remove(&id) {
             self.assign_all(ended.keyed);
         }
-        Vec::new()
     }
 
     /// Appends a call. Returns the only subscription that may take it, if it has a key.
     #[inline]
     pub fn push(&mut self, key: Option<NonZeroU32>, call: T) -> Option<InboxId> {
-        self.arrivals += 1;
-        match key {
-            Some(key) if !self.subscriptions.is_empty() => {
-                self.keyed_count += 1;
-                Some(self.assign(self.arrivals, key, call))
-            }
-            _ => {
-                self.unkeyed.push_back((self.arrivals, call));
-                None
-            }
-        }
+        self.last += 1;
+        let Some(key) = key else {
+            self.unkeyed.push_back((self.last, call));
+            return None;
+        };
+        self.keyed_count += 1;
+        self.assign(self.last, key, call)
+    }
+
+    /// Puts a call that was taken back in front of all others.
+    pub fn push_front(&mut self, key: Option<NonZeroU32>, call: T) {
+        self.first -= 1;
+        let Some(key) = key else {
+            return self.unkeyed.push_front((self.first, call));
+        };
+        self.keyed_count += 1;
+        self.assign(self.first, key, call);
+    }
+
+    /// Whether no call waits.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.keyed_count == 0 && self.unkeyed.is_empty()
     }
 
     /// A subscription asks for its next message, so the key of its last call is free to move. Returns whether calls may have moved.
@@ -145,9 +156,10 @@ impl<T> CallQueue<T> {
         let unkeyed = std::mem::take(&mut self.unkeyed).into_iter();
         let (mut withdrawn, rest): (Vec<_>, _) = unkeyed.partition(|(_, call)| is_withdrawn(call));
         self.unkeyed = rest.into();
-        for own in self.subscriptions.values_mut() {
-            let (keyed, rest) = split(&mut own.keyed, |(_, call)| is_withdrawn(call));
-            own.keyed = rest;
+        let owned = self.subscriptions.values_mut().map(|own| &mut own.keyed);
+        for calls in owned.chain([&mut self.unowned]) {
+            let (keyed, rest) = split(calls, |(_, call)| is_withdrawn(call));
+            *calls = rest;
             self.keyed_count -= keyed.len();
             withdrawn.extend(keyed.into_iter().map(|(number, (_, call))| (number, call)));
         }
@@ -161,14 +173,17 @@ impl<T> CallQueue<T> {
         }
     }
 
-    fn assign(&mut self, number: u64, key: NonZeroU32, call: T) -> InboxId {
+    fn assign(&mut self, number: u64, key: NonZeroU32, call: T) -> Option<InboxId> {
         let owner = self.subscriptions.iter_mut().max_by_key(|(id, own)| {
             let is_in_hand = own.in_hand.is_some_and(|(own, _)| own == key);
             (is_in_hand, weight(key, **id))
         });
-        let (&id, owner) = owner.expect("its callers have checked that there is a subscription");
+        let Some((&id, owner)) = owner else {
+            self.unowned.insert(number, (key, call));
+            return None;
+        };
         owner.keyed.insert(number, (key, call));
-        id
+        Some(id)
     }
 }
 
@@ -217,7 +232,7 @@ mod tests {
                     1 if live.len() > 1 => {
                         live.retain(|other| *other != id);
                         running.remove(&id);
-                        prop_assert!(queue.remove(id).is_empty());
+                        queue.remove(id);
                     }
                     0..=4 => {
                         queue.push(NonZeroU32::new(choice), (choice, number));
@@ -235,6 +250,22 @@ mod tests {
             }
             prop_assert!(waiting.values().all(VecDeque::is_empty) && !queue.has_keyed());
         }
+    }
+
+    #[test]
+    fn calls_that_are_put_back_come_first_and_keep_their_keys_without_a_subscription() {
+        let mut queue = CallQueue::default();
+        let key = NonZeroU32::new(17);
+        queue.add(InboxId(1));
+        queue.push(key, 3);
+        queue.push(None, 4);
+        queue.remove(InboxId(1));
+        queue.push_front(None, 2);
+        queue.push_front(key, 1);
+        assert!(queue.has_keyed());
+        queue.add(InboxId(2));
+        let taken = Vec::from_iter(std::iter::from_fn(|| queue.take(InboxId(2))));
+        assert!(taken == [1, 2, 3, 4] && queue.is_empty());
     }
 
     #[test]

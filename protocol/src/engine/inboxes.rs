@@ -109,8 +109,8 @@ impl Engine {
         Ok(Subscribed { inbox, calls })
     }
 
-    /// Refuses a one-way message that no subscription has taken, so that its sender tries another holder.
-    pub fn hand_back(&mut self, now: Time, ticket: Ticket) {
+    /// Refuses a one-way message that no subscription has confirmed. After `NotHolder`, its sender tries another holder.
+    pub fn refuse_message(&mut self, now: Time, ticket: Ticket, refusal: Refusal) {
         if let TicketKind::Call {
             inbox,
             bytes,
@@ -120,7 +120,7 @@ impl Engine {
         {
             self.cx.links.now = now;
             self.release_call_bytes(inbox, bytes);
-            (self.calls).refuse(&mut self.cx, from.origin, from.call, Refusal::NotHolder);
+            (self.calls).refuse(&mut self.cx, from.origin, from.call, refusal);
             self.finish_step(now);
         }
     }

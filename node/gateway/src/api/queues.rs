@@ -21,7 +21,7 @@ use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
 use crate::http::problem::Problem;
 use crate::jobs::parts::NextPart;
-use crate::jobs::{EndJob, Handoff, TakeOptions, WAIT_MIN};
+use crate::jobs::{EndJob, Handoff, TakeOptions, WAIT_MIN, WorkerKey};
 
 /// The heartbeat timeout of a worker that does not set `alive`.
 const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -94,15 +94,30 @@ impl Api {
             time_limit: query.parsed("time_limit", parse_duration)?,
             interval: query.parsed("rate", parse_rate)?,
             reads_parts: query.flag("parts")?,
+            take_id: query.name("take_id")?,
         };
+        let mut worker = WorkerKey {
+            name: queue.clone(),
+            queue: queue.clone(),
+            program: query.name("program")?.map(str::to_owned),
+            id: query.name("worker")?.map(str::to_owned),
+        };
+        if options.take_id.is_some() && worker.id.is_none() {
+            return Err(Problem::malformed(
+                "take_id tells the takes of one worker apart: add worker=ID",
+            ));
+        }
         // With a body unread, it would not be noticed that the client goes.
         drop(body::read(call.body, BODY_BYTES_MAX, &self.budget).await?);
         let mut consumer = self.consumer_take(&queue, query).await?;
         let until = Instant::now() + options.wait;
         let taken = async {
             match &mut consumer {
-                Some(consumer) => self.take_kept(consumer, options, describe).await,
-                None => self.jobs.take(&queue, options, pending, describe).await,
+                Some(consumer) => {
+                    worker.queue.clone_from(consumer.queue());
+                    self.take_kept(consumer, &worker, options, describe).await
+                }
+                None => self.jobs.take(&worker, options, pending, describe).await,
             }
         };
         let taken = tokio::select! {
@@ -132,15 +147,15 @@ impl Api {
     async fn take_kept<T>(
         &self,
         consumer: &mut ConsumerTake,
-        mut options: TakeOptions,
+        worker: &WorkerKey,
+        mut options: TakeOptions<'_>,
         describe: impl Fn(u64, &Job) -> T + Copy,
     ) -> Result<Vec<(Handoff, T)>, Problem> {
         let until = Instant::now() + options.wait.max(WAIT_MIN);
-        let queue = consumer.queue().clone();
         loop {
             let is_admitted = tokio::select! {
                 biased;
-                () = self.jobs.draining() => return Err(Problem::draining()),
+                () = self.jobs.closed_to(&worker.name) => return Err(Problem::draining()),
                 is_admitted = consumer.admitted(until) => is_admitted?,
             };
             if !is_admitted {
@@ -151,7 +166,7 @@ impl Api {
             options.wait = until.saturating_duration_since(Instant::now());
             tokio::select! {
                 biased;
-                taken = self.jobs.take(&queue, options, attend, describe) => return taken,
+                taken = self.jobs.take(worker, options, attend, describe) => return taken,
                 () = consumer.displaced() => {}
             }
         }

@@ -2,10 +2,11 @@
 
 use std::time::SystemTime;
 
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use hyper::Method;
 use hyper::header::HeaderName;
-use rolecast::RoleName;
+use rolecast::{RegisterError, RoleName};
 use tokio::time::sleep;
 
 use super::access::{Client, granting};
@@ -13,27 +14,30 @@ use super::{Answer, Api, Call, events, no_content, object};
 use crate::http::body::{self, BODY_BYTES_MAX};
 use crate::http::headers;
 use crate::http::problem::Problem;
-use crate::streams::backlog::Reading;
 use crate::streams::claims::ClaimOptions;
-use crate::streams::event_log::Selection;
-use crate::streams::readers::unknown_reader;
+use crate::streams::event_log::{EventId, Selection};
+use crate::streams::hub::{Audience, Reading};
+use crate::streams::readers::{HubKey, unknown_reader};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 impl Api {
     /// Holds or claims a role for a reader, or subscribes to a pattern. `HEAD` does none of that.
     pub(super) async fn listen(&self, call: Call<'_>) -> Answer {
-        let (role, observed) = held_and_observed(&call)?;
+        let (key, within) = subscribed_and_chosen(&call)?;
+        let (role, audience) = &key;
+        let is_holder = *audience == Audience::Holders;
         let Call { parts, query, .. } = &call;
         let options = ClaimOptions::parse(query)?;
         let selection = &Selection {
             filter: headers::filter(query)?,
-            observed,
+            within,
         };
+        let program = query.name("program")?.unwrap_or_default();
         let releases = query.flag("release")?;
         let confirms = query.parsed("slow", waits_if_slow)? == Some(true);
-        if selection.observed.is_some() && (confirms || options.is_some()) {
-            let detail = "a visitor or an observer holds nothing, and no sender waits for it: leave out unique=true and slow=wait";
+        if !is_holder && (confirms || options.is_some() || !program.is_empty()) {
+            let detail = "a visitor or an observer holds nothing, and no sender waits for it: leave out unique=true, slow=wait and program";
             return Err(Problem::malformed(detail));
         }
         if releases && options.is_some() {
@@ -51,44 +55,65 @@ impl Api {
             return Ok(events(stream::empty()));
         }
         if self.is_stopping() {
-            self.arrivals.set_unread(&role, false);
+            self.arrivals.set_unread(role, false);
             return Err(Problem::busy("this program is being stopped"));
         }
         let last_id = parts.headers.get(LAST_EVENT_ID);
         let last_id = last_id.and_then(|id| id.to_str().ok());
         let reading = Reading {
+            // A node has one inbox for broadcasts.
+            program: if *role == RoleName::everyone() {
+                ""
+            } else {
+                program
+            },
             selection,
             last_id,
             releases,
             confirms,
         };
-        let stream = match options {
-            Some(options) => self.claims.read(role, options, reading).await?,
-            None => self.readers.read(role, reading).await?,
+        if let Client::Visitor(token) = call.client {
+            let admitted = self.visitors.admit(token, self.admit_lasting_caller()?)?;
+            let stream = self.readers.read(&key, reading).await?;
+            let left = token.expires().duration_since(SystemTime::now());
+            let expiry = sleep(left.unwrap_or_default()).map(|()| drop(admitted));
+            return Ok(events(stream.take_until(expiry)));
+        }
+        let is_held_otherwise = match options {
+            Some(_) => self
+                .readers
+                .hub(&key)
+                .is_some_and(|hub| hub.status().has_programs),
+            None => is_holder && self.claims.owns(role),
         };
-        let Client::Visitor(token) = call.client else {
-            return Ok(events(stream));
-        };
-        let left = token.expires().duration_since(SystemTime::now());
-        Ok(events(stream.take_until(sleep(left.unwrap_or_default()))))
+        if is_held_otherwise {
+            let role = role.to_string();
+            return Err(RegisterError::Held { role }.into());
+        }
+        Ok(events(match options {
+            Some(options) => self.claims.read(key.0, options, reading).await?,
+            None => self.readers.read(&key, reading).await?,
+        }))
     }
 
     pub(super) async fn stop_reading(&self, call: Call<'_>) -> Answer {
-        let (role, _) = held_and_observed(&call)?;
+        let (key, _) = subscribed_and_chosen(&call)?;
         let missing = || Problem::malformed("name the last event that was handled: after=ID");
-        let last_id = call.query.text("after").ok_or_else(missing)?;
+        let id = call.query.text("after").ok_or_else(missing)?;
         let releases = call.query.flag("release")?;
-        self.readers.hand_back(&role, last_id, releases).await?;
-        Ok(no_content())
+        let known = EventId::parse(id).zip(self.readers.hub(&key));
+        let is_known = known.is_some_and(|(id, hub)| hub.hand_back(id, releases));
+        is_known.then(no_content).ok_or_else(unknown_reader)
     }
 
     pub(super) async fn confirm(&self, call: Call<'_>) -> Answer {
-        let role = call.role_or_pattern()?;
+        let key = (call.role_or_pattern()?, Audience::Holders);
         let missing = || Problem::malformed("name the last event that was handled: upto=ID");
         let id = call.query.text("upto").ok_or_else(missing)?;
-        let hub_in = |api: &Api| (api.claims.hub(&role, id)).or_else(|| api.readers.hub(&role));
+        let id = EventId::parse(id).ok_or_else(unknown_reader)?;
+        let hub_in = |api: &Api| (api.claims.hub(&key.0, id)).or_else(|| api.readers.hub(&key));
         let hub = hub_in(self).or_else(|| hub_in(self.former.as_deref()?));
-        let is_known = hub.is_some_and(|hub| hub.backlog().confirm(id));
+        let is_known = hub.is_some_and(|hub| hub.confirm(id));
         is_known.then(no_content).ok_or_else(unknown_reader)
     }
 
@@ -97,7 +122,12 @@ impl Api {
     }
 
     pub(super) async fn release_claim(&self, call: Call<'_>) -> Answer {
-        self.claims.release(call.number(0)?)?;
+        let malformed = || Problem::malformed("after=ID takes the id of an event");
+        let last_id = call
+            .query
+            .text("after")
+            .map(|id| EventId::parse(id).ok_or_else(malformed));
+        self.claims.release(call.number(0)?, last_id.transpose()?)?;
         Ok(no_content())
     }
 
@@ -118,16 +148,16 @@ impl Api {
     }
 }
 
-/// The name that the node registers for a reader, and the one that the reader has asked for if it only observes.
+/// What the node subscribes to for a reader, and the name that a visitor has chosen within that.
 ///
-/// An observer is served from a pattern, so that the node gets no requests for it.
-/// A visitor is served from the entry of its token, so that it cannot make the node register ever more names.
-fn held_and_observed(call: &Call<'_>) -> Result<(RoleName, Option<RoleName>), Problem> {
+/// A visitor is served from a pattern, so that the node gets no requests for it.
+/// That is the entry of its token, so that it cannot make the node register ever more names.
+fn subscribed_and_chosen(call: &Call<'_>) -> Result<(HubKey, Option<RoleName>), Problem> {
     let name = call.role_or_pattern()?;
     let covering = match call.client {
         Client::Visitor(token) => granting(token, &name)?,
-        _ if call.query.flag("observe")? => &name,
-        _ => return Ok((name, None)),
+        _ if call.query.flag("observe")? => return Ok(((name, Audience::Observers), None)),
+        _ => return Ok(((name, Audience::Holders), None)),
     };
     let mut prefix = covering.prefix().unwrap_or(covering.as_str()).to_owned();
     let pattern = loop {
@@ -138,7 +168,7 @@ fn held_and_observed(call: &Call<'_>) -> Result<(RoleName, Option<RoleName>), Pr
             Err(error) => return Err(Problem::malformed(error.to_string())),
         }
     };
-    Ok((pattern, Some(name)))
+    Ok(((pattern, Audience::Visitors), Some(name)))
 }
 
 fn waits_if_slow(text: &str) -> Result<bool, String> {

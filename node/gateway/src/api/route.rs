@@ -112,6 +112,7 @@ impl Kind {
         r"^([^\s\u0000-\u001f\u007f-\u009f*]{1,128}|[^\s\u0000-\u001f\u007f-\u009f*]{0,127}\*)$",
     );
     pub(super) const QUEUE: Kind = Kind::Pattern(r"^[^\s\u0000-\u001f\u007f-\u009f*]{1,108}$");
+    pub(super) const NAME: Kind = Kind::Pattern(r"^[\s\S]{1,128}$");
     pub(super) const NODE_ID: Kind = Kind::Pattern("^[0-9a-f]{64}$");
     /// An id that this node has issued, which JavaScript's numbers hold exactly.
     pub(super) const NUMBER: Kind = Kind::Integer(0, (1 << 53) - 1);

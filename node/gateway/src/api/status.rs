@@ -19,7 +19,7 @@ use crate::describe::values::Hex;
 use crate::findings::Findings;
 use crate::http::problem::Problem;
 use crate::metrics::{self, Gauges};
-use crate::streams::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
+use crate::streams::event_log::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
 
 impl Api {
     pub(super) async fn page(&self, _: Call<'_>) -> Answer {
@@ -99,7 +99,7 @@ impl Api {
 
     pub(super) async fn metrics(&self, _: Call<'_>) -> Answer {
         let hubs = self.hubs();
-        hubs.iter().for_each(|hub| self.arrivals.settle(hub));
+        hubs.iter().for_each(|hub| hub.count_losses());
         let gauges = Gauges {
             connections: self.clients.count(),
             readers: hubs.iter().map(|hub| hub.readers()).sum(),

@@ -12,9 +12,12 @@ use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::Response;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
-use rolecast::{Headers, JobOptions, JobPhase, JobStatus, KeyedJob, Queue, Spelling, Submit};
+use rolecast::{
+    Headers, JobOptions, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Spelling, Submit,
+};
 use rolecast_usage::units::parse_back_off;
 use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::SemaphorePermit;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -56,14 +59,17 @@ impl Api {
         let headers = &parts.headers;
         let submission = Submission::parse(&query, headers)?;
         if let Some(time_to_live) = submission.options.keep.time_to_live {
+            // The keepers take it in any case, but this node's workers may be its only ones.
+            self.jobs.admit_next_step(&queue);
             return Box::pin(self.keep_job(headers, &queue, &submission, time_to_live, body)).await;
         }
         // A job with a ticket outlives an instance, so it waits at the node that keeps the ticket.
         let node = submission.wait.map_or(&self.node, |_| &self.ticket_node);
-        let queue = node.queue(queue.as_str());
+        let name = queue;
+        let queue = node.queue(name.as_str());
         let (job, _caller) = match submission.options.keyed_job(&queue) {
             Some(keyed) => {
-                let caller = self.admit_job(&submission)?;
+                let caller = self.admit_job(&name, &submission)?;
                 (
                     self.send_part(keyed.headers(&submission.headers), body)
                         .await?,
@@ -73,7 +79,7 @@ impl Api {
             None => {
                 let (payload, permit) =
                     body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
-                let caller = self.admit_job(&submission)?;
+                let caller = self.admit_job(&name, &submission)?;
                 let submit = |payload| submission.job(&queue, payload);
                 if submission.wait.is_none() {
                     return result(headers, submit(payload).await);
@@ -120,9 +126,13 @@ impl Api {
     }
 
     /// Refuses a job at a limit; the result counts its request as a caller.
-    fn admit_job(&self, submission: &Submission) -> Result<impl Drop, Problem> {
+    fn admit_job(
+        &self,
+        queue: &RoleName,
+        submission: &Submission,
+    ) -> Result<[SemaphorePermit<'_>; 2], Problem> {
         let caller = self.admit_caller()?;
-        if self.is_draining() {
+        if self.is_draining() && !self.jobs.admit_next_step(queue) {
             return Err(Problem::draining());
         }
         if submission.wait.is_some() {

@@ -1,8 +1,12 @@
-//! The resource with which a web server gets tokens for its visitors.
+//! The resource with which a web server gets tokens for its visitors, and the limits on their streams.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rolecast::{Right, VisitorToken};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::access::Client;
 use super::{Answer, Api, Call, object};
@@ -11,6 +15,92 @@ use crate::http::body;
 use crate::http::problem::Problem;
 
 const BODY_BYTES_MAX: usize = 16 << 10;
+/// The most streams with one token: enough for fifty tabs with five roles each.
+const TOKEN_STREAMS_MAX: usize = 256;
+
+/// The open streams of visitors.
+pub(super) struct Visitors {
+    streams_max: usize,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    all: usize,
+    by_token: BTreeMap<String, usize>,
+}
+
+/// Counts a visitor's stream until it is dropped.
+pub(super) struct Admitted {
+    visitors: Arc<Visitors>,
+    token: String,
+    _connection: OwnedSemaphorePermit,
+}
+
+impl Visitors {
+    pub(super) fn new(streams_max: usize) -> Arc<Self> {
+        Arc::new(Visitors {
+            streams_max,
+            counts: Mutex::default(),
+        })
+    }
+
+    /// Counts a stream, unless its token or all visitors together have too many.
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        token: &VisitorToken,
+        connection: OwnedSemaphorePermit,
+    ) -> Result<Admitted, Problem> {
+        let token = token.to_string();
+        let mut counts = self.counts();
+        // One token must leave room for others, however few connections the node has.
+        let own_max = TOKEN_STREAMS_MAX.min(self.streams_max.div_ceil(2));
+        if counts
+            .by_token
+            .get(&token)
+            .is_some_and(|own| *own >= own_max)
+        {
+            let detail = format!(
+                "this token has {own_max} open streams: close those that the page does not need"
+            );
+            return Err(Problem::busy(detail));
+        }
+        if counts.all >= self.streams_max {
+            let detail = format!(
+                "visitors have {} open streams at this node: try again later",
+                self.streams_max
+            );
+            return Err(Problem::busy(detail));
+        }
+        counts.all += 1;
+        *counts.by_token.entry(token.clone()).or_default() += 1;
+        Ok(Admitted {
+            visitors: Arc::clone(self),
+            token,
+            _connection: connection,
+        })
+    }
+
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        // The counts are well-formed at every point.
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        let mut counts = self.visitors.counts();
+        counts.all -= 1;
+        let own = counts
+            .by_token
+            .get_mut(&self.token)
+            .expect("it counts this stream");
+        *own -= 1;
+        if *own == 0 {
+            counts.by_token.remove(&self.token);
+        }
+    }
+}
 
 /// What a visitor may do.
 #[derive(Deserialize, JsonSchema)]

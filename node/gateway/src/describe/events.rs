@@ -28,6 +28,9 @@ pub struct MessageLine<'a> {
     /// The number under which a reader replies over HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     request: Option<u64>,
+    /// Present over HTTP if another reader of the program may have begun the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redelivered: Option<bool>,
     headers: HeaderObject,
     /// The payload, if it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -53,6 +56,7 @@ impl<'a> MessageLine<'a> {
             seq: message.seq().map(|seq| seq.0),
             position: message.position(),
             request: None,
+            redelivered: None,
             headers: HeaderObject(message.headers().clone()),
             payload: text,
             payload_hex: text.is_none().then(|| hex(message.payload())),
@@ -162,6 +166,9 @@ pub(crate) struct LargeContent {
     /// The path at which a payload of more than 8 MiB is fetched.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) payload_at: Option<String>,
+    /// Present if another reader of the program may have begun the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redelivered: Option<bool>,
     /// Why the payload is not here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<String>,

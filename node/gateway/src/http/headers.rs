@@ -5,7 +5,6 @@
 //! `Rolecast-Headers` carries form-encoded headers, for what a field cannot: HTTP trims values, and proxies drop unusual names.
 
 use std::fmt::Display;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -94,19 +93,13 @@ pub(crate) fn to_fields(headers: &Headers, fields: &mut HeaderMap) {
     }
 }
 
-/// Adds the hash of a sticky key, by which the holder's node chooses among its readers, if the headers have room for it.
+/// Adds the hash of a sticky key, by which a node of release 0.1.3 chooses among its readers, if the headers have room for it.
 pub(crate) fn add_sticky_key(headers: &mut Headers, key: &str) {
     if headers.get(STICKY).is_none() {
         let hash = digest(&SHA256, key.as_bytes());
         // Without it, the message still goes to the same node.
         let _ = headers.insert(STICKY, &hex(&hash.as_ref()[..8]));
     }
-}
-
-/// The key by which a message to one holder chooses its reader.
-pub(crate) fn sticky_key(headers: &Headers) -> Option<u64> {
-    let text = headers.get(STICKY)?;
-    Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(text))
 }
 
 /// A reader's filter. The same conditions make equal filters, in whatever order they are given.

@@ -4,6 +4,6 @@
 pub(crate) fn next_id() -> u64 {
     let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
     let bytes = bytes.expect("an operating system without entropy can run no TLS");
-    // 53 bits are exact in JSON.
-    u64::from_le_bytes(bytes.expose()) >> 11
+    // 53 bits are exact in JSON. All ids have the same length, so that a simulation repeats exactly.
+    u64::from_le_bytes(bytes.expose()) >> 11 | 1 << 52
 }

@@ -12,6 +12,8 @@ use crate::http::problem::Problem;
 
 /// The only parameter that may be repeated.
 pub(crate) const WHERE: &str = "where";
+/// The longest name of a program, a worker or a take.
+pub(crate) const NAME_CHARS_MAX: usize = 128;
 
 /// Validated parameters: each is known to the resource and, but for [`WHERE`], occurs once.
 #[derive(Debug, Default)]
@@ -49,6 +51,17 @@ impl Query {
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         let found = self.0.iter().find(|(known, _)| known == name);
         found.map(|(_, value)| value.as_str())
+    }
+
+    /// A name that a client has chosen for itself.
+    pub(crate) fn name(&self, parameter: &str) -> Result<Option<&str>, Problem> {
+        match self.text(parameter) {
+            Some(name) if name.is_empty() || name.chars().count() > NAME_CHARS_MAX => {
+                let detail = format!("{parameter} must have 1 to {NAME_CHARS_MAX} characters");
+                Err(Problem::malformed(detail))
+            }
+            name => Ok(name),
+        }
     }
 
     /// The first of these parameters that is given.

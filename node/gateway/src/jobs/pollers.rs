@@ -1,6 +1,6 @@
-//! The workers of one queue that long-poll for jobs over HTTP.
+//! The long polls of one worker over HTTP.
 //!
-//! To the mesh they are one worker whose concurrency is their number, so it prefetches no jobs.
+//! The worker's concurrency is the number of its polls and running jobs, so it prefetches no jobs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rolecast::{Job, Worker};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{Instant, sleep};
 
-/// How long this node remains a worker of a queue after the last poll.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a keyed job waits for a poll that reads parts, after the last such poll.
+const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a rate applies after the last poll that asked for it: longer than a poll waits.
 const RATE_TTL: Duration = Duration::from_secs(120);
 
@@ -68,7 +68,7 @@ impl Drop for Offer {
 #[derive(Debug)]
 pub(crate) struct RunningGuard(Arc<RunningJobs>);
 
-/// How many of the queue's jobs the workers hold.
+/// How many jobs the worker holds.
 #[derive(Debug, Default)]
 struct RunningJobs {
     count: AtomicU32,
@@ -93,12 +93,13 @@ impl Drop for RunningGuard {
 pub(crate) async fn serve(
     mut worker: Worker,
     interval: Option<Duration>,
+    idle_timeout: Duration,
     mut pollers: mpsc::Receiver<Poller>,
-    mut is_draining: watch::Receiver<bool>,
+    closed: impl Future<Output = ()>,
 ) {
+    let mut closed = std::pin::pin!(closed);
     let jobs = Arc::new(RunningJobs::default());
     let mut waiting: VecDeque<Poller> = VecDeque::new();
-    let mut idle_at = Instant::now() + IDLE_TIMEOUT;
     let until = Instant::now() + RATE_TTL;
     let mut rate = Rate { interval, until };
     // Until when a worker that reads parts is expected back.
@@ -108,7 +109,7 @@ pub(crate) async fn serve(
     loop {
         waiting.retain(|poller| !poller.offer.is_closed());
         if waiting.iter().any(|poller| poller.reads_parts) {
-            reader_until = Some(Instant::now() + IDLE_TIMEOUT);
+            reader_until = Some(Instant::now() + READER_TIMEOUT);
         }
         let is_busy = jobs.count.load(Ordering::Relaxed) > 0;
         let has_reader = reader_until.is_some_and(|until| is_busy || Instant::now() < until);
@@ -124,13 +125,12 @@ pub(crate) async fn serve(
         let is_idle = waiting.is_empty() && running == 0;
         tokio::select! {
             biased;
-            () = async { drop(is_draining.wait_for(|is| *is).await) } => return,
+            () = &mut closed => return,
             poller = pollers.recv() => match poller {
                 Some(poller) => {
                     rate.record(poller.interval);
                     worker.pace(rate.interval);
                     waiting.push_back(poller);
-                    idle_at = Instant::now() + IDLE_TIMEOUT;
                 }
                 None => return,
             },
@@ -140,7 +140,7 @@ pub(crate) async fn serve(
             },
             () = first_gone(&mut waiting), if !waiting.is_empty() => {}
             () = jobs.ended.notified() => {}
-            () = sleep_until(idle_at), if is_idle => return,
+            () = sleep(idle_timeout), if is_idle => return,
         }
     }
 }
@@ -189,9 +189,14 @@ mod tests {
         let node = Node::builder().secret(MeshSecret::generate());
         let node = node.listen("127.0.0.1:0").start().await.unwrap();
         let (pollers, polls) = mpsc::channel(8);
-        let (_drain, is_draining) = watch::channel(false);
         let worker = node.worker("merge").await.unwrap();
-        tokio::spawn(serve(worker, None, polls, is_draining));
+        tokio::spawn(serve(
+            worker,
+            None,
+            READER_TIMEOUT,
+            polls,
+            std::future::pending(),
+        ));
         let poll = |reads_parts| {
             let (offer, offered) = oneshot::channel();
             let poller = Poller {

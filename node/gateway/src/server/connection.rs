@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
@@ -14,7 +14,8 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rolecast::VisitorToken;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::access::Client;
 use crate::api::clients::ClientEntry;
@@ -35,6 +36,8 @@ use crate::server::tenants::Tenants;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for a connection beyond the limit.
 const HEALTH_HEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a page has to read the end of a stream whose token has expired.
+const EXPIRY_READ_WITHIN: Duration = Duration::from_secs(2);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// One connection.
@@ -47,6 +50,8 @@ pub(crate) struct Connection {
     /// The token of the last request that had one of the listener's.
     pub(crate) grant: Mutex<Option<Grant>>,
     pub(crate) responding: Responding,
+    /// When the visitor's token of the last request expires.
+    pub(crate) expires_at: watch::Sender<Option<Instant>>,
     /// Whether it was accepted by the listener for instances.
     pub(crate) is_private: bool,
     /// Whether it serves only one health check or scrape.
@@ -80,6 +85,24 @@ impl Connection {
             _ = served => {}
             // A stream must not outlive the token with which it was opened.
             () = self.guard.tokens.withdrawn(|| self.last_grant().clone()) => {}
+            () = self.expired() => {}
+        }
+    }
+
+    /// Resolves when a visitor's token has expired, and its page has not read the end of its stream.
+    async fn expired(&self) {
+        let mut expires_at = self.expires_at.subscribe();
+        loop {
+            let present = *expires_at.borrow_and_update();
+            // The sender lives as long as `self`.
+            let changed = expires_at.changed();
+            let Some(at) = present else {
+                drop(changed.await);
+                continue;
+            };
+            if timeout_at(at + EXPIRY_READ_WITHIN, changed).await.is_err() {
+                return;
+            }
         }
     }
 
@@ -130,6 +153,15 @@ impl Connection {
             return Err(Problem::too_many_connections());
         }
         let client = self.authenticate(parts, route)?;
+        let expires_at = match &client {
+            // A payload that is being fetched may be finished.
+            Client::Visitor(token) if matches!(route.map(|own| own.need), Some(Need::Right(_))) => {
+                let left = token.expires().duration_since(SystemTime::now());
+                Some(Instant::now() + left.unwrap_or_default())
+            }
+            _ => None,
+        };
+        (self.expires_at).send_if_modified(|own| std::mem::replace(own, expires_at) != expires_at);
         let call = Call::new(resolved?, parts, &client, body, handoffs)?;
         client.authorize(&call).inspect_err(|problem| {
             // Anyone on the internet may be a visitor, and must not fill the log.

@@ -1,23 +1,21 @@
-//! Unique roles for programs over HTTP: each reader is a claimant of its own.
-//!
-//! A node has one claim for each role at the electors, so the claimants at this node queue, and the first one uses it.
-//! When that claimant ends, the role is released, and its successor queues behind the claimants at other nodes: every owner gets its own fence.
+//! Unique roles for programs over HTTP: each claim is one of the library's locks, whose owner subscribes to the role.
 //!
 //! A *plain* claim lasts as long as its connection. A *renewed* claim has a lease, which lies within the node's own:
 //! a renewal says how long the node's lease still runs, and the node releases the role only after that, even when it shuts down.
 //! So a program that counts from the moment it sent the renewal knows of its loss before the role has another owner.
 
 use std::collections::BTreeMap;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::ops::RangeInclusive;
-use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join_all, try_join};
 use hyper::StatusCode;
-use rolecast::{InboxItem, Node, NodeId, Owner, Ownership, RegisterError, RoleName, UniqueRole};
-use tokio::sync::{Notify, OwnedMutexGuard, watch};
-use tokio::time::{Instant, sleep_until};
+use rolecast::{LockGuard, LockWait, LostReason, Node, RegisterError, Relayed, RoleName};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::describe::events::NoticeKind;
 use crate::describe::mesh::Renewal;
@@ -27,9 +25,8 @@ use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 use crate::streams::arrivals::Arrivals;
-use crate::streams::backlog::{Reading, backlog_id_of, named_event};
-use crate::streams::hub::{Events, Hub, Next};
-use crate::streams::readers::retry_while_held;
+use crate::streams::event_log::{EventId, named_event};
+use crate::streams::hub::{Audience, Events, Hub, Reading, Status};
 
 /// The limit on concurrent claims.
 const CLAIMS_MAX: usize = 4_096;
@@ -38,6 +35,8 @@ const DEFAULT_LEASE: Duration = Duration::from_secs(2);
 const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
 /// A plain claim ends this long after its connection, unless its reader resumes it.
 const RESUME_GRACE: Duration = Duration::from_secs(3);
+/// How long a node that stops waits for an owner to release its claim. After that, the role stays without an owner until its lease has run out.
+const RELEASED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The lease that a reader asks for, and whether it renews it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,53 +76,43 @@ impl ClaimOptions {
 pub(crate) struct Claims {
     node: Node,
     arrivals: Arc<Arrivals>,
-    by_number: Mutex<BTreeMap<u64, Arc<Claim>>>,
-    queues: Mutex<BTreeMap<RoleName, Weak<WaitQueue>>>,
+    table: Mutex<Table>,
 }
 
-/// The claimants of one role at this node.
-struct WaitQueue {
-    /// The first claimant holds it. The lock is fair.
-    head: Arc<tokio::sync::Mutex<()>>,
-    /// The role's last known status, for the waiting claimants.
-    status: watch::Sender<Option<RoleStatus>>,
-}
-
-/// Why a claimant does not own its role.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RoleStatus {
-    Taken { by: NodeId, fence: u64 },
-    NoQuorum,
-}
-
-/// The node's claim at the electors, held by the first claimant.
-struct ActiveClaim {
-    role: UniqueRole,
-    _first: OwnedMutexGuard<()>,
+#[derive(Default)]
+struct Table {
+    by_number: BTreeMap<u64, Arc<Claim>>,
+    /// Whether the node is about to leave.
+    is_closed: bool,
 }
 
 struct Claim {
     number: u64,
-    role: RoleName,
     options: ClaimOptions,
     hub: Arc<Hub>,
-    queue: Arc<WaitQueue>,
     state: Mutex<ClaimState>,
     released: Notify,
+    node_stops: Notify,
 }
 
 struct ClaimState {
-    owner: Option<Owner>,
+    /// Set while its program is told that it owns the role.
+    lock: Option<Arc<LockGuard>>,
     /// Once this has passed, it is never extended. A plain claim ignores it.
     expires_at: Instant,
     is_closed: bool,
+    /// Dropped when the claim does not keep its node from leaving.
+    delays_stop: Option<oneshot::Sender<()>>,
 }
+
+/// The wait for a lock.
+type Locking = BoxFuture<'static, Result<LockGuard, RegisterError>>;
 
 /// Why a claim has ended.
 enum EndReason {
     Released,
     Expired,
-    Closed,
+    NodeStops,
     Refused(RegisterError),
 }
 
@@ -132,8 +121,7 @@ impl Claims {
         Claims {
             node,
             arrivals,
-            by_number: Mutex::default(),
-            queues: Mutex::default(),
+            table: Mutex::default(),
         }
     }
 
@@ -144,45 +132,51 @@ impl Claims {
         options: ClaimOptions,
         reading: Reading<'_>,
     ) -> Result<Events, Problem> {
-        let resumed = reading
-            .last_id
-            .and_then(|id| self.find(backlog_id_of(id)?).ok());
-        if let Some(claim) = resumed.filter(|claim| claim.role == role && claim.options == options)
+        let greeting = |number| {
+            let holding = NoticeKind::Holding {
+                node: Hex(self.node.id()),
+                claim: Some(number),
+                lease_ms: Some(ms(options.lease)),
+            };
+            named_event(&holding.at(&role, None))
+        };
+        let last_id = reading.last_id.and_then(EventId::parse);
+        let known = last_id.and_then(|id| self.find(id.tag).ok());
+        if let Some(claim) = known.filter(|own| own.hub.role == role && own.options == options)
+            && let Some(events) = claim.hub.resume(reading, &greeting(claim.number))
         {
-            return Ok(claim.hub.join(reading, &self.arrivals.losses));
+            return Ok(events);
         }
-        if lock(&self.by_number).len() >= CLAIMS_MAX {
-            let detail = format!("at most {CLAIMS_MAX} claims of unique roles exist at once");
-            return Err(Problem::busy(detail));
-        }
-        let queue = self.queue(&role);
-        // The first claimant learns from the response why the role cannot be claimed.
-        let active = match Arc::clone(&queue.head).try_lock_owned() {
-            Ok(first) => Some(self.activate(&role, options, first).await?),
-            Err(_) => None,
-        };
+        drop(self.admit()?);
         let number = next_id();
-        let holding = NoticeKind::Holding {
-            node: Hex(self.node.id()),
-            claim: Some(number),
-            lease_ms: Some(ms(options.lease)),
-        };
+        let hub = Hub::new(
+            role.clone(),
+            Audience::Claimant(number),
+            Arc::clone(&self.arrivals),
+        );
+        let events = (hub.enter(reading.program)).join(reading, &greeting(number), None, None);
+        let (mut locking, queued) = self.lock(&hub, options);
+        // The first claimant learns from the response why the role cannot be claimed.
+        tokio::select! {
+            biased;
+            locked = &mut locking => locking = ready(Ok(locked?)).boxed(),
+            _ = queued => {}
+        }
         let claim = Arc::new(Claim {
             number,
-            hub: Hub::new(role.clone(), number, named_event(&holding.at(&role, None))),
-            role,
             options,
-            queue,
+            hub,
             state: Mutex::new(ClaimState {
-                owner: None,
+                lock: None,
                 expires_at: options.expiry(),
                 is_closed: false,
+                delays_stop: None,
             }),
             released: Notify::new(),
+            node_stops: Notify::new(),
         });
-        let events = claim.hub.join(reading, &self.arrivals.losses);
-        lock(&self.by_number).insert(number, Arc::clone(&claim));
-        tokio::spawn(Arc::clone(self).run(claim, active));
+        self.admit()?.by_number.insert(number, Arc::clone(&claim));
+        tokio::spawn(Arc::clone(self).run(claim, locking));
         Ok(events)
     }
 
@@ -198,9 +192,9 @@ impl Claims {
             return Err(gone());
         }
         state.expires_at = claim.options.expiry();
-        let remaining = state.owner.as_ref().map(Owner::remaining);
+        let remaining = state.lock.as_deref().map(LockGuard::remaining);
         let valid = remaining.unwrap_or_default().min(claim.options.lease);
-        let fence = state.owner.as_ref().map(Owner::fence);
+        let fence = state.lock.as_deref().map(LockGuard::fence);
         let fence = fence.filter(|_| !valid.is_zero());
         Ok(Renewal {
             claim: number,
@@ -209,209 +203,207 @@ impl Claims {
         })
     }
 
-    /// Releases a claim's role, or withdraws the claim.
-    pub(crate) fn release(&self, number: u64) -> Result<(), Problem> {
-        let claim = self.find(number)?;
-        lock(&claim.state).is_closed = true;
+    /// Releases a claim's role, or withdraws the claim. The calls after the event `last_id` are left to the next owner.
+    pub(crate) fn release(&self, number: u64, last_id: Option<EventId>) -> Result<(), Problem> {
+        let claim = lock(&self.table).by_number.get(&number).cloned();
+        let claim = claim.ok_or_else(gone)?;
+        let mut state = lock(&claim.state);
+        // A node that stops has closed its claims, and waits for this.
+        if std::mem::replace(&mut state.is_closed, true) && state.delays_stop.is_none() {
+            return Err(gone());
+        }
+        drop(state);
+        claim.hub.note_sign();
+        last_id.inspect(|id| claim.hub.put_back_after(*id));
         claim.released.notify_one();
         Ok(())
     }
 
-    /// The hub of the claim to this role to which an event's id belongs.
-    pub(crate) fn hub(&self, role: &RoleName, event_id: &str) -> Option<Arc<Hub>> {
-        let claim = self.find(backlog_id_of(event_id)?).ok()?;
-        (claim.role == *role).then(|| Arc::clone(&claim.hub))
+    /// Ends all claims, because the node is about to leave. Resolves when their programs know that, so that others can take over at once.
+    pub(crate) async fn surrender(&self) {
+        let end = |claim: &Arc<Claim>| {
+            let (delay, ended) = oneshot::channel();
+            lock(&claim.state).delays_stop = Some(delay);
+            claim.node_stops.notify_one();
+            ended
+        };
+        let ending = {
+            let mut table = lock(&self.table);
+            table.is_closed = true;
+            join_all(table.by_number.values().map(end))
+        };
+        let _ = timeout(RELEASED_WITHIN, ending).await;
+    }
+
+    /// The hub of the claim to this role to which an event belongs.
+    pub(crate) fn hub(&self, role: &RoleName, id: EventId) -> Option<Arc<Hub>> {
+        let claim = self.find(id.tag).ok()?;
+        (claim.hub.role == *role).then(|| Arc::clone(&claim.hub))
+    }
+
+    /// Whether one of its claimants owns this role.
+    pub(crate) fn owns(&self, role: &RoleName) -> bool {
+        let owns =
+            |claim: &Arc<Claim>| claim.hub.role == *role && lock(&claim.state).lock.is_some();
+        lock(&self.table).by_number.values().any(owns)
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Hub>> {
-        let claims = lock(&self.by_number);
-        let hubs = claims.values().map(|claim| Arc::clone(&claim.hub));
+        let table = lock(&self.table);
+        let hubs = table.by_number.values().map(|claim| Arc::clone(&claim.hub));
         hubs.collect()
     }
 
+    /// The table, if it takes another claim.
+    fn admit(&self) -> Result<MutexGuard<'_, Table>, Problem> {
+        let table = lock(&self.table);
+        if table.is_closed {
+            return Err(Problem::draining());
+        }
+        if table.by_number.len() >= CLAIMS_MAX {
+            let detail = format!("at most {CLAIMS_MAX} claims of unique roles exist at once");
+            return Err(Problem::busy(detail));
+        }
+        Ok(table)
+    }
+
     fn find(&self, number: u64) -> Result<Arc<Claim>, Problem> {
-        let claim = lock(&self.by_number).get(&number).cloned();
+        let claim = lock(&self.table).by_number.get(&number).cloned();
         let claim = claim.filter(|claim| !lock(&claim.state).is_closed);
         claim.ok_or_else(gone)
     }
 
-    fn queue(&self, role: &RoleName) -> Arc<WaitQueue> {
-        let mut queues = lock(&self.queues);
-        queues.retain(|_, queue| queue.strong_count() > 0);
-        queues.get(role).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let queue = Arc::new(WaitQueue {
-                head: Arc::default(),
-                status: watch::Sender::new(None),
-            });
-            queues.insert(role.clone(), Arc::downgrade(&queue));
-            queue
-        })
-    }
-
-    async fn activate(
-        &self,
-        role: &RoleName,
-        options: ClaimOptions,
-        first: OwnedMutexGuard<()>,
-    ) -> Result<ActiveClaim, RegisterError> {
-        let claim = || self.node.register_unique(role.as_str());
-        Ok(ActiveClaim {
-            role: retry_while_held(|| claim().lease(options.lease).outlast_node()).await?,
-            _first: first,
-        })
+    /// Waits for the lock, and tells the reader why. The receiver resolves once the claim has its place in line.
+    fn lock(&self, hub: &Arc<Hub>, options: ClaimOptions) -> (Locking, oneshot::Receiver<()>) {
+        let (queuing, queued) = oneshot::channel();
+        let queuing = Mutex::new(Some(queuing));
+        let told = Mutex::new(LockWait::Queued);
+        let asked = self.node.lock(hub.role.as_str()).lease(options.lease);
+        let hub = Arc::clone(hub);
+        let tell = move |wait| {
+            lock(&queuing).take();
+            let notice = match wait {
+                LockWait::Queued => return,
+                _ if std::mem::replace(&mut *lock(&told), wait) == wait => return,
+                LockWait::Taken { by, fence } => NoticeKind::Taken { by: Hex(by), fence },
+                LockWait::NoQuorum => NoticeKind::NoQuorum,
+            };
+            announce(&hub, notice);
+        };
+        (asked.relay(tell).boxed(), queued)
     }
 
     /// Serves a claim until it ends. Its reader is told before the next claimant gets its turn.
-    async fn run(self: Arc<Self>, claim: Arc<Claim>, mut active: Option<ActiveClaim>) {
+    async fn run(self: Arc<Self>, claim: Arc<Claim>, locking: Locking) {
         let end = tokio::select! {
             biased;
             () = claim.released.notified() => EndReason::Released,
+            () = claim.node_stops.notified() => EndReason::NodeStops,
             () = claim.expired() => EndReason::Expired,
-            end = self.serve(&claim, &mut active) => end,
+            error = self.serve(&claim, locking) => EndReason::Refused(error),
         };
         lock(&claim.state).is_closed = true;
-        lock(&self.by_number).remove(&claim.number);
-        let (reason, detail) = match end {
+        let (reason, detail) = match &end {
             EndReason::Released => ("released", "the claim was released".to_owned()),
             EndReason::Expired => ("expired", "the claim has expired".to_owned()),
-            EndReason::Closed => (
-                "closed",
-                "the node is closed or holds the role in another way, or the mesh has too many claims".to_owned(),
-            ),
+            EndReason::NodeStops => ("closed", "the node is stopping".to_owned()),
             EndReason::Refused(error) => ("closed", error.to_string()),
         };
-        claim.lose(reason);
-        claim.announce(NoticeKind::Closed { reason: detail });
-        claim.hub.end();
-        self.arrivals.settle(&claim.hub);
-        if let Some(active) = active {
-            self.arrivals.set_unread(&claim.role, false);
-            claim.queue.status.send_replace(None);
-            active.role.release().await;
+        let owned = claim.lose(reason);
+        announce(&claim.hub, NoticeKind::Closed { reason: detail });
+        claim.hub.close();
+        claim.hub.count_losses();
+        if let Some(owned) = owned {
+            self.arrivals.set_unread(&claim.hub.role, false);
+            if matches!(end, EndReason::NodeStops) {
+                // Its program may still be acting on its last renewal.
+                tokio::select! {
+                    biased;
+                    () = claim.released.notified() => {}
+                    _ = timeout(owned.remaining().min(claim.options.lease), owned.lost()) => {}
+                }
+            }
+            if let Some(owned) = Arc::into_inner(owned) {
+                owned.release().await;
+            }
+        }
+        lock(&self.table).by_number.remove(&claim.number);
+        lock(&claim.state).delays_stop = None;
+    }
+
+    /// Takes the lock, and again whenever it is lost. Returns why that is not possible.
+    async fn serve(&self, claim: &Claim, mut locking: Locking) -> RegisterError {
+        loop {
+            let owned = async { self.own(claim, locking.await?).await };
+            match owned.await {
+                Ok(reason) => drop(claim.lose(&describe::lost_reason(reason))),
+                Err(error) => return error,
+            }
+            locking = self.lock(&claim.hub, claim.options).0;
         }
     }
 
-    /// Waits for the claim's turn, and then follows the role's ownership.
-    async fn serve(&self, claim: &Claim, active: &mut Option<ActiveClaim>) -> EndReason {
-        let active = match active {
-            Some(active) => active,
-            None => {
-                let first = claim.wait_until_first().await;
-                match self.activate(&claim.role, claim.options, first).await {
-                    Ok(begun) => active.insert(begun),
-                    Err(error) => return EndReason::Refused(error),
-                }
-            }
-        };
-        while let Some(ownership) = active.role.next().await {
-            let status = match ownership {
-                Ownership::Owner(owner) => {
-                    self.own(claim, owner).await;
-                    continue;
-                }
-                Ownership::Taken { by, fence } => RoleStatus::Taken { by, fence },
-                Ownership::NoQuorum => RoleStatus::NoQuorum,
-            };
-            claim.announce_status(status);
-            claim.queue.status.send_replace(Some(status));
-        }
-        EndReason::Closed
-    }
-
-    /// Delivers the role's messages to the claim's reader, until the node loses the role.
-    async fn own(&self, claim: &Claim, owner: Owner) {
-        // Dropping the inbox would release the role, so it stays even after its end.
-        let fence = owner.fence();
-        let mut inbox = owner.inbox();
-        inbox.defer_acks();
-        let lost = owner.lost();
-        lock(&claim.state).owner = Some(owner);
-        claim.announce(NoticeKind::Owner { fence });
-        let by = self.node.id();
-        let status = RoleStatus::Taken { by, fence };
-        claim.queue.status.send_replace(Some(status));
-        let feeding = async {
-            loop {
-                let item = match claim.hub.next_item(&mut inbox, || false, || ()).await {
-                    Next::Item(item) => Some(item),
-                    // The claim outlasts its connection, and must not hold the senders back.
-                    Next::Backpressure => inbox.next().await,
-                    Next::Deserted => continue,
-                    Next::End => None,
-                };
-                match item {
-                    Some(InboxItem::Closed(_)) | None => pending().await,
-                    Some(item) => self.arrivals.deliver(&mut inbox, &claim.hub, item).await,
-                }
-            }
-        };
-        let reason = tokio::select! {
-            biased;
-            reason = lost => reason,
-            never = feeding => never,
-        };
-        claim.queue.status.send_replace(None);
-        claim.lose(&describe::lost_reason(reason));
+    /// Delivers the role's messages to the claim's reader, until the lock is lost.
+    async fn own(&self, claim: &Claim, owned: LockGuard) -> Result<LostReason, RegisterError> {
+        let relay = |relayed| self.node.relay(&claim.hub.role, relayed);
+        let (multicasts, calls) =
+            try_join(relay(Relayed::Multicasts), relay(Relayed::Calls)).await?;
+        let owned = Arc::new(owned);
+        let lost = owned.lost();
+        let fence = owned.fence();
+        lock(&claim.state).lock = Some(Arc::clone(&owned));
+        announce(&claim.hub, NoticeKind::Owner { fence });
+        claim.hub.attach(owned, multicasts, calls);
+        Ok(lost.await)
     }
 }
 
 impl Claim {
-    /// Resolves when its program has stopped renewing it or, if it is plain, reading it.
+    /// Serves its reader, and resolves when its program has stopped renewing it or, if it is plain, reading it.
     async fn expired(&self) {
-        if !self.options.is_renewed {
-            return self.hub.without_readers_for(RESUME_GRACE).await;
-        }
+        let mut status = Status::default();
         loop {
-            let expires_at = {
+            let ends_at = if self.options.is_renewed {
                 let mut state = lock(&self.state);
                 if state.expires_at <= Instant::now() {
                     state.is_closed = true;
                     return;
                 }
-                state.expires_at
+                Some(state.expires_at)
+            } else {
+                status.deserted_at.map(|at| at + RESUME_GRACE)
             };
-            sleep_until(expires_at).await;
-        }
-    }
-
-    /// Forwards the role's status to the reader, until this claim is first in the queue.
-    async fn wait_until_first(&self) -> OwnedMutexGuard<()> {
-        let mut first = pin!(Arc::clone(&self.queue.head).lock_owned());
-        let mut status = self.queue.status.subscribe();
-        status.mark_changed();
-        loop {
+            let ends = async {
+                match ends_at {
+                    Some(at) => sleep_until(at).await,
+                    None => pending().await,
+                }
+            };
             tokio::select! {
                 biased;
-                first = &mut first => return first,
-                _ = status.changed() => {
-                    let status = *status.borrow_and_update();
-                    status.into_iter().for_each(|status| self.announce_status(status));
-                }
+                changed = self.hub.pump(status) => status = changed,
+                () = ends => if !self.options.is_renewed {
+                    return;
+                },
             }
         }
     }
 
-    fn announce_status(&self, status: RoleStatus) {
-        self.announce(match status {
-            RoleStatus::Taken { by, fence } => NoticeKind::Taken { by: Hex(by), fence },
-            RoleStatus::NoQuorum => NoticeKind::NoQuorum,
-        });
+    /// Ends its ownership, if it has one, and returns the lock.
+    fn lose(&self, reason: &str) -> Option<Arc<LockGuard>> {
+        let owned = lock(&self.state).lock.take()?;
+        self.hub.detach();
+        let lost = NoticeKind::Lost {
+            fence: owned.fence(),
+            reason: reason.to_owned(),
+        };
+        announce(&self.hub, lost);
+        Some(owned)
     }
+}
 
-    /// Ends its ownership, if it has one.
-    fn lose(&self, reason: &str) {
-        let owner = lock(&self.state).owner.take();
-        if let Some(owner) = owner {
-            self.announce(NoticeKind::Lost {
-                fence: owner.fence(),
-                reason: reason.to_owned(),
-            });
-        }
-    }
-
-    fn announce(&self, kind: NoticeKind) {
-        (self.hub).announce(named_event(&kind.at(&self.role, unix_ms())));
-    }
+fn announce(hub: &Hub, kind: NoticeKind) {
+    hub.announce(&named_event(&kind.at(&hub.role, unix_ms())));
 }
 
 fn gone() -> Problem {

@@ -1,134 +1,196 @@
-//! The recent events for the readers of a role that have the same [`Selection`].
+//! Encoded events, and a log of the recent ones.
 //!
-//! A message that the selection leaves out never enters the log.
+//! A message that a log's [`Selection`] leaves out never enters it.
 //! So it takes no room there, has no number, and is not counted when a reader is told what it has missed.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Waker;
+use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use rolecast::{Filter, Headers, RoleName, SkipReport};
-use tokio::sync::watch;
+
+use crate::describe;
+use crate::describe::events::{Notice, NoticeKind};
+use crate::streams::payloads::Payload;
 
 /// How many bytes a reader may fall behind.
 pub(crate) const BYTES_MAX: usize = 16 << 20;
+/// The interval of keep-alive comments: below the 5 s after which httpx gives up by default.
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
+/// A comment. It has no blank line behind it, which some clients take for an empty event.
+pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n");
+/// Enough for the event of a short message.
+const USUAL_EVENT_BYTES: usize = 512;
+/// How the data of every event ends.
+const END: &[u8] = b"}\n\n";
 
 /// Which of a role's or a pattern's events a reader wants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Selection {
     pub(crate) filter: Filter,
-    /// The role or the narrower pattern of an observer, which gets nothing that is for a single reader.
-    pub(crate) observed: Option<RoleName>,
+    /// The role or the narrower pattern that a visitor has chosen among those of its token.
+    pub(crate) within: Option<RoleName>,
 }
 
 impl Selection {
-    /// Whether it includes a multicast to this role with these headers.
-    pub(crate) fn accepts(&self, role: Option<&RoleName>, headers: &Headers) -> bool {
-        self.includes(role) && self.filter.accepts(headers)
-    }
-
-    /// Whether it includes the events of a role. Those of no particular role concern everyone.
-    fn includes(&self, role: Option<&RoleName>) -> bool {
-        let (Some(observed), Some(role)) = (&self.observed, role) else {
-            return true;
+    /// Whether it includes the events of a role with these headers. Those of no particular role concern everyone.
+    pub(crate) fn accepts(&self, role: Option<&RoleName>, headers: Option<&Headers>) -> bool {
+        let is_within = |(own, role): (&RoleName, &RoleName)| {
+            role.is_pattern() || own == role || own.matches(role)
         };
-        role.is_pattern() || observed == role || observed.matches(role)
+        self.within.as_ref().zip(role).is_none_or(is_within)
+            && headers.is_none_or(|headers| self.filter.accepts(headers))
     }
 }
 
+/// An event as the node makes it.
+#[derive(Default)]
+pub(crate) struct Event {
+    /// Its lines, without the id.
+    pub(crate) text: Bytes,
+    /// The role that it concerns, behind a pattern.
+    pub(crate) role: Option<RoleName>,
+    pub(crate) kind: EventKind,
+    /// The payload, if readers have to fetch it.
+    pub(crate) payload: Option<Arc<Payload>>,
+}
+
+#[derive(Default)]
+pub(crate) enum EventKind {
+    #[default]
+    Notice,
+    /// A multicast or an ordered message.
+    ToAll {
+        headers: Headers,
+        report: Option<SkipReport>,
+        /// How much of its sender's window it uses.
+        window_bytes: usize,
+    },
+    /// A request, or a message to one holder.
+    Call,
+}
+
+/// An event that any number of logs share.
+pub(crate) struct Stored {
+    pub(crate) event: Event,
+    /// Orders the events of all logs of a program.
+    pub(crate) serial: u64,
+    /// The length of all that program's events.
+    memory: Arc<AtomicUsize>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Entry {
+    /// `None` for a call that has gone elsewhere.
+    pub(crate) stored: Option<Arc<Stored>>,
+    /// Whether another reader may have begun it.
+    pub(crate) is_repeat: bool,
+}
+
 /// Consecutively numbered events, of which the oldest are dropped.
-#[derive(Debug)]
 pub(crate) struct EventLog {
     pub(crate) selection: Selection,
-    /// The number of the first event that none of the expired readers was given.
-    pub(crate) first_unsent: u64,
-    /// The numbers of its readers, connected or not.
+    /// The numbers of its readers, connected or not. Only those that hold nothing share a log.
     pub(crate) readers: BTreeSet<u64>,
-    /// Signals that one of them may have something to read.
-    changes: watch::Sender<()>,
     /// How many events it has left out since its last entry.
     pub(crate) skipped: u64,
+    wakers: BTreeMap<u64, Waker>,
     /// Each entry with the length of all before it.
-    events: VecDeque<(usize, Entry)>,
+    entries: VecDeque<(usize, Entry)>,
     /// The number of the first event that is still there.
     first: u64,
     /// The length of all entries that it has ever had.
     total_bytes: usize,
 }
 
-#[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    pub(crate) event: Bytes,
-    /// Orders the entries of all logs of a role. It is the same in every log that has the event.
-    pub(crate) serial: u64,
-    /// The role that it concerns, behind a pattern.
-    pub(crate) role: Option<RoleName>,
-    pub(crate) audience: Audience,
+/// The id of an event, which a client sends back as `Last-Event-ID`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EventId {
+    /// A random number: that of a claim, or one for each reader, so that none can guess another's ids.
+    pub(crate) tag: u64,
+    pub(crate) reader: u64,
+    pub(crate) number: u64,
 }
 
-/// Which readers of a log get an entry.
-#[derive(Clone, Debug)]
-pub(crate) enum Audience {
-    All,
-    /// All of them, because their filter accepts these headers.
-    Accepting(Headers, Option<SkipReport>),
-    One {
-        reader: u64,
-        /// The request's number, if the event is a request.
-        request: Option<u64>,
-    },
-    /// The event went to another reader.
-    Reassigned,
+/// Writes the events of one reader.
+pub(crate) struct EventWriter {
+    reader: u64,
+    /// The start of their `id` lines.
+    prefix: String,
+    pub(crate) chunk: BytesMut,
 }
 
-impl Entry {
-    pub(crate) fn is_for(&self, reader: u64) -> bool {
-        match self.audience {
-            Audience::All | Audience::Accepting(..) => true,
-            Audience::One { reader: own, .. } => own == reader,
-            Audience::Reassigned => false,
+impl Event {
+    pub(crate) fn notice(text: Bytes) -> Self {
+        Event {
+            text,
+            ..Event::default()
         }
     }
 
-    /// Tells the sender of a multicast that a reader has not got it, if it is not acknowledged yet.
-    pub(crate) fn report_skip(&self) {
-        if let Audience::Accepting(_, Some(report)) = &self.audience {
-            report.send();
+    pub(crate) fn is_for(&self, selection: &Selection) -> bool {
+        let role = self.role.as_ref();
+        match &self.kind {
+            EventKind::Notice => selection.accepts(role, None),
+            EventKind::ToAll { headers, .. } => selection.accepts(role, Some(headers)),
+            EventKind::Call => false,
         }
+    }
+
+    pub(crate) fn is_to_all(&self) -> bool {
+        matches!(self.kind, EventKind::ToAll { .. })
+    }
+
+    /// Tells the sender of a multicast that a reader has not got it, if it is not acknowledged yet. Returns whether it is a multicast.
+    pub(crate) fn report_skip(&self) -> bool {
+        let EventKind::ToAll { report, .. } = &self.kind else {
+            return false;
+        };
+        report.iter().for_each(SkipReport::send);
+        true
+    }
+}
+
+impl Entry {
+    pub(crate) fn new(event: Event, serial: u64, memory: &Arc<AtomicUsize>) -> Self {
+        memory.fetch_add(event.text.len(), Ordering::Relaxed);
+        let stored = Stored {
+            event,
+            serial,
+            memory: Arc::clone(memory),
+        };
+        Entry {
+            stored: Some(Arc::new(stored)),
+            is_repeat: false,
+        }
+    }
+
+    pub(crate) fn event(&self) -> Option<&Event> {
+        self.stored.as_ref().map(|stored| &stored.event)
+    }
+}
+
+impl Drop for Stored {
+    fn drop(&mut self) {
+        self.memory
+            .fetch_sub(self.event.text.len(), Ordering::Relaxed);
     }
 }
 
 impl EventLog {
-    /// Tells the sender that this log's readers miss an entry, unless they only observe: a slow browser tab must not fail a send.
-    pub(crate) fn report_skip(&self, entry: &Entry) {
-        if self.selection.observed.is_none() {
-            entry.report_skip();
-        }
-    }
-
-    /// An empty log, whose first reader is told that it has `missed` this many events.
-    pub(crate) fn new(selection: Selection, missed: u64) -> Self {
+    pub(crate) fn new(selection: Selection) -> Self {
         EventLog {
             selection,
-            first_unsent: 1,
             readers: BTreeSet::new(),
-            changes: watch::Sender::new(()),
-            events: VecDeque::new(),
-            first: 1 + missed,
             skipped: 0,
+            wakers: BTreeMap::new(),
+            entries: VecDeque::new(),
+            first: 1,
             total_bytes: 0,
-        }
-    }
-
-    /// Moves some of its readers to a copy of it.
-    pub(crate) fn split_off(&mut self, readers: BTreeSet<u64>) -> Self {
-        self.readers.retain(|reader| !readers.contains(reader));
-        self.wake_readers();
-        EventLog {
-            selection: self.selection.clone(),
-            readers,
-            changes: watch::Sender::new(()),
-            events: self.events.clone(),
-            ..*self
         }
     }
 
@@ -139,60 +201,60 @@ impl EventLog {
 
     /// The number of the next event.
     pub(crate) fn end(&self) -> u64 {
-        self.first + self.events.len() as u64
+        self.first + self.len() as u64
     }
 
-    /// Whether an event that is not for a single reader belongs in this log.
-    pub(crate) fn admits(&self, entry: &Entry) -> bool {
-        let role = entry.role.as_ref();
-        match &entry.audience {
-            Audience::All => self.selection.includes(role),
-            Audience::Accepting(headers, _) => self.selection.accepts(role, headers),
-            Audience::One { .. } | Audience::Reassigned => false,
-        }
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
     }
 
     pub(crate) fn push(&mut self, entry: Entry) {
         let before = self.total_bytes;
-        self.total_bytes = before.wrapping_add(entry.event.len());
-        self.events.push_back((before, entry));
+        let bytes = entry.event().map_or(0, |event| event.text.len());
+        self.total_bytes = before.wrapping_add(bytes);
+        self.entries.push_back((before, entry));
         self.wake_readers();
     }
 
-    pub(crate) fn wake_readers(&self) {
-        self.changes.send_replace(());
+    /// Wakes a reader when the log changes.
+    pub(crate) fn watch(&mut self, reader: u64, waker: &Waker) {
+        self.wakers.insert(reader, waker.clone());
     }
 
-    /// Follows the changes of this log.
-    pub(crate) fn watch(&self) -> watch::Receiver<()> {
-        self.changes.subscribe()
+    pub(crate) fn wake_reader(&mut self, reader: u64) {
+        self.wakers
+            .remove(&reader)
+            .into_iter()
+            .for_each(Waker::wake);
     }
 
-    /// The entries from this number on, as far as they are still there.
-    pub(crate) fn since(&self, number: u64) -> impl Iterator<Item = &Entry> {
-        let entries = self.events.range(self.index(number)..);
-        entries.map(|(_, entry)| entry)
-    }
-
-    /// Removes the events from this number on that were assigned to this reader alone; each comes with its request.
-    pub(crate) fn take_assigned(&mut self, from: u64, number: u64) -> Vec<(Bytes, Option<u64>)> {
-        let mut taken = Vec::new();
-        for (_, entry) in self.events.range_mut(self.index(number)..) {
-            if let Audience::One { reader, request } = entry.audience
-                && reader == from
-            {
-                entry.audience = Audience::Reassigned;
-                taken.push((std::mem::take(&mut entry.event), request));
-            }
+    pub(crate) fn wake_readers(&mut self) {
+        while let Some((_, waker)) = self.wakers.pop_first() {
+            waker.wake();
         }
-        taken
     }
 
-    /// Drops the oldest entry, and returns it with its number.
-    pub(crate) fn pop(&mut self) -> Option<(u64, Entry)> {
-        let (_, gone) = self.events.pop_front()?;
+    /// The entries from this number on, as far as they are still there, with their numbers.
+    pub(crate) fn since(&self, number: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        let index = self.index(number);
+        let entries = self.entries.range(index..).map(|(_, entry)| entry);
+        (self.first + index as u64..).zip(entries)
+    }
+
+    /// Removes an event, and leaves its number unused.
+    pub(crate) fn erase(&mut self, number: u64) {
+        if number >= self.first
+            && let Some((_, entry)) = self.entries.get_mut(self.index(number))
+        {
+            entry.stored = None;
+        }
+    }
+
+    /// Drops the oldest entry.
+    pub(crate) fn pop(&mut self) -> Option<Entry> {
+        let (_, gone) = self.entries.pop_front()?;
         self.first += 1;
-        Some((self.first - 1, gone))
+        Some(gone)
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -201,15 +263,94 @@ impl EventLog {
 
     /// The length of the entries from this number on.
     pub(crate) fn bytes_since(&self, number: u64) -> usize {
-        let first = self.events.get(self.index(number));
+        let first = self.entries.get(self.index(number));
         first.map_or(0, |(before, _)| self.total_bytes.wrapping_sub(*before))
-    }
-
-    pub(crate) fn is_full(&self) -> bool {
-        self.bytes() >= BYTES_MAX
     }
 
     fn index(&self, number: u64) -> usize {
         (number.clamp(self.first, self.end()) - self.first) as usize
     }
+}
+
+impl EventId {
+    pub(crate) fn parse(id: &str) -> Option<Self> {
+        let mut parts = id.trim().split('-').map(|part| part.parse().ok());
+        let id = EventId {
+            tag: parts.next()??,
+            reader: parts.next()??,
+            number: parts.next()??,
+        };
+        parts.next().is_none().then_some(id)
+    }
+}
+
+impl EventWriter {
+    pub(crate) fn new(tag: u64, reader: u64, capacity: usize) -> Self {
+        EventWriter {
+            reader,
+            prefix: format!("id: {tag}-{reader}-"),
+            chunk: BytesMut::with_capacity(capacity),
+        }
+    }
+
+    /// Appends an event, with this number at the end of its id.
+    pub(crate) fn write(&mut self, number: u64, text: &[u8]) {
+        self.chunk.extend_from_slice(self.prefix.as_bytes());
+        writeln!(self.chunk, "{number}").expect("the buffer grows");
+        self.chunk.extend_from_slice(text);
+    }
+
+    /// The same for an entry of a log, with what differs from reader to reader.
+    pub(crate) fn write_entry(&mut self, number: u64, entry: &Entry) {
+        let Some(event) = entry.event() else {
+            return;
+        };
+        self.write(number, &event.text);
+        if let Some(payload) = &event.payload {
+            self.add_member("payload_at", payload.url_for(self.reader).into());
+        }
+        if entry.is_repeat && !matches!(event.kind, EventKind::Notice) {
+            self.add_member("redelivered", true.into());
+        }
+    }
+
+    fn add_member(&mut self, name: &str, value: serde_json::Value) {
+        self.chunk.truncate(self.chunk.len() - END.len());
+        write!(self.chunk, ",\"{name}\":{value}").expect("the buffer grows");
+        self.chunk.extend_from_slice(END);
+    }
+}
+
+/// Formats an event, without its id.
+pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
+    let mut text = Vec::with_capacity(USUAL_EVENT_BYTES);
+    for piece in ["event: ", name, "\ndata: "] {
+        text.extend_from_slice(piece.as_bytes());
+    }
+    serde_json::to_writer(&mut text, data).expect("its maps have string keys");
+    text.extend_from_slice(b"\n\n");
+    if text.is_ascii() {
+        // A log counts the length of an event, so the rest of the buffer must not stay.
+        return Bytes::copy_from_slice(&text);
+    }
+    // JSON escapes line ends, except for these, at which some clients also split a stream.
+    let text = String::from_utf8(text).expect("JSON is UTF-8");
+    let text = text.replace('\u{85}', "\\u0085");
+    (text.replace('\u{2028}', "\\u2028"))
+        .replace('\u{2029}', "\\u2029")
+        .into()
+}
+
+/// Formats an event whose data has its name in `event`.
+pub(crate) fn named_event(data: &impl serde::Serialize) -> Bytes {
+    let data = describe::value(data);
+    event(data["event"].as_str().expect("it has a name"), &data)
+}
+
+pub(crate) fn skipped_event(events: Option<u64>) -> Bytes {
+    named_event(&Notice {
+        kind: NoticeKind::Skipped { events },
+        role: None,
+        unix_ms: None,
+    })
 }

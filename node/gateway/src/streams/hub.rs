@@ -1,236 +1,596 @@
-//! One held role, or one claim, and the connections that read it.
+//! The programs that read one role or have one claim, and their connections.
+//!
+//! A multicast is owed to a *program*, so that a reader which replaces another misses nothing: its readers share one subscription for those.
+//! A call is for one process, so each reader has another subscription of its own.
+//! This file has readers that come and go, and `pump.rs` moves what arrives into their logs.
 
-use std::future::pending;
-use std::sync::atomic::{AtomicBool, Ordering};
+mod pump;
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use rolecast::{Inbox, InboxItem, RoleName};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use rolecast::{Inbox, LockGuard, RoleName};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::metrics::Losses;
-use crate::streams::backlog::{
-    Backlog, Closed, Cursor, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Reading, Recipient,
-};
-use crate::streams::requests::Requests;
+use crate::http::ids::next_id;
+use crate::streams::arrivals::Arrivals;
+use crate::streams::backlog::{Backlog, Cursor, Readership, Trimmed, fair_share};
+use crate::streams::calls::ReaderCalls;
+use crate::streams::event_log::{EventId, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Selection};
 
-/// How many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
-const UNREAD_BYTES_MAX: usize = 2 << 20;
+/// How long a disconnected reader may resume, and how long its program is waited for.
+const RECONNECT_GRACE: Duration = Duration::from_secs(30);
+/// How long a disconnected reader keeps the calls that it has got. A client that stops may close its connection before it says so.
+const CALLS_GRACE: Duration = Duration::from_secs(5);
+/// How many logs without a connected reader a role keeps when a further one begins. Each costs time for every message.
+const UNREAD_LOGS_MAX: usize = 256;
 
 /// The encoded events of one connection.
 pub(crate) type Events = BoxStream<'static, Bytes>;
 
-/// A [`Backlog`] that tasks share.
-pub(crate) struct Hub {
-    pub(crate) role: RoleName,
-    backlog: Mutex<Backlog>,
-    /// How many readers are connected. It changes under the backlog's lock.
-    readers: watch::Sender<usize>,
-    /// What senders were last told about the inbox.
-    is_ready: AtomicBool,
-    /// Whether a reader has left since [`Next::Deserted`] was last returned.
-    has_lost_reader: AtomicBool,
-    greeting: Bytes,
+/// What a client asks for when it connects.
+#[derive(Clone, Copy)]
+pub(crate) struct Reading<'a> {
+    /// The name of its program; empty if it has stated none.
+    pub(crate) program: &'a str,
+    pub(crate) selection: &'a Selection,
+    /// The event after which it resumes.
+    pub(crate) last_id: Option<&'a str>,
+    /// Whether it ends as soon as it disconnects.
+    pub(crate) releases: bool,
+    /// Whether it confirms what it has handled, and the senders wait for that.
+    pub(crate) confirms: bool,
 }
 
-/// The result of [`Hub::next_item`].
-pub(crate) enum Next {
-    Item(InboxItem),
-    /// The inbox has ended.
-    End,
-    /// No reader is connected, and the inbox is about to hold its senders back.
-    Backpressure,
-    /// The last reader has left, or has handed events back.
-    Deserted,
+/// For whom a hub subscribes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Audience {
+    Holders,
+    Visitors,
+    Observers,
+    /// The one reader of the claim with this number, which lasts as long as that.
+    Claimant(u64),
+}
+
+pub(crate) struct Hub {
+    pub(crate) role: RoleName,
+    audience: Audience,
+    arrivals: Arc<Arrivals>,
+    /// Ensures that a program subscribes once when several of its readers connect at the same time.
+    pub(super) opening: tokio::sync::Mutex<()>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    programs: BTreeMap<u64, Program>,
+    /// The program of each reader.
+    readers: BTreeMap<u64, u64>,
+    /// Numbers programs, readers and their turns.
+    count: u64,
+    /// Since when no reader is connected.
+    deserted_at: Option<Instant>,
+    /// Whether a reader ends as soon as it disconnects.
+    is_draining: bool,
+    /// Whether the node has ended a subscription. Its readers may still be working through their events.
+    was_closed: bool,
+    /// The lock, while a claimant owns its role.
+    lock: Option<Arc<LockGuard>>,
+    /// For how many passes calls have waited behind multicasts.
+    passes_behind: u32,
+    pump: Option<Waker>,
+}
+
+struct Program {
+    name: String,
+    /// The fields drop in this order, so the role ends with the subscription that has the multicasts.
+    calls: BTreeMap<u64, ReaderCalls>,
+    multicasts: Option<Inbox>,
+    backlog: Backlog,
+    /// How many readers are about to join.
+    joiners: usize,
+    /// How many large payloads hold up the later messages.
+    obstacles: usize,
+}
+
+/// What the owner of a hub has to know of it.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Status {
+    pub(crate) has_programs: bool,
+    /// Whether multicasts wait for a program that has no connected reader.
+    pub(crate) keeps_senders_waiting: bool,
+    pub(crate) deserted_at: Option<Instant>,
+}
+
+/// Keeps a program while one of its readers subscribes.
+pub(super) struct Joiner {
+    pub(super) hub: Arc<Hub>,
+    program: u64,
 }
 
 impl Hub {
-    /// The ids of its events begin with `number`, and each connection with `greeting`.
-    pub(crate) fn new(role: RoleName, number: u64, greeting: Bytes) -> Arc<Self> {
+    pub(crate) fn new(role: RoleName, audience: Audience, arrivals: Arc<Arrivals>) -> Arc<Self> {
         Arc::new(Hub {
-            backlog: Mutex::new(Backlog::new(number)),
-            readers: watch::Sender::new(0),
-            is_ready: AtomicBool::new(true),
-            has_lost_reader: AtomicBool::new(false),
-            greeting,
             role,
+            audience,
+            arrivals,
+            opening: tokio::sync::Mutex::default(),
+            state: Mutex::default(),
         })
     }
 
-    /// Connects a reader.
-    pub(crate) fn join(self: &Arc<Self>, reading: Reading<'_>, losses: &Losses) -> Events {
-        self.join_with(&self.greeting, reading, losses)
+    /// Begins to add a reader of the program with this name.
+    pub(super) fn enter(self: &Arc<Self>, name: &str) -> Joiner {
+        let mut state = self.state();
+        let known = state
+            .programs
+            .iter()
+            .find(|(_, program)| program.name == name);
+        let known = known.map(|(number, _)| *number);
+        let number = known.unwrap_or_else(|| state.next_number());
+        let program = state.programs.entry(number).or_insert_with(|| Program {
+            name: name.to_owned(),
+            calls: BTreeMap::new(),
+            multicasts: None,
+            backlog: Backlog::new(Readership {
+                are_holders: matches!(self.audience, Audience::Holders | Audience::Claimant(_)),
+                reads_pattern: self.role.is_pattern(),
+                is_named: !name.is_empty(),
+            }),
+            joiners: 0,
+            obstacles: 0,
+        });
+        program.joiners += 1;
+        Joiner {
+            hub: Arc::clone(self),
+            program: number,
+        }
     }
 
-    /// Connects a reader that has a greeting of its own.
-    pub(crate) fn join_with(
+    /// Connects the reader to which `reading.last_id` belongs, if it is known and has the same program and filter. A claimant may change its filter.
+    pub(crate) fn resume(
         self: &Arc<Self>,
-        greeting: &[u8],
         reading: Reading<'_>,
-        losses: &Losses,
+        greeting: &[u8],
+    ) -> Option<Events> {
+        let id = EventId::parse(reading.last_id?)?;
+        let mut state = self.state();
+        let program = state.program_with(id)?;
+        if matches!(self.audience, Audience::Claimant(_)) {
+            program.backlog.select(id.reader, reading.selection);
+        } else if program.name != reading.program
+            || program.backlog.selection_of(id.reader) != reading.selection
+        {
+            return None;
+        }
+        let cursor = program.backlog.resume(id, reading.confirms);
+        program
+            .calls
+            .get(&id.reader)
+            .inspect(|calls| calls.note_sign());
+        let first = program.backlog.greet(cursor, greeting, false);
+        Some(self.connect(&mut state, cursor, first, reading.releases))
+    }
+
+    /// Records that a reader has handled all events up to this id. Returns false if the id is unknown.
+    pub(crate) fn confirm(&self, id: EventId) -> bool {
+        let mut state = self.state();
+        let Some(program) = state.program_with(id) else {
+            return false;
+        };
+        program.backlog.confirm(id);
+        program.advance(id.reader);
+        state.wake();
+        true
+    }
+
+    /// Disconnects a reader that has handled this event and begun no later one. Returns false if the id is unknown.
+    pub(crate) fn hand_back(&self, id: EventId, releases: bool) -> bool {
+        let mut state = self.state();
+        let Some(program) = state.program_with(id) else {
+            return false;
+        };
+        program.backlog.confirm(id);
+        program.backlog.rewind(id);
+        program
+            .calls
+            .get(&id.reader)
+            .inspect(|calls| calls.note_sign());
+        self.leave(&mut state, id.reader, releases);
+        true
+    }
+
+    /// Ends the readers that have not reconnected in time.
+    pub(crate) fn expire(&self, now: Instant) {
+        let mut state = self.state();
+        if !matches!(self.audience, Audience::Claimant(_)) {
+            self.remove_absent(&mut state, |since| now >= since + RECONNECT_GRACE);
+        }
+        // A reader ceases to count as hanging after a while.
+        if state.programs.values().any(|own| !own.calls.is_empty()) {
+            state.wake();
+        }
+    }
+
+    /// Ends all readers that are away; with `from_now_on`, also those that leave later.
+    pub(crate) fn stop_waiting(&self, from_now_on: bool) {
+        let mut state = self.state();
+        state.is_draining |= from_now_on;
+        self.remove_absent(&mut state, |_| true);
+    }
+
+    /// Gives a claimant the subscriptions of the role that it owns.
+    pub(crate) fn attach(&self, lock: Arc<LockGuard>, multicasts: Inbox, calls: Inbox) {
+        let mut state = self.state();
+        state.lock = Some(lock);
+        let program = state
+            .programs
+            .values_mut()
+            .next()
+            .expect("it has a claimant");
+        program.multicasts = Some(multicasts);
+        let own = program.calls.values_mut().next();
+        own.expect("it has a claimant").attach(calls);
+        state.wake();
+    }
+
+    /// Ends those subscriptions. The calls that the claimant has not got are left to the next owner.
+    pub(crate) fn detach(&self) {
+        let mut state = self.state();
+        state.lock = None;
+        for program in state.programs.values_mut() {
+            for calls in program.calls.values_mut() {
+                calls.put_back_unsent(&mut program.backlog, &self.arrivals.requests);
+                calls.put_back_unconfirmed(&mut program.backlog);
+                calls.subscription = None;
+            }
+            program.multicasts = None;
+            program.backlog.forget_acks();
+        }
+    }
+
+    /// Takes the calls after this event away from a claimant that stops, and has begun none of them.
+    pub(crate) fn put_back_after(&self, id: EventId) {
+        let mut state = self.state();
+        if let Some(program) = state.program_with(id)
+            && let Some(calls) = program.calls.get_mut(&id.reader)
+        {
+            program.backlog.confirm(id);
+            calls.advance(&program.backlog);
+            calls.put_back_from(id.number + 1, &mut program.backlog, &self.arrivals.requests);
+        }
+    }
+
+    /// Keeps a claimant's requests open although its connection has ended, because it has said that it stops.
+    pub(crate) fn note_sign(&self) {
+        let state = self.state();
+        let all = state.programs.values().flat_map(|own| own.calls.values());
+        all.for_each(ReaderCalls::note_sign);
+    }
+
+    /// Adds an event for all readers, however far they lag.
+    pub(crate) fn announce(&self, text: &Bytes) {
+        for program in self.state().programs.values_mut() {
+            program.backlog.announce(text.clone());
+        }
+    }
+
+    /// Ends each stream after its last event.
+    pub(crate) fn close(&self) {
+        for program in self.state().programs.values_mut() {
+            program.backlog.close();
+        }
+    }
+
+    pub(crate) fn was_closed(&self) -> bool {
+        self.state().was_closed
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.state().status()
+    }
+
+    /// How many readers are connected.
+    pub(crate) fn readers(&self) -> usize {
+        self.state().connected_readers()
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        let state = self.state();
+        state.programs.values().map(|own| own.backlog.bytes()).sum()
+    }
+
+    /// Drops old events until the programs together are within this limit.
+    pub(crate) fn trim(&self, bytes_max: usize, which: Trimmed) {
+        let mut state = self.state();
+        let sizes = state.programs.values().map(|own| own.backlog.bytes());
+        let share = fair_share(sizes.collect(), bytes_max);
+        if share < usize::MAX {
+            for program in state.programs.values_mut() {
+                program.backlog.trim(share, which);
+            }
+            state.wake();
+        }
+    }
+
+    /// Counts the events that readers have missed.
+    pub(crate) fn count_losses(&self) {
+        for program in self.state().programs.values_mut() {
+            self.count_losses_of(program);
+        }
+    }
+
+    fn count_losses_of(&self, program: &mut Program) {
+        if let skipped @ 1.. = program.backlog.take_skipped() {
+            self.arrivals.losses.count_skipped(&self.role, skipped);
+        }
+    }
+
+    fn connect(
+        self: &Arc<Self>,
+        state: &mut State,
+        cursor: Cursor,
+        first: Bytes,
+        releases: bool,
     ) -> Events {
-        let mut backlog = self.backlog();
-        let evicted = backlog.make_room_for(reading.selection);
-        losses.filters.fetch_add(evicted, Ordering::Relaxed);
-        let (cursor, first) = backlog.join(reading, greeting);
-        self.readers.send_replace(backlog.connected_readers());
-        let subscription = Subscription {
+        state.deserted_at = None;
+        state.wake();
+        let connection = Connection {
             hub: Arc::clone(self),
             cursor,
-            releases: reading.releases,
+            releases,
         };
-        drop(backlog);
-        let rest = stream::unfold(subscription, |mut subscription| async {
-            let chunk = subscription.next().await?;
-            Some((chunk, subscription))
+        let rest = stream::unfold(connection, |connection| async {
+            let next = timeout(KEEP_ALIVE_INTERVAL, poll_fn(|cx| connection.poll_next(cx))).await;
+            Some((next.unwrap_or(Some(KEEP_ALIVE))?, connection))
         });
         stream::iter([first]).chain(rest).boxed()
     }
 
-    /// See [`Backlog::hand_back`].
-    pub(crate) fn hand_back(&self, last_id: &str, releases: bool, requests: &Requests) -> bool {
-        let mut backlog = self.backlog();
-        let is_open = |request| requests.is_open(request);
-        let is_known = backlog.hand_back(Instant::now(), last_id, releases, is_open);
-        if is_known {
-            self.on_left(&backlog);
+    fn leave(&self, state: &mut State, reader: u64, releases: bool) {
+        let now = Instant::now();
+        let program = state.program_of(reader).expect("it is known");
+        program.backlog.leave(now, reader);
+        program.advance(reader);
+        if let Some(calls) = program.calls.get_mut(&reader) {
+            calls.put_back_unsent(&mut program.backlog, &self.arrivals.requests);
+            // Its keys have to move before a sibling asks again.
+            calls.review(&program.backlog, Waker::noop());
         }
-        is_known
-    }
-
-    fn on_left(&self, backlog: &Backlog) {
-        let keeps_role = !backlog.is_released();
-        (self.has_lost_reader).store(keeps_role, Ordering::Relaxed);
-        self.readers.send_replace(backlog.connected_readers());
-    }
-
-    pub(crate) fn readers(&self) -> usize {
-        *self.readers.borrow()
-    }
-
-    /// Adds an event of this role, or of one that this pattern matches.
-    pub(crate) fn push(&self, role: &RoleName, event: Bytes, recipient: Recipient) {
-        let role = self.role.is_pattern().then_some(role);
-        self.backlog().push_of(role, event, recipient);
-    }
-
-    /// Tells the readers, and later ones too, who owns the role.
-    pub(crate) fn announce(&self, event: Bytes) {
-        self.backlog().announce(event);
-    }
-
-    /// Ends each stream after its last event.
-    pub(crate) fn end(&self) {
-        self.backlog().close();
-    }
-
-    /// Takes the next item, but only while a reader is connected or `takes_ahead` says so, and no reader has to confirm events first. Cancel safe.
-    ///
-    /// While no reader is connected, the inbox is marked as not ready, so that requests go to other holders.
-    /// The result of `on_waiting` is kept for as long as multicasts then wait in the inbox.
-    pub(crate) async fn next_item<Guard>(
-        &self,
-        inbox: &mut Inbox,
-        takes_ahead: impl Fn() -> bool,
-        on_waiting: impl Fn() -> Guard,
-    ) -> Next {
-        let mut readers = self.readers.subscribe();
-        let mut is_behind = self.backlog().watch_behind();
-        loop {
-            let has_reader = *readers.borrow_and_update() > 0;
-            if self.is_ready.swap(has_reader, Ordering::Relaxed) != has_reader {
-                inbox.set_ready(has_reader);
-            }
-            if !has_reader && self.has_lost_reader.swap(false, Ordering::Relaxed) {
-                return Next::Deserted;
-            }
-            let has_room = !*is_behind.borrow_and_update();
-            let takes = has_room && (has_reader || takes_ahead());
-            let next = async {
-                if takes {
-                    return inbox.next().await.map_or(Next::End, Next::Item);
-                }
-                if has_reader {
-                    return pending().await;
-                }
-                inbox.wait_for_unread(0).await;
-                let _waiting = on_waiting();
-                if self.backlog().has_confirming_reader() {
-                    // It may resume, and has asked for its senders to be held back.
-                    return pending().await;
-                }
-                inbox.wait_for_unread(UNREAD_BYTES_MAX).await;
-                Next::Backpressure
-            };
-            tokio::select! {
-                biased;
-                _ = readers.changed() => {}
-                next = next => return next,
-                _ = is_behind.changed() => {}
-            }
+        if state.connected_readers() == 0 {
+            state.deserted_at.get_or_insert(now);
         }
+        if releases || state.is_draining {
+            self.remove(state, reader);
+        }
+        state.wake();
     }
 
-    /// Resolves when no reader has been connected for this long, or all readers have released the role.
-    pub(crate) async fn without_readers_for(&self, grace: Duration) {
-        let mut readers = self.readers.subscribe();
-        loop {
-            drop(readers.wait_for(|readers| *readers == 0).await);
-            let is_released = self.backlog().is_released();
-            if is_released || timeout(grace, readers.changed()).await.is_err() {
+    /// Takes the calls of a reader that has disconnected away, unless it gives a sign of life in time.
+    fn await_sign(self: &Arc<Self>, reader: u64, calls: &ReaderCalls) {
+        let hub = Arc::clone(self);
+        let load = Arc::clone(&calls.load);
+        let signs = Arc::clone(&calls.signs);
+        let before = signs.load(Ordering::Relaxed);
+        let waiting = async move {
+            sleep(CALLS_GRACE).await;
+            let mut state = hub.state();
+            if signs.load(Ordering::Relaxed) != before {
                 return;
             }
+            hub.arrivals.requests.fail_all_of(&load);
+            if let Some(program) = state.program_of(reader) {
+                program.put_back_unconfirmed(reader);
+                state.wake();
+            }
+        };
+        // A connection may also be dropped with its runtime.
+        drop(Handle::try_current().map(|runtime| runtime.spawn(waiting)));
+    }
+
+    fn remove_absent(&self, state: &mut State, is_over: impl Fn(Instant) -> bool) {
+        let absent = state.programs.values().flat_map(|own| own.backlog.absent());
+        for (reader, _) in Vec::from_iter(absent.filter(|(_, since)| is_over(*since))) {
+            self.remove(state, reader);
         }
     }
 
-    /// Follows the number of connected readers.
-    pub(crate) fn watch_readers(&self) -> watch::Receiver<usize> {
-        self.readers.subscribe()
+    /// Forgets a reader that has left, and with the last one its program.
+    fn remove(&self, state: &mut State, reader: u64) {
+        let number = state.readers.remove(&reader).expect("it is known");
+        let program = state.programs.get_mut(&number).expect("it has a reader");
+        program.put_back_unconfirmed(reader);
+        program.calls.remove(&reader);
+        let is_last = program.backlog.reader_count() == 1 && program.joiners == 0;
+        program.backlog.remove(reader, is_last);
+        self.count_losses_of(program);
+        if is_last {
+            state.was_closed |= program.backlog.is_closed();
+            state.programs.remove(&number);
+        }
+        state.wake();
     }
 
-    pub(crate) fn backlog(&self) -> MutexGuard<'_, Backlog> {
+    /// Forgets the readers of the logs that have been unread for longest, beyond the limit.
+    fn make_room(&self, state: &mut State) {
+        if state.readers.len() - state.connected_readers() <= UNREAD_LOGS_MAX {
+            return;
+        }
+        let programs = state.programs.values();
+        let mut oldest = Vec::from_iter(programs.flat_map(|own| own.backlog.unread_logs()));
+        oldest.sort_unstable();
+        oldest.truncate(oldest.len().saturating_sub(UNREAD_LOGS_MAX));
+        let evicted = &self.arrivals.losses.filters;
+        evicted.fetch_add(oldest.len() as u64, Ordering::Relaxed);
+        for reader in oldest.into_iter().flat_map(|(_, readers)| readers) {
+            self.remove(state, reader);
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
         // A panic while the lock is held leaves lists that are still well-formed.
-        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Joiner {
+    /// Whether the program has a subscription for its multicasts.
+    pub(super) fn is_subscribed(&self) -> bool {
+        self.hub.state().programs[&self.program]
+            .multicasts
+            .is_some()
+    }
+
+    /// Connects a new reader. It brings the program's subscription if there is none, and its own if it takes calls.
+    pub(super) fn join(
+        &self,
+        reading: Reading<'_>,
+        greeting: &[u8],
+        multicasts: Option<Inbox>,
+        calls: Option<Inbox>,
+    ) -> Events {
+        let hub = &self.hub;
+        let mut state = hub.state();
+        if !state.programs[&self.program]
+            .backlog
+            .shares_log_for(reading.selection)
+        {
+            hub.make_room(&mut state);
+        }
+        let reader = state.next_number();
+        state.readers.insert(reader, self.program);
+        let program = state.program_of(reader).expect("it was just added");
+        if multicasts.is_some() {
+            program.multicasts = multicasts;
+        }
+        let tag = match hub.audience {
+            Audience::Claimant(claim) => claim,
+            _ => next_id(),
+        };
+        let backlog = &mut program.backlog;
+        let (cursor, succeeded) = backlog.join(reader, tag, reading.selection, reading.confirms);
+        let first = backlog.greet(cursor, greeting, reading.last_id.is_some());
+        for predecessor in succeeded {
+            program.put_back_unconfirmed(predecessor);
+        }
+        let gets_calls = !hub.role.is_pattern() || hub.role == RoleName::everyone();
+        if gets_calls && matches!(hub.audience, Audience::Holders | Audience::Claimant(_)) {
+            program
+                .calls
+                .insert(reader, ReaderCalls::new(reader, calls));
+        }
+        hub.connect(&mut state, cursor, first, reading.releases)
+    }
+}
+
+impl Drop for Joiner {
+    fn drop(&mut self) {
+        let mut state = self.hub.state();
+        let program = state
+            .programs
+            .get_mut(&self.program)
+            .expect("this keeps it");
+        program.joiners -= 1;
+        if program.joiners == 0 && program.backlog.is_empty() {
+            state.programs.remove(&self.program);
+            state.wake();
+        }
+    }
+}
+
+impl State {
+    fn next_number(&mut self) -> u64 {
+        self.count += 1;
+        self.count
+    }
+
+    fn program_of(&mut self, reader: u64) -> Option<&mut Program> {
+        self.programs.get_mut(self.readers.get(&reader)?)
+    }
+
+    /// The program of the reader that has got this event.
+    fn program_with(&mut self, id: EventId) -> Option<&mut Program> {
+        self.program_of(id.reader)
+            .filter(|own| own.backlog.knows(id))
+    }
+
+    fn connected_readers(&self) -> usize {
+        let programs = self.programs.values();
+        programs.map(|own| own.backlog.connected_readers()).sum()
+    }
+
+    fn status(&self) -> Status {
+        let mut programs = self.programs.values();
+        Status {
+            has_programs: !self.programs.is_empty(),
+            keeps_senders_waiting: programs.any(|own| own.backlog.keeps_senders_waiting()),
+            deserted_at: self.deserted_at,
+        }
+    }
+
+    fn wake(&mut self) {
+        self.pump.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+impl Program {
+    /// See [`ReaderCalls::advance`].
+    fn advance(&mut self, reader: u64) {
+        if let Some(calls) = self.calls.get_mut(&reader) {
+            calls.advance(&self.backlog);
+        }
+    }
+
+    fn put_back_unconfirmed(&mut self, reader: u64) {
+        if let Some(calls) = self.calls.get_mut(&reader) {
+            calls.put_back_unconfirmed(&mut self.backlog);
+        }
     }
 }
 
 /// One connection of a reader.
-struct Subscription {
+struct Connection {
     hub: Arc<Hub>,
     cursor: Cursor,
     releases: bool,
 }
 
-impl Subscription {
-    async fn next(&mut self) -> Option<Bytes> {
-        let keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
-        loop {
-            let mut changes = {
-                let mut backlog = self.hub.backlog();
-                match backlog.read(self.cursor) {
-                    Ok(Some(chunk)) => return Some(chunk),
-                    Ok(None) => backlog.watch(self.cursor),
-                    Err(Closed) => return None,
-                }
-            };
-            tokio::select! {
-                _ = changes.changed() => {}
-                () = sleep_until(keep_alive_at) => return Some(KEEP_ALIVE),
-            }
+impl Connection {
+    fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Bytes>> {
+        let reader = self.cursor.reader;
+        let mut state = self.hub.state();
+        let Some(program) = state.program_of(reader) else {
+            return Poll::Ready(None);
+        };
+        let was_full = program.calls.get(&reader).is_some_and(ReaderCalls::is_full);
+        let next = program.backlog.read(self.cursor, cx.waker());
+        program.advance(reader);
+        if was_full && next.is_ready() {
+            state.wake();
         }
+        next
     }
 }
 
-impl Drop for Subscription {
+impl Drop for Connection {
     fn drop(&mut self) {
-        let mut backlog = self.hub.backlog();
-        backlog.leave(Instant::now(), self.cursor);
-        if self.releases {
-            backlog.release(self.cursor);
+        let reader = self.cursor.reader;
+        let mut state = self.hub.state();
+        let program = state.program_of(reader);
+        let Some(program) = program.filter(|own| own.backlog.is_current(self.cursor)) else {
+            return;
+        };
+        // Such a reader never resumes, so its disconnecting says that it stops.
+        if let Some(calls) = program.calls.get(&reader).filter(|_| !self.releases) {
+            self.hub.await_sign(reader, calls);
         }
-        self.hub.on_left(&backlog);
+        self.hub.leave(&mut state, reader, self.releases);
     }
 }

@@ -28,62 +28,92 @@ pub(crate) struct Audience {
     pub(crate) is_holder: bool,
 }
 
-struct Announced {
+/// A payload that each of its readers can fetch once, under a number of its own.
+pub(crate) struct Payload {
     spool: Spool,
     length: Option<u64>,
     headers: Headers,
+    payloads: Arc<Payloads>,
+    /// The number of each reader that has got the event; `None` once the time to fetch it is over.
+    numbers: Mutex<Option<BTreeMap<u64, u64>>>,
 }
 
-/// The payloads of the last [`FETCH_TIMEOUT`], by their numbers.
+/// The payloads of the last [`FETCH_TIMEOUT`] that their readers have not fetched, by their numbers.
 pub(crate) struct Payloads {
-    open: Mutex<BTreeMap<u64, Announced>>,
+    open: Mutex<BTreeMap<u64, Arc<Payload>>>,
+    base_path: String,
+}
+
+impl Payload {
+    /// Where this reader fetches it.
+    pub(crate) fn url_for(self: &Arc<Self>, reader: u64) -> String {
+        let issue = || {
+            let number = next_id();
+            lock(&self.payloads.open).insert(number, Arc::clone(self));
+            number
+        };
+        let mut numbers = lock(&self.numbers);
+        let own = numbers
+            .as_mut()
+            .map(|all| *all.entry(reader).or_insert_with(issue));
+        let base_path = &self.payloads.base_path;
+        format!("{base_path}/v1/payloads/{}", own.unwrap_or_else(next_id))
+    }
+
+    fn expire(&self) {
+        let numbers = lock(&self.numbers).take().unwrap_or_default();
+        for number in numbers.values() {
+            lock(&self.payloads.open).remove(number);
+        }
+    }
 }
 
 impl Payloads {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(base_path: String) -> Self {
         Payloads {
             open: Mutex::default(),
+            base_path,
         }
     }
 
-    /// Begins to receive a payload, which each reader can fetch once; returns its number.
-    ///
-    /// The time to fetch it begins when `reached` resolves.
+    /// Begins to receive a payload. The time to fetch it begins when `reached` resolves.
     pub(crate) fn insert(
         self: &Arc<Self>,
         large: LargeMessage,
         audience: Audience,
         reached: impl Future<Output = ()> + Send + 'static,
         budget: &MemoryBudget,
-    ) -> u64 {
-        let number = next_id();
-        let spool = Spool::new(audience.readers);
-        let announced = Announced {
-            spool: spool.clone(),
+    ) -> Arc<Payload> {
+        let payload = Arc::new(Payload {
+            spool: Spool::new(audience.readers),
             length: large.length(),
             headers: large.headers().clone(),
-        };
-        self.open().insert(number, announced);
+            payloads: Arc::clone(self),
+            numbers: Mutex::new(Some(BTreeMap::new())),
+        });
         let patience = if audience.is_holder {
             FETCH_TIMEOUT
         } else {
             LATECOMER_WAIT
         };
-        let payloads = Arc::clone(self);
         let budget = budget.for_spools();
+        let own = Arc::clone(&payload);
         tokio::spawn(async move {
             let expiry = async {
                 reached.await;
-                spool.close_after(FETCH_TIMEOUT).await;
-                payloads.open().remove(&number);
+                own.spool.close_after(FETCH_TIMEOUT).await;
+                own.expire();
             };
-            tokio::join!(spool.fill(large.into_reader(), &budget, patience), expiry);
+            tokio::join!(
+                own.spool.fill(large.into_reader(), &budget, patience),
+                expiry
+            );
         });
-        number
+        payload
     }
 
     pub(crate) fn has(&self, number: u64) -> bool {
-        self.open().contains_key(&number)
+        lock(&self.open).contains_key(&number)
     }
 
     /// Streams a payload.
@@ -94,24 +124,18 @@ impl Payloads {
         budget: &MemoryBudget,
     ) -> Result<Response<Body>, Problem> {
         let gone = || {
-            let detail = "this payload was already fetched once for each reader, or has expired: after 30 s, or sooner if the node had no room for it";
+            let detail = "this payload was already fetched, or has expired: after 30 s, or sooner if the node had no room for it";
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
         };
-        let begin = |payload: &Announced| {
-            Some((
-                payload.spool.read()?,
-                payload.length,
-                payload.headers.clone(),
-            ))
-        };
-        let begun = self.open().get(&number).and_then(begin);
-        let (large, length, message_headers) = begun.ok_or_else(gone)?;
+        let payload = lock(&self.open).remove(&number).ok_or_else(gone)?;
+        let large = payload.spool.read().ok_or_else(gone)?;
+        let length = payload.length;
         let mut response = Response::new(match (length, version) {
             (None, Version::HTTP_10) => full(read_to_end(large, budget).await?),
             _ => pieces(large),
         });
         let headers = response.headers_mut();
-        to_fields(&message_headers, headers);
+        to_fields(&payload.headers, headers);
         let kind = HeaderValue::from_static("application/octet-stream");
         headers.insert(CONTENT_TYPE, kind);
         if let Some(length) = length {
@@ -119,11 +143,11 @@ impl Payloads {
         }
         Ok(response)
     }
+}
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Announced>> {
-        // A panic while the lock is held leaves a map that is still well-formed.
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic while a lock is held leaves a map that is still well-formed.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Reads a whole payload. HTTP/1.0 has no chunks, so without a length a reader could not tell a part from the whole.

@@ -1,11 +1,14 @@
 //! Requests that were delivered as events and await a reply.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Waker;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use rolecast::{Headers, Responder};
+use rolecast::{Headers, RelayedCall};
+use tokio::time::Instant;
 
 use crate::http::problem::Problem;
 
@@ -13,29 +16,88 @@ use crate::http::problem::Problem;
 const REQUESTS_MAX: usize = 65_536;
 /// A reply of up to this length is confirmed without waiting for the node's thread, so that pipelined replies reach it together.
 const SHORT_REPLY_BYTES: usize = 4 << 10;
+/// How long a reader counts as hanging, unless it replies before. It may just have ignored a request.
+const HANGS_FOR: Duration = Duration::from_secs(60);
 
 /// The waiting requests, by number.
-#[derive(Debug, Default)]
-pub(crate) struct Requests {
-    open: Mutex<BTreeMap<u64, Responder>>,
+#[derive(Default)]
+pub(crate) struct Requests(Mutex<Tables>);
+
+#[derive(Default)]
+struct Tables {
+    open: BTreeMap<u64, OpenRequest>,
+    /// The last request that each hanging reader has left unanswered. A late reply shows that it works again.
+    unanswered: BTreeMap<u64, Weak<Load>>,
+}
+
+struct OpenRequest {
+    call: RelayedCall,
+    load: Arc<Load>,
+    /// How many replies its reader had given before it.
+    replies: u64,
+}
+
+/// The requests of one reader.
+#[derive(Default)]
+pub(crate) struct Load(Mutex<LoadState>);
+
+#[derive(Default)]
+struct LoadState {
+    open: BTreeSet<u64>,
+    replies: u64,
+    /// The last request that ended before the reader had given any further reply, and when.
+    unanswered: Option<(u64, Instant)>,
+    /// The task that has to know when the reader begins or ceases to hang.
+    hub: Option<Waker>,
+}
+
+impl Load {
+    /// Whether the reader seems to hang, and how many requests it has.
+    pub(crate) fn get(&self, hub: &Waker) -> (bool, usize) {
+        let mut state = lock(&self.0);
+        state.hub.get_or_insert_with(|| hub.clone()).clone_from(hub);
+        let hangs = state
+            .unanswered
+            .is_some_and(|(_, at)| at.elapsed() < HANGS_FOR);
+        (hangs, state.open.len())
+    }
+
+    fn on_reply(&self) {
+        let mut state = lock(&self.0);
+        state.replies += 1;
+        if state.unanswered.take().is_some() {
+            state.hub.iter().for_each(Waker::wake_by_ref);
+        }
+    }
 }
 
 impl Requests {
     /// Stores a request until it is answered or cancelled. Returns false, and refuses the request, if too many are waiting.
-    pub(crate) fn insert(self: &Arc<Self>, number: u64, responder: Responder) -> bool {
-        let mut open = self.open();
-        if open.len() >= REQUESTS_MAX {
-            responder.hand_back();
+    pub(crate) fn insert(
+        self: &Arc<Self>,
+        number: u64,
+        call: RelayedCall,
+        load: &Arc<Load>,
+    ) -> bool {
+        let mut tables = lock(&self.0);
+        if tables.open.len() >= REQUESTS_MAX {
+            call.hand_back();
             return false;
         }
-        let ended = responder.ended();
-        open.insert(number, responder);
-        drop(open);
+        let ended = call.ended();
+        let mut state = lock(&load.0);
+        state.open.insert(number);
+        let request = OpenRequest {
+            call,
+            load: Arc::clone(load),
+            replies: state.replies,
+        };
+        tables.open.insert(number, request);
         let requests = Arc::downgrade(self);
         tokio::spawn(async move {
             ended.await;
             if let Some(requests) = requests.upgrade() {
-                requests.take(number);
+                requests.on_ended(number);
             }
         });
         true
@@ -48,45 +110,73 @@ impl Requests {
         payload: Bytes,
         headers: Headers,
     ) -> Result<(), Problem> {
-        let Some(responder) = self.take(number) else {
+        let Some(OpenRequest { call, load, .. }) = self.remove(number) else {
+            let late = lock(&self.0).unanswered.remove(&number);
+            late.and_then(|load| load.upgrade())
+                .inspect(|load| load.on_reply());
             let detail = "this request has been answered, or its sender has stopped waiting";
             return Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail));
         };
+        load.on_reply();
+        let request = call.into_message();
         if payload.len() <= SHORT_REPLY_BYTES {
             // A slice of the connection's buffer would keep all of that until the reply is sent.
             let payload = Bytes::copy_from_slice(&payload);
-            return Ok(responder.reply(payload).headers(&headers).send()?);
+            return Ok(request.reply(payload).headers(&headers).send()?);
         }
-        Ok(responder.reply(payload).headers(&headers).await?)
+        Ok(request.reply(payload).headers(&headers).await?)
     }
 
     /// How many requests wait for an answer.
     pub(crate) fn count(&self) -> usize {
-        self.open().len()
+        lock(&self.0).open.len()
     }
 
-    /// Whether a request still waits for an answer.
-    pub(crate) fn is_open(&self, number: u64) -> bool {
-        self.open().contains_key(&number)
+    /// Takes a request away from its reader, unless it has ended.
+    pub(crate) fn take(&self, number: u64) -> Option<RelayedCall> {
+        self.remove(number).map(|request| request.call)
     }
 
-    /// Refuses a request that no reader has begun, so that its sender tries another holder.
-    pub(crate) fn hand_back(&self, number: u64) {
-        if let Some(responder) = self.take(number) {
-            responder.hand_back();
+    /// Fails the requests of a reader that has gone.
+    pub(crate) fn fail_all_of(&self, load: &Load) {
+        let open = lock(&load.0).open.clone();
+        open.into_iter()
+            .for_each(|number| drop(self.remove(number)));
+    }
+
+    pub(crate) fn fail_all(&self) {
+        lock(&self.0).open.clear();
+    }
+
+    /// Forgets the readers that have ended or work again.
+    pub(crate) fn prune(&self) {
+        let hangs = |load: Arc<Load>| lock(&load.0).unanswered.is_some();
+        (lock(&self.0).unanswered).retain(|_, load| load.upgrade().is_some_and(hangs));
+    }
+
+    fn on_ended(&self, number: u64) {
+        let Some(OpenRequest { load, replies, .. }) = self.remove(number) else {
+            return;
+        };
+        let mut tables = lock(&self.0);
+        let mut state = lock(&load.0);
+        if state.replies == replies {
+            if let Some((earlier, _)) = state.unanswered.replace((number, Instant::now())) {
+                tables.unanswered.remove(&earlier);
+            }
+            tables.unanswered.insert(number, Arc::downgrade(&load));
+            state.hub.iter().for_each(Waker::wake_by_ref);
         }
     }
 
-    pub(crate) fn refuse_all(&self) {
-        self.open().clear();
+    fn remove(&self, number: u64) -> Option<OpenRequest> {
+        let request = lock(&self.0).open.remove(&number)?;
+        lock(&request.load.0).open.remove(&number);
+        Some(request)
     }
+}
 
-    fn take(&self, number: u64) -> Option<Responder> {
-        self.open().remove(&number)
-    }
-
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Responder>> {
-        // A panic while the lock is held leaves a map that is still well-formed.
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic while a lock is held leaves maps that are still well-formed.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,6 +9,7 @@ use rolecast_protocol::{Delivery, FlowId, Headers, Origin, Refusal, ReplyTo, Seq
 use rolecast_quorum::Ordered;
 
 use crate::error::ClosedReason;
+use crate::messaging::inbox::relayed_call::RelayedCall;
 use crate::messaging::large::Download;
 use crate::node::driver::command::{Command, Reply};
 use crate::node::layer::OrderedWindow;
@@ -19,6 +20,8 @@ use crate::runtime::queue::Queue;
 pub(crate) enum Arrival {
     /// What the engine delivers.
     Delivery(Delivery),
+    /// A call that a relay has put back.
+    Returned(Box<RelayedCall>),
     /// A large payload is announced.
     Large(Announced),
     /// Totally ordered messages, of which the first `known` are skipped.
@@ -44,6 +47,7 @@ impl Arrival {
             Arrival::Delivery(Delivery::Messages { origin, .. })
             | Arrival::Large(Announced { origin, .. }) => Some(origin.node),
             Arrival::Delivery(Delivery::Call { from, .. }) => Some(from.origin.node),
+            Arrival::Returned(call) => Some(call.message().origin()),
             Arrival::Ordered { ordered, .. } => Some(ordered.client.node),
             _ => None,
         }
@@ -149,6 +153,7 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
         Arrival::Match(_, arrival) if matches!(*arrival, Arrival::Ordered { .. }) => {
             return refuse(shared, *arrival, is_kept);
         }
+        Arrival::Returned(call) => return call.hand_back(),
         Arrival::Missed(_) | Arrival::PassedOver(_) | Arrival::Match(..) => return,
         Arrival::Closed(_) | Arrival::Delivery(_) => return,
     };

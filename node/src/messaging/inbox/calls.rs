@@ -9,12 +9,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use rolecast_membership::Time;
-use rolecast_protocol::{CallQueue, Delivery, InboxId};
+use rolecast_protocol::{CallQueue, InboxId};
 
 use super::arrival::Arrival;
+use super::relayed_call::RelayedCall;
 
-#[derive(Default)]
-pub(crate) struct WaitingCalls(Mutex<State>);
+pub(crate) struct WaitingCalls {
+    /// The engine's inbox for them.
+    pub(super) inbox: InboxId,
+    state: Mutex<State>,
+}
 
 #[derive(Default)]
 struct State {
@@ -33,11 +37,16 @@ pub(crate) enum KeyedCalls {
 }
 
 impl WaitingCalls {
+    pub(crate) fn new(inbox: InboxId) -> Self {
+        let state = Mutex::default();
+        WaitingCalls { inbox, state }
+    }
+
     /// Appends a call without a sticky key.
     #[inline]
-    pub(crate) fn push(&self, call: Delivery) {
+    pub(crate) fn push(&self, call: Arrival) {
         let mut state = self.lock();
-        state.calls.push(None, Arrival::Delivery(call));
+        state.calls.push(None, call);
         wake_all(state);
     }
 
@@ -76,19 +85,39 @@ impl WaitingCalls {
         self.lock().keyed()
     }
 
-    pub(crate) fn add(&self, subscription: InboxId) {
-        self.lock().calls.add(subscription);
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lock().calls.is_empty()
     }
 
-    /// Forgets a subscription that has ended. After the last one, returns the calls that none has begun.
-    pub(crate) fn remove(&self, subscription: InboxId) -> Vec<Arrival> {
+    /// Lets a subscription take calls.
+    pub(crate) fn add(&self, subscription: InboxId) {
         let mut state = self.lock();
-        state.idle.remove(&subscription);
-        let unbegun = state.calls.remove(subscription);
+        state.calls.add(subscription);
         if state.calls.has_keyed() {
             wake_all(state);
         }
-        unbegun
+    }
+
+    /// Forgets a subscription that takes no more calls.
+    pub(crate) fn remove(&self, subscription: InboxId) {
+        let mut state = self.lock();
+        state.idle.remove(&subscription);
+        state.calls.remove(subscription);
+        if state.calls.has_keyed() {
+            wake_all(state);
+        }
+    }
+
+    /// Puts calls back in front of the others, in this order.
+    pub(crate) fn put_back(&self, calls: Vec<RelayedCall>) {
+        let mut state = self.lock();
+        for call in calls.into_iter().rev() {
+            let key = call.sticky_key;
+            state
+                .calls
+                .push_front(key, Arrival::Returned(Box::new(call)));
+        }
+        wake_all(state);
     }
 
     /// Takes calls out, so that no subscription begins them.
@@ -98,7 +127,7 @@ impl WaitingCalls {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Both collections are well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -62,6 +62,10 @@ impl Reader {
         self.is_exempt.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn is_exempt(&self) -> bool {
+        self.is_exempt.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn is_busy(&self) -> bool {
         self.is_busy.load(Ordering::SeqCst) || self.in_use.load(Ordering::SeqCst) > 0
     }
@@ -79,7 +83,7 @@ impl Reader {
     /// Whether it can go on reading while this task awaits the shutdown.
     pub(crate) fn runs_beside(&self, task: u64) -> bool {
         let own = self.task.load(Ordering::Relaxed);
-        own != NOBODY && own != task && !self.is_exempt.load(Ordering::Relaxed)
+        own != NOBODY && own != task && !self.is_exempt()
     }
 }
 

@@ -1,30 +1,31 @@
-//! For a program that reads an inbox on behalf of others, as the HTTP gateway does: it acknowledges late, reports skips, and hands requests back.
+//! For a program that reads an inbox on behalf of others, as the HTTP gateway does: it acknowledges late, and reports skips.
 //!
 //! None of this is part of the library's stable interface.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use rolecast_protocol::{Delivery, Refusal, Seq, Ticket};
-use tokio::sync::oneshot;
+use rolecast_membership::RoleName;
+use rolecast_protocol::{Refusal, Seq, Ticket};
 
-use super::Inbox;
-use super::arrival::{Arrival, refuse};
 use super::message::{Addressing, Message, Source};
+use super::register::Register;
+use super::{Inbox, InboxItem};
+use crate::error::RegisterError;
 use crate::messaging::calls::responder::Responder;
 use crate::messaging::large::{LargeMessage, PayloadError};
-use crate::node::driver::command::Command;
+use crate::node::Node;
+use crate::node::layer::Access;
 use crate::node::shared::{Shared, ShutdownGuard};
 
 /// Acknowledges multicasts when it is dropped.
 #[doc(hidden)]
 pub struct DeferredAck {
     shared: Arc<Shared>,
-    ticket: Ticket,
+    ticket: Option<Ticket>,
     guard: Option<ShutdownGuard>,
 }
 
@@ -36,7 +37,51 @@ pub struct SkipReport {
     seq: Seq,
 }
 
+/// What a relay subscribes to.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Relayed {
+    /// The multicasts and ordered messages, whose senders wait for the relay.
+    Multicasts,
+    /// The same, but receipts say nothing about the relay.
+    Unawaited,
+    /// What an [observer](crate::StartSubscription::observe) gets.
+    Observed,
+    /// A share of the calls, and every request to all.
+    Calls,
+}
+
+impl Node {
+    /// Subscribes on behalf of other programs. The inbox [defers](Inbox::defer_acks) its acknowledgements. Cancel safe.
+    #[doc(hidden)]
+    pub async fn relay(&self, role: &RoleName, relayed: Relayed) -> Result<Inbox, RegisterError> {
+        let buffer_bytes = UNAWAITED_BYTES_MAX;
+        let register = Register::of(self, Ok(role.clone()));
+        let register = match relayed {
+            Relayed::Multicasts => register.with_access(Access::WithoutCalls),
+            Relayed::Unawaited => register.with_access(Access::Skipping { buffer_bytes }),
+            Relayed::Observed => register.with_access(Access::Observing { buffer_bytes }),
+            // A header has one value, so no multicast meets both conditions.
+            Relayed::Calls => (register
+                .matching("kind", "request")
+                .matching("kind", "anycast"))
+            .with_access(Access::Shared),
+        };
+        let mut inbox = register.await?;
+        inbox.defer_acks();
+        Ok(inbox)
+    }
+}
+
+const UNAWAITED_BYTES_MAX: usize = 16 << 20;
+
 impl Inbox {
+    /// The next item. Unlike [`Inbox::next`], it never yields while there is one.
+    #[doc(hidden)]
+    pub fn poll_relayed(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
+        self.poll_item(cx)
+    }
+
     /// From here on, taking a multicast does not acknowledge it. Call [`Inbox::take_ack`] after each item.
     #[doc(hidden)]
     pub fn defer_acks(&mut self) {
@@ -58,41 +103,6 @@ impl Inbox {
         } else {
             self.shared.consume(ticket);
         }
-    }
-
-    /// Whether another holder is ready for the role's requests.
-    #[doc(hidden)]
-    pub fn has_substitute(&self) -> impl Future<Output = bool> + Send + use<> {
-        let (done, answer) = oneshot::channel();
-        let role = self.role.clone();
-        // A closed node drops the command, and with it the sender.
-        let _ = self.shared.submit(Command::HasSubstitute { role, done });
-        async { answer.await.unwrap_or(false) }
-    }
-
-    /// Hands back the requests to one holder that wait in the inbox, and those that arrive until this is dropped.
-    ///
-    /// Cancel safe: a request is either handed back or still in the inbox.
-    #[doc(hidden)]
-    pub async fn hand_back_requests(&mut self) -> Infallible {
-        poll_fn(|cx| {
-            self.take_arrivals(cx);
-            for arrival in std::mem::take(&mut self.arrived) {
-                match arrival {
-                    Arrival::Delivery(Delivery::Call {
-                        wants_reply: true,
-                        ticket,
-                        ..
-                    }) => {
-                        refuse(&self.shared, arrival, false);
-                        self.shared.consume(ticket);
-                    }
-                    other => self.arrived.push_back(other),
-                }
-            }
-            Poll::Pending
-        })
-        .await
     }
 }
 
@@ -156,21 +166,8 @@ impl SkipReport {
 
 impl Responder {
     /// Says that no program has begun with the request, so that its sender tries another holder.
-    #[doc(hidden)]
-    pub fn hand_back(mut self) {
+    pub(crate) fn hand_back(mut self) {
         self.refuse(Refusal::NotHolder);
-    }
-
-    /// Resolves when the request is cancelled or answered. Unlike [`Responder::cancelled`], it does not borrow the responder.
-    #[doc(hidden)]
-    pub fn ended(&self) -> impl Future<Output = ()> + use<> {
-        let ended = self.on_cancel();
-        async move {
-            // A closed node answers no requests.
-            if let Some(ended) = ended {
-                let _ = ended.await;
-            }
-        }
     }
 }
 
@@ -178,9 +175,14 @@ impl DeferredAck {
     fn new(shared: &Arc<Shared>, ticket: Ticket) -> Self {
         DeferredAck {
             shared: Arc::clone(shared),
-            ticket,
+            ticket: Some(ticket),
             guard: None,
         }
+    }
+
+    /// Acknowledges nothing, because its inbox has ended, which the senders are told.
+    pub fn forget(mut self) {
+        self.ticket = None;
     }
 
     /// Makes a later shutdown of the node wait for it. One that has begun does not, since multicasts may keep arriving.
@@ -191,7 +193,9 @@ impl DeferredAck {
 
 impl Drop for DeferredAck {
     fn drop(&mut self) {
-        self.shared.consume(self.ticket);
+        if let Some(ticket) = self.ticket {
+            self.shared.consume(ticket);
+        }
     }
 }
 

@@ -14,7 +14,6 @@ use rolecast_protocol::{Filter, Gap, Lagged, Refusal};
 use tokio::task::coop;
 
 use super::arrival::Arrival;
-use super::calls::KeyedCalls;
 use super::message::Message;
 use super::register::Register;
 use super::{Inbox, InboxItem};
@@ -265,26 +264,49 @@ impl Subscription {
     #[inline]
     fn poll_fairly(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         let budget = ready!(coop::poll_proceed(cx));
+        let next = match self.inbox.next_of_batch() {
+            Some(message)
+                if message.responder.is_none()
+                    && message.payload.len() <= self.bytes_max
+                    && !self.inbox.defers_acks =>
+            {
+                Poll::Ready(Some(Ok(message)))
+            }
+            taken => self.poll_wanted(cx, taken),
+        };
+        if next.is_ready() {
+            budget.made_progress();
+        }
+        next
+    }
+
+    /// The next item that is no cancelled request, beginning with a message that was `taken` from a batch.
+    #[inline(never)]
+    fn poll_wanted(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut taken: Option<Message>,
+    ) -> Poll<Option<Item>> {
         loop {
-            let mut item = ready!(self.poll_item(cx));
+            let mut item = match taken.take() {
+                Some(message) => Some(self.check_length(message)),
+                None => ready!(self.poll_item(cx)),
+            };
             if let Some(Ok(message)) = &mut item
                 && let Some(responder) = &mut message.responder
                 && responder.is_cancelled()
             {
                 // If this node's clock runs fast, the sender may still be waiting.
                 responder.refuse(Refusal::Busy);
+                taken = self.inbox.next_of_batch();
                 continue;
             }
-            budget.made_progress();
             return Poll::Ready(item);
         }
     }
 
     #[inline]
     fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
-        if let Some(message) = self.inbox.next_of_batch() {
-            return Poll::Ready(Some(self.check_length(message)));
-        }
         let is_multicast_due = self.calls_in_a_row == CALLS_PER_TURN;
         self.calls_in_a_row %= CALLS_PER_TURN;
         if is_multicast_due && let Poll::Ready(item) = self.poll_multicast(cx) {
@@ -304,15 +326,7 @@ impl Subscription {
     #[inline]
     fn take_call(&mut self, cx: &Context<'_>) -> Option<Message> {
         loop {
-            let call = match self.inbox.calls.as_ref()?.take(self.inbox.id, cx.waker()) {
-                Ok(call) => call,
-                Err(KeyedCalls::None) => return None,
-                Err(KeyedCalls::Waiting | KeyedCalls::WaitingBesideIdle) => {
-                    // Those calls may be holding back others for this subscription. A closed node has none.
-                    let _ = self.inbox.shared.submit(Command::Review);
-                    return None;
-                }
-            };
+            let call = self.inbox.take_call(cx)?;
             self.inbox.reader.on_taking();
             if let Some(InboxItem::Message(message)) = self.inbox.open(call) {
                 return Some(message);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rolecast_membership::{Description, Epoch, NodeId, RecordError, Revocation, RoleName};
 use rolecast_protocol::{
     CallId, CallKind, CallOptions, Filter, InboxId, LastTaken, Payload, Refusal, ReplyTo, Target,
+    Ticket,
 };
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -16,6 +17,7 @@ use super::{Driver, IncarnationWatch};
 use crate::error::{ClosedReason, NotSent, RegisterError, ReplyError};
 use crate::messaging::calls::{CallSlot, CallState};
 use crate::messaging::inbox::Inbox;
+use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 use crate::messaging::multicast::Outbox;
 use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::role::Role;
@@ -42,13 +44,17 @@ pub(crate) enum Command {
     },
     /// Report when the members know the roles that this node holds.
     Announce { done: oneshot::Sender<()> },
-    /// Asks whether another holder is ready for the calls to a role.
-    HasSubstitute {
-        role: RoleName,
-        done: oneshot::Sender<bool>,
-    },
     /// Publish whether the program behind this inbox is ready for calls.
     SetReady { inbox: InboxId, is_ready: bool },
+    /// Say whether a subscription takes calls.
+    SetAvailability {
+        inbox: InboxId,
+        availability: Availability,
+    },
+    /// Leave these calls to other subscriptions.
+    PutBack(Vec<RelayedCall>),
+    /// Refuse a one-way message that a relay has taken.
+    RefuseMessage(Ticket, Refusal),
     /// Open the inbox for broadcasts; the answer is `None` if it is in use.
     Broadcasts {
         done: oneshot::Sender<Option<Inbox>>,
@@ -220,12 +226,16 @@ impl Driver {
                 done,
             } => self.unregister(inbox, last_taken, done),
             Command::Announce { done } => self.announce(done),
-            Command::HasSubstitute { role, done } => {
-                // The caller may have gone.
-                let _ = done.send(self.engine.has_substitute(&role));
-            }
             Command::SetReady { inbox, is_ready } => {
                 self.engine.set_ready(self.now, inbox, is_ready);
+            }
+            Command::SetAvailability {
+                inbox,
+                availability,
+            } => self.set_availability(inbox, availability),
+            Command::PutBack(calls) => self.put_back(calls),
+            Command::RefuseMessage(ticket, refusal) => {
+                self.engine.refuse_message(self.now, ticket, refusal);
             }
             Command::Broadcasts { done } => self.take_broadcasts(done),
             Command::Follow { role, done } => {

@@ -1,24 +1,21 @@
 //! From the engine into the inboxes of the application.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::num::NonZeroU32;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName};
-use rolecast_protocol::{
-    Delivery, Filter, InboxId, LagReason, LastTaken, Refusal, Subscribed, TakeUpError,
-};
+use rolecast_protocol::{Delivery, Filter, InboxId, LagReason, LastTaken, Subscribed, TakeUpError};
 use tokio::sync::oneshot;
 
 use super::Driver;
-use super::command::Reply;
 use super::large::DownloadKey;
+use super::shared_calls::SharedCalls;
 use crate::error::{ClosedReason, RegisterError};
 use crate::messaging::inbox::Inbox;
 use crate::messaging::inbox::arrival::{Announced, Arrival, InboxQueue, refuse};
-use crate::messaging::inbox::calls::{KeyedCalls, WaitingCalls};
 use crate::messaging::inbox::reader::Reader;
+use crate::messaging::inbox::relayed_call::Availability;
 use crate::node::layer::Access;
 use crate::node::simulation::Sight;
 use crate::runtime::queue::Queue;
@@ -28,20 +25,11 @@ pub(super) struct Inboxes {
     pub(super) queues: BTreeMap<InboxId, Arc<InboxQueue>>,
     /// For the inboxes of the program's own roles.
     pub(super) readers: BTreeMap<InboxId, Arc<Reader>>,
-    /// The inbox for calls that each subscription shares with its siblings.
-    subscriptions: BTreeMap<InboxId, InboxId>,
-    shared_calls: BTreeMap<InboxId, SharedCalls>,
-    /// Those of them in which calls may be waiting for one of several subscriptions.
-    keyed: BTreeSet<InboxId>,
+    pub(super) shared_calls: SharedCalls,
     /// The inbox for broadcasts, which the program need not open.
     everyone: InboxId,
     /// The callers that wait until the members have a version of this node's record, in ascending order.
     announcing: VecDeque<(u64, oneshot::Sender<()>)>,
-}
-
-struct SharedCalls {
-    waiting: Arc<WaitingCalls>,
-    subscriptions: usize,
 }
 
 impl Inboxes {
@@ -49,9 +37,7 @@ impl Inboxes {
         Inboxes {
             queues: BTreeMap::new(),
             readers: BTreeMap::new(),
-            keyed: BTreeSet::new(),
-            subscriptions: BTreeMap::new(),
-            shared_calls: BTreeMap::new(),
+            shared_calls: SharedCalls::default(),
             everyone,
             announcing: VecDeque::new(),
         }
@@ -68,16 +54,13 @@ impl Inboxes {
     }
 
     pub(super) fn is_subscription(&self, inbox: InboxId) -> bool {
-        self.subscriptions.contains_key(&inbox)
+        self.shared_calls.has_subscription(inbox)
     }
 
     /// Ends all inboxes; what was delivered may still be taken.
     pub(super) fn close(&mut self, reason: ClosedReason) {
         self.announcing.clear();
-        for calls in std::mem::take(&mut self.shared_calls).into_values() {
-            // Their senders cannot be told that they were delivered.
-            calls.waiting.withdraw(|_| true);
-        }
+        self.shared_calls.close();
         for queue in std::mem::take(&mut self.queues).into_values() {
             // The inbox may have been dropped.
             let _ = queue.push_past_seal(Arrival::Closed(reason));
@@ -105,23 +88,17 @@ impl Driver {
         if let Some(end) = queue.and_then(|queue| queue.end()) {
             return end.push(Arrival::Delivery(delivery));
         }
-        match (self.inboxes.shared_calls.get(&inbox), &delivery) {
-            (
-                Some(_),
-                &Delivery::Call {
-                    sticky_key: Some(key),
-                    ..
-                },
-            ) => {
-                self.queue_keyed_call(inbox, key, Arrival::Delivery(delivery));
-            }
-            (Some(calls), _) => calls.waiting.push(delivery),
-            (None, _) => self.deliver_other(inbox, role, delivery),
+        match self.inboxes.shared_calls.usual_queue(inbox, &delivery) {
+            Some(waiting) => waiting.push(Arrival::Delivery(delivery)),
+            None => self.deliver_other(inbox, role, delivery),
         }
     }
 
     #[inline(never)]
     fn deliver_other(&mut self, inbox: InboxId, role: Option<RoleName>, delivery: Delivery) {
+        if self.inboxes.shared_calls.has_queue(inbox) {
+            return self.queue_call(inbox, delivery);
+        }
         let key = |origin, flow| DownloadKey {
             inbox,
             origin,
@@ -181,38 +158,6 @@ impl Driver {
         {
             refuse(&self.shared, arrival, inbox == self.inboxes.everyone);
         }
-    }
-
-    fn queue_keyed_call(&mut self, inbox: InboxId, key: NonZeroU32, call: Arrival) {
-        let calls = &self.inboxes.shared_calls[&inbox];
-        self.inboxes.keyed.insert(inbox);
-        for expired in calls.waiting.push_keyed(key, call, self.now) {
-            if let Arrival::Delivery(Delivery::Call { ticket, .. }) = expired {
-                self.shared.consume(ticket);
-            }
-            refuse(&self.shared, expired, false);
-        }
-    }
-
-    /// Keeps the calls for a busy subscription from holding back those for an idle one. Returns whether the engine has further outputs.
-    #[inline]
-    pub(super) fn invite_calls(&mut self) -> bool {
-        let Inboxes {
-            keyed,
-            shared_calls,
-            ..
-        } = &mut self.inboxes;
-        if keyed.is_empty() {
-            return false;
-        }
-        keyed.retain(|inbox| {
-            let state = shared_calls.get(inbox).map(|calls| calls.waiting.keyed());
-            if state == Some(KeyedCalls::WaitingBesideIdle) {
-                self.engine.invite_calls(self.now, *inbox);
-            }
-            state.is_some_and(|state| state != KeyedCalls::None)
-        });
-        self.engine.outputs_waiting() > 0
     }
 
     /// A payload that is too long, or whose length is unknown, waits for its subscription.
@@ -306,7 +251,7 @@ impl Driver {
         self.witnessed.saw(&self.engine, || Sight::Asks);
         let opened = match access {
             Access::Exclusive => self.take_up(&role, replay, &filter),
-            Access::Shared | Access::Skipping { .. } => {
+            Access::Shared | Access::WithoutCalls | Access::Skipping { .. } => {
                 self.subscribe(&role, &role, &filter, access)
             }
             Access::Observing { .. } => match role.observers() {
@@ -361,17 +306,12 @@ impl Driver {
         let Subscribed { inbox, calls } =
             (self.engine).subscribe(self.now, registered.clone(), filter.clone(), buffer_bytes)?;
         tracing::debug!(role = %registered, "began a subscription");
-        self.inboxes.subscriptions.insert(inbox, calls);
         self.work.on_registered(inbox, registered);
         self.work.on_registered(calls, registered);
-        let shared = self.inboxes.shared_calls.entry(calls);
-        let shared = shared.or_insert_with(|| SharedCalls {
-            waiting: Arc::default(),
-            subscriptions: 0,
-        });
-        shared.subscriptions += 1;
-        shared.waiting.add(inbox);
-        let waiting = Arc::clone(&shared.waiting);
+        let waiting = self.inboxes.shared_calls.join(inbox, calls);
+        if access != Access::WithoutCalls {
+            self.set_availability(inbox, Availability::Ready);
+        }
         Ok(self
             .open_inbox(inbox, role)
             .sharing(waiting, buffer_bytes.is_none()))
@@ -385,48 +325,6 @@ impl Driver {
             self.inboxes.readers.insert(id, Arc::clone(inbox.reader()));
         }
         inbox
-    }
-
-    /// Ends a subscription. With the last one, the calls that none has begun go back to their senders.
-    fn unsubscribe(&mut self, inbox: InboxId, calls: InboxId, last_taken: Option<LastTaken>) {
-        if let Some(shared) = self.inboxes.shared_calls.get_mut(&calls) {
-            let unbegun = shared.waiting.remove(inbox);
-            shared.subscriptions -= 1;
-            if shared.subscriptions == 0 {
-                self.inboxes.shared_calls.remove(&calls);
-                self.work.on_unregistered(calls);
-            }
-            // This comes first, or a sender would take these calls for begun, and let later ones pass them.
-            unbegun.into_iter().for_each(|call| self.hand_back(call));
-        }
-        self.engine.unsubscribe(self.now, inbox, last_taken);
-    }
-
-    /// Leaves the one-way messages of other nodes that no subscription has taken to other holders, because this node stops.
-    pub(super) fn hand_back_messages(&mut self) {
-        let is_foreign_message = |call: &Arrival| matches!(call, Arrival::Delivery(Delivery::Call { wants_reply: false, from, .. }) if from.origin.node != self.shared.id);
-        let shared = self.inboxes.shared_calls.values();
-        let unbegun = shared.flat_map(|calls| calls.waiting.withdraw(is_foreign_message));
-        for call in Vec::from_iter(unbegun) {
-            self.hand_back(call);
-        }
-    }
-
-    fn hand_back(&mut self, call: Arrival) {
-        match call {
-            Arrival::Delivery(Delivery::Call {
-                wants_reply: false,
-                ticket,
-                ..
-            }) => self.engine.hand_back(self.now, ticket),
-            Arrival::Delivery(Delivery::Call { from, .. }) => self.reply(Reply {
-                to: from,
-                answer: Err(Refusal::NotHolder),
-                done: None,
-                _unanswered: None,
-            }),
-            _ => unreachable!("only calls wait for subscriptions"),
-        }
     }
 
     pub(super) fn announce(&mut self, done: oneshot::Sender<()>) {
@@ -449,8 +347,9 @@ impl Driver {
                 self.work.on_unregistered(inbox);
                 self.inboxes.readers.remove(&inbox);
                 let is_held = self.sealed.remove(inbox);
-                if let Some(calls) = self.inboxes.subscriptions.remove(&inbox) {
-                    self.unsubscribe(inbox, calls, last_taken);
+                if self.inboxes.is_subscription(inbox) {
+                    self.leave_calls(inbox);
+                    self.engine.unsubscribe(self.now, inbox, last_taken);
                 } else if is_held {
                     self.witnessed.saw(&self.engine, || Sight::Drops { inbox });
                     self.engine.drop_role(self.now, inbox);

@@ -124,6 +124,24 @@ fn a_node_that_stops_keeps_a_role_until_its_program_knows() {
 }
 
 #[test]
+fn a_node_that_stops_gives_a_role_up_as_soon_as_its_program_has_released_it() {
+    let place = Place::new();
+    let elector = Served::start(&place, &["--elector", "1/1", "--state-dir", "elector"]);
+    let served = Served::start(&place, &["--seed", &elector.addr()]);
+    let long = "v1/roles/cron/messages?unique=true&renew=true&lease=50";
+    let (reader, claim) = own(&served, long);
+    let next = elector.stream(PLAIN, None);
+    next.next("taken");
+    let (_, valid_until) = renew(&served, &claim);
+    served.node.signal(Signal::SIGTERM);
+    assert_eq!(reader.next("lost").1["reason"], "closed");
+    let released = served.get(&format!("v1/claims/{claim}"), &["-X", "DELETE"]);
+    assert_eq!(released.status, 204);
+    next.next("owner");
+    assert!(Instant::now() < valid_until);
+}
+
+#[test]
 fn a_multicast_between_two_readers_goes_to_the_second() {
     let place = Place::new();
     let served = Served::start(&place, &[]);

@@ -275,11 +275,12 @@ fn a_subscriber_or_a_filter_that_is_away_delays_no_sender_and_loses_nothing() {
     ] {
         drop(read(&served, target, None));
         served.await_readers(0);
-        let acked = |region: &str, body: &str| {
+        let is_skipped = |region: &str, body: &str| {
             let sent = send(&served, &format!("{role}/messages?ack=true"), region, body);
-            assert!(sent.contains("\"acknowledged\":1"), "{target}: {sent}");
+            assert!(sent.contains("\"lost\":[]"), "{target}: {sent}");
+            !sent.contains("\"skipped\":[]")
         };
-        acked("eu", "mine");
+        assert!(is_skipped("eu", "mine"), "no program has it yet");
         // curl sends this once for each number: more than a window.
         let path = format!("v1/roles/{role}/messages?timeout=[20-{}]", 20 + flood);
         let body = if flood > 0 {
@@ -288,7 +289,7 @@ fn a_subscriber_or_a_filter_that_is_away_delays_no_sender_and_loses_nothing() {
             "other".to_owned()
         };
         output(served.begin(&path, &["-f", "-d", &body]));
-        acked("us", "not mine");
+        assert_eq!(is_skipped("us", "not mine"), !target.contains("where"));
         assert_eq!(
             read(&served, target, None).next("message").1["payload"],
             "mine"
@@ -307,8 +308,11 @@ fn each_reader_can_fetch_a_large_payload_and_its_sender_waits_for_none() {
     assert!(sent.contains("\"acknowledged\":1"), "{sent}");
     for reader in &readers[..2] {
         let (_, large) = reader.next("large");
-        let fetched = served.get(&large["payload_at"].as_str().unwrap()[1..], &[]);
+        let fetch = || served.get(&large["payload_at"].as_str().unwrap()[1..], &[]);
+        let fetched = fetch();
         assert_eq!((fetched.status, fetched.body.len()), (200, 9 << 20));
+        // It would take another reader's.
+        fetch().is_problem(404, "gone", false);
     }
 }
 
@@ -334,12 +338,12 @@ fn each_reader_has_its_own_filter_and_loses_nothing_while_it_restarts() {
 
     drop(europe);
     served.await_readers(1);
-    acked("eu-west", "resumed");
+    send(&served, "orders/messages?ack=true", "eu-west", "resumed");
     let europe = read(&served, EUROPE, Some(&id));
     assert_eq!(next(&europe).1["payload"], "resumed");
     drop(europe);
     served.await_readers(1);
-    acked("eu-west", "restarted");
+    send(&served, "orders/messages?ack=true", "eu-west", "restarted");
 
     // Work is not filtered.
     send(&served, "orders/messages?to=one", "asia", "single");

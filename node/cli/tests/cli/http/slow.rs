@@ -97,15 +97,11 @@ fn a_slow_observer_misses_messages_and_fails_no_sender() {
     place.write("payload", &"\u{1}".repeat(60_000));
     let payload = format!("@{}", place.path("payload").display());
     let mut slow = lazy_reader(&served, "news/messages?observe=true");
-    let path = "v1/roles/news/messages?ack=true&timeout=[31-130]";
+    let path = "v1/roles/news/messages?ack=true&if_nobody=drop&timeout=[31-130]";
     let sending = served.begin(path, &["--data-binary", &payload]);
     let receipts = Vec::from_iter(output(sending).lines().map(parse));
     assert_eq!(receipts.len(), 100);
-    assert!(
-        receipts
-            .iter()
-            .all(|receipt| receipt["skipped"] == json!([]))
-    );
+    assert!(receipts.iter().all(|receipt| receipt["holders"] == 0));
     assert!(slow.any(|event| event["event"] == "skipped"));
 }
 

@@ -78,12 +78,34 @@ fn a_node_that_stops_finishes_the_jobs_of_its_tickets() {
     let first = take(&served);
     served.node.signal(Signal::SIGTERM);
     eventually("it drains", || served.get("readyz", &[]).status == 503);
-    let third = served.get("v1/queues/resize/jobs?wait=0", &["-d", "three"]);
-    third.is_problem(503, "closed", false);
     // The first job takes a second.
     served.post("v1/queues/other/take?wait=1", "");
     served.post(&format!("{first}/done"), "");
+    let third = served.get("v1/queues/resize/jobs?wait=0", &["-d", "three"]);
+    third.is_problem(503, "closed", false);
     served.post(&format!("{}/done", take(&served)), "");
+    assert_eq!(served.node.wait(), Some(0));
+}
+
+#[test]
+fn a_node_that_stops_runs_the_next_step_of_a_running_job() {
+    let place = Place::new();
+    let other = Served::start(&place, &[]);
+    let mut served = Served::start(&place, &["--seed", &other.addr()]);
+    ticket(&other, "resize/jobs?wait=0", "a photo");
+    let running = take(&served);
+    served.node.signal(Signal::SIGTERM);
+    let take_label = |wait| served.get(&format!("v1/queues/label/take?wait={wait}"), &["-d", ""]);
+    eventually("its workers get no jobs", || take_label(0).status == 503);
+    let step = served.begin("v1/queues/label/jobs", &["-d", "print"]);
+    eventually("they get that of the next step", || {
+        let taken = take_label(5);
+        let job = serde_json::from_str::<Value>(&taken.body).unwrap_or_default()["job"].as_u64();
+        job.inspect(|job| drop(served.post(&format!("v1/jobs/{job}/done"), "printed")))
+            .is_some()
+    });
+    assert_eq!(output(step), "printed");
+    served.post(&format!("{running}/done"), "");
     assert_eq!(served.node.wait(), Some(0));
 }
 

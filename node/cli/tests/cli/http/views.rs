@@ -28,7 +28,11 @@ fn an_observer_sees_one_roles_multicasts_and_takes_no_request() {
     assert_eq!(observer.next("holding").1["role"], "chat");
     let asked = served.get("v1/roles/chat/requests", &["-d", "who?"]);
     asked.is_problem(503, "no-holder", false);
-    served.post("v1/roles/chatter/messages?ack=true", "other");
-    served.post("v1/roles/chat/messages", "own");
+    for role in ["chatter", "chat"] {
+        let sent = served.get(&format!("v1/roles/{role}/messages"), &["-d", "unheard"]);
+        sent.is_problem(503, "no-holder", false);
+    }
+    served.post("v1/roles/chatter/messages?if_nobody=drop", "other");
+    served.post("v1/roles/chat/messages?if_nobody=drop", "own");
     assert_eq!(observer.next("message").1["payload"], "own");
 }

@@ -1,5 +1,9 @@
 //! Web pages of other sites, and the tokens of their visitors.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use rolecast_test_support::eventually;
 use serde_json::Value;
 
 use super::{Got, Reader, Served};
@@ -101,6 +105,54 @@ fn a_token_stays_within_the_rights_of_its_issuer_and_ends_its_stream_when_it_exp
     let late = call(&served, &token, "v1/roles/user:17/messages", &[]);
     late.is_problem(401, "unauthorized", false);
     assert!(late.body.contains("expired"), "{late:?}");
+}
+
+/// Opens a stream that is never read beyond its status.
+fn open_stream(served: &Served, token: &str) -> (TcpStream, bool) {
+    let mut stream = TcpStream::connect(served.address()).unwrap();
+    let fields = format!("Host: localhost\r\nAuthorization: Bearer {token}");
+    write!(
+        stream,
+        "GET /v1/roles/user:17/messages HTTP/1.1\r\n{fields}\r\n\r\n"
+    )
+    .unwrap();
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).unwrap();
+    (stream, status.ends_with(b"200"))
+}
+
+#[test]
+fn one_token_has_a_limit_of_streams_that_leaves_other_tokens_alone() {
+    let place = Place::new();
+    let served = start(&place, &[]);
+    let [careless, other] = ["10m", "11m"].map(|time| token_of(&issue(&served, "user:17", time)));
+    let streams = Vec::from_iter((0..257).map(|_| open_stream(&served, &careless)));
+    assert_eq!(streams.iter().filter(|(_, is_open)| *is_open).count(), 256);
+    assert!(open_stream(&served, &other).1);
+    drop(streams);
+    eventually("it has room again", || open_stream(&served, &careless).1);
+}
+
+#[test]
+fn a_frozen_page_loses_its_connection_when_its_token_has_expired() {
+    let place = Place::new();
+    let served = start(&place, &[]);
+    // JSON writes each of these bytes as six, which no socket buffers.
+    place.write("payload", &"\u{1}".repeat(2 << 20));
+    let payload = format!("@{}", place.path("payload").display());
+    let (_frozen, is_open) = open_stream(&served, &token_of(&issue(&served, "user:17", "3s")));
+    let sent = call(
+        &served,
+        WEB,
+        "v1/roles/user:17/messages",
+        &["--data-binary", &payload],
+    );
+    assert!(is_open && sent.status == 200, "{sent:?}");
+    eventually("it is closed", || {
+        let metrics = call(&served, WEB, "metrics", &[]).body;
+        let mut lines = metrics.lines();
+        lines.any(|line| line.starts_with("rolecast_http_readers{") && line.ends_with(" 0"))
+    });
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Workers that take the messages of a consumer, which to the library is a queue.
 //!
 //! A `take` must be admitted before it polls that queue: it waits while a live worker has another filter.
-//! The leading keeper knows the workers on other nodes. All clients of this node share one worker, so this file tracks their filters.
+//! The leading keeper knows the workers on other nodes. It does not tell those of one node apart by their filters, so this file does.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -25,7 +25,7 @@ const PAGE_BYTES: usize = 4 << 20;
 
 impl Api {
     /// Counts a request as a caller. It refuses a body, whose sender expects it to narrow what is done.
-    fn admit_kept(&self, call: &Call<'_>) -> Result<SemaphorePermit<'_>, Problem> {
+    fn admit_kept(&self, call: &Call<'_>) -> Result<[SemaphorePermit<'_>; 2], Problem> {
         let fields = &call.parts.headers;
         let has_body = fields.contains_key(TRANSFER_ENCODING)
             || fields
@@ -40,7 +40,7 @@ impl Api {
     }
 
     /// The same, with the role in its path.
-    fn kept_of(&self, call: &Call<'_>) -> Result<(Kept, SemaphorePermit<'_>), Problem> {
+    fn kept_of(&self, call: &Call<'_>) -> Result<(Kept, [SemaphorePermit<'_>; 2]), Problem> {
         let caller = self.admit_kept(call)?;
         Ok((self.node.kept(call.role()?.as_str()), caller))
     }

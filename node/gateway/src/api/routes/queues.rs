@@ -260,7 +260,10 @@ fn end_many() -> Route {
 }
 
 /// A worker's settings.
-const TAKING: [Parameter; 13] = [
+const TAKING: [Parameter; 16] = [
+    query("program", Kind::NAME, "The name of the worker's program. The takes of different programs count as different workers").example("billing"),
+    query("worker", Kind::NAME, "An id that the worker has chosen for all its takes, such as a random one for each process. A job that has failed is retried at another worker").example("7f3a"),
+    query("take_id", Kind::NAME, "With `worker`: an id that is new for each take, except that one which has failed is repeated with the same id. The jobs in the lost response then cost no attempt").example("17"),
     query("parts", Kind::Flag, "The worker reads the parts of a keyed job from `/v1/jobs/{job}/parts/{part}`. Without this, it fails such a job"),
     query("wait", Kind::Duration, "Wait this long for a job; more than 60 s count as 60 s").example("0"),
     query("as", Kind::NonEmpty, "Take the kept messages of the role with this name, as this consumer, which is created if need be. Its settings stay as they were unless they are given").example("billing"),

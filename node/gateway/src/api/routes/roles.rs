@@ -125,12 +125,13 @@ fn send() -> Route {
 fn listen() -> Route {
     Route::get("/v1/roles/{role}/messages", |api, call| Box::pin(api.listen(call)))
         .named("listen", "Hold a role or subscribe to a pattern, and read what comes")
-        .details("An ordinary role is held while a reader is connected, and for 30 s after that; the next reader gets what has arrived meanwhile. Behind a pattern or a filter, those messages are acknowledged at once. A pattern gets the multicasts and ordered messages of every matching role, and does not go with `unique`. With `unique`, each reader makes a claim of its own, which ends 3 s after its connection unless it has `renew`. When a claim ends, its stream has `lost` if it owned the role, then `closed`. A keep-alive comment comes every 4 s. `HEAD` gives the headers and holds nothing.")
+        .details("An ordinary role is held while a reader is connected, and for 30 s after that; the next reader of the same `program` gets what has arrived meanwhile. Behind a pattern or a filter, receipts report those messages as skipped, unless the reader has `slow=wait`. A pattern gets the multicasts and ordered messages of every matching role, and does not go with `unique`. With `unique`, each reader makes a claim of its own, which ends 3 s after its connection unless it has `renew`. When a claim ends, its stream has `lost` if it owned the role, then `closed`. A keep-alive comment comes every 4 s. `HEAD` gives the headers and holds nothing.")
         .access(Need::Right(Right::Hold), Scope::Instance)
         .for_visitors()
         .takes([
             ROLE,
-            query("observe", Kind::Flag, "Get the role's multicasts and ordered messages without holding it, as a subscriber of the pattern `ROLE*` would. A visitor always observes. Not with `unique` or `slow=wait`"),
+            query("observe", Kind::Flag, "Get the role's multicasts and ordered messages without holding it, and without changing a receipt or an error. Not with `unique`, `slow=wait` or `program`"),
+            query("program", Kind::NAME, "The name of the reader's program. Only a reader with the same name succeeds it, and readers without one count as one program").example("billing"),
             query("where", Kind::Conditions, "Leaves out the multicasts and ordered messages without this header: `NAME=VALUE`, or `NAME=PREFIX*`. A message has to meet all conditions. Each reader has its own filter").example("region=eu*"),
             query("unique", Kind::Flag, "Claim the role as its only owner"),
             query("lease", Kind::Seconds(1, 60), "With `unique`: the length of the lease in seconds, by default 2. More than 2 needs a state directory on every elector"),
@@ -189,7 +190,10 @@ fn release_claim() -> Route {
         "Release a unique role, or withdraw the claim to it",
     )
     .access(Need::Nothing, Scope::Instance)
-    .takes([CLAIM])
+    .takes([
+        CLAIM,
+        query("after", Kind::Pattern("^[0-9]{1,19}-[0-9]{1,19}-[0-9]{1,19}$"), "The `id` of the last event that the owner has begun. The later requests and messages to one holder go to the next owner").example("17-1-5"),
+    ])
     .answers(Success::new(204, "The claim has ended"))
     .fails(&[404])
 }
@@ -210,7 +214,7 @@ fn fetch_payload() -> Route {
     })
     .named(
         "fetchPayload",
-        "A payload that was too long for its event, which each reader can fetch once, within 30 s",
+        "A payload that was too long for its event, which its reader can fetch once, within 30 s",
     )
     .access(Need::Nothing, Scope::Instance)
     .for_visitors()

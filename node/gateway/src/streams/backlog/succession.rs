@@ -1,0 +1,265 @@
+//! Readers of one program that come, go, resume and succeed each other.
+//!
+//! A reader that is away keeps its log for a while, so that it can resume. A successor gets a copy of what it has left unhandled.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{Absence, Backlog, Cursor, Reader};
+use crate::streams::event_log::{
+    Entry, Event, EventId, EventLog, EventWriter, Selection, Stored, skipped_event,
+};
+
+impl Backlog {
+    /// Adds a reader. Returns its cursor, and the absent readers whose place it takes.
+    pub(crate) fn join(
+        &mut self,
+        number: u64,
+        tag: u64,
+        selection: &Selection,
+        confirms: bool,
+    ) -> (Cursor, Vec<u64>) {
+        let (log, next) = if self.readership.are_holders {
+            (number, self.begin_own_log(number, selection, confirms))
+        } else {
+            self.find_shared_log(number, selection)
+        };
+        self.log_mut(log).readers.insert(number);
+        let reader = Reader {
+            tag,
+            log,
+            connection: 0,
+            next,
+            unconfirmed: confirms.then_some(next),
+        };
+        self.readers.insert(number, reader);
+        let cursor = Cursor {
+            reader: number,
+            connection: 0,
+        };
+        (cursor, self.take_over(number))
+    }
+
+    /// Connects a reader again, after the event with this id. Its former connection ends.
+    pub(crate) fn resume(&mut self, id: EventId, confirms: bool) -> Cursor {
+        let cursor = self.rewind(id);
+        let reader = self.readers.get_mut(&id.reader).expect("it is known");
+        reader.unconfirmed = confirms.then(|| reader.position());
+        self.absences.remove(&id.reader);
+        self.review(id.reader);
+        cursor
+    }
+
+    /// Records that a reader has got nothing after this event, and ends its connection.
+    pub(crate) fn rewind(&mut self, id: EventId) -> Cursor {
+        let reader = self.readers.get_mut(&id.reader).expect("it is known");
+        reader.connection += 1;
+        reader.next = id.number + 1;
+        let log = self.logs.get_mut(&reader.log).expect("it has a reader");
+        log.wake_reader(id.reader);
+        Cursor {
+            reader: id.reader,
+            connection: reader.connection,
+        }
+    }
+
+    /// Gives a holder another filter for the events to come.
+    pub(crate) fn select(&mut self, reader: u64, selection: &Selection) {
+        self.log_mut(reader).selection.clone_from(selection);
+    }
+
+    /// The first events of a connection: the greeting, preceded by a `skipped` without a count if its reader `is_lost`.
+    pub(crate) fn greet(&self, cursor: Cursor, greeting: &[u8], is_lost: bool) -> Bytes {
+        let Reader { tag, next, .. } = self.readers[&cursor.reader];
+        let mut writer = EventWriter::new(tag, cursor.reader, 0);
+        if is_lost {
+            writer.write(next - 1, &skipped_event(None));
+        }
+        // The greeting has an id, so a reader that disconnects before the first event loses nothing.
+        writer.write(next - 1, greeting);
+        writer.chunk.freeze()
+    }
+
+    /// Marks a reader as disconnected, unless it is already.
+    pub(crate) fn leave(&mut self, now: Instant, number: u64) {
+        if !self.is_connected(number) {
+            return;
+        }
+        let is_relieved_by = |other: &u64| {
+            *other != number && self.is_connected(*other) && self.can_stand_in(*other, number)
+        };
+        let is_owed = self.readership.are_holders && !self.readers.keys().any(is_relieved_by);
+        let reader = &self.readers[&number];
+        // Without names, the reader that goes on may belong to another program, so this one still needs a successor.
+        let is_vacant = reader.unconfirmed.is_some() && (is_owed || !self.readership.is_named);
+        self.log_mut(reader.log).wake_reader(number);
+        let absence = Absence {
+            since: now,
+            is_owed,
+            is_vacant,
+            window_bytes: 0,
+        };
+        self.absences.insert(number, absence);
+        self.review(number);
+    }
+
+    /// Forgets a reader that has left. What it is owed counts as skipped, and the senders are told unless `is_last`: then the end of the subscription tells them.
+    pub(crate) fn remove(&mut self, number: u64, is_last: bool) {
+        if self.absences.remove(&number).is_some_and(|own| own.is_owed) {
+            self.skipped += if is_last {
+                self.unhandled(number)
+                    .filter(|own| own.event.is_to_all())
+                    .count() as u64
+            } else {
+                self.report_unhandled(number)
+            };
+        }
+        let key = self.readers.remove(&number).expect("it is known").log;
+        self.review(number);
+        let log = self.log_mut(key);
+        log.readers.remove(&number);
+        if log.readers.is_empty() {
+            let log = self.logs.remove(&key).expect("it is known");
+            self.shared_logs.remove(&log.selection);
+        }
+    }
+
+    pub(crate) fn reader_count(&self) -> usize {
+        self.readers.len()
+    }
+
+    /// The readers that are not connected, with the times at which they left.
+    pub(crate) fn absent(&self) -> impl Iterator<Item = (u64, Instant)> {
+        (self.absences.iter()).map(|(reader, absence)| (*reader, absence.since))
+    }
+
+    /// The logs without a connected reader: when the last one left, and who they are.
+    pub(crate) fn unread_logs(&self) -> impl Iterator<Item = (Instant, Vec<u64>)> {
+        self.logs.values().filter_map(|log| {
+            let mut times = log.readers.iter().map(|reader| self.absences.get(reader));
+            let since = times.try_fold(None, |last, own| Some(last.max(Some(own?.since))))??;
+            Some((since, Vec::from_iter(log.readers.iter().copied())))
+        })
+    }
+
+    /// Whether a reader with this selection needs no log of its own.
+    pub(crate) fn shares_log_for(&self, selection: &Selection) -> bool {
+        self.shared_logs.contains_key(selection)
+    }
+
+    /// The events that a reader has not been given, or has to confirm.
+    pub(super) fn unhandled(&self, reader: u64) -> impl Iterator<Item = &Stored> {
+        let entries = self.log_of(reader).since(self.readers[&reader].position());
+        entries.filter_map(|(_, entry)| entry.stored.as_deref())
+    }
+
+    /// The log for a visitor or an observer, and its first event there. If no other reader is connected, it takes over their unread events.
+    fn find_shared_log(&mut self, number: u64, selection: &Selection) -> (u64, u64) {
+        let key = *self.shared_logs.entry(selection.clone()).or_insert(number);
+        let log = self.logs.entry(key);
+        log.or_insert_with(|| EventLog::new(selection.clone()));
+        let log = &self.logs[&key];
+        let sent = log.readers.iter().map(|reader| self.readers[reader].next);
+        let is_read = log.readers.iter().any(|reader| self.is_connected(*reader));
+        (key, sent.max().filter(|_| !is_read).unwrap_or(log.end()))
+    }
+
+    /// Begins a holder's log with what its predecessors have not handled. Returns the number of its first event.
+    fn begin_own_log(&mut self, number: u64, selection: &Selection, confirms: bool) -> u64 {
+        let mut inherited: BTreeMap<u64, Entry> = BTreeMap::new();
+        let mut missed = 0;
+        for predecessor in self.predecessors(selection, confirms) {
+            let reader = &self.readers[&predecessor];
+            let log = self.log_of(predecessor);
+            missed = missed.max(log.first().saturating_sub(reader.position()) + log.skipped);
+            for (number, entry) in log.since(reader.position()) {
+                if let Some(stored) = entry
+                    .stored
+                    .as_ref()
+                    .filter(|own| own.event.is_for(selection))
+                {
+                    let copy = inherited
+                        .entry(stored.serial)
+                        .or_insert_with(|| entry.clone());
+                    copy.is_repeat |= number < reader.next;
+                }
+            }
+        }
+        let mut log = EventLog::new(selection.clone());
+        if missed > 0 {
+            self.skipped += missed;
+            let serial = inherited.keys().next().unwrap_or(&self.last_serial);
+            let notice = Event::notice(skipped_event(Some(missed)));
+            log.push(Entry::new(notice, serial.saturating_sub(1), &self.memory));
+        }
+        inherited.into_values().for_each(|entry| log.push(entry));
+        let first = log.first();
+        self.logs.insert(number, log);
+        first
+    }
+
+    /// The readers whose unhandled events a new one begins with.
+    fn predecessors(&self, selection: &Selection, confirms: bool) -> Vec<u64> {
+        let all = || self.readers.keys().copied();
+        let alike = || all().filter(|reader| self.selection_of(*reader) == selection);
+        // Any of these may stop, and leave its events to the new one.
+        let is_pending = |reader: &u64| {
+            let is_vacant = self.absences.get(reader).is_none_or(|own| own.is_vacant);
+            confirms && self.readers[reader].unconfirmed.is_some() && is_vacant
+        };
+        if let Some(furthest_behind) = alike()
+            .filter(is_pending)
+            .min_by_key(|own| self.first_serial(*own))
+        {
+            return vec![furthest_behind];
+        }
+        // A program may restart with another filter.
+        let is_changed = self.connected_readers() == 0 && alike().next().is_none();
+        let owed = self.absences.iter().filter(|(_, absence)| absence.is_owed);
+        let owed = owed.map(|(reader, _)| *reader);
+        Vec::from_iter(owed.filter(|reader| is_changed || self.selection_of(*reader) == selection))
+    }
+
+    /// Lets a new reader take the place of absent ones, and returns these.
+    fn take_over(&mut self, number: u64) -> Vec<u64> {
+        let confirms = self.readers[&number].unconfirmed.is_some();
+        self.review(number);
+        if !self.readership.are_holders {
+            return Vec::new();
+        }
+        let selection = self.selection_of(number).clone();
+        let has_changed_filter = self.connected_readers() == 1
+            && (confirms || self.readership.is_named)
+            && (self.absences.keys()).all(|other| *self.selection_of(*other) != selection);
+        let is_succeeded = |other: &u64| {
+            self.can_stand_in(number, *other)
+                || (has_changed_filter && (confirms || self.readers[other].unconfirmed.is_none()))
+        };
+        let succeeded = Vec::from_iter(self.absences.keys().copied().filter(is_succeeded));
+        // The earlier positions remain for the programs that have yet to return.
+        let vacancies = succeeded.iter().filter(|own| self.absences[own].is_vacant);
+        let filled = vacancies
+            .max_by_key(|own| self.first_serial(**own))
+            .copied();
+        for &other in &succeeded {
+            let is_excluded = |own: &&Stored| !own.event.is_for(&selection);
+            for excluded in self.unhandled(other).filter(is_excluded) {
+                excluded.event.report_skip();
+            }
+            let absence = self.absences.get_mut(&other).expect("it is away");
+            absence.is_owed = false;
+            absence.is_vacant &= filled != Some(other);
+            self.review(other);
+        }
+        succeeded
+    }
+
+    /// Whether a program has a multicast for one reader once another reader has it.
+    fn can_stand_in(&self, reader: u64, other: u64) -> bool {
+        let confirms = |reader| self.readers[&reader].unconfirmed.is_some();
+        self.selection_of(reader) == self.selection_of(other)
+            && (confirms(reader) || !confirms(other))
+    }
+}

@@ -1,0 +1,265 @@
+//! The subscription from which one reader takes its calls, and the calls that it has taken.
+//!
+//! The library decides which calls a subscription may take, and where those go that are put back.
+//! A message to one holder counts as delivered when it is written to the reader or, with `slow=wait`, confirmed.
+//! Programs without a name may be older, and expect a send to return before they read. Theirs are delivered when they are written, or stored for the next reader.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Waker;
+
+use rolecast::{Availability, Inbox, RelayedCall};
+
+use crate::http::ids::next_id;
+use crate::streams::arrivals::{Arrivals, message_text};
+use crate::streams::backlog::{Backlog, Progress};
+use crate::streams::event_log::BYTES_MAX;
+use crate::streams::requests::{Load, Requests};
+
+/// A reader asks for no further call while it has so many bytes of unhandled ones, and asks last while it has so many of any events.
+const AHEAD_BYTES_MAX: usize = 256 << 10;
+
+pub(super) struct ReaderCalls {
+    reader: u64,
+    /// `None` for a reader of broadcasts, and for a claimant that does not own its role.
+    pub(super) subscription: Option<Inbox>,
+    availability: Availability,
+    pub(super) load: Arc<Load>,
+    /// Counts the signs that it is still there: resuming, and saying that it stops.
+    pub(super) signs: Arc<AtomicU64>,
+    /// The calls in its log, in order.
+    taken: VecDeque<Taken>,
+    taken_bytes: usize,
+    /// How many of them it has handled.
+    handled: usize,
+    /// The number of the first event that was not written to it.
+    unsent: u64,
+    /// When it took its last call, on the hub's count.
+    last_turn: u64,
+    /// Whether it had no room for a call when it was last reviewed.
+    is_full: bool,
+}
+
+struct Taken {
+    /// The number of its event.
+    number: u64,
+    /// The length of the calls before it.
+    bytes_before: usize,
+    call: TakenCall,
+}
+
+enum TakenCall {
+    Request(u64),
+    Message(Box<RelayedCall>),
+}
+
+/// The order in which the readers of a role ask for a call.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Turn {
+    hangs: bool,
+    lags: bool,
+    /// Its calls that are not answered or confirmed.
+    calls: usize,
+    last_turn: u64,
+}
+
+impl ReaderCalls {
+    pub(super) fn new(reader: u64, subscription: Option<Inbox>) -> Self {
+        ReaderCalls {
+            reader,
+            subscription,
+            availability: Availability::Ready,
+            load: Arc::default(),
+            signs: Arc::default(),
+            taken: VecDeque::new(),
+            taken_bytes: 0,
+            handled: 0,
+            unsent: 0,
+            last_turn: 0,
+            is_full: false,
+        }
+    }
+
+    /// Gives a claimant the subscription of the role that it owns.
+    pub(super) fn attach(&mut self, subscription: Inbox) {
+        self.subscription = Some(subscription);
+        self.availability = Availability::Ready;
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    pub(super) fn note_sign(&self) {
+        self.signs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Tells the library how the reader is. Returns its place in the order of asking, if it has room for a call.
+    pub(super) fn review(&mut self, backlog: &Backlog, hub: &Waker) -> Option<Turn> {
+        if !backlog.is_connected(self.reader) {
+            self.set_availability(if backlog.is_named() {
+                Availability::Away
+            } else {
+                Availability::Storing
+            });
+            return None;
+        }
+        let (hangs, requests) = self.load.get(hub);
+        self.set_availability(if hangs {
+            Availability::Unready
+        } else {
+            Availability::Ready
+        });
+        let Progress {
+            lag_bytes,
+            confirms,
+            ..
+        } = backlog.progress(self.reader);
+        let first = self.taken.get(self.handled);
+        let ahead = first.map_or(0, |first| self.taken_bytes.wrapping_sub(first.bytes_before));
+        let unconfirmed = if confirms {
+            self.taken.len() - self.handled
+        } else {
+            0
+        };
+        self.is_full = ahead >= AHEAD_BYTES_MAX || lag_bytes >= BYTES_MAX;
+        (!self.is_full).then_some(Turn {
+            hangs,
+            lags: lag_bytes >= AHEAD_BYTES_MAX,
+            calls: requests.max(unconfirmed),
+            last_turn: self.last_turn,
+        })
+    }
+
+    /// Adds a call to the reader's log.
+    pub(super) fn give(
+        &mut self,
+        call: RelayedCall,
+        backlog: &mut Backlog,
+        arrivals: &Arrivals,
+        turn: u64,
+    ) {
+        let request = call.message().is_request().then(next_id);
+        let text = message_text(call.message(), request);
+        let is_repeat = call.is_repeat();
+        let call = match request {
+            Some(request) => {
+                if !arrivals.requests.insert(request, call, &self.load) {
+                    return;
+                }
+                TakenCall::Request(request)
+            }
+            None => {
+                arrivals.set_unread(call.message().role(), true);
+                TakenCall::Message(Box::new(call))
+            }
+        };
+        let bytes_before = self.taken_bytes;
+        self.taken_bytes = bytes_before.wrapping_add(text.len());
+        self.taken.push_back(Taken {
+            number: backlog.push_call(self.reader, text, is_repeat),
+            bytes_before,
+            call,
+        });
+        self.last_turn = turn;
+    }
+
+    /// Confirms the messages that the reader has handled, and forgets the calls that it cannot hand back.
+    pub(super) fn advance(&mut self, backlog: &Backlog) {
+        if self.taken.is_empty() {
+            return;
+        }
+        let progress = backlog.progress(self.reader);
+        let written = std::mem::replace(&mut self.unsent, progress.unsent)..progress.unsent;
+        if progress.confirms && !backlog.is_named() {
+            let first = self
+                .taken
+                .partition_point(|taken| taken.number < written.start);
+            let later = self.taken.range_mut(first..);
+            later
+                .take_while(|taken| taken.number < written.end)
+                .for_each(Taken::confirm);
+        }
+        while let Some(next) = self.taken.get_mut(self.handled)
+            && next.number < progress.unhandled
+            && (next.number >= progress.oldest || progress.confirms)
+        {
+            next.confirm();
+            self.handled += 1;
+        }
+        let mut lost = Vec::new();
+        while let Some(first) = self.taken.front()
+            && (first.number < progress.oldest || (progress.confirms && self.handled > 0))
+        {
+            let first = self.taken.pop_front().expect("it was just found");
+            match (self.handled.checked_sub(1), first.call) {
+                (Some(handled), _) => self.handled = handled,
+                (None, TakenCall::Message(message)) => lost.push(repeat(*message)),
+                (None, TakenCall::Request(_)) => {}
+            }
+        }
+        RelayedCall::put_back(lost);
+    }
+
+    /// Puts back the calls that the reader has not got.
+    pub(super) fn put_back_unsent(&mut self, backlog: &mut Backlog, requests: &Requests) {
+        let unsent = backlog.progress(self.reader).unsent;
+        self.put_back_from(unsent, backlog, requests);
+    }
+
+    /// Puts back the calls from the event with this number on, which the reader has not begun.
+    pub(super) fn put_back_from(
+        &mut self,
+        number: u64,
+        backlog: &mut Backlog,
+        requests: &Requests,
+    ) {
+        let first = self.taken.partition_point(|taken| taken.number < number);
+        let calls = self.withdraw(first, backlog).into_iter();
+        RelayedCall::put_back(Vec::from_iter(calls.filter_map(|call| match call {
+            TakenCall::Request(number) => requests.take(number),
+            TakenCall::Message(message) => Some(*message),
+        })));
+    }
+
+    /// Puts back the messages that the reader has got and not confirmed. A request that it has got may have run, so it is not repeated.
+    pub(super) fn put_back_unconfirmed(&mut self, backlog: &mut Backlog) {
+        let calls = self.withdraw(self.handled, backlog).into_iter();
+        RelayedCall::put_back(Vec::from_iter(calls.filter_map(|call| match call {
+            TakenCall::Request(_) => None,
+            TakenCall::Message(message) => Some(repeat(*message)),
+        })));
+    }
+
+    /// Takes the calls from this index on out of the reader's log.
+    fn withdraw(&mut self, first: usize, backlog: &mut Backlog) -> Vec<TakenCall> {
+        self.handled = self.handled.min(first);
+        let withdraw = |taken: Taken| {
+            backlog.erase(self.reader, taken.number);
+            taken.call
+        };
+        self.taken.drain(first..).map(withdraw).collect()
+    }
+
+    fn set_availability(&mut self, availability: Availability) {
+        if let Some(subscription) = &self.subscription
+            && std::mem::replace(&mut self.availability, availability) != availability
+        {
+            subscription.set_availability(availability);
+        }
+    }
+}
+
+impl Taken {
+    fn confirm(&mut self) {
+        if let TakenCall::Message(message) = &mut self.call {
+            message.confirm();
+        }
+    }
+}
+
+fn repeat(mut message: RelayedCall) -> RelayedCall {
+    message.mark_repeat();
+    message
+}

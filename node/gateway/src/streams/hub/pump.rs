@@ -1,0 +1,290 @@
+//! Moves what the subscriptions of a hub get into the logs of its readers.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use rolecast::{InboxItem, LargeMessage, RelayedCall};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::{Audience, Hub, Program, State, Status};
+use crate::describe::events::NoticeKind;
+use crate::describe::{is_to_all, unix_ms};
+use crate::streams::arrivals::{load, multicast_event, notice_event};
+use crate::streams::event_log::named_event;
+use crate::streams::payloads;
+
+/// How many items a subscription yields in one pass, so that the connections get their turn.
+const ITEMS_PER_PASS: usize = 128;
+/// Calls wait behind the multicasts that came before them, but in a flood for no more than about one window of short ones.
+const PASSES_BEHIND_MAX: u32 = 512;
+/// How long a large payload that is still arriving holds up the later messages. Its sender may be slow, or wait for another holder.
+const OVERTAKEN_AFTER: Duration = Duration::from_secs(2);
+
+/// One program during a pass.
+struct Pump<'a> {
+    hub: &'a Arc<Hub>,
+    number: u64,
+    program: &'a mut Program,
+}
+
+impl Hub {
+    /// Serves the readers until the status is no longer this one. Cancel safe.
+    pub(crate) async fn pump(self: &Arc<Self>, known: Status) -> Status {
+        poll_fn(|cx| {
+            let mut state = self.state();
+            if self.pass(&mut state, cx) {
+                cx.waker().wake_by_ref();
+            }
+            state.pump = Some(cx.waker().clone());
+            let status = state.status();
+            if status == known {
+                Poll::Pending
+            } else {
+                Poll::Ready(status)
+            }
+        })
+        .await
+    }
+
+    /// Returns whether there may be more to do.
+    fn pass(self: &Arc<Self>, state: &mut State, cx: &mut Context<'_>) -> bool {
+        // The lease may have ended before the task that follows it has run.
+        if state.lock.as_ref().is_some_and(|lock| !lock.is_owner()) {
+            return false;
+        }
+        let mut has_more = false;
+        for (&number, program) in &mut state.programs {
+            let hub = self;
+            has_more |= Pump {
+                hub,
+                number,
+                program,
+            }
+            .take_multicasts(cx);
+        }
+        if has_more && state.passes_behind < PASSES_BEHIND_MAX {
+            state.passes_behind += 1;
+        } else {
+            state.passes_behind = 0;
+            has_more |= self.take_calls(state, cx);
+        }
+        let programs = state.programs.values_mut();
+        for reader in Vec::from_iter(programs.flat_map(|own| own.backlog.take_overrun())) {
+            let program = state.program_of(reader).expect("it is away");
+            if matches!(self.audience, Audience::Claimant(_)) {
+                program.backlog.stop_waiting_for(reader);
+            } else {
+                self.remove(state, reader);
+            }
+        }
+        for program in state.programs.values_mut() {
+            program.backlog.settle();
+        }
+        has_more
+    }
+
+    /// Lets the readers that have room ask for calls, the least busy one first. Returns whether there may be more.
+    fn take_calls(self: &Arc<Self>, state: &mut State, cx: &mut Context<'_>) -> bool {
+        let mut has_more = false;
+        let mut turns = BTreeMap::new();
+        for (&number, program) in &mut state.programs {
+            let hub = self;
+            Pump {
+                hub,
+                number,
+                program,
+            }
+            .take_requests_to_all(cx);
+            for (&reader, calls) in &mut program.calls {
+                let turn = calls.review(&program.backlog, cx.waker());
+                turns.extend(turn.map(|turn| ((turn, reader), number)));
+            }
+        }
+        let mut taken = 0;
+        let mut first_waiting = None;
+        while let Some((place @ (_, reader), number)) = turns.pop_first() {
+            let program = state.programs.get_mut(&number).expect("it has a reader");
+            let calls = program.calls.get_mut(&reader).expect("it takes calls");
+            let Some(subscription) = &mut calls.subscription else {
+                continue;
+            };
+            let Poll::Ready(call) = subscription.poll_call(cx) else {
+                first_waiting.get_or_insert((reader, number));
+                continue;
+            };
+            // The call has arrived just after a reader with a better place has asked.
+            let better = first_waiting.take_if(|_| !call.is_sticky());
+            turns.extend(better.map(|_| (place, number)));
+            let (reader, number) = better.unwrap_or((reader, number));
+            let turn = state.next_number();
+            let program = state.programs.get_mut(&number).expect("it has a reader");
+            // A multicast may have arrived just before the call.
+            let hub = self;
+            has_more |= Pump {
+                hub,
+                number,
+                program,
+            }
+            .take_multicasts(cx);
+            let calls = program.calls.get_mut(&reader).expect("it takes calls");
+            calls.give(call, &mut program.backlog, &self.arrivals, turn);
+            let turn = calls.review(&program.backlog, cx.waker());
+            turns.extend(turn.map(|turn| ((turn, reader), number)));
+            taken += 1;
+            if taken == ITEMS_PER_PASS {
+                return true;
+            }
+        }
+        has_more
+    }
+
+    /// Changes a program, unless it has ended.
+    fn change(&self, number: u64, change: impl FnOnce(&mut Program)) {
+        let mut state = self.state();
+        if let Some(program) = state.programs.get_mut(&number) {
+            change(program);
+        }
+        state.wake();
+    }
+}
+
+impl Pump<'_> {
+    /// Returns whether there may be more.
+    fn take_multicasts(&mut self, cx: &mut Context<'_>) -> bool {
+        for _ in 0..ITEMS_PER_PASS {
+            let program = &mut *self.program;
+            let is_held_up =
+                program.obstacles > 0 || program.backlog.is_empty() || program.backlog.is_behind();
+            let Some(inbox) = program.multicasts.as_mut().filter(|_| !is_held_up) else {
+                return false;
+            };
+            let Poll::Ready(Some(item)) = inbox.poll_relayed(cx) else {
+                return false;
+            };
+            let ack = inbox.take_ack();
+            self.on_item(item, cx);
+            if let Some(ack) = ack {
+                self.program.backlog.acknowledge(ack);
+            }
+        }
+        true
+    }
+
+    fn on_item(&mut self, item: InboxItem, cx: &mut Context<'_>) {
+        let Hub { role, arrivals, .. } = &**self.hub;
+        let backlog = &mut self.program.backlog;
+        match item {
+            InboxItem::Message(message) if message.is_request() || !is_to_all(&message) => {
+                self.on_call(message.into(), cx);
+            }
+            InboxItem::Message(message) => {
+                if backlog.accepts(message.role(), message.headers()) {
+                    arrivals.set_unread(role, true);
+                    backlog.push(multicast_event(&message));
+                }
+            }
+            InboxItem::Large(large) => self.on_large(large),
+            // A claim tells its reader itself.
+            InboxItem::Closed(_) if matches!(self.hub.audience, Audience::Claimant(_)) => {}
+            InboxItem::Closed(reason) => {
+                let reason = reason.to_string();
+                backlog.announce(named_event(
+                    &NoticeKind::Closed { reason }.at(role, unix_ms()),
+                ));
+                backlog.close();
+            }
+            notice => {
+                let inbox = self.program.multicasts.as_ref().expect("it has yielded");
+                if let Some(event) = notice_event(inbox.item_role(), notice) {
+                    backlog.push(event);
+                }
+            }
+        }
+    }
+
+    /// Handles a call among the multicasts. It is a request to all, of which each reader has its own copy, or a broadcast.
+    fn on_call(&mut self, call: RelayedCall, cx: &mut Context<'_>) {
+        let Program { calls, backlog, .. } = &mut *self.program;
+        let without_subscription = calls.values_mut().filter(|own| own.subscription.is_none());
+        let turns =
+            without_subscription.filter_map(|own| Some((own.review(backlog, cx.waker())?, own)));
+        match turns.min_by_key(|(turn, _)| *turn) {
+            Some((_, reader)) => reader.give(call, backlog, &self.hub.arrivals, 0),
+            None => call.hand_back(),
+        }
+        self.take_requests_to_all(cx);
+    }
+
+    /// Gives each connected reader its requests to all. One without room fails them, so that the result shows that.
+    fn take_requests_to_all(&mut self, cx: &mut Context<'_>) {
+        let Program { calls, backlog, .. } = &mut *self.program;
+        for (&reader, own) in calls {
+            while let Some(inbox) = &mut own.subscription
+                && let Poll::Ready(Some(item)) = inbox.poll_relayed(cx)
+            {
+                drop(inbox.take_ack());
+                let Some(request) = item.into_message() else {
+                    continue;
+                };
+                if !backlog.is_connected(reader) {
+                    RelayedCall::from(request).hand_back();
+                } else if own.review(backlog, cx.waker()).is_some() {
+                    own.give(request.into(), backlog, &self.hub.arrivals, 0);
+                }
+            }
+        }
+    }
+
+    /// Reads a large payload in the background, and adds its event when it is complete. One that is too long for an event is kept for the readers to fetch.
+    fn on_large(&mut self, large: LargeMessage) {
+        let Hub { role, arrivals, .. } = &**self.hub;
+        let backlog = &mut self.program.backlog;
+        let readers = backlog.readers_accepting(large.role(), large.headers());
+        if readers == 0 {
+            return;
+        }
+        arrivals.set_unread(role, true);
+        let Some(permit) = arrivals.reserve_for(&large) else {
+            let is_holder = !role.is_pattern() && self.hub.audience != Audience::Observers;
+            let audience = payloads::Audience { readers, is_holder };
+            // A reader that confirms may have many events before this one.
+            let (reaching, reached) = oneshot::channel();
+            backlog.push(arrivals.spool(large, audience, async { drop(reached.await) }));
+            return backlog.await_fetch(reaching);
+        };
+        backlog.begin_loading();
+        self.program.obstacles += 1;
+        let hub = Arc::clone(self.hub);
+        let number = self.number;
+        tokio::spawn(async move {
+            let mut loading = pin!(load(large));
+            let in_time = timeout(OVERTAKEN_AFTER, &mut loading).await.ok();
+            let is_obstacle = in_time.is_some();
+            let (event, mut ack) = match in_time {
+                Some(loaded) => loaded,
+                None => {
+                    hub.change(number, |program| program.obstacles -= 1);
+                    loading.await
+                }
+            };
+            hub.change(number, |program| {
+                program.obstacles -= usize::from(is_obstacle);
+                program.backlog.end_loading();
+                if program.multicasts.is_some() {
+                    program.backlog.push(event);
+                    ack.take()
+                        .into_iter()
+                        .for_each(|ack| program.backlog.acknowledge(ack));
+                }
+            });
+            // Its subscription has ended.
+            ack.into_iter().for_each(|ack| ack.forget());
+            drop(permit);
+        });
+    }
+}

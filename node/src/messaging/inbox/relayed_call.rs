@@ -1,0 +1,300 @@
+//! A request or a message to one holder that a relay has taken for another program, and can put back until that has begun it.
+//!
+//! None of this is part of the library's stable interface.
+
+use std::fmt;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use rolecast_membership::RoleName;
+use rolecast_protocol::{Delivery, InboxId, Refusal, Seq, Ticket};
+use tokio::time::Instant;
+
+use super::arrival::Arrival;
+use super::message::{Addressing, Message, Source};
+use super::{Inbox, InboxItem, alone};
+use crate::error::{NotSent, SendError};
+use crate::messaging::channel::Channel;
+use crate::node::driver::command::Command;
+use crate::node::shared::{Shared, ShutdownGuard};
+use crate::runtime::clock::deadline_in;
+
+/// A call on its way to a program. If it is dropped, its sender hears that it may have arrived.
+#[doc(hidden)]
+pub struct RelayedCall {
+    message: Message,
+    /// Where it has waited, unless it was for this inbox alone.
+    pub(crate) queue: Option<InboxId>,
+    pub(crate) sticky_key: Option<NonZeroU32>,
+    /// Set while the sender of a one-way message waits.
+    unconfirmed: Option<Unconfirmed>,
+    is_repeat: bool,
+}
+
+struct Unconfirmed {
+    shared: Arc<Shared>,
+    ticket: Option<Ticket>,
+    _guard: Option<ShutdownGuard>,
+}
+
+/// Whether a subscription takes calls.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Availability {
+    /// It does.
+    Ready,
+    /// It does, but senders should prefer other nodes, unless a sibling is ready.
+    Unready,
+    /// It does not. Without a sibling that does, calls go to a ready node if there is one, and otherwise wait.
+    Away,
+    /// The same, but a one-way message that has to wait counts as delivered, as in an inbox.
+    Storing,
+}
+
+impl Availability {
+    pub(crate) fn takes_calls(self) -> bool {
+        matches!(self, Availability::Ready | Availability::Unready)
+    }
+}
+
+impl Inbox {
+    /// The next call for this subscription. Requests whose senders have stopped waiting are left out.
+    #[doc(hidden)]
+    pub fn poll_call(&mut self, cx: &Context<'_>) -> Poll<RelayedCall> {
+        while let Some(arrival) = self.take_call(cx) {
+            let Some(mut call) = self.relay(arrival) else {
+                continue;
+            };
+            match &mut call.message.responder {
+                // If this node's clock runs fast, the sender may still be waiting.
+                Some(responder) if responder.is_cancelled() => responder.refuse(Refusal::Busy),
+                _ => return Poll::Ready(call),
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Says whether this subscription takes calls. It starts out ready.
+    #[doc(hidden)]
+    pub fn set_availability(&self, availability: Availability) {
+        // A closed node gets no calls.
+        let _ = self.shared.submit(Command::SetAvailability {
+            inbox: self.id,
+            availability,
+        });
+    }
+
+    fn relay(&mut self, arrival: Arrival) -> Option<RelayedCall> {
+        let queue = self.calls.as_ref().map(|calls| calls.inbox);
+        match arrival {
+            Arrival::Returned(call) => Some(*call),
+            Arrival::Delivery(
+                call @ Delivery::Call {
+                    wants_reply: false, ..
+                },
+            ) => Some(RelayedCall::one_way(&self.shared, &self.role, queue?, call)),
+            Arrival::Delivery(Delivery::Call { sticky_key, .. }) => {
+                let message = self.open(arrival).and_then(InboxItem::into_message)?;
+                Some(RelayedCall {
+                    queue,
+                    sticky_key,
+                    ..RelayedCall::from(message)
+                })
+            }
+            _ => unreachable!("only calls wait for subscriptions"),
+        }
+    }
+}
+
+impl From<Message> for RelayedCall {
+    /// For a call that came as an item of an inbox, such as a request to all. No other subscription can take it.
+    fn from(message: Message) -> Self {
+        RelayedCall {
+            message,
+            queue: None,
+            sticky_key: None,
+            unconfirmed: None,
+            is_repeat: false,
+        }
+    }
+}
+
+impl RelayedCall {
+    /// An unconfirmed one-way message from this queue.
+    pub(crate) fn one_way(
+        shared: &Arc<Shared>,
+        role: &RoleName,
+        queue: InboxId,
+        call: Delivery,
+    ) -> Self {
+        let Delivery::Call {
+            from,
+            payload,
+            headers,
+            sticky_key,
+            ticket,
+            ..
+        } = call
+        else {
+            unreachable!("only calls wait for subscriptions");
+        };
+        let source = Source::new(shared, from.origin, Addressing::ToOne(from.call), role);
+        let message = Message {
+            payload,
+            source: Arc::new(source.with_headers(Seq(0), alone(headers))),
+            seq: None,
+            responder: None,
+        };
+        let unconfirmed = Unconfirmed {
+            shared: Arc::clone(shared),
+            ticket: Some(ticket),
+            _guard: (!shared.is_stopping()).then(|| shared.delay_shutdown()),
+        };
+        RelayedCall {
+            queue: Some(queue),
+            sticky_key,
+            unconfirmed: Some(unconfirmed),
+            ..RelayedCall::from(message)
+        }
+    }
+
+    /// Whether only this node can pass it on: its sender must not take it for one that no program has received.
+    pub(crate) fn must_stay(&self) -> bool {
+        self.is_repeat && self.unconfirmed.is_some()
+    }
+
+    /// The request or the message.
+    #[must_use]
+    pub fn message(&self) -> &Message {
+        &self.message
+    }
+
+    /// Confirms it, and gives up the means to put it back.
+    #[must_use]
+    pub fn into_message(mut self) -> Message {
+        self.confirm();
+        self.message
+    }
+
+    /// Resolves when a request is cancelled or answered, and a one-way message at once. It does not borrow the call.
+    pub fn ended(&self) -> impl Future<Output = ()> + use<> {
+        let responder = self.message.responder.as_ref();
+        let ended = responder.and_then(|responder| responder.on_cancel());
+        async move {
+            // A closed node answers no requests.
+            if let Some(ended) = ended {
+                let _ = ended.await;
+            }
+        }
+    }
+
+    /// Tells the sender of a one-way message that it is delivered.
+    pub fn confirm(&mut self) {
+        if let Some(mut unconfirmed) = self.unconfirmed.take()
+            && let Some(ticket) = unconfirmed.ticket.take()
+        {
+            unconfirmed.shared.consume(ticket);
+        }
+    }
+
+    /// Whether it has a sticky key, and so is only for the subscription that has taken it.
+    #[must_use]
+    pub fn is_sticky(&self) -> bool {
+        self.sticky_key.is_some()
+    }
+
+    /// Whether a program may have begun it before.
+    #[must_use]
+    pub fn is_repeat(&self) -> bool {
+        self.is_repeat || self.message.header(REPEAT).is_some()
+    }
+
+    /// Records that a program may have begun this one-way message.
+    pub fn mark_repeat(&mut self) {
+        self.is_repeat = true;
+    }
+
+    /// Leaves calls to the other subscriptions of their role, in this order and ahead of later calls.
+    pub fn put_back(calls: Vec<RelayedCall>) {
+        if let Some(first) = calls.first() {
+            let shared = Arc::clone(first.message.source.shared());
+            // A closed node has ended them.
+            let _ = shared.submit(Command::PutBack(calls));
+        }
+    }
+
+    /// Leaves the call to another holder, because this node has no subscription for it.
+    pub fn hand_back(mut self) {
+        if let Some(responder) = &mut self.message.responder {
+            return responder.refuse(Refusal::NotHolder);
+        }
+        match self.unconfirmed {
+            Some(mut unconfirmed) if self.is_repeat => unconfirmed.refuse(Refusal::Dropped),
+            Some(mut unconfirmed) => unconfirmed.refuse(Refusal::NotHolder),
+            None => {
+                let shared = Arc::clone(self.message.source.shared());
+                shared.spawn_without_span(forward(self.message, self.is_repeat));
+            }
+        }
+    }
+}
+
+/// Sends a message to another holder in the place of its sender, which was told that it is delivered.
+async fn forward(message: Message, is_repeat: bool) {
+    let shared = message.source.shared();
+    let role = message.role();
+    let channel = Channel::new(Arc::clone(shared), Ok(role.clone()));
+    let mut headers = message.headers().clone();
+    if is_repeat {
+        // Headers that have no room for the mark still travel.
+        let _ = headers.insert(REPEAT, "true");
+    }
+    let deadline = deadline_in(FORWARDED_WITHIN);
+    let error = loop {
+        let anycast = channel.anycast(message.payload.clone()).headers(&headers);
+        let left = deadline.saturating_duration_since(Instant::now());
+        let Err(error) = anycast.timeout(left).await else {
+            return;
+        };
+        if error.may_have_arrived()
+            || left < FORWARDED_EVERY * 2
+            || shared.is_stopping()
+            || matches!(error, SendError::NotSent(NotSent::Closed(_)))
+        {
+            break error;
+        }
+        shared.pause(FORWARDED_EVERY).await;
+    };
+    // A closed node counts nothing.
+    let _ = shared.submit(Command::CountSkip);
+    tracing::warn!(%role, id = %message.id(), %error, "a message was accepted for a reader that has gone, and no other holder has taken it");
+}
+
+impl Unconfirmed {
+    fn refuse(&mut self, refusal: Refusal) {
+        if let Some(ticket) = self.ticket.take() {
+            // A closed node has ended it.
+            let _ = self.shared.submit(Command::RefuseMessage(ticket, refusal));
+        }
+    }
+}
+
+impl Drop for Unconfirmed {
+    fn drop(&mut self) {
+        self.refuse(Refusal::Dropped);
+    }
+}
+
+impl fmt::Debug for RelayedCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.message.fmt(f)
+    }
+}
+
+/// Long enough for a unique role to get its next owner, or for a program to restart.
+const FORWARDED_WITHIN: Duration = Duration::from_secs(30);
+const FORWARDED_EVERY: Duration = Duration::from_millis(500);
+/// The header of a forwarded message that a program may have begun.
+const REPEAT: &str = "rolecast-redelivered";

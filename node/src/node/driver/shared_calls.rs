@@ -1,0 +1,305 @@
+//! The calls that wait for the subscriptions of a role, and where they go if none of these takes calls.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use rolecast_protocol::{Delivery, InboxId, Refusal};
+
+use super::Driver;
+use super::command::Reply;
+use crate::messaging::inbox::arrival::{Arrival, refuse};
+use crate::messaging::inbox::calls::{KeyedCalls, WaitingCalls};
+use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
+
+/// What a stored message takes besides its content.
+const STORED_OVERHEAD_BYTES: usize = 512;
+
+#[derive(Default)]
+pub(super) struct SharedCalls {
+    /// By the engine's inbox for a role's calls.
+    queues: BTreeMap<InboxId, RoleCalls>,
+    /// Each subscription, with that inbox.
+    subscriptions: BTreeMap<InboxId, (InboxId, Availability)>,
+    /// The queues in which calls may be waiting for one of several subscriptions.
+    keyed: BTreeSet<InboxId>,
+    /// The queues in which calls may be waiting although all subscriptions are away.
+    deserted: BTreeSet<InboxId>,
+    /// Whether another holder may have to take those.
+    pub(super) is_review_due: bool,
+}
+
+struct RoleCalls {
+    waiting: Arc<WaitingCalls>,
+    subscriptions: usize,
+    /// How many of them take calls, and how many of these are ready.
+    present: usize,
+    ready: usize,
+    /// Whether the last of those that took calls has gone. A relay's first subscription takes none.
+    is_deserted: bool,
+    /// How many more bytes of one-way messages count as delivered while it is deserted; see [`Availability::Storing`].
+    storable_bytes: usize,
+}
+
+impl SharedCalls {
+    pub(super) fn has_subscription(&self, inbox: InboxId) -> bool {
+        self.subscriptions.contains_key(&inbox)
+    }
+
+    /// The queue behind an inbox, if nothing else has to be done for this call.
+    #[inline]
+    pub(super) fn usual_queue(&self, inbox: InboxId, call: &Delivery) -> Option<&WaitingCalls> {
+        let calls = self.queues.get(&inbox)?;
+        let has_key = matches!(
+            call,
+            Delivery::Call {
+                sticky_key: Some(_),
+                ..
+            }
+        );
+        (!has_key && !calls.is_deserted).then_some(&calls.waiting)
+    }
+
+    pub(super) fn has_queue(&self, inbox: InboxId) -> bool {
+        self.queues.contains_key(&inbox)
+    }
+
+    /// Adds a subscription, which takes no calls yet.
+    pub(super) fn join(&mut self, subscription: InboxId, queue: InboxId) -> Arc<WaitingCalls> {
+        let own = (queue, Availability::Away);
+        self.subscriptions.insert(subscription, own);
+        let calls = self.queues.entry(queue).or_insert_with(|| RoleCalls {
+            waiting: Arc::new(WaitingCalls::new(queue)),
+            subscriptions: 0,
+            present: 0,
+            ready: 0,
+            is_deserted: false,
+            storable_bytes: 0,
+        });
+        calls.subscriptions += 1;
+        Arc::clone(&calls.waiting)
+    }
+
+    pub(super) fn close(&mut self) {
+        for calls in std::mem::take(&mut self.queues).into_values() {
+            // Their senders cannot be told that they were delivered.
+            calls.waiting.withdraw(|_| true);
+        }
+    }
+
+    fn note_deserted(&mut self, queue: InboxId) {
+        self.deserted.insert(queue);
+        self.is_review_due = true;
+    }
+}
+
+impl Driver {
+    pub(super) fn queue_call(&mut self, queue: InboxId, call: Delivery) {
+        let key = match call {
+            Delivery::Call { sticky_key, .. } => sticky_key,
+            _ => None,
+        };
+        let mut call = Arrival::Delivery(call);
+        if self.inboxes.shared_calls.queues[&queue].is_deserted {
+            self.inboxes.shared_calls.note_deserted(queue);
+            call = self.store(queue, call);
+        }
+        match key {
+            Some(key) => self.queue_keyed_call(queue, key, call),
+            None => self.inboxes.shared_calls.queues[&queue].waiting.push(call),
+        }
+    }
+
+    /// Confirms a one-way message that no holder can take yet, if the subscriptions have asked for that.
+    fn store(&mut self, queue: InboxId, call: Arrival) -> Arrival {
+        let calls = self.inboxes.shared_calls.queues.get_mut(&queue);
+        let role = self.engine.role_of_inbox(queue);
+        match (call, calls.zip(role)) {
+            (
+                Arrival::Delivery(
+                    call @ Delivery::Call {
+                        wants_reply: false, ..
+                    },
+                ),
+                Some((calls, role)),
+            ) if calls.storable_bytes > 0 && !self.engine.has_substitute(role) => {
+                let mut call = RelayedCall::one_way(&self.shared, role, queue, call);
+                let message = call.message();
+                let bytes = message.payload().len() + message.headers().encoded().len();
+                calls.storable_bytes = calls
+                    .storable_bytes
+                    .saturating_sub(bytes + STORED_OVERHEAD_BYTES);
+                call.confirm();
+                Arrival::Returned(Box::new(call))
+            }
+            (call, _) => call,
+        }
+    }
+
+    fn queue_keyed_call(&mut self, queue: InboxId, key: NonZeroU32, call: Arrival) {
+        let shared = &mut self.inboxes.shared_calls;
+        shared.keyed.insert(queue);
+        for expired in shared.queues[&queue]
+            .waiting
+            .push_keyed(key, call, self.now)
+        {
+            if let Arrival::Delivery(Delivery::Call { ticket, .. }) = expired {
+                self.shared.consume(ticket);
+            }
+            refuse(&self.shared, expired, false);
+        }
+    }
+
+    /// Lets waiting calls go on where they can. Returns whether the engine has further outputs.
+    #[inline]
+    pub(super) fn review_calls(&mut self) -> bool {
+        let shared = &self.inboxes.shared_calls;
+        if shared.keyed.is_empty() && !shared.is_review_due {
+            return false;
+        }
+        self.invite_calls();
+        if std::mem::take(&mut self.inboxes.shared_calls.is_review_due) {
+            self.hand_back_deserted();
+        }
+        self.engine.outputs_waiting() > 0
+    }
+
+    /// Keeps the calls for a busy subscription from holding back those for an idle one.
+    fn invite_calls(&mut self) {
+        let SharedCalls { keyed, queues, .. } = &mut self.inboxes.shared_calls;
+        keyed.retain(|queue| {
+            let state = queues.get(queue).map(|calls| calls.waiting.keyed());
+            if state == Some(KeyedCalls::WaitingBesideIdle) {
+                self.engine.invite_calls(self.now, *queue);
+            }
+            state.is_some_and(|state| state != KeyedCalls::None)
+        });
+    }
+
+    /// Leaves the calls that no subscription takes to another holder, if one is ready.
+    fn hand_back_deserted(&mut self) {
+        let SharedCalls {
+            deserted, queues, ..
+        } = &mut self.inboxes.shared_calls;
+        let mut unbegun = Vec::new();
+        deserted.retain(|queue| {
+            let Some(calls) = queues.get(queue).filter(|calls| calls.is_deserted) else {
+                return false;
+            };
+            let role = self.engine.role_of_inbox(*queue);
+            if role.is_some_and(|role| self.engine.has_substitute(role)) {
+                let must_stay =
+                    |call: &Arrival| matches!(call, Arrival::Returned(call) if call.must_stay());
+                unbegun.extend(calls.waiting.withdraw(|call| !must_stay(call)));
+            }
+            !calls.waiting.is_empty()
+        });
+        unbegun.into_iter().for_each(|call| self.hand_back(call));
+    }
+
+    pub(super) fn set_availability(&mut self, subscription: InboxId, availability: Availability) {
+        let shared = &mut self.inboxes.shared_calls;
+        let Some((queue, own)) = shared.subscriptions.get_mut(&subscription) else {
+            return;
+        };
+        let queue = *queue;
+        let before = std::mem::replace(own, availability);
+        let Some(calls) = shared
+            .queues
+            .get_mut(&queue)
+            .filter(|_| before != availability)
+        else {
+            return;
+        };
+        if !before.takes_calls() && availability.takes_calls() {
+            calls.present += 1;
+            calls.waiting.add(subscription);
+        } else if before.takes_calls() && !availability.takes_calls() {
+            calls.present -= 1;
+            calls.waiting.remove(subscription);
+        }
+        calls.ready += usize::from(availability == Availability::Ready);
+        calls.ready -= usize::from(before == Availability::Ready);
+        calls.is_deserted = calls.present == 0;
+        if availability == Availability::Storing {
+            calls.storable_bytes = self.shared.limits.inbox_bytes_max;
+        } else if !calls.is_deserted {
+            calls.storable_bytes = 0;
+        }
+        self.engine.set_ready(self.now, queue, calls.ready > 0);
+        if calls.is_deserted {
+            shared.note_deserted(queue);
+        }
+    }
+
+    /// Takes calls back from a relay.
+    pub(super) fn put_back(&mut self, calls: Vec<RelayedCall>) {
+        let shared = &mut self.inboxes.shared_calls;
+        let is_open = |queue: &InboxId| shared.has_queue(*queue) && !self.shared.is_stopping();
+        let queue = calls.iter().find_map(|call| call.queue.filter(is_open));
+        let (kept, others): (Vec<_>, Vec<_>) =
+            (calls.into_iter()).partition(|call| queue.is_some() && call.queue == queue);
+        if let Some(queue) = queue {
+            shared.queues[&queue].waiting.put_back(kept);
+            shared.note_deserted(queue);
+        }
+        others.into_iter().for_each(RelayedCall::hand_back);
+    }
+
+    /// Ends a subscription's share in the calls. With the last one, those that none has begun go back to their senders.
+    ///
+    /// Call it before the engine ends the subscription, or a sender would take these calls for begun, and let later ones pass them.
+    pub(super) fn leave_calls(&mut self, subscription: InboxId) {
+        let shared = &mut self.inboxes.shared_calls;
+        let (queue, _) = shared.subscriptions[&subscription];
+        let calls = shared.queues.get_mut(&queue);
+        let is_last = calls.is_some_and(|calls| {
+            calls.subscriptions -= 1;
+            calls.subscriptions == 0
+        });
+        if is_last && let Some(calls) = shared.queues.remove(&queue) {
+            self.work.on_unregistered(queue);
+            let unbegun = calls.waiting.withdraw(|_| true);
+            unbegun.into_iter().for_each(|call| self.hand_back(call));
+        }
+        self.set_availability(subscription, Availability::Away);
+        (self.inboxes.shared_calls.subscriptions).remove(&subscription);
+    }
+
+    /// Leaves to other holders what no subscription has begun and the engine does not refuse by itself, because this node stops.
+    pub(super) fn hand_back_messages(&mut self) {
+        let is_withdrawn = |call: &Arrival| match call {
+            Arrival::Delivery(Delivery::Call {
+                wants_reply, from, ..
+            }) => !wants_reply && from.origin.node != self.shared.id,
+            _ => true,
+        };
+        let queues = self.inboxes.shared_calls.queues.values();
+        let unbegun = queues.flat_map(|calls| calls.waiting.withdraw(is_withdrawn));
+        for call in Vec::from_iter(unbegun) {
+            self.hand_back(call);
+        }
+    }
+
+    fn hand_back(&mut self, call: Arrival) {
+        let refusal = Refusal::NotHolder;
+        match call {
+            Arrival::Delivery(Delivery::Call {
+                wants_reply: false,
+                ticket,
+                ..
+            }) => self.engine.refuse_message(self.now, ticket, refusal),
+            Arrival::Delivery(Delivery::Call { from, ticket, .. }) => {
+                self.reply(Reply {
+                    to: from,
+                    answer: Err(refusal),
+                    done: None,
+                    _unanswered: None,
+                });
+                self.shared.consume(ticket);
+            }
+            Arrival::Returned(call) => call.hand_back(),
+            _ => unreachable!("only calls wait for subscriptions"),
+        }
+    }
+}
