@@ -1,7 +1,8 @@
-//! The simulations that take long: electors, queues, keepers and programs on whole nodes, and the planted bugs.
+//! The simulations that take long: electors, queues, keepers, gateways and programs on whole nodes, and the planted bugs.
 
 mod canaries;
 mod electors;
+mod gateway;
 mod kept;
 mod kept_jobs;
 mod kept_members;

@@ -167,6 +167,7 @@ fn crates_depend_on_each_other_one_way() {
             "rolecast-sim",
             &[
                 "rolecast",
+                "rolecast-gateway",
                 "rolecast-kept",
                 "rolecast-membership",
                 "rolecast-protocol",

@@ -1,0 +1,140 @@
+//! Programs that speak HTTP to the gateways of whole nodes, and that crash, hang, reconnect and are replaced.
+//!
+//! A node without a gateway sends to them. All write what they see into a [`History`], which `model.rs` checks without any code of the product.
+//! The network is sound in three runs of five, so that delays and losses can be checked too.
+//!
+//! `ROLECAST_SIM_SEEDS=0..2000 cargo test-long gateway::` runs a sweep.
+
+mod client;
+mod history;
+mod model;
+mod readers;
+mod senders;
+mod workers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rolecast_gateway::InMemory;
+use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_test_support::effort;
+use tokio::task::JoinSet;
+
+use client::Client;
+use history::History;
+use readers::{Habit, Service};
+use senders::Sender;
+
+/// The place of the elector, which also sends.
+const SENDER: usize = 0;
+const GATEWAYS: [usize; 2] = [1, 2];
+/// How long programs fail, while messages are sent to them.
+const TROUBLE: Duration = Duration::from_secs(10);
+
+/// What every simulated process has.
+#[derive(Clone)]
+struct World {
+    sim: Sim,
+    history: Arc<History>,
+    /// When the trouble begins.
+    begins_at: Duration,
+    /// Whether the readers of messages to one holder state their programs' names, which released clients do not.
+    is_mail_named: bool,
+}
+
+#[test]
+fn programs_behind_a_gateway_get_what_they_are_promised() {
+    let check = Check::new().seeds(0..effort(6, 200)).within(secs(900));
+    check.run(|sim| async move {
+        let mut nodes = vec![sim.builder().elector(1, 1).start().await.unwrap()];
+        nodes.extend(sim.start(GATEWAYS.len()).await);
+        sim.meet(&nodes).await;
+        sim.sleep(secs(3)).await;
+        let world = World {
+            history: Arc::new(History::new(sim.below(5) < 3)),
+            begins_at: sim.now() + secs(4),
+            is_mail_named: sim.below(2) == 0,
+            sim,
+        };
+        let mut processes = JoinSet::new();
+        for place in GATEWAYS {
+            let (serving, gateway) = InMemory::serve(nodes[place].clone());
+            world.sim.spawn(place, serving);
+            let client = Client::new(&world.sim, place, nodes[place].id(), gateway);
+            world.start_programs(&client, &mut processes);
+        }
+        world.sim.sleep(secs(4)).await;
+        let sender = Sender::new(&world, &nodes[SENDER]);
+        tokio::join!(sender.send_during_trouble(), world.break_the_network());
+        world.sim.meet(&nodes).await;
+        sender.probe().await;
+        while let Some(ended) = processes.try_join_next() {
+            ended.expect("a process has found a fault");
+        }
+        model::check(&world.history.lock());
+        processes.shutdown().await;
+        world.assert_nothing_is_left().await;
+    });
+}
+
+impl World {
+    fn start_programs(&self, client: &Client, processes: &mut JoinSet<()>) {
+        // One node always has a process for each kind of work that nothing happens to.
+        let is_steady = client.place == GATEWAYS[0];
+        for service in Service::ALL {
+            let steady = (is_steady && service.takes_calls()).then_some(Habit::Steady);
+            let fickle = (0..self.sim.below(3)).map(|_| Habit::Fickle);
+            for habit in steady.into_iter().chain(fickle) {
+                processes.spawn(readers::run(self.clone(), client.clone(), service, habit));
+            }
+        }
+        for _ in 0..1 + self.sim.below(2) {
+            processes.spawn(readers::own(self.clone(), client.clone()));
+        }
+        if is_steady {
+            for queue in [workers::RETRIED, workers::ONCE] {
+                processes.spawn(workers::work(self.clone(), client.clone(), queue, false));
+            }
+            let broken = workers::work(self.clone(), client.clone(), workers::RETRIED, true);
+            processes.spawn(broken);
+        }
+    }
+
+    async fn break_the_network(&self) {
+        if self.history.lock().is_calm {
+            return;
+        }
+        self.pause_up_to(TROUBLE / 2).await;
+        let place = GATEWAYS[self.sim.below(GATEWAYS.len())];
+        if self.sim.below(2) == 0 {
+            self.sim.lose(20);
+        } else {
+            self.sim.isolate(place);
+        }
+        // The longer ones get nodes declared down.
+        let longest = if self.sim.below(2) == 0 { 3 } else { 20 };
+        self.pause_up_to(secs(longest)).await;
+        self.sim.heal();
+    }
+
+    /// Invariant 8.
+    async fn assert_nothing_is_left(&self) {
+        for place in GATEWAYS {
+            // Every node has an inbox for broadcasts and two long polls.
+            let is_empty = async || self.sim.entries_for_programs(place) <= 3;
+            self.sim.until(secs(120), is_empty).await;
+        }
+    }
+
+    fn is_in_trouble(&self) -> bool {
+        self.sim.now() < self.begins_at + TROUBLE
+    }
+
+    fn time_up_to(&self, longest: Duration) -> Duration {
+        millis(self.sim.below(longest.as_millis() as usize) as u64)
+    }
+
+    async fn pause_up_to(&self, longest: Duration) {
+        self.sim.sleep(self.time_up_to(longest)).await;
+    }
+}
