@@ -623,7 +623,8 @@ impl Inbox {
                 deadline,
                 ticket,
                 ..
-            }) => self.open_call(from, wants_reply, payload, headers, deadline, ticket),
+            }) => (self.open_call(from, wants_reply, payload, headers, deadline, ticket))
+                .map(InboxItem::Message),
             Arrival::Delivery(Delivery::Gap(gap)) => Some(InboxItem::Gap(gap)),
             Arrival::Delivery(Delivery::Started(started)) => Some(InboxItem::Started(started)),
             Arrival::Delivery(Delivery::Lagged(lagged)) => Some(InboxItem::Lagged(lagged)),
@@ -686,7 +687,7 @@ impl Inbox {
         headers: Headers,
         deadline: Option<Time>,
         ticket: Ticket,
-    ) -> Option<InboxItem> {
+    ) -> Option<Message> {
         let addressing = Addressing::ToOne(from.call);
         let source = self.source(from.origin, addressing, Seq(0), alone(headers));
         let source = Arc::new(source.with_deadline(deadline.filter(|_| wants_reply)));
@@ -700,13 +701,12 @@ impl Inbox {
             responder.refuse(Refusal::NotHolder);
             return None;
         }
-        let message = Message {
+        Some(Message {
             payload,
             source,
             seq: None,
             responder,
-        };
-        Some(InboxItem::Message(message))
+        })
     }
 
     fn open_large(&mut self, announced: Announced) -> LargeMessage {

@@ -20,6 +20,8 @@ pub struct CallQueue<T> {
     unowned: BTreeMap<u64, (NonZeroU32, T)>,
     subscriptions: BTreeMap<InboxId, Subscription<T>>,
     keyed_count: usize,
+    /// Whether a call with a key was ever taken.
+    has_had_keys: bool,
     /// How many subscriptions were ever added.
     additions: u64,
 }
@@ -41,6 +43,7 @@ impl<T> Default for CallQueue<T> {
             unkeyed: VecDeque::new(),
             subscriptions: BTreeMap::new(),
             keyed_count: 0,
+            has_had_keys: false,
             additions: 0,
         }
     }
@@ -105,6 +108,9 @@ impl<T> CallQueue<T> {
     /// A subscription asks for its next message, so the key of its last call is free to move. Returns whether calls may have moved.
     #[inline]
     pub fn release(&mut self, id: InboxId) -> bool {
+        if !self.has_had_keys {
+            return false;
+        }
         let Some(own) = self.subscriptions.get_mut(&id) else {
             return false;
         };
@@ -129,6 +135,7 @@ impl<T> CallQueue<T> {
         {
             let (key, call) = first.remove();
             own.in_hand = Some((key, self.additions));
+            self.has_had_keys = true;
             self.keyed_count -= 1;
             return Some(call);
         }

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_protocol::{Filter, Gap, Lagged, Refusal};
+use rolecast_protocol::{Delivery, Filter, Gap, Lagged, Refusal};
 use tokio::task::coop;
 
 use super::arrival::Arrival;
@@ -231,6 +231,14 @@ pub enum Loss {
 
 type Item = Result<Message, Loss>;
 
+/// Refuses a request whose sender has stopped waiting, and returns false for it.
+#[inline]
+fn is_wanted(message: &mut Message) -> bool {
+    let cancelled = message.responder.as_mut().filter(|own| own.is_cancelled());
+    // If this node's clock runs fast, the sender may still be waiting.
+    cancelled.map(|own| own.refuse(Refusal::Busy)).is_none()
+}
+
 impl Subscription {
     /// The next message, or the next report of a loss; `None` when the node is closed.
     ///
@@ -272,7 +280,11 @@ impl Subscription {
             {
                 Poll::Ready(Some(Ok(message)))
             }
-            taken => self.poll_wanted(cx, taken),
+            Some(message) => match self.poll_wanted(cx, Some(message)) {
+                Poll::Pending => self.poll_call_first(cx),
+                ready @ Poll::Ready(_) => ready,
+            },
+            None => self.poll_call_first(cx),
         };
         if next.is_ready() {
             budget.made_progress();
@@ -280,7 +292,40 @@ impl Subscription {
         next
     }
 
-    /// The next item that is no cancelled request, beginning with a message that was `taken` from a batch.
+    /// The next call, unless there is none or it is the turn of the multicasts.
+    #[inline(never)]
+    fn poll_call_first(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
+        if self.calls_in_a_row == CALLS_PER_TURN {
+            self.calls_in_a_row = 0;
+            if let ready @ Poll::Ready(_) = self.poll_wanted(cx, None) {
+                return ready;
+            }
+        }
+        while let Some(call) = self.inbox.take_call(cx) {
+            self.inbox.reader.on_taking();
+            let opened = match call {
+                Arrival::Delivery(Delivery::Call {
+                    from,
+                    wants_reply,
+                    payload,
+                    headers,
+                    deadline,
+                    ticket,
+                    ..
+                }) => (self.inbox).open_call(from, wants_reply, payload, headers, deadline, ticket),
+                other => self.inbox.open(other).and_then(InboxItem::into_message),
+            };
+            if let Some(mut message) = opened
+                && is_wanted(&mut message)
+            {
+                self.calls_in_a_row += 1;
+                return Poll::Ready(Some(Ok(message)));
+            }
+        }
+        self.poll_wanted(cx, None)
+    }
+
+    /// The next multicast or loss, beginning with a message that was `taken` from a batch.
     #[inline(never)]
     fn poll_wanted(
         &mut self,
@@ -290,47 +335,15 @@ impl Subscription {
         loop {
             let mut item = match taken.take() {
                 Some(message) => Some(self.check_length(message)),
-                None => ready!(self.poll_item(cx)),
+                None => ready!(self.poll_multicast(cx)),
             };
             if let Some(Ok(message)) = &mut item
-                && let Some(responder) = &mut message.responder
-                && responder.is_cancelled()
+                && !is_wanted(message)
             {
-                // If this node's clock runs fast, the sender may still be waiting.
-                responder.refuse(Refusal::Busy);
                 taken = self.inbox.next_of_batch();
                 continue;
             }
             return Poll::Ready(item);
-        }
-    }
-
-    #[inline]
-    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
-        let is_multicast_due = self.calls_in_a_row == CALLS_PER_TURN;
-        self.calls_in_a_row %= CALLS_PER_TURN;
-        if is_multicast_due && let Poll::Ready(item) = self.poll_multicast(cx) {
-            return Poll::Ready(item);
-        }
-        if let Some(call) = self.take_call(cx) {
-            self.calls_in_a_row += 1;
-            return Poll::Ready(Some(Ok(call)));
-        }
-        if is_multicast_due {
-            Poll::Pending
-        } else {
-            self.poll_multicast(cx)
-        }
-    }
-
-    #[inline]
-    fn take_call(&mut self, cx: &Context<'_>) -> Option<Message> {
-        loop {
-            let call = self.inbox.take_call(cx)?;
-            self.inbox.reader.on_taking();
-            if let Some(InboxItem::Message(message)) = self.inbox.open(call) {
-                return Some(message);
-            }
         }
     }
 
