@@ -331,6 +331,8 @@ pub enum Delivery {
         deadline: Option<Time>,
         /// The hash of its sticky key, if it has one.
         sticky_key: Option<NonZeroU32>,
+        /// Whether it is a one-way message whose sender has excluded other holders, by naming a node or a place.
+        is_narrowed: bool,
         /// To be handed back when the program has taken the call.
         ticket: Ticket,
     },

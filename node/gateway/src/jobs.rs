@@ -10,7 +10,8 @@ pub(crate) mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -21,7 +22,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::parts::PartReader;
-use self::pollers::{Offer, Poller, serve};
+use self::pollers::{Offer, PartReaders, Poller, serve};
 use self::takes::{Take, Takes};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
@@ -34,6 +35,7 @@ const WORKERS_MAX: usize = 16_384;
 /// How long a worker lasts after its last poll or job. One with an id stands for a single process, and retries wait for it meanwhile.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const PROCESS_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const NEXT_STEPS_PER_JOB: usize = 4;
 /// The shortest wait for a job, which also applies without `wait`.
 pub(crate) const WAIT_MIN: Duration = Duration::from_millis(200);
 
@@ -52,6 +54,8 @@ pub(crate) struct Jobs {
     budget: MemoryBudget,
     /// The channel to each worker's task.
     workers: tokio::sync::Mutex<BTreeMap<WorkerKey, mpsc::Sender<Poller>>>,
+    /// By queue.
+    part_readers: Mutex<BTreeMap<RoleName, Weak<PartReaders>>>,
     taken: Mutex<BTreeMap<u64, TakenJob>>,
     takes: Arc<Takes>,
     /// Set once the node is about to leave, to the names that its workers may still take jobs from.
@@ -62,6 +66,7 @@ pub(crate) struct Jobs {
     unfinished: watch::Sender<()>,
     /// The same for those that were taken before the node began to drain.
     earlier: watch::Sender<()>,
+    unawaited_steps: AtomicUsize,
 }
 
 /// Which worker asks for a job.
@@ -141,10 +146,12 @@ impl Jobs {
             node,
             budget,
             workers: tokio::sync::Mutex::default(),
+            part_readers: Mutex::default(),
             takes: Arc::default(),
             taken: Mutex::default(),
             draining: watch::Sender::new(None),
             earlier: watch::Sender::new(()),
+            unawaited_steps: AtomicUsize::new(0),
             is_abandoned: watch::Sender::new(false),
             unfinished: watch::Sender::new(()),
         }
@@ -185,6 +192,12 @@ impl Jobs {
             is_admitted && open.as_mut().is_some_and(|open| open.insert(queue.clone()))
         });
         is_admitted
+    }
+
+    /// Counts a next step that nobody waits for, beside so many unfinished tickets. Its loss would go unnoticed, so the node takes only as many as it is likely to finish.
+    pub(crate) fn admit_unawaited_step(&self, unfinished: usize) -> bool {
+        let before = self.unawaited_steps.fetch_add(1, Ordering::Relaxed);
+        before.min(unfinished) < NEXT_STEPS_PER_JOB * self.earlier.receiver_count()
     }
 
     pub(crate) fn has_next_steps(&self) -> bool {
@@ -385,9 +398,26 @@ impl Jobs {
         let (pollers, poller_rx) = mpsc::channel(JOBS_MAX);
         let idle_timeout = (key.id.as_ref()).map_or(IDLE_TIMEOUT, |_| PROCESS_IDLE_TIMEOUT);
         let closed = self.closed_to(&key.name);
-        tokio::spawn(serve(worker, interval, idle_timeout, poller_rx, closed));
+        let siblings = self.part_readers_of(&key.queue);
+        tokio::spawn(serve(
+            worker,
+            interval,
+            idle_timeout,
+            poller_rx,
+            siblings,
+            closed,
+        ));
         workers.insert(key.clone(), pollers.clone());
         Ok(pollers)
+    }
+
+    fn part_readers_of(&self, queue: &RoleName) -> Arc<PartReaders> {
+        // A panic while the lock is held leaves a map that is still well-formed.
+        let mut all = (self.part_readers.lock()).unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, readers| readers.strong_count() > 0);
+        let readers = all.get(queue).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(queue.clone(), Arc::downgrade(&readers));
+        readers
     }
 
     /// Ends a job; resolves when its client has been told.

@@ -89,7 +89,9 @@ impl Lock {
         }
     }
 
-    /// Takes the lock for another program, which is told why it waits. A shutdown does not release it, because that program may not know yet. Cancel safe.
+    /// Takes the lock for another program, which is told why it waits. A shutdown does not release it, because that program may not know yet.
+    ///
+    /// Cancel safe.
     #[doc(hidden)]
     pub async fn relay(mut self, tell: impl Fn(LockWait)) -> Result<LockGuard, RegisterError> {
         self.outlasts_node = true;

@@ -23,7 +23,7 @@ use crate::context::Context;
 use crate::group::InboxKind;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
-use crate::wire::terms::{CallTerms, TimeLeft, sticky_key};
+use crate::wire::terms::{CallTerms, FOR_THIS_NODE, TimeLeft, sticky_key};
 use crate::wire::{DataHead, WireAnswer};
 
 /// A call that has come to this node.
@@ -284,7 +284,10 @@ impl Calls {
         };
         let terms = CallTerms {
             time_left: TimeLeft::until(*deadline, cx.links.now),
-            sticky_key: one.sticky_key,
+            sticky_key: match (one.kind, &one.target) {
+                (CallKind::OneWay, Target::Node(..)) => FOR_THIS_NODE,
+                _ => one.sticky_key,
+            },
             is_urgent: one.is_urgent,
         };
         let at = one.at;
@@ -620,8 +623,10 @@ impl Calls {
         kept.call_bytes += bytes;
         let key = match terms.sticky_key {
             0 if !payload.headers.is_empty() => sticky_key_in(&payload.headers),
+            FOR_THIS_NODE => 0,
             key => key,
         };
+        let is_narrowed = !wants_reply && (terms.sticky_key == FOR_THIS_NODE || role.is_narrowed());
         let is_unconfirmed = !wants_reply && kept.kind == InboxKind::Calls;
         let ticket = Ticket {
             kind: TicketKind::Call {
@@ -640,6 +645,7 @@ impl Calls {
                 headers: payload.headers,
                 deadline: terms.time_left.deadline(cx.links.now),
                 sticky_key: NonZeroU32::new(key),
+                is_narrowed,
                 ticket,
             },
         );

@@ -14,7 +14,7 @@ use crate::wire::serialize_bytes;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CallTerms {
     pub(crate) time_left: TimeLeft,
-    /// The hash of its sticky key; 0 if it has none.
+    /// The hash of its sticky key; 0 if it has none, or else [`FOR_THIS_NODE`].
     pub(crate) sticky_key: u32,
     /// Whether its answer should [overtake](crate::link::express) data.
     pub(crate) is_urgent: bool,
@@ -103,9 +103,11 @@ pub(crate) fn key_hash(key: &[u8]) -> [u8; KEY_HASH_BYTES] {
 
 /// The [`CallTerms::sticky_key`] of a key.
 pub(crate) fn sticky_key(key: &[u8]) -> u32 {
-    (u64::from_le_bytes(key_hash(key)) as u32).max(1)
+    (u64::from_le_bytes(key_hash(key)) as u32).clamp(1, FOR_THIS_NODE - 1)
 }
 
+/// Takes the place of the sticky key in a one-way message whose sender has named the node.
+pub(crate) const FOR_THIS_NODE: u32 = u32::MAX;
 pub(crate) const KEY_HASH_BYTES: usize = 8;
 
 #[cfg(test)]

@@ -132,7 +132,11 @@ impl Api {
         submission: &Submission,
     ) -> Result<[SemaphorePermit<'_>; 2], Problem> {
         let caller = self.admit_caller()?;
-        if self.is_draining() && !self.jobs.admit_next_step(queue) {
+        let is_excess = || {
+            submission.wait == Some(Duration::ZERO)
+                && !self.jobs.admit_unawaited_step(self.tickets.unfinished())
+        };
+        if self.is_draining() && (is_excess() || !self.jobs.admit_next_step(queue)) {
             return Err(Problem::draining());
         }
         if submission.wait.is_some() {

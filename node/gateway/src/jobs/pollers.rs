@@ -3,8 +3,8 @@
 //! The worker's concurrency is the number of its polls and running jobs, so it prefetches no jobs.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast::{Job, Worker};
@@ -39,6 +39,38 @@ impl Rate {
             self.interval = interval;
             self.until = now + RATE_TTL;
         }
+    }
+}
+
+/// The workers of one queue that read parts. They adopt the keyed jobs that reach the others.
+#[derive(Default)]
+pub(crate) struct PartReaders(Mutex<VecDeque<mpsc::UnboundedSender<Job>>>);
+
+impl PartReaders {
+    /// The channel holds only jobs that other workers have in hand, which bounds it.
+    fn join(&self) -> mpsc::UnboundedReceiver<Job> {
+        let (sender, adopted) = mpsc::unbounded_channel();
+        self.open().push_back(sender);
+        adopted
+    }
+
+    /// Gives a job to each of them in turn, or fails it if there is none.
+    fn pass_on(&self, mut job: Job) {
+        let mut open = self.open();
+        while let Some(next) = open.pop_front() {
+            match next.send(job) {
+                Ok(()) => return open.push_back(next),
+                Err(refused) => job = refused.0,
+            }
+        }
+        fail_unread(job);
+    }
+
+    fn open(&self) -> MutexGuard<'_, VecDeque<mpsc::UnboundedSender<Job>>> {
+        // A panic while the lock is held leaves a list that is still well-formed.
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|own| !own.is_closed());
+        all
     }
 }
 
@@ -95,6 +127,7 @@ pub(crate) async fn serve(
     interval: Option<Duration>,
     idle_timeout: Duration,
     mut pollers: mpsc::Receiver<Poller>,
+    part_readers: Arc<PartReaders>,
     closed: impl Future<Output = ()>,
 ) {
     let mut closed = std::pin::pin!(closed);
@@ -106,6 +139,7 @@ pub(crate) async fn serve(
     let mut reader_until = None;
     // Keyed jobs stay here for such a worker, since their clients would have to send them again.
     let mut unclaimed: Vec<Job> = Vec::new();
+    let mut adopted = None;
     loop {
         waiting.retain(|poller| !poller.offer.is_closed());
         if waiting.iter().any(|poller| poller.reads_parts) {
@@ -113,16 +147,24 @@ pub(crate) async fn serve(
         }
         let is_busy = jobs.count.load(Ordering::Relaxed) > 0;
         let has_reader = reader_until.is_some_and(|until| is_busy || Instant::now() < until);
+        if has_reader {
+            adopted.get_or_insert_with(|| part_readers.join());
+        } else if let Some(mut adopted) = adopted.take() {
+            adopted.close();
+            unclaimed.extend(std::iter::from_fn(|| adopted.try_recv().ok()));
+        }
         for job in std::mem::take(&mut unclaimed) {
             match hand_out(job, &jobs, &mut waiting) {
                 Some(job) if has_reader => unclaimed.push(job),
-                Some(job) => fail_unread(job),
+                Some(job) => part_readers.pass_on(job),
                 None => {}
             }
         }
         let running = jobs.count.load(Ordering::Relaxed);
         worker.at_once(running + waiting.len() as u32);
         let is_idle = waiting.is_empty() && running == 0;
+        // The next worker would begin with a job at once.
+        let idle_timeout = idle_timeout.max(rate.interval.unwrap_or_default().min(RATE_TTL));
         tokio::select! {
             biased;
             () = &mut closed => return,
@@ -134,6 +176,7 @@ pub(crate) async fn serve(
                 }
                 None => return,
             },
+            Some(job) = async { adopted.as_mut()?.recv().await } => unclaimed.push(job),
             job = worker.next(), if !waiting.is_empty() => match job {
                 Some(job) => unclaimed.push(job),
                 None => return,
@@ -195,6 +238,7 @@ mod tests {
             None,
             READER_TIMEOUT,
             polls,
+            Arc::default(),
             std::future::pending(),
         ));
         let poll = |reads_parts| {
@@ -226,6 +270,39 @@ mod tests {
         let part = job.parts().next().await.unwrap().into_bytes().await;
         job.done(part.unwrap()).await.unwrap();
         assert_eq!(keyed.await.unwrap().unwrap().attempts, 1);
+    }
+
+    #[tokio::test]
+    async fn a_keyed_job_goes_from_a_worker_that_reads_no_parts_to_one_that_does() {
+        let node = Node::builder().secret(MeshSecret::generate());
+        let node = node.listen("127.0.0.1:0").start().await.unwrap();
+        let part_readers = Arc::<PartReaders>::default();
+        let mut adopted = part_readers.join();
+        let (pollers, polls) = mpsc::channel(8);
+        let worker = node.worker("merge").await.unwrap();
+        let closed = std::future::pending();
+        tokio::spawn(serve(
+            worker,
+            None,
+            READER_TIMEOUT,
+            polls,
+            part_readers,
+            closed,
+        ));
+        let (offer, _offered) = oneshot::channel();
+        let poller = Poller {
+            offer,
+            interval: None,
+            reads_parts: false,
+        };
+        assert!(pollers.try_send(poller).is_ok());
+        let keyed = node.queue("merge").job("day").parts(1).attempts(1);
+        tokio::spawn(async move {
+            keyed.send("part").await?;
+            keyed.result().await
+        });
+        let job = timeout(Duration::from_secs(10), adopted.recv()).await;
+        assert!(job.unwrap().unwrap().key().is_some());
     }
 
     #[tokio::test]

@@ -77,6 +77,8 @@ struct Absence {
     since: Instant,
     /// Whether no other reader of its program gets its multicasts.
     is_owed: bool,
+    /// The number of the first event that it can be owed. Another reader has stood in for the earlier ones.
+    owed_from: u64,
     /// Whether the next reader that confirms begins at its position.
     is_vacant: bool,
     /// How much of their senders' windows the multicasts use that wait for it.
@@ -332,6 +334,12 @@ impl Backlog {
             let notice = Event::notice(skipped_event(Some(skipped)));
             log.push(Entry::new(notice, serial, &self.memory));
         }
+    }
+
+    /// The number of the first event that a reader has not handled, and that its program still needs from it.
+    fn position_of(&self, reader: u64) -> u64 {
+        let owed_from = self.absences.get(&reader).map_or(0, |own| own.owed_from);
+        self.readers[&reader].position().max(owed_from)
     }
 
     fn log_of(&self, reader: u64) -> &EventLog {

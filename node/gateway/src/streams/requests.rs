@@ -16,7 +16,9 @@ use crate::http::problem::Problem;
 const REQUESTS_MAX: usize = 65_536;
 /// A reply of up to this length is confirmed without waiting for the node's thread, so that pipelined replies reach it together.
 const SHORT_REPLY_BYTES: usize = 4 << 10;
-/// How long a reader counts as hanging, unless it replies before. It may just have ignored a request.
+/// How many requests in a row a reader has to leave unanswered to count as hanging. It may ignore one on purpose.
+const HANGS_AFTER: u32 = 2;
+/// How long it then does, unless it replies before.
 const HANGS_FOR: Duration = Duration::from_secs(60);
 
 /// The waiting requests, by number.
@@ -47,6 +49,8 @@ struct LoadState {
     replies: u64,
     /// The last request that ended before the reader had given any further reply, and when.
     unanswered: Option<(u64, Instant)>,
+    /// How many requests have ended like that since its last reply.
+    unanswered_count: u32,
     /// The task that has to know when the reader begins or ceases to hang.
     hub: Option<Waker>,
 }
@@ -56,15 +60,15 @@ impl Load {
     pub(crate) fn get(&self, hub: &Waker) -> (bool, usize) {
         let mut state = lock(&self.0);
         state.hub.get_or_insert_with(|| hub.clone()).clone_from(hub);
-        let hangs = state
-            .unanswered
-            .is_some_and(|(_, at)| at.elapsed() < HANGS_FOR);
+        let hangs = state.unanswered_count >= HANGS_AFTER
+            && (state.unanswered).is_some_and(|(_, at)| at.elapsed() < HANGS_FOR);
         (hangs, state.open.len())
     }
 
     fn on_reply(&self) {
         let mut state = lock(&self.0);
         state.replies += 1;
+        state.unanswered_count = 0;
         if state.unanswered.take().is_some() {
             state.hub.iter().for_each(Waker::wake_by_ref);
         }
@@ -161,6 +165,7 @@ impl Requests {
         let mut tables = lock(&self.0);
         let mut state = lock(&load.0);
         if state.replies == replies {
+            state.unanswered_count = state.unanswered_count.saturating_add(1);
             if let Some((earlier, _)) = state.unanswered.replace((number, Instant::now())) {
                 tables.unanswered.remove(&earlier);
             }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use rolecast_membership::RoleName;
 use rolecast_protocol::{Delivery, InboxId, Refusal, Seq, Ticket};
 use tokio::time::Instant;
@@ -31,6 +32,8 @@ pub struct RelayedCall {
     /// Set while the sender of a one-way message waits.
     unconfirmed: Option<Unconfirmed>,
     is_repeat: bool,
+    /// Whether it is a one-way message whose sender has excluded other holders.
+    is_narrowed: bool,
 }
 
 struct Unconfirmed {
@@ -117,6 +120,7 @@ impl From<Message> for RelayedCall {
             sticky_key: None,
             unconfirmed: None,
             is_repeat: false,
+            is_narrowed: false,
         }
     }
 }
@@ -134,6 +138,7 @@ impl RelayedCall {
             payload,
             headers,
             sticky_key,
+            is_narrowed,
             ticket,
             ..
         } = call
@@ -142,7 +147,12 @@ impl RelayedCall {
         };
         let source = Source::new(shared, from.origin, Addressing::ToOne(from.call), role);
         let message = Message {
-            payload,
+            // A relay keeps it for long, and a slice would keep all of its connection's buffer.
+            payload: if payload.len() <= COPIED_BYTES_MAX {
+                Bytes::copy_from_slice(&payload)
+            } else {
+                payload
+            },
             source: Arc::new(source.with_headers(Seq(0), alone(headers))),
             seq: None,
             responder: None,
@@ -156,13 +166,24 @@ impl RelayedCall {
             queue: Some(queue),
             sticky_key,
             unconfirmed: Some(unconfirmed),
+            is_narrowed,
             ..RelayedCall::from(message)
         }
     }
 
-    /// Whether only this node can pass it on: its sender must not take it for one that no program has received.
+    /// Whether it is better off waiting for a subscription here than being [handed back](Self::hand_back).
     pub(crate) fn must_stay(&self) -> bool {
-        self.is_repeat && self.unconfirmed.is_some()
+        self.is_narrowed || (self.needs_forwarding() && !self.can_be_forwarded())
+    }
+
+    /// Whether only this node can pass it on, because its sender must not take it for one that no program has received.
+    fn needs_forwarding(&self) -> bool {
+        !self.message.is_request() && (self.is_repeat || self.unconfirmed.is_none())
+    }
+
+    fn can_be_forwarded(&self) -> bool {
+        let restrictions = &self.message.source.shared().restrictions;
+        !self.is_narrowed && restrictions.check_sending(self.message.role()).is_ok()
     }
 
     /// The request or the message.
@@ -228,48 +249,55 @@ impl RelayedCall {
     /// Leaves the call to another holder, because this node has no subscription for it.
     pub fn hand_back(mut self) {
         if let Some(responder) = &mut self.message.responder {
-            return responder.refuse(Refusal::NotHolder);
-        }
-        match self.unconfirmed {
-            Some(mut unconfirmed) if self.is_repeat => unconfirmed.refuse(Refusal::Dropped),
-            Some(mut unconfirmed) => unconfirmed.refuse(Refusal::NotHolder),
-            None => {
-                let shared = Arc::clone(self.message.source.shared());
-                shared.spawn_without_span(forward(self.message, self.is_repeat));
-            }
+            responder.refuse(Refusal::NotHolder);
+        } else if let Some(mut unconfirmed) = self.unconfirmed.take_if(|_| !self.is_repeat) {
+            unconfirmed.refuse(Refusal::NotHolder);
+        } else if self.can_be_forwarded() {
+            let shared = Arc::clone(self.message.source.shared());
+            shared.spawn_without_span(self.forward());
+        } else {
+            self.give_up(&"this node may not send it to another one");
         }
     }
-}
 
-/// Sends a message to another holder in the place of its sender, which was told that it is delivered.
-async fn forward(message: Message, is_repeat: bool) {
-    let shared = message.source.shared();
-    let role = message.role();
-    let channel = Channel::new(Arc::clone(shared), Ok(role.clone()));
-    let mut headers = message.headers().clone();
-    if is_repeat {
-        // Headers that have no room for the mark still travel.
-        let _ = headers.insert(REPEAT, "true");
-    }
-    let deadline = deadline_in(FORWARDED_WITHIN);
-    let error = loop {
-        let anycast = channel.anycast(message.payload.clone()).headers(&headers);
-        let left = deadline.saturating_duration_since(Instant::now());
-        let Err(error) = anycast.timeout(left).await else {
-            return;
-        };
-        if error.may_have_arrived()
-            || left < FORWARDED_EVERY * 2
-            || shared.is_stopping()
-            || matches!(error, SendError::NotSent(NotSent::Closed(_)))
-        {
-            break error;
+    /// Sends a message to another holder in the place of its sender.
+    async fn forward(mut self) {
+        let message = &self.message;
+        let shared = message.source.shared();
+        let channel = Channel::new(Arc::clone(shared), Ok(message.role().clone()));
+        let mut headers = message.headers().clone();
+        if self.is_repeat {
+            // Headers that have no room for the mark still travel.
+            let _ = headers.insert(REPEAT, "true");
         }
-        shared.pause(FORWARDED_EVERY).await;
-    };
-    // A closed node counts nothing.
-    let _ = shared.submit(Command::CountSkip);
-    tracing::warn!(%role, id = %message.id(), %error, "a message was accepted for a reader that has gone, and no other holder has taken it");
+        let deadline = deadline_in(FORWARDED_WITHIN);
+        let error = loop {
+            let anycast = channel.anycast(message.payload.clone()).headers(&headers);
+            let left = deadline.saturating_duration_since(Instant::now());
+            let Err(error) = anycast.timeout(left).await else {
+                return self.confirm();
+            };
+            if error.may_have_arrived()
+                || left < FORWARDED_EVERY * 2
+                || shared.is_stopping()
+                || matches!(error, SendError::NotSent(NotSent::Closed(_)))
+            {
+                break error;
+            }
+            shared.pause(FORWARDED_EVERY).await;
+        };
+        self.give_up(&error);
+    }
+
+    /// Drops a message. That tells a sender which still waits, and otherwise the loss is logged.
+    fn give_up(self, error: &dyn fmt::Display) {
+        if self.unconfirmed.is_none() {
+            let message = &self.message;
+            // A closed node counts nothing.
+            let _ = message.source.shared().submit(Command::CountSkip);
+            tracing::warn!(role = %message.role(), id = %message.id(), %error, "a message was accepted for a reader that has gone, and no other holder has taken it");
+        }
+    }
 }
 
 impl Unconfirmed {
@@ -293,6 +321,7 @@ impl fmt::Debug for RelayedCall {
     }
 }
 
+const COPIED_BYTES_MAX: usize = 4 << 10;
 /// Long enough for a unique role to get its next owner, or for a program to restart.
 const FORWARDED_WITHIN: Duration = Duration::from_secs(30);
 const FORWARDED_EVERY: Duration = Duration::from_millis(500);

@@ -52,7 +52,9 @@ pub enum Relayed {
 }
 
 impl Node {
-    /// Subscribes on behalf of other programs. The inbox [defers](Inbox::defer_acks) its acknowledgements. Cancel safe.
+    /// Subscribes on behalf of other programs. The inbox [defers](Inbox::defer_acks) its acknowledgements.
+    ///
+    /// Cancel safe.
     #[doc(hidden)]
     pub async fn relay(&self, role: &RoleName, relayed: Relayed) -> Result<Inbox, RegisterError> {
         let buffer_bytes = UNAWAITED_BYTES_MAX;

@@ -118,11 +118,13 @@ impl Driver {
             (
                 Arrival::Delivery(
                     call @ Delivery::Call {
-                        wants_reply: false, ..
+                        wants_reply: false,
+                        is_narrowed,
+                        ..
                     },
                 ),
                 Some((calls, role)),
-            ) if calls.storable_bytes > 0 && !self.engine.has_substitute(role) => {
+            ) if calls.storable_bytes > 0 && (is_narrowed || !self.engine.has_substitute(role)) => {
                 let mut call = RelayedCall::one_way(&self.shared, role, queue, call);
                 let message = call.message();
                 let bytes = message.payload().len() + message.headers().encoded().len();
@@ -188,8 +190,11 @@ impl Driver {
             };
             let role = self.engine.role_of_inbox(*queue);
             if role.is_some_and(|role| self.engine.has_substitute(role)) {
-                let must_stay =
-                    |call: &Arrival| matches!(call, Arrival::Returned(call) if call.must_stay());
+                let must_stay = |call: &Arrival| match call {
+                    Arrival::Returned(call) => call.must_stay(),
+                    Arrival::Delivery(Delivery::Call { is_narrowed, .. }) => *is_narrowed,
+                    _ => false,
+                };
                 unbegun.extend(calls.waiting.withdraw(|call| !must_stay(call)));
             }
             !calls.waiting.is_empty()

@@ -49,6 +49,7 @@ pub(crate) fn check(log: &Log) {
     }
     if log.is_calm {
         nothing_waits_for_a_process_that_has_failed(log, faults);
+        running_programs_are_not_reported_as_gone(log, faults);
     }
     assert!(
         faults.0.is_empty(),
@@ -105,6 +106,24 @@ fn receipts_are_true(log: &Log, node: NodeId, program: &[&Process], faults: &mut
             program.iter().any(was_running)
         };
         faults.unless(is_true, "a receipt is false", &(index, multicast, program));
+    }
+}
+
+/// Invariant 1. A reader with a filter is not waited for, so it is reported even while it reconnects.
+fn running_programs_are_not_reported_as_gone(log: &Log, faults: &mut Faults) {
+    let programs = programs_that_read_the_news(log);
+    for multicast in &log.multicasts {
+        let Some((outcome, _)) = &multicast.outcome else {
+            continue;
+        };
+        let is_running = |own: &&Process| {
+            own.since < multicast.sent_at && own.until.is_none() && own.service != Service::Audit
+        };
+        for node in outcome.skipped.iter().chain(&outcome.lost) {
+            let mut local = programs.iter().filter(|((own, _), _)| own == node);
+            let has_cause = local.any(|(_, program)| !program.iter().any(is_running));
+            faults.unless(has_cause, "a running program counts as gone", multicast);
+        }
     }
 }
 
@@ -194,14 +213,18 @@ fn nothing_waits_for_a_process_that_has_failed(log: &Log, faults: &mut Faults) {
                 let holds = call.runs.len() == running.count();
                 faults.unless(holds, "a request to all leaves a process out", call);
             }
-            CallKind::Message | CallKind::MessageToOwner => {
-                // One that may have begun waits at its node for a successor.
-                let holds = result.is_ok() || !call.runs.is_empty() || took > secs(25);
+            CallKind::Message => {
+                faults.unless(
+                    result.is_ok(),
+                    "a message has failed beside an idle process",
+                    call,
+                );
+            }
+            CallKind::MessageToOwner => {
                 let is_owner =
                     |own: &Tenure| own.from + secs(1) < call.sent_at && *ended_at < own.until;
-                let has_holder = call.kind == CallKind::Message || log.tenures.iter().any(is_owner);
-                let holds = holds || !has_holder;
-                faults.unless(holds, "a message has failed beside an idle process", call);
+                let holds = result.is_ok() || !log.tenures.iter().any(is_owner);
+                faults.unless(holds, "a message has failed beside its owner", call);
             }
         }
     }

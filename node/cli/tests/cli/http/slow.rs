@@ -202,6 +202,26 @@ fn requests_that_a_closing_reader_has_not_begun_go_to_another_holder() {
 }
 
 #[test]
+fn a_message_for_one_node_waits_there_for_the_next_reader() {
+    let place = Place::new();
+    let (restarts, other) = two_nodes(&place);
+    let node = restarts.json("v1/node")["node"].clone();
+    let to_node = format!("v1/roles/mail/messages?to={}", node.as_str().unwrap());
+    let _excluded = other.read("mail", None);
+    let closing = restarts.stream("v1/roles/mail/messages", None);
+    let (first_id, _) = closing.next("holding");
+    other.post(&to_node, "unread");
+    closing.next("message");
+    let leave = format!("v1/roles/mail/messages?after={first_id}");
+    assert_eq!(restarts.get(&leave, &["-X", "DELETE"]).status, 204);
+    other.post(&to_node, "meanwhile");
+    let next = restarts.read("mail", None);
+    for payload in ["unread", "meanwhile"] {
+        assert_eq!(next.next("message").1["payload"], payload);
+    }
+}
+
+#[test]
 fn a_node_that_stops_waits_until_its_reader_has_confirmed() {
     let place = Place::new();
     let (holder, sender) = two_nodes(&place);

@@ -105,6 +105,12 @@ fn a_node_that_stops_runs_the_next_step_of_a_running_job() {
             .is_some()
     });
     assert_eq!(output(step), "printed");
+    let unawaited = [(); 5].map(|()| {
+        served
+            .get("v1/queues/other/jobs?wait=0", &["-d", ""])
+            .status
+    });
+    assert_eq!(unawaited, [202, 202, 202, 202, 503]);
     served.post(&format!("{running}/done"), "");
     assert_eq!(served.node.wait(), Some(0));
 }

@@ -84,7 +84,8 @@ impl Backlog {
             let reader = &self.readers[&number];
             reader.unconfirmed.is_some()
                 && (receipts.loading > 0
-                    || self.log_of(number).bytes_since(reader.position()) >= UNCONFIRMED_BYTES_MAX
+                    || self.log_of(number).bytes_since(self.position_of(number))
+                        >= UNCONFIRMED_BYTES_MAX
                     || self.first_serial(number) <= receipts.fetched_serial)
         })
     }

@@ -49,6 +49,7 @@ impl Backlog {
         reader.unconfirmed = confirms.then(|| reader.position());
         self.absences.remove(&id.reader);
         self.review(id.reader);
+        self.relieve_others(id.reader);
         cursor
     }
 
@@ -98,6 +99,7 @@ impl Backlog {
         let absence = Absence {
             since: now,
             is_owed,
+            owed_from: 0,
             is_vacant,
             window_bytes: 0,
         };
@@ -107,7 +109,8 @@ impl Backlog {
 
     /// Forgets a reader that has left. What it is owed counts as skipped, and the senders are told unless `is_last`: then the end of the subscription tells them.
     pub(crate) fn remove(&mut self, number: u64, is_last: bool) {
-        if self.absences.remove(&number).is_some_and(|own| own.is_owed) {
+        let was_owed = self.absences.get(&number).is_some_and(|own| own.is_owed);
+        if was_owed {
             self.skipped += if is_last {
                 self.unhandled(number)
                     .filter(|own| own.event.is_to_all())
@@ -116,6 +119,7 @@ impl Backlog {
                 self.report_unhandled(number)
             };
         }
+        self.absences.remove(&number);
         let key = self.readers.remove(&number).expect("it is known").log;
         self.review(number);
         let log = self.log_mut(key);
@@ -123,6 +127,9 @@ impl Backlog {
         if log.readers.is_empty() {
             let log = self.logs.remove(&key).expect("it is known");
             self.shared_logs.remove(&log.selection);
+            if was_owed {
+                self.owe_again(&log.selection);
+            }
         }
     }
 
@@ -151,7 +158,7 @@ impl Backlog {
 
     /// The events that a reader has not been given, or has to confirm.
     pub(super) fn unhandled(&self, reader: u64) -> impl Iterator<Item = &Stored> {
-        let entries = self.log_of(reader).since(self.readers[&reader].position());
+        let entries = self.log_of(reader).since(self.position_of(reader));
         entries.filter_map(|(_, entry)| entry.stored.as_deref())
     }
 
@@ -173,8 +180,9 @@ impl Backlog {
         for predecessor in self.predecessors(selection, confirms) {
             let reader = &self.readers[&predecessor];
             let log = self.log_of(predecessor);
-            missed = missed.max(log.first().saturating_sub(reader.position()) + log.skipped);
-            for (number, entry) in log.since(reader.position()) {
+            let position = self.position_of(predecessor);
+            missed = missed.max(log.first().saturating_sub(position) + log.skipped);
+            for (number, entry) in log.since(position) {
                 if let Some(stored) = entry
                     .stored
                     .as_ref()
@@ -254,6 +262,42 @@ impl Backlog {
             self.review(other);
         }
         succeeded
+    }
+
+    /// Lets a reader that has resumed stand in for absent ones, as if they had left after that.
+    fn relieve_others(&mut self, number: u64) {
+        let owed = self.absences.iter().filter(|(_, absence)| absence.is_owed);
+        let owed = owed.map(|(other, _)| *other);
+        for other in Vec::from_iter(owed.filter(|other| self.can_stand_in(number, *other))) {
+            let absence = self.absences.get_mut(&other).expect("it is away");
+            absence.is_owed = false;
+            absence.is_vacant &= !self.readership.is_named;
+            self.review(other);
+        }
+    }
+
+    /// Makes the coming multicasts wait for the absent readers whose stand-in, with this selection, has ended.
+    fn owe_again(&mut self, selection: &Selection) {
+        let counts = |backlog: &Self, reader: &u64| {
+            (backlog.absences.get(reader)).is_none_or(|own| own.is_owed)
+        };
+        for number in Vec::from_iter(self.absences.keys().rev().copied()) {
+            let mut counting = self.readers.keys().filter(|own| counts(self, own));
+            // One with another filter was replaced, and counts again only as the last of its program.
+            let is_covered = if self.selection_of(number) == selection {
+                counting.any(|own| self.can_stand_in(*own, number))
+            } else {
+                counting.next().is_some()
+            };
+            if !is_covered {
+                let end = self.log_of(number).end();
+                let absence = self.absences.get_mut(&number).expect("it is away");
+                absence.is_owed = true;
+                absence.owed_from = if absence.is_vacant { 0 } else { end };
+                absence.window_bytes = 0;
+                self.review(number);
+            }
+        }
     }
 
     /// Whether a program has a multicast for one reader once another reader has it.

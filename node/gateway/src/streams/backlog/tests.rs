@@ -105,6 +105,33 @@ fn listed(numbers: Range<u64>) -> String {
 }
 
 #[test]
+fn multicasts_wait_for_an_absent_reader_again_when_its_stand_in_has_ended() {
+    let mut backlog = named_holders();
+    let [first, second] = [1, 2].map(|number| backlog.add_plain(number));
+    backlog.drop_connection(first);
+    backlog.send(0..2);
+    assert_eq!(backlog.got(second), "0 1");
+    backlog.drop_connection(second);
+    backlog.remove(second.reader, false);
+    backlog.send(2..4);
+    let next = backlog.add_plain(3);
+    assert_eq!(backlog.got(next), "2 3");
+}
+
+#[test]
+fn a_reader_that_resumes_stands_in_for_one_that_left_after_it() {
+    let mut backlog = named_holders();
+    let [first, second] = [1, 2].map(|number| backlog.add_confirming(number));
+    backlog.drop_connection(first);
+    backlog.drop_connection(second);
+    backlog.send_large(0..1);
+    let first = backlog.resume(id(first, 0), true);
+    assert!(backlog.got(first) == "0" && backlog.is_behind());
+    backlog.confirm(id(first, 1));
+    assert!(!backlog.is_behind());
+}
+
+#[test]
 fn a_reader_that_was_cut_off_resumes_after_the_last_event_also_beside_another() {
     let mut backlog = holders();
     let first = backlog.add_plain(1);
