@@ -68,11 +68,11 @@ def payloads(browser: Browser) -> list[str]:
 
 
 def check_live_view(browser: Browser, api: Api) -> None:
-    send = "POST v1/roles/orders:new/messages"
+    send = "POST v1/roles/orders:new/messages?if_nobody=drop"
     watch(browser, "orders:new")
     expect("the holders", api.call("GET v1/roles/orders:new")["holders"], [])
     api.call("POST v1/roles/orders:new/requests", status=503)
-    api.call("POST v1/roles/orders:newer/messages", b"another role")
+    api.call("POST v1/roles/orders:newer/messages?if_nobody=drop", b"another role")
     api.call(send, MARKUP.encode())
     api.call(send, b"\xff\x00")
     eventually(lambda: payloads(browser), "the messages", until=["ff 00", MARKUP].__eq__)
@@ -90,10 +90,10 @@ def check_live_view(browser: Browser, api: Api) -> None:
 
 
 def check_live_limits(browser: Browser, api: Api) -> None:
-    send = "POST v1/roles/orders:new/messages"
+    send = "POST v1/roles/orders:new/messages?if_nobody=drop"
     watch(browser, "orders:*")
     batch = [{"payload": str(number)} for number in range(500)]
-    api.call(f"{send}/batch", json.dumps({"messages": batch}).encode())
+    api.call(send.replace("?", "/batch?"), json.dumps({"messages": batch}).encode())
     newest = [str(number) for number in range(499, 399, -1)]
     eventually(lambda: payloads(browser), "the newest messages", until=newest.__eq__)
     api.call(send, b"x" * (1 << 20))
