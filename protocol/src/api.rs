@@ -474,6 +474,15 @@ pub struct CallOptions {
     pub number: Option<CallId>,
     /// Whether it and its answer overtake queued data and earlier calls, if they are [short](crate::EXPRESS_PAYLOAD_MAX).
     pub is_urgent: bool,
+    /// Set if this node passes on a message that it has received, and so is not to get it again.
+    pub forwarded: Option<Forwarded>,
+}
+
+/// What a forwarded message keeps of its first call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Forwarded {
+    /// The hash of its sticky key, by which the next holder chooses a subscription.
+    pub sticky_key: Option<NonZeroU32>,
 }
 
 /// How a call ended at one holder.

@@ -1,11 +1,13 @@
 //! The state of calls: anycasts, unicasts, requests and scatter-gathers.
 //!
 //! `Calls` has this node's outstanding calls. `PendingRequests` has the requests that this node received and has not answered.
-//! `call.rs` has what happens to them, and `window.rs` and `sticky.rs` decide which of them wait at this node.
+//! `call.rs` has what happens to the former, and `holder.rs` to the latter.
+//! `window.rs` and `sticky.rs` decide which of them wait at this node.
 //!
 //! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
 pub(crate) mod call;
+pub(crate) mod holder;
 pub(crate) mod queue;
 mod shared;
 mod sticky;

@@ -36,9 +36,9 @@ pub use crate::api::headers::{
 };
 pub use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
 pub use crate::api::{
-    Answer, CallId, CallKind, CallOptions, CloseReason, Delivery, Event, FlowId, Gap, InboxId,
-    Input, LagReason, Lagged, LargeEnd, LastTaken, LinkId, Origin, Output, Payload, Pick, Reach,
-    Refusal, ReplyTo, Seq, Started, StreamKind, Subscribed, Target, Ticket,
+    Answer, CallId, CallKind, CallOptions, CloseReason, Delivery, Event, FlowId, Forwarded, Gap,
+    InboxId, Input, LagReason, Lagged, LargeEnd, LastTaken, LinkId, Origin, Output, Payload, Pick,
+    Reach, Refusal, ReplyTo, Seq, Started, StreamKind, Subscribed, Target, Ticket,
 };
 pub use crate::calls::queue::CallQueue;
 pub use crate::calls::table::CallTable;

@@ -14,6 +14,8 @@
 //! | `opening.rs` | opening and closing the flows of outboxes |
 //! | `inboxes.rs` | deliveries, from the engine into the inboxes |
 //! | `calls.rs` | pending calls and replies |
+//! | `shared_calls.rs` | the calls that wait for a role's subscriptions |
+//! | `forwarding.rs` | those that none of them takes, on their way to the next holder |
 //! | `large.rs` | chunks of large payloads, in both directions |
 //! | `links.rs` | the boundary to the transport |
 //! | `access.rs` | closing the links of secrets and credentials that have ended |
@@ -29,6 +31,7 @@ mod calls;
 pub(crate) mod command;
 mod finishing;
 mod flows;
+mod forwarding;
 mod inboxes;
 mod large;
 mod links;
@@ -60,6 +63,7 @@ use crate::node::driver::access::Access;
 use crate::node::driver::calls::Calls;
 use crate::node::driver::finishing::Sealed;
 use crate::node::driver::flows::Flows;
+use crate::node::driver::forwarding::Forwarding;
 use crate::node::driver::inboxes::Inboxes;
 use crate::node::driver::large::{Downloads, Uploads};
 use crate::node::driver::links::{Dials, RoundTripCheck};
@@ -92,6 +96,7 @@ pub(crate) struct Driver {
     epoch_writes: JoinSet<()>,
     links: BTreeMap<LinkId, Link>,
     inboxes: Inboxes,
+    forwarding: Forwarding,
     downloads: Downloads,
     flows: Flows,
     blocked: Blocked,
@@ -165,6 +170,7 @@ impl Driver {
             epoch_writes: JoinSet::new(),
             links: BTreeMap::new(),
             inboxes: Inboxes::new(everyone),
+            forwarding: Forwarding::default(),
             downloads: Downloads::default(),
             flows: Flows::default(),
             blocked: Blocked::default(),
@@ -398,7 +404,10 @@ impl Driver {
                 self.inboxes.shared_calls.is_review_due = true;
                 self.on_membership(*event);
             }
-            Event::Holders(role) => self.on_holders(&role),
+            Event::Holders(role) => {
+                self.inboxes.shared_calls.is_review_due = true;
+                self.on_holders(&role);
+            }
             Event::Answered {
                 call,
                 node,

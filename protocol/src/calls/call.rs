@@ -1,4 +1,4 @@
-//! Placing calls at one holder, and answering calls and requests.
+//! The caller's side of calls: choosing a holder, sending, retrying, and handling the answer.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -8,38 +8,27 @@ use bytes::Bytes;
 use rand::RngExt;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
-use crate::api::error::{CallError, ReplyError};
+use crate::api::error::CallError;
 use crate::api::headers::Headers;
 use crate::api::{
-    Answer, CallId, CallKind, CallOptions, Delivery, Event, InboxId, Origin, Payload, Pick,
-    Refusal, ReplyTo, Target, Ticket, TicketKind,
+    Answer, CallId, CallKind, CallOptions, Event, Origin, Payload, Pick, Refusal, ReplyTo, Target,
 };
-use crate::calls::shared::Combined;
+use crate::calls::holder::IncomingCall;
 use crate::calls::sticky::Admission;
 use crate::calls::window::{Request, Verdict};
-use crate::calls::{BEHIND_ITS_KEY, Call, Calls, Kind, RequestLocation, SingleCall, Watch};
+use crate::calls::{BEHIND_ITS_KEY, Call, Calls, Kind, SingleCall};
 use crate::canary::planted;
 use crate::context::Context;
-use crate::group::InboxKind;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
 use crate::wire::terms::{CallTerms, FOR_THIS_NODE, TimeLeft, sticky_key};
 use crate::wire::{DataHead, WireAnswer};
 
-/// A call that has come to this node.
-pub(crate) struct IncomingCall<'a> {
-    pub(crate) from: ReplyTo,
-    pub(crate) role: &'a RoleName,
-    pub(crate) wants_reply: bool,
-    pub(crate) terms: CallTerms,
-    pub(crate) payload: Payload,
-}
-
 impl Calls {
     pub(crate) fn call_one(
         &mut self,
         cx: &mut Context,
-        CallOptions { number, is_urgent }: CallOptions,
+        options: CallOptions,
         target: Target,
         kind: CallKind,
         payload: Payload,
@@ -57,8 +46,13 @@ impl Calls {
         if self.len() >= max {
             return Err(CallError::TooManyCalls { max });
         }
+        let is_urgent = options.is_urgent;
+        let mut tried = BTreeSet::new();
+        if options.forwarded.is_some() {
+            tried.insert(cx.me.id);
+        }
         let (node, epoch) = self
-            .choose_holder(cx, &target, &BTreeSet::new())
+            .choose_holder(cx, &target, &tried)
             .ok_or(CallError::NoHolder)?;
         let at = Recipient { node, epoch };
         let session = cx.links.get(at.node).and_then(|peer| peer.session.as_ref());
@@ -68,14 +62,16 @@ impl Calls {
         if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max && !is_urgent {
             return Err(CallError::Full);
         }
-        let call = number.unwrap_or_else(|| self.next_id());
-        let tried = BTreeSet::new();
+        let call = options.number.unwrap_or_else(|| self.next_id());
         let sticky_key = match &target {
             Target::Any(_, Pick::Sticky(key))
             | Target::Near {
                 pick: Pick::Sticky(key),
                 ..
-            } => sticky_key(key),
+            } => match options.forwarded {
+                Some(forwarded) => forwarded.sticky_key.map_or(0, NonZeroU32::get),
+                None => sticky_key(key),
+            },
             _ => 0,
         };
         let one = SingleCall {
@@ -582,324 +578,10 @@ impl Calls {
             report_reply(cx, call, from.node, answer, payload.headers, false);
         }
     }
-
-    /// Handles an incoming call.
-    #[inline]
-    pub(crate) fn on_call(&mut self, cx: &mut Context, incoming: IncomingCall<'_>) {
-        let IncomingCall {
-            from: reply_to,
-            role,
-            wants_reply,
-            terms,
-            payload,
-        } = incoming;
-        let ReplyTo { origin: from, call } = reply_to;
-        if terms.is_urgent {
-            self.pending.urgent.insert(reply_to);
-        }
-        let registration = cx.group.own_role(role);
-        // A stopping node leaves calls to other holders, since it might not finish them.
-        // It still accepts its own calls, which it may need in order to answer a request.
-        let refuses = cx.lifecycle.stopping && from.node != cx.me.id;
-        let Some(registration) = registration.filter(|_| !refuses) else {
-            self.refuse(cx, from, call, Refusal::NotHolder);
-            return;
-        };
-        self.called_ever = true;
-        let inbox = registration.calls;
-        let kept = cx
-            .group
-            .inboxes
-            .get_mut(&inbox)
-            .expect("a registration has an inbox");
-        let bytes = payload.bytes.len() + payload.headers.encoded().len() + CALL_OVERHEAD;
-        // An empty inbox accepts a call even if the call exceeds the inbox's limit.
-        let full = kept.call_bytes > 0 && kept.call_bytes + bytes > cx.limits.inbox_bytes_max;
-        let too_many_pending = wants_reply && self.pending.are_too_many(from);
-        if full || too_many_pending {
-            self.refuse(cx, from, call, Refusal::Busy);
-            return;
-        }
-        kept.call_bytes += bytes;
-        let key = match terms.sticky_key {
-            0 if !payload.headers.is_empty() => sticky_key_in(&payload.headers),
-            FOR_THIS_NODE => 0,
-            key => key,
-        };
-        let is_narrowed = !wants_reply && (terms.sticky_key == FOR_THIS_NODE || role.is_narrowed());
-        let is_unconfirmed = !wants_reply && kept.kind == InboxKind::Calls;
-        let ticket = Ticket {
-            kind: TicketKind::Call {
-                inbox,
-                bytes,
-                from: reply_to,
-                is_unconfirmed,
-            },
-        };
-        cx.deliver(
-            inbox,
-            Delivery::Call {
-                from: reply_to,
-                wants_reply,
-                payload: payload.bytes,
-                headers: payload.headers,
-                deadline: terms.time_left.deadline(cx.links.now),
-                sticky_key: NonZeroU32::new(key),
-                is_narrowed,
-                ticket,
-            },
-        );
-        if wants_reply {
-            self.on_request_delivered(cx, reply_to, RequestLocation::Inbox(inbox));
-        } else if !is_unconfirmed {
-            self.confirm(cx, reply_to);
-        }
-    }
-
-    /// Tells the sender of a one-way message that it is delivered.
-    pub(crate) fn confirm(&mut self, cx: &mut Context, to: ReplyTo) {
-        let answer = WireAnswer::Taken;
-        self.send_answer(cx, to.origin, to.call, answer, Payload::default());
-    }
-
-    /// A caller wants to know when a request has left its inbox.
-    pub(crate) fn on_watch(&mut self, cx: &mut Context, to: ReplyTo) {
-        let since = cx.links.now;
-        match self.pending.location_mut(&to) {
-            Some(&mut RequestLocation::Inbox(inbox)) if cx.group.inboxes.contains_key(&inbox) => {
-                self.pending.watched.insert(to, Watch { inbox, since });
-            }
-            _ => self.answer_watch(cx, to, Duration::ZERO),
-        }
-    }
-
-    /// Records that the application has taken a call out of its inbox.
-    pub(crate) fn on_taken(&mut self, cx: &mut Context, to: ReplyTo) {
-        if let Some(location) = self.pending.location_mut(&to) {
-            *location = RequestLocation::Application;
-        }
-        if !self.pending.watched.is_empty()
-            && let Some(watch) = self.pending.watched.remove(&to)
-        {
-            self.answer_watch(cx, to, cx.links.now.since(watch.since));
-        }
-    }
-
-    /// Answers the watches of an inbox whose requests should not hold later ones back.
-    pub(crate) fn end_watches(&mut self, cx: &mut Context, inbox: InboxId) {
-        let watched = self.pending.watched.iter();
-        let ended = watched.filter(|(_, watch)| watch.inbox == inbox);
-        for to in Vec::from_iter(ended.map(|(to, _)| *to)) {
-            self.pending.watched.remove(&to);
-            self.answer_watch(cx, to, Duration::ZERO);
-        }
-    }
-
-    fn answer_watch(&mut self, cx: &mut Context, to: ReplyTo, in_inbox: Duration) {
-        let in_inbox_us = u32::try_from(in_inbox.as_micros()).unwrap_or(u32::MAX);
-        let body = postcard::to_stdvec(&in_inbox_us).expect("writing to a Vec cannot fail");
-        let body = Bytes::from(body).into();
-        self.send_answer(cx, to.origin, to.call, WireAnswer::Taken, body);
-    }
-
-    /// Records a request that is being delivered as pending, or reports it as cancelled.
-    pub(crate) fn on_request_delivered(
-        &mut self,
-        cx: &mut Context,
-        to: ReplyTo,
-        keeper: RequestLocation,
-    ) {
-        if self.pending.insert_further(to, keeper) {
-            return;
-        }
-        let Origin { node, epoch } = to.origin;
-        let over = node != cx.me.id && cx.links.is_over(node, epoch);
-        if over || self.pending.take_cancelled_early(&to) {
-            // The request was forwarded by a third node after its caller had gone, or was held back until the caller cancelled it.
-            self.pending.urgent.remove(&to);
-            cx.event(Event::Cancelled(to));
-        } else {
-            self.pending.insert(to, keeper);
-            if !is_caller_alive(cx, to.origin) {
-                self.pending.note_unconfirmed_caller(to.origin);
-            }
-        }
-    }
-
-    /// Cancels the requests of callers that have not been known to be alive for `after`. Their incarnations had ended before the requests arrived.
-    pub(crate) fn cancel_unconfirmed_requests(
-        &mut self,
-        cx: &mut Context,
-        now: Time,
-        after: Duration,
-    ) {
-        let mut questions = std::mem::take(&mut self.pending);
-        let given_up =
-            questions.take_expired_callers(now, after, |asker| is_caller_alive(cx, asker));
-        self.pending = questions;
-        for Origin { node, epoch } in given_up {
-            self.cancel_requests_from(cx, node, Epoch(epoch.0.saturating_add(1)));
-        }
-    }
-
-    /// Handles a caller's cancellation of a request.
-    pub(crate) fn on_cancel(&mut self, cx: &mut Context, to: ReplyTo) {
-        if self.pending.remove(&to) {
-            self.pending.urgent.remove(&to);
-            cx.event(Event::Cancelled(to));
-        } else {
-            // The request is held back, or is still to be forwarded by a third node.
-            self.pending.withdraw(to);
-        }
-    }
-
-    /// Cancels the pending requests from incarnations of `node` before `epoch`, which have ended.
-    pub(crate) fn cancel_requests_from(&mut self, cx: &mut Context, node: NodeId, epoch: Epoch) {
-        for to in self.pending.take_before(node, epoch) {
-            cx.event(Event::Cancelled(to));
-        }
-    }
-
-    /// Cancels the pending requests of other nodes, because this node's incarnation has ended.
-    /// Its requests to itself stay, since they never left the node.
-    pub(crate) fn cancel_remote_requests(&mut self, cx: &mut Context) {
-        for to in self.pending.take_all_but(cx.me.id) {
-            cx.event(Event::Cancelled(to));
-        }
-    }
-
-    /// Emits `Event::Answerable` if an answer to this peer was refused, since its session may have room again.
-    pub(crate) fn wake_refused_answers(&mut self, cx: &mut Context, node: NodeId) {
-        if self.pending.take_full(node) {
-            cx.event(Event::Answerable(node));
-        }
-    }
-
-    pub(crate) fn answer_call(
-        &mut self,
-        cx: &mut Context,
-        to: ReplyTo,
-        answer: Result<Payload, Refusal>,
-    ) -> Result<(), ReplyError> {
-        if !self.pending.contains(&to) {
-            return Err(ReplyError::Gone);
-        }
-        let bytes = answer.as_ref().map_or(0, |payload| payload.bytes.len());
-        let max = cx.limits.payload_bytes_max;
-        if bytes > max {
-            return Err(ReplyError::TooLarge { bytes, max });
-        }
-        let session = cx
-            .links
-            .get(to.origin.node)
-            .and_then(|peer| peer.session.as_ref());
-        let waiting = session.map_or(0, |session| session.stream(StreamName::Data).bytes());
-        if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max {
-            self.pending.note_full(to.origin.node);
-            return Err(ReplyError::Full);
-        }
-        self.give_answer(cx, to, answer)
-    }
-
-    /// Passes on the answer of an inbox to a pending request, however much is queued for the caller.
-    #[inline]
-    pub(crate) fn give_answer(
-        &mut self,
-        cx: &mut Context,
-        to: ReplyTo,
-        answer: Result<Payload, Refusal>,
-    ) -> Result<(), ReplyError> {
-        let on_wire = |answer| match answer {
-            Ok(payload) => (WireAnswer::Reply, payload),
-            Err(refusal) => (WireAnswer::Refused(refusal), Payload::default()),
-        };
-        let is_sent = match self.pending.shared.combine(to, answer) {
-            Combined::Nothing => return Ok(()),
-            Combined::Partial(answer) => {
-                let (answer, payload) = on_wire(answer);
-                self.send_partial_answer(cx, to, answer, payload)
-            }
-            Combined::Last(answer) => {
-                self.pending.remove(&to);
-                let (answer, payload) = on_wire(answer);
-                self.send_answer(cx, to.origin, to.call, answer, payload)
-            }
-        };
-        // A draining node has to wait for this answer's acknowledgement too.
-        cx.lifecycle.drained = false;
-        is_sent.then_some(()).ok_or(ReplyError::Gone)
-    }
-
-    #[cold]
-    fn send_partial_answer(
-        &mut self,
-        cx: &mut Context,
-        ReplyTo { origin, call }: ReplyTo,
-        answer: WireAnswer,
-        payload: Payload,
-    ) -> bool {
-        let Origin { node, epoch } = origin;
-        if node == cx.me.id {
-            self.on_partial_answer(cx, origin, call, answer, payload);
-            return true;
-        }
-        let head = DataHead::PartialAnswer {
-            call: call.0,
-            answer,
-        };
-        let Payload { bytes, headers } = &payload;
-        let to = Recipient { node, epoch };
-        let terms = CallTerms::default();
-        cx.push_with_headers(to, &head, headers.encoded(), terms, bytes, Cargo::Plain)
-            .is_some()
-    }
-
-    /// Tells the caller that this node did not act on its call.
-    pub(crate) fn refuse(&mut self, cx: &mut Context, to: Origin, call: CallId, refusal: Refusal) {
-        self.send_answer(
-            cx,
-            to,
-            call,
-            WireAnswer::Refused(refusal),
-            Payload::default(),
-        );
-    }
-
-    /// Sends the answer to a call. Returns `false` if the caller's incarnation has ended.
-    fn send_answer(
-        &mut self,
-        cx: &mut Context,
-        to: Origin,
-        call: CallId,
-        answer: WireAnswer,
-        payload: Payload,
-    ) -> bool {
-        let urgent = &mut self.pending.urgent;
-        let is_urgent = !urgent.is_empty() && urgent.remove(&ReplyTo { origin: to, call });
-        if to.node == cx.me.id {
-            // This holds across this node's incarnations too: a call to itself never left the node.
-            self.on_answer(cx, to, call, answer, payload);
-            return true;
-        }
-        let head = DataHead::Answer {
-            call: call.0,
-            answer,
-        };
-        let Origin { node, epoch } = to;
-        let to = Recipient { node, epoch };
-        let terms = CallTerms::default();
-        let Payload { bytes, headers } = &payload;
-        let hops = is_urgent.then(|| express_hops(cx, to, &payload));
-        let number = match hops.flatten() {
-            Some(hops) => cx.push_express(hops, to, &head, terms, &payload),
-            None => cx.push_with_headers(to, &head, headers.encoded(), terms, bytes, Cargo::Plain),
-        };
-        number.is_some()
-    }
 }
 
 #[cold]
-fn express_hops(cx: &Context, to: Recipient, payload: &Payload) -> Option<Vec<NodeId>> {
+pub(super) fn express_hops(cx: &Context, to: Recipient, payload: &Payload) -> Option<Vec<NodeId>> {
     cx.express_hops(to, payload.bytes.len() + payload.headers.encoded().len())
 }
 
@@ -910,12 +592,6 @@ fn answer_of(answer: WireAnswer, payload: Bytes) -> Answer {
         WireAnswer::Reply => Answer::Reply(payload),
         WireAnswer::Refused(refusal) => Answer::Refused(refusal),
     }
-}
-
-/// The key of a call from a node of release 0.1.3 or an earlier one, whose gateway states it in a header.
-fn sticky_key_in(headers: &Headers) -> u32 {
-    let key = headers.get("rolecast-sticky");
-    key.map_or(0, |key| sticky_key(key.as_bytes()))
 }
 
 /// Whether a call is subject to flow control. An old holder does not report marks.
@@ -930,13 +606,6 @@ fn has_window(cx: &Context, one: &SingleCall) -> bool {
 fn withdraw(cx: &mut Context, one: &SingleCall) -> bool {
     let frame = one.frame;
     one.turn.is_some() || frame.is_some_and(|frame| cx.links.withdraw(one.at, frame))
-}
-
-/// Whether the caller is this node or a live member. The end of such a caller is noticed.
-fn is_caller_alive(cx: &Context, Origin { node, epoch }: Origin) -> bool {
-    let member = cx.group.membership.member(node);
-    let alive = member.is_some_and(|member| member.record.identity.epoch == epoch);
-    node == cx.me.id || alive
 }
 
 /// Reports an outcome that is no reply.
@@ -985,6 +654,3 @@ fn role_at(cx: &mut Context, node: NodeId, target: &Target) -> RoleName {
     let one = cx.rng.random_range(0..held.len());
     held.swap_remove(one)
 }
-
-/// The bytes that a call counts against its inbox's limit, in addition to its payload.
-const CALL_OVERHEAD: usize = 64;

@@ -22,16 +22,17 @@ pub struct CallQueue<T> {
     keyed_count: usize,
     /// Whether a call with a key was ever taken.
     has_had_keys: bool,
-    /// How many subscriptions were ever added.
-    additions: u64,
+    /// How often the keys were shared out anew.
+    generation: u64,
 }
 
 #[derive(Debug)]
 struct Subscription<T> {
     /// The calls with its keys, by their numbers.
     keyed: BTreeMap<u64, (NonZeroU32, T)>,
-    /// The key of the call that it has begun last, until it asks again, and the queue's `additions` at that time.
+    /// The key of the call that it has begun last, until it asks again, and the queue's `generation` at that time.
     in_hand: Option<(NonZeroU32, u64)>,
+    hangs: bool,
 }
 
 impl<T> Default for CallQueue<T> {
@@ -44,7 +45,7 @@ impl<T> Default for CallQueue<T> {
             subscriptions: BTreeMap::new(),
             keyed_count: 0,
             has_had_keys: false,
-            additions: 0,
+            generation: 0,
         }
     }
 }
@@ -52,22 +53,37 @@ impl<T> Default for CallQueue<T> {
 impl<T> CallQueue<T> {
     /// Adds a subscription, which takes over its share of the keys.
     pub fn add(&mut self, id: InboxId) {
-        self.additions += 1;
+        self.generation += 1;
         let mut keyed = std::mem::take(&mut self.unowned);
         if self.keyed_count > 0 {
             for (&other, own) in &mut self.subscriptions {
                 let in_hand = own.in_hand.map(|(key, _)| key);
                 let moves = |(key, _): &(NonZeroU32, T)| {
-                    Some(*key) != in_hand && weight(*key, id) > weight(*key, other)
+                    Some(*key) != in_hand && (own.hangs || weight(*key, id) > weight(*key, other))
                 };
                 let (moved, rest) = split(&mut own.keyed, moves);
                 own.keyed = rest;
                 keyed.extend(moved);
             }
         }
-        let in_hand = None;
-        self.subscriptions
-            .insert(id, Subscription { keyed, in_hand });
+        let subscription = Subscription {
+            keyed,
+            in_hand: None,
+            hangs: false,
+        };
+        self.subscriptions.insert(id, subscription);
+    }
+
+    /// A subscription that hangs has keys only while all others hang too.
+    pub fn set_hanging(&mut self, id: InboxId, hangs: bool) {
+        let Some(own) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        own.hangs = hangs;
+        self.generation += 1;
+        let all = self.subscriptions.values_mut();
+        let keyed = all.flat_map(|own| std::mem::take(&mut own.keyed)).collect();
+        self.assign_all(keyed);
     }
 
     /// Removes a subscription. Its keys go to the others, or wait for the next one.
@@ -117,7 +133,7 @@ impl<T> CallQueue<T> {
         let is_outdated = own
             .in_hand
             .take()
-            .is_some_and(|(_, at)| at != self.additions);
+            .is_some_and(|(_, at)| at != self.generation);
         if is_outdated {
             let keyed = std::mem::take(&mut own.keyed);
             self.assign_all(keyed);
@@ -134,7 +150,7 @@ impl<T> CallQueue<T> {
             && (self.unkeyed.front()).is_none_or(|(number, _)| number > first.key())
         {
             let (key, call) = first.remove();
-            own.in_hand = Some((key, self.additions));
+            own.in_hand = Some((key, self.generation));
             self.has_had_keys = true;
             self.keyed_count -= 1;
             return Some(call);
@@ -183,7 +199,7 @@ impl<T> CallQueue<T> {
     fn assign(&mut self, number: u64, key: NonZeroU32, call: T) -> Option<InboxId> {
         let owner = self.subscriptions.iter_mut().max_by_key(|(id, own)| {
             let is_in_hand = own.in_hand.is_some_and(|(own, _)| own == key);
-            (is_in_hand, weight(key, **id))
+            (is_in_hand, !own.hangs, weight(key, **id))
         });
         let Some((&id, owner)) = owner else {
             self.unowned.insert(number, (key, call));

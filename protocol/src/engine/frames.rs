@@ -11,7 +11,7 @@ use rolecast_membership::{Epoch, Input as MembershipInput, NodeId, Time};
 
 use crate::api::headers::Headers;
 use crate::api::{CallId, FlowId, LinkId, Origin, Payload, ReplyTo, StreamKind};
-use crate::calls::call::IncomingCall;
+use crate::calls::holder::IncomingCall;
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::route::Carrier;

@@ -4,7 +4,7 @@ use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName};
 
 #[cfg(doc)]
 use crate::api::config::Limits;
-use crate::api::{FlowId, LinkId, Origin, Reach, Seq};
+use crate::api::{FlowId, InboxId, LinkId, Origin, Reach, Seq};
 use crate::engine::Engine;
 use crate::group::Holder;
 use crate::link::connection::Path;
@@ -131,6 +131,12 @@ impl Engine {
                 && !cx.group.membership.is_suspect(holder.node)
                 && !cx.links.is_stopping(holder.node, holder.epoch)
         })
+    }
+
+    /// The inbox that gets the calls to a role, if this node holds it.
+    #[must_use]
+    pub fn inbox_for_calls(&self, role: &RoleName) -> Option<InboxId> {
+        Some(self.cx.group.own_role(role)?.calls)
     }
 
     /// How many members hold a role that is neither a pattern nor narrowed, without subscribers. It takes constant time.

@@ -10,6 +10,7 @@ mod history;
 mod model;
 mod readers;
 mod senders;
+mod situations;
 mod workers;
 
 use std::sync::Arc;

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
+use std::time::Duration;
 
 use rolecast::{Availability, Inbox, RelayedCall};
 
@@ -15,7 +16,7 @@ use crate::http::ids::next_id;
 use crate::streams::arrivals::{Arrivals, message_text};
 use crate::streams::backlog::{Backlog, Progress};
 use crate::streams::event_log::BYTES_MAX;
-use crate::streams::requests::{Load, Requests};
+use crate::streams::requests::{Load, Requests, Workload};
 
 /// A reader asks for no further call while it has so many bytes of unhandled ones, and asks last while it has so many of any events.
 const AHEAD_BYTES_MAX: usize = 256 << 10;
@@ -59,8 +60,8 @@ enum TakenCall {
 pub(super) struct Turn {
     hangs: bool,
     lags: bool,
-    /// Its calls that are not answered or confirmed.
-    calls: usize,
+    /// How long it is expected to need for the calls that it has not answered or confirmed.
+    busy_for: Duration,
     last_turn: u64,
 }
 
@@ -105,7 +106,11 @@ impl ReaderCalls {
             });
             return None;
         }
-        let (hangs, requests) = self.load.get(hub);
+        let Workload {
+            hangs,
+            requests,
+            pace,
+        } = self.load.get(hub);
         self.set_availability(if hangs {
             Availability::Unready
         } else {
@@ -127,7 +132,8 @@ impl ReaderCalls {
         (!self.is_full).then_some(Turn {
             hangs,
             lags: lag_bytes >= AHEAD_BYTES_MAX,
-            calls: requests.max(unconfirmed),
+            busy_for: pace
+                .saturating_mul(u32::try_from(requests.max(unconfirmed)).unwrap_or(u32::MAX)),
             last_turn: self.last_turn,
         })
     }

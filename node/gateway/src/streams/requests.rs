@@ -21,6 +21,9 @@ const HANGS_AFTER: u32 = 2;
 /// How long it then does, unless it replies before.
 const HANGS_FOR: Duration = Duration::from_secs(60);
 
+/// Readers that reply within this time count as equally fast.
+const PACE_MIN: Duration = Duration::from_millis(10);
+
 /// The waiting requests, by number.
 #[derive(Default)]
 pub(crate) struct Requests(Mutex<Tables>);
@@ -47,6 +50,12 @@ pub(crate) struct Load(Mutex<LoadState>);
 struct LoadState {
     open: BTreeSet<u64>,
     replies: u64,
+    /// How long it has needed for the last request that it got while it had none.
+    pace: Duration,
+    /// The open request that it got while it had none, and when.
+    timed: Option<(u64, Instant)>,
+    /// When it last replied, or got such a request.
+    progress_at: Option<Instant>,
     /// The last request that ended before the reader had given any further reply, and when.
     unanswered: Option<(u64, Instant)>,
     /// How many requests have ended like that since its last reply.
@@ -55,18 +64,36 @@ struct LoadState {
     hub: Option<Waker>,
 }
 
+/// What a reader's requests say about it.
+pub(crate) struct Workload {
+    pub(crate) hangs: bool,
+    pub(crate) requests: usize,
+    /// How long it is expected to need for each.
+    pub(crate) pace: Duration,
+}
+
 impl Load {
-    /// Whether the reader seems to hang, and how many requests it has.
-    pub(crate) fn get(&self, hub: &Waker) -> (bool, usize) {
+    pub(crate) fn get(&self, hub: &Waker) -> Workload {
         let mut state = lock(&self.0);
         state.hub.get_or_insert_with(|| hub.clone()).clone_from(hub);
         let hangs = state.unanswered_count >= HANGS_AFTER
             && (state.unanswered).is_some_and(|(_, at)| at.elapsed() < HANGS_FOR);
-        (hangs, state.open.len())
+        let busy_since = state.progress_at.filter(|_| !state.open.is_empty());
+        let stalled_for = busy_since.map_or(Duration::ZERO, |since| since.elapsed());
+        Workload {
+            hangs,
+            requests: state.open.len(),
+            pace: state.pace.max(stalled_for).max(PACE_MIN),
+        }
     }
 
-    fn on_reply(&self) {
+    fn on_reply(&self, number: u64) {
         let mut state = lock(&self.0);
+        let now = Instant::now();
+        state.progress_at = Some(now);
+        if let Some((_, since)) = state.timed.take_if(|(timed, _)| *timed == number) {
+            state.pace = now - since;
+        }
         state.replies += 1;
         state.unanswered_count = 0;
         if state.unanswered.take().is_some() {
@@ -90,6 +117,11 @@ impl Requests {
         }
         let ended = call.ended();
         let mut state = lock(&load.0);
+        if state.open.is_empty() {
+            let now = Instant::now();
+            state.timed = Some((number, now));
+            state.progress_at = Some(now);
+        }
         state.open.insert(number);
         let request = OpenRequest {
             call,
@@ -117,11 +149,11 @@ impl Requests {
         let Some(OpenRequest { call, load, .. }) = self.remove(number) else {
             let late = lock(&self.0).unanswered.remove(&number);
             late.and_then(|load| load.upgrade())
-                .inspect(|load| load.on_reply());
+                .inspect(|load| load.on_reply(number));
             let detail = "this request has been answered, or its sender has stopped waiting";
             return Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail));
         };
-        load.on_reply();
+        load.on_reply(number);
         let request = call.into_message();
         if payload.len() <= SHORT_REPLY_BYTES {
             // A slice of the connection's buffer would keep all of that until the reply is sent.

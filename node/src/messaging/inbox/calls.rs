@@ -9,10 +9,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use rolecast_membership::Time;
-use rolecast_protocol::{CallQueue, InboxId};
+use rolecast_protocol::{CallQueue, Delivery, InboxId};
 
 use super::arrival::Arrival;
-use super::relayed_call::RelayedCall;
 
 pub(crate) struct WaitingCalls {
     /// The engine's inbox for them.
@@ -98,6 +97,13 @@ impl WaitingCalls {
         }
     }
 
+    /// See [`CallQueue::set_hanging`].
+    pub(crate) fn set_hanging(&self, subscription: InboxId, hangs: bool) {
+        let mut state = self.lock();
+        state.calls.set_hanging(subscription, hangs);
+        wake_all(state);
+    }
+
     /// Forgets a subscription that takes no more calls.
     pub(crate) fn remove(&self, subscription: InboxId) {
         let mut state = self.lock();
@@ -109,13 +115,18 @@ impl WaitingCalls {
     }
 
     /// Puts calls back in front of the others, in this order.
-    pub(crate) fn put_back(&self, calls: Vec<RelayedCall>) {
+    pub(crate) fn put_back(&self, calls: Vec<Arrival>) {
         let mut state = self.lock();
-        for call in calls.into_iter().rev() {
-            let key = call.sticky_key;
-            state
-                .calls
-                .push_front(key, Arrival::Returned(Box::new(call)));
+        for mut call in calls.into_iter().rev() {
+            let key = match &mut call {
+                Arrival::Delivery(Delivery::Call { sticky_key, .. }) => *sticky_key,
+                Arrival::Returned(call) => {
+                    call.queue = Some(self.inbox);
+                    call.sticky_key
+                }
+                _ => unreachable!("only calls wait for subscriptions"),
+            };
+            state.calls.push_front(key, call);
         }
         wake_all(state);
     }

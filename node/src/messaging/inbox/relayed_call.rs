@@ -6,21 +6,16 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::RoleName;
-use rolecast_protocol::{Delivery, InboxId, Refusal, Seq, Ticket};
-use tokio::time::Instant;
+use rolecast_protocol::{Delivery, InboxId, Payload, Refusal, Seq, Ticket};
 
 use super::arrival::Arrival;
 use super::message::{Addressing, Message, Source};
 use super::{Inbox, InboxItem, alone};
-use crate::error::{NotSent, SendError};
-use crate::messaging::channel::Channel;
 use crate::node::driver::command::Command;
 use crate::node::shared::{Shared, ShutdownGuard};
-use crate::runtime::clock::deadline_in;
 
 /// A call on its way to a program. If it is dropped, its sender hears that it may have arrived.
 #[doc(hidden)]
@@ -34,6 +29,7 @@ pub struct RelayedCall {
     is_repeat: bool,
     /// Whether it is a one-way message whose sender has excluded other holders.
     is_narrowed: bool,
+    is_for_owner: bool,
 }
 
 struct Unconfirmed {
@@ -121,7 +117,14 @@ impl From<Message> for RelayedCall {
             unconfirmed: None,
             is_repeat: false,
             is_narrowed: false,
+            is_for_owner: false,
         }
+    }
+}
+
+impl From<RelayedCall> for Arrival {
+    fn from(call: RelayedCall) -> Self {
+        Arrival::Returned(Box::new(call))
     }
 }
 
@@ -177,11 +180,11 @@ impl RelayedCall {
     }
 
     /// Whether only this node can pass it on, because its sender must not take it for one that no program has received.
-    fn needs_forwarding(&self) -> bool {
+    pub(crate) fn needs_forwarding(&self) -> bool {
         !self.message.is_request() && (self.is_repeat || self.unconfirmed.is_none())
     }
 
-    fn can_be_forwarded(&self) -> bool {
+    pub(crate) fn can_be_forwarded(&self) -> bool {
         let restrictions = &self.message.source.shared().restrictions;
         !self.is_narrowed && restrictions.check_sending(self.message.role()).is_ok()
     }
@@ -237,6 +240,15 @@ impl RelayedCall {
         self.is_repeat = true;
     }
 
+    /// Records that its role is unique, so that it has a next owner to wait for.
+    pub fn mark_for_owner(&mut self) {
+        self.is_for_owner = true;
+    }
+
+    pub(crate) fn is_for_owner(&self) -> bool {
+        self.is_for_owner
+    }
+
     /// Leaves calls to the other subscriptions of their role, in this order and ahead of later calls.
     pub fn put_back(calls: Vec<RelayedCall>) {
         if let Some(first) = calls.first() {
@@ -252,45 +264,26 @@ impl RelayedCall {
             responder.refuse(Refusal::NotHolder);
         } else if let Some(mut unconfirmed) = self.unconfirmed.take_if(|_| !self.is_repeat) {
             unconfirmed.refuse(Refusal::NotHolder);
-        } else if self.can_be_forwarded() {
-            let shared = Arc::clone(self.message.source.shared());
-            shared.spawn_without_span(self.forward());
+        } else if self.queue.is_some() {
+            RelayedCall::put_back(vec![self]);
         } else {
-            self.give_up(&"this node may not send it to another one");
+            self.give_up("it is only for this node");
         }
     }
 
-    /// Sends a message to another holder in the place of its sender.
-    async fn forward(mut self) {
-        let message = &self.message;
-        let shared = message.source.shared();
-        let channel = Channel::new(Arc::clone(shared), Ok(message.role().clone()));
-        let mut headers = message.headers().clone();
+    /// What the next holder gets of a message.
+    pub(crate) fn forwarded_payload(&self) -> Payload {
+        let mut headers = self.message.headers().clone();
         if self.is_repeat {
             // Headers that have no room for the mark still travel.
             let _ = headers.insert(REPEAT, "true");
         }
-        let deadline = deadline_in(FORWARDED_WITHIN);
-        let error = loop {
-            let anycast = channel.anycast(message.payload.clone()).headers(&headers);
-            let left = deadline.saturating_duration_since(Instant::now());
-            let Err(error) = anycast.timeout(left).await else {
-                return self.confirm();
-            };
-            if error.may_have_arrived()
-                || left < FORWARDED_EVERY * 2
-                || shared.is_stopping()
-                || matches!(error, SendError::NotSent(NotSent::Closed(_)))
-            {
-                break error;
-            }
-            shared.pause(FORWARDED_EVERY).await;
-        };
-        self.give_up(&error);
+        let bytes = self.message.payload.clone();
+        Payload { bytes, headers }
     }
 
     /// Drops a message. That tells a sender which still waits, and otherwise the loss is logged.
-    fn give_up(self, error: &dyn fmt::Display) {
+    pub(crate) fn give_up(self, error: &str) {
         if self.unconfirmed.is_none() {
             let message = &self.message;
             // A closed node counts nothing.
@@ -322,8 +315,5 @@ impl fmt::Debug for RelayedCall {
 }
 
 const COPIED_BYTES_MAX: usize = 4 << 10;
-/// Long enough for a unique role to get its next owner, or for a program to restart.
-const FORWARDED_WITHIN: Duration = Duration::from_secs(30);
-const FORWARDED_EVERY: Duration = Duration::from_millis(500);
 /// The header of a forwarded message that a program may have begun.
 const REPEAT: &str = "rolecast-redelivered";

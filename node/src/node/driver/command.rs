@@ -12,6 +12,7 @@ use rolecast_protocol::{
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::forwarding::Leftover;
 use super::work::WorkSample;
 use super::{Driver, IncarnationWatch};
 use crate::error::{ClosedReason, NotSent, RegisterError, ReplyError};
@@ -53,6 +54,13 @@ pub(crate) enum Command {
     },
     /// Leave these calls to other subscriptions.
     PutBack(Vec<RelayedCall>),
+    /// The messages of a backlog have reached another holder, except for these.
+    Forwarded {
+        role: RoleName,
+        refused: Vec<Leftover>,
+    },
+    /// Look for backlogs that have expired.
+    ReviewBacklogs,
     /// Refuse a one-way message that a relay has taken.
     RefuseMessage(Ticket, Refusal),
     /// Open the inbox for broadcasts; the answer is `None` if it is in use.
@@ -200,6 +208,7 @@ impl Driver {
                 let options = CallOptions {
                     number: Some(id),
                     is_urgent,
+                    forwarded: None,
                 };
                 self.call(options, target, kind, payload, deadline, slot);
                 self.calls.taken_cost += cost;
@@ -234,6 +243,8 @@ impl Driver {
                 availability,
             } => self.set_availability(inbox, availability),
             Command::PutBack(calls) => self.put_back(calls),
+            Command::Forwarded { role, refused } => self.on_forwarded(&role, refused),
+            Command::ReviewBacklogs => self.on_backlog_review(),
             Command::RefuseMessage(ticket, refusal) => {
                 self.engine.refuse_message(self.now, ticket, refusal);
             }

@@ -308,7 +308,7 @@ impl Driver {
         tracing::debug!(role = %registered, "began a subscription");
         self.work.on_registered(inbox, registered);
         self.work.on_registered(calls, registered);
-        let waiting = self.inboxes.shared_calls.join(inbox, calls);
+        let waiting = self.inboxes.shared_calls.join(inbox, calls, registered);
         if access != Access::WithoutCalls {
             self.set_availability(inbox, Availability::Ready);
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
+use rolecast_membership::RoleName;
 use rolecast_protocol::{Delivery, InboxId, Refusal};
 
 use super::Driver;
@@ -30,6 +31,7 @@ pub(super) struct SharedCalls {
 }
 
 struct RoleCalls {
+    role: RoleName,
     waiting: Arc<WaitingCalls>,
     subscriptions: usize,
     /// How many of them take calls, and how many of these are ready.
@@ -65,10 +67,16 @@ impl SharedCalls {
     }
 
     /// Adds a subscription, which takes no calls yet.
-    pub(super) fn join(&mut self, subscription: InboxId, queue: InboxId) -> Arc<WaitingCalls> {
+    pub(super) fn join(
+        &mut self,
+        subscription: InboxId,
+        queue: InboxId,
+        role: &RoleName,
+    ) -> Arc<WaitingCalls> {
         let own = (queue, Availability::Away);
         self.subscriptions.insert(subscription, own);
         let calls = self.queues.entry(queue).or_insert_with(|| RoleCalls {
+            role: role.clone(),
             waiting: Arc::new(WaitingCalls::new(queue)),
             subscriptions: 0,
             present: 0,
@@ -132,7 +140,7 @@ impl Driver {
                     .storable_bytes
                     .saturating_sub(bytes + STORED_OVERHEAD_BYTES);
                 call.confirm();
-                Arrival::Returned(Box::new(call))
+                call.into()
             }
             (call, _) => call,
         }
@@ -161,6 +169,7 @@ impl Driver {
         }
         self.invite_calls();
         if std::mem::take(&mut self.inboxes.shared_calls.is_review_due) {
+            self.advance_backlogs();
             self.hand_back_deserted();
         }
         self.engine.outputs_waiting() > 0
@@ -188,18 +197,37 @@ impl Driver {
             let Some(calls) = queues.get(queue).filter(|calls| calls.is_deserted) else {
                 return false;
             };
-            let role = self.engine.role_of_inbox(*queue);
-            if role.is_some_and(|role| self.engine.has_substitute(role)) {
+            if self.engine.has_substitute(&calls.role) {
                 let must_stay = |call: &Arrival| match call {
                     Arrival::Returned(call) => call.must_stay(),
                     Arrival::Delivery(Delivery::Call { is_narrowed, .. }) => *is_narrowed,
                     _ => false,
                 };
-                unbegun.extend(calls.waiting.withdraw(|call| !must_stay(call)));
+                let leaving = calls.waiting.withdraw(|call| !must_stay(call));
+                unbegun.push((calls.role.clone(), leaving));
             }
             !calls.waiting.is_empty()
         });
-        unbegun.into_iter().for_each(|call| self.hand_back(call));
+        for (role, calls) in unbegun {
+            self.leave_to_others(&role, calls);
+        }
+    }
+
+    /// The queue in which a role's calls should wait, unless they are better off at another holder.
+    pub(super) fn queue_for_backlog(&self, role: &RoleName) -> Option<InboxId> {
+        let queue = self.engine.inbox_for_calls(role)?;
+        let calls = self.inboxes.shared_calls.queues.get(&queue)?;
+        let is_replaced = calls.is_deserted && self.engine.has_substitute(role);
+        (!is_replaced && !self.shared.is_stopping()).then_some(queue)
+    }
+
+    /// Puts calls in front of those in a queue.
+    pub(super) fn requeue(&mut self, queue: InboxId, calls: Vec<Arrival>) {
+        if !calls.is_empty() {
+            let shared = &mut self.inboxes.shared_calls;
+            shared.queues[&queue].waiting.put_back(calls);
+            shared.note_deserted(queue);
+        }
     }
 
     pub(super) fn set_availability(&mut self, subscription: InboxId, availability: Availability) {
@@ -223,6 +251,10 @@ impl Driver {
             calls.present -= 1;
             calls.waiting.remove(subscription);
         }
+        let hangs = availability == Availability::Unready;
+        if hangs || before == Availability::Unready {
+            calls.waiting.set_hanging(subscription, hangs);
+        }
         calls.ready += usize::from(availability == Availability::Ready);
         calls.ready -= usize::from(before == Availability::Ready);
         calls.is_deserted = calls.present == 0;
@@ -234,21 +266,27 @@ impl Driver {
         self.engine.set_ready(self.now, queue, calls.ready > 0);
         if calls.is_deserted {
             shared.note_deserted(queue);
+        } else if !self.forwarding.is_empty() {
+            let role = calls.role.clone();
+            self.advance_backlog(&role);
         }
     }
 
-    /// Takes calls back from a relay.
+    /// Takes calls to one role back from a relay.
     pub(super) fn put_back(&mut self, calls: Vec<RelayedCall>) {
-        let shared = &mut self.inboxes.shared_calls;
-        let is_open = |queue: &InboxId| shared.has_queue(*queue) && !self.shared.is_stopping();
-        let queue = calls.iter().find_map(|call| call.queue.filter(is_open));
-        let (kept, others): (Vec<_>, Vec<_>) =
-            (calls.into_iter()).partition(|call| queue.is_some() && call.queue == queue);
-        if let Some(queue) = queue {
-            shared.queues[&queue].waiting.put_back(kept);
-            shared.note_deserted(queue);
-        }
+        let (calls, others): (Vec<_>, Vec<_>) =
+            (calls.into_iter()).partition(|call| call.queue.is_some());
         others.into_iter().for_each(RelayedCall::hand_back);
+        let Some(role) = calls.first().map(|call| call.message().role().clone()) else {
+            return;
+        };
+        let calls = calls.into_iter().map(Arrival::from).collect();
+        let queue = self.engine.inbox_for_calls(&role);
+        let is_open = |queue: &InboxId| self.inboxes.shared_calls.has_queue(*queue);
+        match queue.filter(|queue| is_open(queue) && !self.shared.is_stopping()) {
+            Some(queue) => self.requeue(queue, calls),
+            None => self.leave_to_others(&role, calls),
+        }
     }
 
     /// Ends a subscription's share in the calls. With the last one, those that none has begun go back to their senders.
@@ -264,8 +302,8 @@ impl Driver {
         });
         if is_last && let Some(calls) = shared.queues.remove(&queue) {
             self.work.on_unregistered(queue);
-            let unbegun = calls.waiting.withdraw(|_| true);
-            unbegun.into_iter().for_each(|call| self.hand_back(call));
+            self.leave_to_others(&calls.role, calls.waiting.withdraw(|_| true));
+            self.detach_backlog(&calls.role, queue);
         }
         self.set_availability(subscription, Availability::Away);
         (self.inboxes.shared_calls.subscriptions).remove(&subscription);
@@ -280,13 +318,16 @@ impl Driver {
             _ => true,
         };
         let queues = self.inboxes.shared_calls.queues.values();
-        let unbegun = queues.flat_map(|calls| calls.waiting.withdraw(is_withdrawn));
-        for call in Vec::from_iter(unbegun) {
-            self.hand_back(call);
+        let unbegun =
+            queues.map(|calls| (calls.role.clone(), calls.waiting.withdraw(is_withdrawn)));
+        for (role, calls) in Vec::from_iter(unbegun) {
+            self.leave_to_others(&role, calls);
         }
+        self.advance_backlogs();
     }
 
-    fn hand_back(&mut self, call: Arrival) {
+    /// Tells the sender of a call that no program has begun it.
+    pub(super) fn hand_back(&mut self, call: Arrival) {
         let refusal = Refusal::NotHolder;
         match call {
             Arrival::Delivery(Delivery::Call {

@@ -256,6 +256,7 @@ impl Driver {
         self.shared.close();
         self.sealed = Sealed::default();
         self.inboxes.close(reason);
+        self.forwarding.close();
         self.downloads.close_all();
         for queue in std::mem::take(&mut self.watchers) {
             send_closed(&queue, reason);

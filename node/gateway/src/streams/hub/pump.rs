@@ -113,10 +113,13 @@ impl Hub {
             let Some(subscription) = &mut calls.subscription else {
                 continue;
             };
-            let Poll::Ready(call) = subscription.poll_call(cx) else {
+            let Poll::Ready(mut call) = subscription.poll_call(cx) else {
                 first_waiting.get_or_insert((reader, number));
                 continue;
             };
+            if matches!(self.audience, Audience::Claimant(_)) {
+                call.mark_for_owner();
+            }
             // The call has arrived just after a reader with a better place has asked.
             let better = first_waiting.take_if(|_| !call.is_sticky());
             turns.extend(better.map(|_| (place, number)));
