@@ -567,8 +567,8 @@ impl Context {
     ) -> usize {
         let patience = match slow {
             SlowMembers::Wait => return 0,
-            // The rest of the time is for the acknowledgement.
-            SlowMembers::Evict { after } => after / 4 * 3,
+            // The origin's timer also counts how long the messages and their acknowledgement wait on a busy link.
+            SlowMembers::Evict { after } => after / 2,
             SlowMembers::KeepLast => Duration::ZERO,
         };
         let window = self.window_with(key.origin);

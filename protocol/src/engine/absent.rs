@@ -200,6 +200,12 @@ impl Engine {
     pub(super) fn on_member_present(&mut self, now: Time, node: NodeId) {
         let known = self.absent.members.get(&node);
         let Some(since) = known.map(|own| own.since).or(self.absent.uninformed_since) else {
+            // It may have joined among members that this node could not reach.
+            if now < self.absent.catches_up_until || !self.absent.members.is_empty() {
+                let record = self.cx.group.record_of(node).into_iter();
+                let names = record.flat_map(|own| own.roles.keys());
+                self.add_missed(now, node, self.absent.sent_before(names));
+            }
             return;
         };
         if known.is_none_or(|absence| absence.missed.is_none()) {

@@ -44,6 +44,10 @@ fn programs_with_many_tasks_get_what_they_are_promised() {
     let check = check.also(930_490);
     // A slow subscription made too little progress to open the window, and its whole node was evicted.
     let check = check.also(953_734);
+    // The messages that filled a window took more than a quarter of the time until the eviction to arrive.
+    let check = check.also(983_192);
+    // A subscriber joined while its sender was cut off, and was never told what it had missed.
+    let check = check.also(984_109);
     check.run(|sim| async move {
         let is_calm = sim.below(5) < 2;
         let mut run = Run::start(sim, is_calm).await;
