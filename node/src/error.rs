@@ -330,6 +330,9 @@ pub enum ReplyError {
     /// The value nests deeper than a receiver decodes.
     #[error("the value nests deeper than {DEPTH_MAX} levels")]
     TooDeep,
+    /// The worker has stopped before the keepers confirmed the outcome of its kept job. The node keeps trying until it closes.
+    #[error("the keepers have not confirmed the outcome, so the job may run again")]
+    NotStored,
 }
 
 /// This process may not use the role: its credential lacks the right, or its daemon has restricted it with `may`.

@@ -20,7 +20,8 @@
 //! | `reporting.rs` | a worker's reports to the dispatcher |
 //! | `ticket.rs` | a job that is submitted in the background |
 //! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their life |
-//! | `adoption.rs` | a worker's kept attempts, which outlive their leader |
+//! | `leases.rs` | a node's kept attempts, and their outcomes until those are stored |
+//! | `adoption.rs` | the kept attempts of stores before format 3, which have no leases |
 //! | `announcing.rs` | showing a backlog while the queue has no dispatcher |
 //! | `keyed.rs`, `keyed/` | jobs to which many clients send parts |
 //! | `packet.rs` | the messages between client and worker |
@@ -37,6 +38,7 @@ mod dispatching;
 mod info;
 mod job;
 mod keyed;
+mod leases;
 mod packet;
 mod reporting;
 mod result;
@@ -56,6 +58,7 @@ pub(crate) use info::jobs_in_memory;
 pub use info::{KeptQueueInfo, QueueInfo, WorkerInfo};
 pub use job::Job;
 pub use keyed::{KeyedJob, Part, Parts};
+pub(crate) use leases::Lease;
 pub(crate) use packet::FoundAttempt;
 pub use result::{JobError, JobResult};
 pub use submit::{Queue, Submit};
@@ -67,6 +70,10 @@ impl Core {
     /// This layer's state in a node.
     pub(crate) fn backlogs(&self) -> &Backlogs {
         self.state()
+    }
+
+    pub(crate) fn leases(&self) -> &leases::Leases {
+        &self.backlogs().leases
     }
 
     /// Whether a worker of this node takes the jobs of a queue, other than the one behind this gate.

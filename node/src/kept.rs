@@ -13,6 +13,7 @@
 //! | `ticket.rs` | the API that waits for what becomes of them |
 //! | `consumer.rs` | the API of consumers and their workers |
 //! | `admission.rs` | a worker's check-ins with the leader |
+//! | `reporting.rs` | the task that renews this node's attempts, and hands in their outcomes |
 //! | `handle.rs` | the API that reads, purges, revives and limits a role's messages |
 //! | `info.rs` | the API that lists roles and keepers, and recovers a store |
 //! | `resize.rs` | the API that changes the number of seats, and readmits a keeper |
@@ -44,10 +45,14 @@ mod notices;
 mod options;
 mod pulse;
 mod queues;
+mod reporting;
 mod resize;
 mod sending;
 mod thread;
 mod ticket;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use rolecast_kept::KeeperStatus;
 use rolecast_membership::{KEEPER_PREFIX, RoleName};
@@ -62,6 +67,8 @@ pub use self::handle::{
 pub use self::info::{ConsumerInfo, KeeperInfo, KeeperStanding, KeptInfo, StoreRecovery};
 pub(crate) use self::keeping::serve;
 pub use self::options::{JobOptions, KeepOptions, Spelling};
+pub use self::reporting::ForeignAttempt;
+pub(crate) use self::reporting::report_attempts;
 pub use self::resize::{ReadmitError, ResizeElectors, ResizeError, ResizeStep, Resized};
 pub use self::sending::{KEPT_BYTES_MAX, KeptChannel, KeptMulticast, KeptSubmit};
 pub(crate) use self::thread::OpenStore;
@@ -73,6 +80,8 @@ use crate::node::layer::Core;
 #[derive(Default)]
 pub(crate) struct Keepers {
     leader: finding::KnownLeader,
+    /// The leader of each store that has sent this node a job, by the store's id.
+    lessors: std::sync::Mutex<BTreeMap<u64, Arc<finding::KnownLeader>>>,
     unsent: batching::Unsent,
     /// The state of this node's keeper, if it is one.
     own: std::sync::Mutex<Option<KeeperStatus>>,

@@ -181,6 +181,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
             .run()
             .instrument(span.clone()),
     );
+    tasks.spawn(kept::report_attempts(Core::new(&shared)).instrument(span.clone()));
     if shared.trust.needs_watching() {
         tokio::spawn(trust::watch(Arc::clone(&shared)).instrument(span.clone()));
     }

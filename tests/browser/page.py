@@ -392,6 +392,27 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
     browser.call("POST", "/alert/accept", {})
     browser.shows("#dead-note", "There are no dead letters")
     passed("the page lists kept messages, and shows dead letters and sends them again")
+    check_consumers(browser)
+
+
+def check_consumers(browser: Browser) -> None:
+    browser.click("#consumers summary")
+    browser.write("#consumer-role", MARKUP)
+    browser.write("#consumer-name", "audit")
+    browser.write("#consumer-form [name=attempts]", "7")
+    browser.click("#consumer-save")
+    browser.shows("#consumer-table", f"{MARKUP} as audit7 attempts")
+    action = "#consumer-table tbody tr:first-child button:nth-child({})".format
+    browser.click(action(1))
+    browser.shows("#consumer-table", "paused, 7 attemptsResume")
+    browser.click(action(1))
+    browser.shows("#consumer-table", "audit7 attemptsPause")
+    browser.click(action(2))
+    browser.shows("#consumer-outcome", "Ended the back-off of 0 messages")
+    browser.click(action(3))
+    browser.call("POST", "/alert/accept", {})
+    browser.shows("#consumer-outcome", "Purged 0 messages")
+    passed("the page creates, pauses and resumes a consumer, and purges nothing that is unfinished")
 
 
 def check_page(lab: Lab, browser_name: str) -> None:

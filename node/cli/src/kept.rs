@@ -1,6 +1,7 @@
 //! Kept messages: `rolecast kept`, and what `node`, `send`, `listen`, `work` and `submit` need for them.
 
 mod backup;
+mod consumer;
 mod consuming;
 mod joining;
 mod limit;
@@ -19,6 +20,7 @@ use rolecast_gateway::describe;
 use serde_json::json;
 
 use self::backup::BackupArgs;
+use self::consumer::{ConsumerArgs, Named};
 pub(crate) use self::consuming::{ConsumerOptions, listen};
 use self::joining::{failure, visit};
 pub(crate) use self::joining::{find_keepers, not_stored, one_role};
@@ -68,6 +70,14 @@ enum Action {
     Purge(PurgeArgs),
     /// Print a role's dead letters with their reasons, or retry them
     Dead(DeadArgs),
+    /// Create a consumer or change its settings, without running a worker
+    Consumer(ConsumerArgs),
+    /// Let no further message of a consumer begin. Running ones go on, and waiting ones can still expire
+    Pause(Named),
+    /// Let a paused consumer go on
+    Resume(Named),
+    /// Retry a consumer's failed messages now, instead of after their back-off
+    Retry(Named),
     /// Delete a consumer and its dead letters, so that no message waits for it
     Forget {
         /// The role
@@ -107,6 +117,9 @@ struct PurgeArgs {
     /// Delete only the message at this position. The ticket resize@17 has position 17
     #[arg(long, value_name = "N")]
     position: Option<u64>,
+    /// Delete only the results of jobs, and the messages that all consumers have finished
+    #[arg(long, conflicts_with = "conditions")]
+    finished: bool,
 }
 
 /// Lets the flags for joining stand before or after a subcommand.
@@ -126,6 +139,7 @@ pub(crate) fn run(args: KeptArgs, output: &Output) -> Result<(), Failure> {
             ));
         }
         Some(Action::Purge(purge)) => parse_filter(&purge.conditions)?,
+        Some(Action::Consumer(consumer)) => parse_filter(&consumer.conditions)?,
         Some(Action::Read(read)) => read.check(output).map(|()| Filter::new())?,
         _ => Filter::new(),
     };
@@ -144,6 +158,10 @@ pub(crate) fn run(args: KeptArgs, output: &Output) -> Result<(), Failure> {
             Some(Action::Dead(args)) => reading::dead(node, args, output).await,
             Some(Action::Purge(args)) => purge(node, args, &filter, output).await,
             Some(Action::Forget { role, consumer }) => forget(node, role, consumer, output).await,
+            Some(Action::Consumer(args)) => consumer::set(node, args, &filter, output).await,
+            Some(Action::Pause(named)) => consumer::pause(node, named, output).await,
+            Some(Action::Resume(named)) => consumer::resume(node, named, output).await,
+            Some(Action::Retry(named)) => consumer::retry(node, named, output).await,
             Some(Action::Rewind(args)) => rewind::run(node, args, output).await,
             Some(Action::Limit(args)) => limit::run(node, args, output).await,
             Some(Action::Backup(args)) => backup::run(node, args, output).await,
@@ -162,6 +180,9 @@ async fn purge(
 ) -> Result<(), Failure> {
     let role = &args.role;
     let mut purge = node.kept(role).purge().filter(filter);
+    if args.finished {
+        purge = purge.finished();
+    }
     if let Some(position) = args.position {
         purge = purge.position(position);
     }
@@ -253,6 +274,12 @@ const EXAMPLES: &str = "Examples:
   rolecast kept dead orders --again
   # Delete old messages with a header
   rolecast kept purge orders --older 1d --where region=eu
+  # Free the space of a queue's finished jobs
+  rolecast kept purge resize --finished
+  # Hold a consumer's messages while its database is down, then retry the failed ones at once
+  rolecast kept pause orders billing
+  rolecast kept resume orders billing
+  rolecast kept retry orders billing
   # Delete an unused consumer, for which messages would pile up
   rolecast kept forget orders billing
   # Deliver the stored messages from position 17 to a consumer again

@@ -1,6 +1,7 @@
 // Kept messages, their keepers and dead letters.
 
 import { call, intervalFor, load, QUEUES_MS, read, sourceNote } from "./api.js";
+import { showConsumers } from "./consumers.js";
 import { button, byId, element, follow, say, tableBody } from "./dom.js";
 import { count, duration, numberOf, order, ROWS_MAX, rowsLeftOut, shortened, size } from "./format.js";
 import { reveal } from "./members.js";
@@ -33,6 +34,7 @@ export async function refreshKept() {
       .sort((a, b) => order(a.role, b.role)),
   );
   showQueues(true);
+  showConsumers();
   showKeepers(seatsOf(mesh.keepers));
   byId("kept-table").hidden = mesh.kept.length === 0;
   byId("keeper-table").hidden = mesh.keepers.length === 0;

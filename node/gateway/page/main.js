@@ -3,6 +3,7 @@
 import { ALERTS_MS, refreshFailures, refreshFindings, showAlerts } from "./alerts.js";
 import { forgetToken, MEMBERS_MS, poll, pollSoon, QUEUES_MS, RETRY_MS } from "./api.js";
 import { refreshClients } from "./clients.js";
+import { saveConsumer, showConsumers } from "./consumers.js";
 import { byId, fieldById } from "./dom.js";
 import { refreshElectors } from "./electors.js";
 import { followEvents, keepEventStop } from "./events.js";
@@ -45,6 +46,8 @@ byId("tail-form").addEventListener("submit", (submit) => {
 });
 byId("tail-pause").addEventListener("click", togglePause);
 byId("tail-stop").addEventListener("click", () => stopTail("Stopped."));
+byId("consumers").addEventListener("toggle", showConsumers);
+byId("consumer-form").addEventListener("submit", saveConsumer);
 byId("dead-again").addEventListener(
   "click",
   () => confirm(`Send all dead letters of ${dead.role} again?`) && sendAgain(dead.role, ""),

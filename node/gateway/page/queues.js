@@ -179,7 +179,7 @@ const showQueueRows = follow(
         bottom.className = noteStyle;
       });
       const consumer = consumers.get(key);
-      say(kept, queue.kept || consumer ? "kept" : "");
+      say(kept, consumer?.paused ? "paused" : queue.kept || consumer ? "kept" : "");
       say(expired, consumer?.expired ? `${count(consumer.expired)} expired` : "");
       say(dead, queue.kept?.dead ? `${count(queue.kept.dead)} dead` : "");
       dead.hidden = !queue.kept?.dead;

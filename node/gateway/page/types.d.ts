@@ -76,6 +76,12 @@ interface Consumer {
   name: string;
   expired: number;
   where: string[];
+  attempts: number | null;
+  in_order: boolean;
+  discarded: number;
+  paused: boolean;
+  lease_ms: number | null;
+  keep_results_ms: number | null;
 }
 
 interface KeptRole {

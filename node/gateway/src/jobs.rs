@@ -5,24 +5,25 @@
 
 pub(crate) mod parts;
 mod pollers;
+mod supervising;
 mod takes;
 pub(crate) mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
-use rolecast::{Job, Node, ReplyError, RoleName};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use rolecast::{AttemptOutcome, ForeignAttempt, Job, Node, ReplyError, RoleName};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::parts::PartReader;
 use self::pollers::{Offer, PartReaders, Poller, serve};
+use self::supervising::{JobEnd, JobUpdate, Supervisor};
 use self::takes::{Take, Takes};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
@@ -43,8 +44,8 @@ pub(crate) const WAIT_MIN: Duration = Duration::from_millis(200);
 const BATCH_WITHIN: Duration = Duration::from_millis(2);
 /// A batch whose payloads have this length takes no further job.
 const BATCH_BYTES_FULL: usize = 1 << 20;
-/// How long a worker has to end a kept job that was cancelled.
-const WINDS_UP_WITHIN: Duration = Duration::from_secs(10);
+/// How long a worker waits for the keepers to store its outcome. Then the node holds that for it, unless it is about to leave.
+const STORED_WITHIN: Duration = Duration::from_secs(10);
 /// Avoids a busy loop while the node is leaving and ends each of its workers at once.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -102,27 +103,29 @@ struct TakenJob {
     /// The channel to the task that supervises it, which closes when the job is over.
     updates: mpsc::Sender<JobUpdate>,
     parts: Arc<PartReader>,
-    /// Signalled when its worker ends it, even if that is too late.
-    ended: Arc<Notify>,
+    /// It stays open while the worker winds up a kept job.
+    ends: mpsc::Sender<JobEnd>,
+    is_leased: bool,
+    /// Set before its channels close if only the keepers know what has become of it.
+    is_disowned: Arc<AtomicBool>,
 }
-
-/// A message to the task that supervises a job.
-enum JobUpdate {
-    /// The worker is still working on the job.
-    Heartbeat,
-    Ended(EndJob, oneshot::Sender<Result<(), ReplyError>>),
-    /// The worker did not receive the job.
-    Requeue,
-}
-
-/// Ends a job as its worker has asked.
-pub(crate) type EndJob = Box<dyn FnOnce(Job) -> BoxFuture<'static, Result<(), ReplyError>> + Send>;
 
 /// A job in flight to its worker. If this is dropped before the worker has it, the job goes back to the queue.
 pub(crate) struct Handoff {
     updates: mpsc::Sender<JobUpdate>,
     /// Whether the response was written to the worker.
     is_delivered: bool,
+}
+
+impl TakenJob {
+    /// The answer to a worker whose job is no longer supervised.
+    fn after_its_end(&self) -> Result<bool, Problem> {
+        if self.is_disowned.load(Ordering::SeqCst) {
+            Ok(false)
+        } else {
+            Err(gone())
+        }
+    }
 }
 
 impl Handoff {
@@ -299,39 +302,46 @@ impl Jobs {
         if is_closed(&self.draining.borrow(), name) {
             return Err(Problem::draining());
         }
-        let TakeOptions {
-            heartbeat_timeout,
-            time_limit,
-            ..
-        } = options;
         // If the budget is exhausted, dropping the offer requeues the job.
         let permit = self.budget.reserve(offer.job().payload().len())?;
-        let number = next_id();
+        let attempt = offer.job().share_attempt(options.time_limit);
+        let is_disowned = Arc::new(AtomicBool::new(false));
+        let number = attempt.unwrap_or_else(local_number);
         let described = describe(number, offer.job());
         let (updates, update_rx) = mpsc::channel(4);
-        let ended = Arc::new(Notify::new());
+        let (ends, end_rx) = mpsc::channel(1);
         let taken = TakenJob {
             updates: updates.clone(),
-            ended: Arc::clone(&ended),
+            ends,
+            is_leased: attempt.is_some(),
+            is_disowned: Arc::clone(&is_disowned),
             parts: Arc::new(PartReader::new(offer.job())),
         };
         self.taken().insert(number, taken);
         let jobs = Arc::clone(self);
+        let mut supervisor = Supervisor {
+            take,
+            heartbeat_timeout: options.heartbeat_timeout,
+            time_limit: options.time_limit,
+            updates: update_rx,
+            ends: end_rx,
+            is_abandoned: self.is_abandoned.subscribe(),
+        };
         tokio::spawn(async move {
             let (job, _busy) = offer.accept();
-            let cancelled = tokio::select! {
+            let stopped = tokio::select! {
                 biased;
-                cancelled = supervise(job, take, heartbeat_timeout, time_limit, update_rx, jobs.is_abandoned.subscribe()) => cancelled,
+                stopped = supervisor.watch(job) => stopped,
                 never = attending => match never {},
             };
             drop((permit, unfinished, earlier));
-            if let Some(job) = cancelled {
-                // The next message of a group must not start while the worker is still at this one.
-                if job.kept().is_some() {
-                    let within = heartbeat_timeout.min(WINDS_UP_WITHIN);
-                    drop(timeout(within, ended.notified()).await);
+            match stopped {
+                Some((job, _)) if job.is_disowned() => {
+                    is_disowned.store(true, Ordering::SeqCst);
+                    job.give_back();
                 }
-                job.give_back();
+                Some((job, cause)) => supervisor.wind_up(job, cause).await,
+                None => {}
             }
             jobs.taken().remove(&number);
         });
@@ -351,17 +361,19 @@ impl Jobs {
         let TakeOptions {
             interval,
             reads_parts,
+            heartbeat_timeout,
             ..
         } = options;
         loop {
             let (offer, offered) = oneshot::channel();
-            let pollers = self.pollers_of(worker, interval).await?;
+            let pollers = self.pollers_of(worker, options).await?;
             // The worker's task exits when it is idle, which may race with this request.
             if pollers
                 .send(Poller {
                     offer,
                     interval,
                     reads_parts,
+                    heartbeat_timeout,
                 })
                 .await
                 .is_ok()
@@ -377,8 +389,9 @@ impl Jobs {
     async fn pollers_of(
         &self,
         key: &WorkerKey,
-        interval: Option<Duration>,
+        options: TakeOptions<'_>,
     ) -> Result<mpsc::Sender<Poller>, Problem> {
+        let interval = options.interval;
         let mut workers = self.workers.lock().await;
         if let Some(pollers) = workers.get(key).filter(|pollers| !pollers.is_closed()) {
             return Ok(pollers.clone());
@@ -395,6 +408,7 @@ impl Jobs {
             Some(interval) => worker.rate_per(1, interval).await?,
             None => worker.await?,
         };
+        worker.set_margin(options.heartbeat_timeout);
         let (pollers, poller_rx) = mpsc::channel(JOBS_MAX);
         let idle_timeout = (key.id.as_ref()).map_or(IDLE_TIMEOUT, |_| PROCESS_IDLE_TIMEOUT);
         let closed = self.closed_to(&key.name);
@@ -420,26 +434,43 @@ impl Jobs {
         readers
     }
 
-    /// Ends a job; resolves when its client has been told.
-    pub(crate) async fn end(&self, number: u64, end: EndJob) -> Result<(), Problem> {
-        let (outcome_tx, outcome_rx) = oneshot::channel();
-        self.find(number)?.ended.notify_one();
-        self.send_update(number, JobUpdate::Ended(end, outcome_tx))
-            .await?;
-        outcome_rx.await.map_err(|_| gone())?.map_err(Problem::from)
+    /// Ends a job; resolves when its client has been told. Returns false if this node does not have it.
+    pub(crate) async fn end(&self, number: u64, outcome: AttemptOutcome) -> Result<bool, Problem> {
+        let Ok(job) = self.find(number) else {
+            return Ok(false);
+        };
+        let (answer, answered) = oneshot::channel();
+        if job.ends.try_send(JobEnd { outcome, answer }).is_err() {
+            return job.after_its_end();
+        }
+        let is_held = async {
+            sleep(STORED_WITHIN).await;
+            !self.is_draining()
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = answered => answer,
+            true = is_held, if job.is_leased => return Ok(true),
+        };
+        match answer {
+            Ok(Err(ReplyError::Gone)) if job.is_leased => Ok(false),
+            Ok(answer) => Ok(answer.map(|()| true)?),
+            Err(_) => job.after_its_end(),
+        }
     }
 
-    /// Records a worker's heartbeat for a job, and fails if the job is over within `wait`. Cancel safe.
-    pub(crate) async fn heartbeat(&self, number: u64, wait: Duration) -> Result<(), Problem> {
-        let updates = self.find(number)?.updates;
-        updates
-            .send(JobUpdate::Heartbeat)
-            .await
-            .map_err(|_| gone())?;
-        if !wait.is_zero() && timeout(wait, updates.closed()).await.is_ok() {
-            return Err(gone());
+    /// Records a worker's heartbeat for a job, and fails if the job is over within `wait`. Returns false if this node does not have it. Cancel safe.
+    pub(crate) async fn heartbeat(&self, number: u64, wait: Duration) -> Result<bool, Problem> {
+        let Ok(job) = self.find(number) else {
+            return Ok(false);
+        };
+        let is_over = job.updates.send(JobUpdate::Heartbeat).await.is_err()
+            || !wait.is_zero() && timeout(wait, job.updates.closed()).await.is_ok();
+        if is_over {
+            job.after_its_end()
+        } else {
+            Ok(true)
         }
-        Ok(())
     }
 
     fn find(&self, number: u64) -> Result<TakenJob, Problem> {
@@ -457,60 +488,22 @@ impl Jobs {
     }
 }
 
+/// A number for a job that only this node knows.
+fn local_number() -> u64 {
+    loop {
+        let number = next_id();
+        if !ForeignAttempt::could_have(number) {
+            return number;
+        }
+    }
+}
+
 fn is_closed(open: &Option<BTreeSet<RoleName>>, name: &RoleName) -> bool {
     open.as_ref().is_some_and(|open| !open.contains(name))
 }
 
 /// The error for a worker that was too slow, or whose job was cancelled.
-fn gone() -> Problem {
+pub(crate) fn gone() -> Problem {
     let detail = "this job was cancelled, its time limit has passed, or another worker has it";
     Problem::new(StatusCode::NOT_FOUND, "gone", detail)
-}
-
-/// Holds a job until its worker ends it, misses a heartbeat or exceeds the time limit. Returns the job if it is cancelled instead.
-async fn supervise(
-    job: Job,
-    take: Take,
-    heartbeat_timeout: Duration,
-    time_limit: Option<Duration>,
-    mut update_rx: mpsc::Receiver<JobUpdate>,
-    mut is_abandoned: watch::Receiver<bool>,
-) -> Option<Job> {
-    let limit = time_limit.unwrap_or(Duration::MAX);
-    let mut overdue = std::pin::pin!(sleep(limit));
-    let mut is_received = false;
-    loop {
-        let update = tokio::select! {
-            biased;
-            () = &mut overdue => {
-                let _ = job.failed(format!("the time limit of {limit:?} was exceeded")).await;
-                return None;
-            }
-            update = update_rx.recv() => update.unwrap_or(JobUpdate::Requeue),
-            () = take.repeated(), if !is_received => JobUpdate::Requeue,
-            () = job.cancelled() => return Some(job),
-            () = async { drop(is_abandoned.wait_for(|is| *is).await) } => {
-                let _ = job.crashed("its worker's program has ended").await;
-                return None;
-            }
-            () = sleep(heartbeat_timeout) => {
-                let reason = format!("its worker was silent for {} s", heartbeat_timeout.as_secs_f64());
-                let _ = job.crashed(reason).await;
-                return None;
-            }
-        };
-        match update {
-            JobUpdate::Heartbeat => is_received = true,
-            JobUpdate::Requeue => {
-                job.give_back();
-                return None;
-            }
-            JobUpdate::Ended(end, outcome_tx) => {
-                let outcome = end(job).await;
-                // The worker may have disconnected.
-                let _ = outcome_tx.send(outcome);
-                return None;
-            }
-        }
-    }
 }

@@ -347,8 +347,10 @@ fn help(name: &str) -> &'static str {
         "kept_consumer_oldest_seconds" => "The age of the consumer's oldest waiting message.",
         "kept_consumer_dead" => "Dead letters of the consumer.",
         "kept_consumer_expired_total" => {
-            "Messages that expired while they waited for the consumer."
+            "Messages that expired while they waited for the consumer, or as its dead letters."
         }
+        "kept_consumer_discarded_total" => "Messages that the consumer's filter has left out.",
+        "kept_consumer_paused" => "Whether the consumer is paused.",
         "http_requests_total" => "HTTP requests answered, by class of status.",
         "http_events_skipped_total" => "Events that readers have missed.",
         "http_evictions_total" => "Roles and filters without a reader that were released early.",

@@ -1,4 +1,4 @@
-//! The kept attempts of one node's workers, which outlive the leader that has sent them.
+//! The kept attempts that come without a lease: from a store before format 3, or through the dispatcher of an earlier release.
 //!
 //! The end of a leader's request does not cancel such an attempt. It goes on for the [`GRACE_PERIOD`], within which the next leader asks for it and follows it.
 //! The worker also remembers its last outcomes, since a leader may fail between a reply and the commit of that.
@@ -172,6 +172,11 @@ impl KeptAttempts {
         }
         drop(table);
         self.changed.send_replace(());
+    }
+
+    /// Whether the cancellation of an attempt, with or without a lease, has overtaken it.
+    pub(super) fn is_cancelled_early(&self, id: AttemptId) -> bool {
+        self.table().early_cancels.contains(&id)
     }
 
     pub(super) fn cancel(&self, id: AttemptId) {

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use rolecast_kept::{ConsumerId, LeaseTerms};
 use rolecast_membership::NodeId;
 use rolecast_protocol::Refusal;
 use rolecast_queue::{AttemptId, Direction, Fence, Outcome, Restriction, WorkerId};
@@ -14,8 +15,8 @@ use tokio::time::Instant;
 use super::adoption::KeptJob;
 use super::backlog::{Backlog, Slot};
 use super::packet::{
-    Address, FoundAttempt, JobHeader, JobReply, Marks, Retries, WorkerRequest, outcome_in, pack,
-    unpack,
+    Address, FoundAttempt, JobHeader, JobReply, Leasing, Marks, Retries, WorkerRequest, outcome_in,
+    pack, unpack,
 };
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
@@ -65,6 +66,7 @@ pub(crate) enum Holder<'a> {
         job: &'a KeptJob,
         attempt: AttemptId,
         fence: Fence,
+        lease: Option<(&'a ConsumerId, &'a LeaseTerms)>,
         /// Whether the slot may go to the next message without a grant.
         may_reuse_slot: bool,
         /// Set to the worker if it waits for [`KeptWorker::confirm`].
@@ -114,7 +116,19 @@ impl Attempt<'_> {
         {
             leaving.get_or_init(|| self.slot.worker.node);
         }
+        // Such a worker drops a request only if it reports the attempt by itself, or is closing.
+        if self.is_leased()
+            && reply
+                .as_ref()
+                .is_err_and(|error| is_dropped(error) || error.is_timeout())
+        {
+            return Outcome::Lost;
+        }
         outcome_of(reply)
+    }
+
+    fn is_leased(&self) -> bool {
+        matches!(self.holder, Holder::Keepers { lease: Some(_), .. })
     }
 
     /// Sends the job in the latest form that the worker knows.
@@ -122,14 +136,14 @@ impl Attempt<'_> {
         let worker = self.slot.worker.node;
         let has_marks =
             self.restriction.is_suspect || matches!(self.holder, Holder::Keepers { .. });
-        let mut form = if has_marks && !self.backlog.is_legacy(worker) {
+        let mut form = if has_marks && (self.is_leased() || !self.backlog.is_legacy(worker)) {
             Form::Marked
         } else {
             Form::Unmarked
         };
         loop {
             let reply = self.request(&self.pack(header, form)).await;
-            if !reply.as_ref().is_err_and(is_dropped) {
+            if !reply.as_ref().is_err_and(is_dropped) || self.is_leased() {
                 return reply;
             }
             form = match (form, &self.holder) {
@@ -161,14 +175,24 @@ impl Attempt<'_> {
                 job,
                 attempt,
                 fence,
+                lease,
                 ..
             } => {
-                marks.attempt = Some(*attempt);
+                marks.attempt = lease.is_none().then_some(*attempt);
+                marks.lease = lease.map(|(consumer, &terms)| {
+                    Box::new(Leasing {
+                        consumer: consumer.name.clone(),
+                        terms,
+                    })
+                });
                 marks.group.clone_from(&job.group);
                 WorkerRequest::Kept(header, *origin, Box::new(KeptJob::clone(job)), *fence)
             }
         };
-        let marks = WorkerRequest::Marked(marks);
+        let marks = match marks.lease.take() {
+            Some(lease) => WorkerRequest::Leased(marks, lease),
+            None => WorkerRequest::Marked(marks),
+        };
         match (self.address(), form) {
             (Some(address), Form::Marked) => pack(&(address, marks, &request), self.payload),
             (Some(address), Form::Unmarked) => pack(&(address, &request), self.payload),

@@ -26,6 +26,7 @@ use super::attempt::jitter;
 use super::crew::Crews;
 use super::dispatching::{dispatcher_channel, request_grants, request_renewal};
 use super::info::SeenTotals;
+use super::leases::Leases;
 use crate::Channel;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -60,12 +61,14 @@ pub(crate) struct Backlogs {
     capacity: Arc<Semaphore>,
     pub(super) totals: SeenTotals,
     pub(super) crews: Crews,
+    pub(super) leases: Leases,
 }
 
 impl Default for Backlogs {
     fn default() -> Self {
         Backlogs {
             queues: Mutex::default(),
+            leases: Leases::default(),
             capacity: Arc::new(Semaphore::new(CAPACITY)),
             totals: SeenTotals::default(),
             crews: Crews::default(),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use rolecast_kept::ConsumerId;
 use rolecast_membership::{NodeId, Right, RoleName};
 use rolecast_protocol::InboxId;
 use rolecast_queue::{Direction, JobInfo, WorkerId};
@@ -153,6 +154,13 @@ impl Crew {
         let mut address = take_address(&mut packet)?;
         let (marks, (mut request, payload)) = match unpack(packet)? {
             (WorkerRequest::Marked(marks), rest) => (marks, unpack(rest)?),
+            (WorkerRequest::Leased(marks, lease), rest) => (
+                Marks {
+                    lease: Some(lease),
+                    ..marks
+                },
+                unpack(rest)?,
+            ),
             unmarked => (Marks::default(), unmarked),
         };
         self.authorize(from, &mut request)?;
@@ -161,7 +169,10 @@ impl Crew {
             WorkerRequest::Detached(_, retries) => {
                 (address.failed).carry(Direction::In, retries.failed_workers.iter_mut());
             }
-            WorkerRequest::Join(join) => is_suspect = join.is_suspect,
+            WorkerRequest::Join(join) => {
+                is_suspect = join.is_suspect;
+                join.may_have_ended = address.may_have_ended;
+            }
             _ => {}
         }
         let Some(worker) = self.choose(address.worker, now) else {
@@ -253,11 +264,42 @@ impl Crew {
 }
 
 impl WorkerState {
+    /// Takes a kept attempt of so many bytes; returns the responder if it must not begin.
+    fn begin_kept(
+        self: &Arc<Self>,
+        role: &RoleName,
+        marks: Marks,
+        bytes: usize,
+        responder: Responder,
+    ) -> Result<Client, Responder> {
+        match (marks.lease, marks.attempt) {
+            (Some(lease), _) if self.crew.kept.is_cancelled_early(lease.terms.attempt) => {
+                Err(responder)
+            }
+            (Some(lease), _) => {
+                let consumer = ConsumerId {
+                    role: role.clone(),
+                    name: lease.consumer,
+                };
+                self.core
+                    .leases()
+                    .begin(self, consumer, lease.terms, bytes, responder)
+                    .map(Client::Leased)
+            }
+            (None, Some(id)) => self
+                .crew
+                .kept
+                .begin(id, responder)
+                .map(|()| Client::Keepers(id)),
+            (None, None) => Ok(Client::Single(responder, None)),
+        }
+    }
+
     fn handle(
         self: &Arc<Self>,
         from: NodeId,
         request: WorkerRequest,
-        marks: Marks,
+        mut marks: Marks,
         mut content: Content,
         responder: Responder,
         now: Instant,
@@ -276,17 +318,13 @@ impl WorkerState {
                 admit(header, content, from, Client::Single(responder, None));
             }
             WorkerRequest::Kept(header, from, mut kept, fence) => {
-                kept.group = marks.group;
-                content.kept = Some(kept);
-                let client = match marks.attempt {
-                    _ if !self.crew.kept.follow_leader(fence) => Err(responder),
-                    Some(id) => self
-                        .crew
-                        .kept
-                        .begin(id, responder)
-                        .map(|()| Client::Keepers(id)),
-                    None => Ok(Client::Single(responder, None)),
+                kept.group = marks.group.take();
+                let client = if self.crew.kept.follow_leader(fence) {
+                    self.begin_kept(&kept.role, marks, content.payload.len(), responder)
+                } else {
+                    Err(responder)
                 };
+                content.kept = Some(kept);
                 match client {
                     Ok(client) => admit(header, content, from, client),
                     Err(responder) => {
@@ -304,7 +342,9 @@ impl WorkerState {
                 self.crew.kept.follow(id, responder);
             }
             WorkerRequest::Cancel(fence, id) if self.crew.kept.follow_leader(fence) => {
-                self.crew.kept.cancel(id);
+                if !self.core.leases().cancel(&self.queue, id) {
+                    self.crew.kept.cancel(id);
+                }
                 send_reply(responder, &JobReply::Done);
             }
             WorkerRequest::Detached(header, retries) => {
@@ -334,6 +374,7 @@ impl WorkerState {
             WorkerRequest::List => drop(responder.send_reply(encode(&self.crew.running_jobs()))),
             // A prefix out of its place, or a request of a former leader.
             WorkerRequest::Marked(_)
+            | WorkerRequest::Leased(..)
             | WorkerRequest::Addressed(_)
             | WorkerRequest::Census(_)
             | WorkerRequest::Follow(..)

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use rolecast_kept::LEASES;
 use rolecast_membership::NodeId;
 use rolecast_queue::{AttemptId, Outcome, truncate};
 use tokio::sync::oneshot;
@@ -14,6 +15,7 @@ use super::adoption::KeptJob;
 use super::attempt::DROPPED;
 use super::detached::Detached;
 use super::keyed::{Assembly, Parts};
+use super::leases::Lease;
 use super::packet::{HEADER_BYTES_MAX, JobHeader, REASON_BYTES_MAX, reply_of};
 use super::worker::WorkerState;
 use crate::error::ReplyError;
@@ -53,8 +55,7 @@ pub struct Job {
     from: NodeId,
     worker: Arc<WorkerState>,
     assembly: Option<Arc<Assembly>>,
-    /// Set if it is a kept attempt that outlives its leader.
-    kept_attempt: Option<AttemptId>,
+    kept_attempt: Option<KeptAttempt>,
     reply_to: Arc<SharedReplyTo>,
     limit: Option<TimeLimit>,
     /// Whether the program has ended the job.
@@ -64,6 +65,12 @@ pub struct Job {
     /// Delays shutdown for a job that no client awaits, since it has no open request to do so.
     _unfinished: Option<ShutdownGuard>,
     _busy: Busy,
+}
+
+/// An attempt that outlives the leader that has sent it.
+enum KeptAttempt {
+    Leased(Arc<Lease>),
+    Unleased(AttemptId),
 }
 
 impl Job {
@@ -79,8 +86,9 @@ impl Job {
             ReplyTo::Keyed(assembly) => Some(Arc::clone(assembly)),
             _ => None,
         };
-        let kept_attempt = match reply_to {
-            ReplyTo::Keepers(id) => Some(id),
+        let kept_attempt = match &reply_to {
+            ReplyTo::Keepers(id) => Some(KeptAttempt::Unleased(*id)),
+            ReplyTo::Leased(lease) => Some(KeptAttempt::Leased(Arc::clone(lease))),
             _ => None,
         };
         let reply_to = Arc::new(SharedReplyTo(Mutex::new(Some(reply_to))));
@@ -166,7 +174,7 @@ impl Job {
     }
 
     /// Ends the job with a result; resolves when that is in flight.
-    /// While the keepers change their leader, that waits for the next one, for ten seconds at most.
+    /// While the keepers are away, the result of a kept job waits until they have stored it; at a worker that has stopped, for ten seconds ([`ReplyError::NotStored`]).
     /// Dropped before it resolved, the result may or may not have been sent.
     ///
     /// # Errors
@@ -220,7 +228,7 @@ impl Job {
         self.end(Outcome::Crashed(reason)).await
     }
 
-    /// Requeues the job for this worker or another one. This does not count as an attempt.
+    /// Requeues the job for this worker or another one. This does not count against its attempts, but a kept job comes again with a higher number.
     ///
     /// If its client waits only [until it is taken](super::Submit::until_taken) and has asked for no retries, the job has failed.
     ///
@@ -239,13 +247,70 @@ impl Job {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn give_back(mut self) {
+    pub fn give_back(self) {
+        let outcome = if self.kept_attempt.is_some() {
+            Outcome::Interrupted { is_counted: false }
+        } else {
+            Outcome::Returned
+        };
+        self.requeue(outcome);
+    }
+
+    /// For a gateway whose client has never got the job, which therefore keeps its number.
+    #[doc(hidden)]
+    pub fn put_back(self) {
+        self.requeue(Outcome::Returned);
+    }
+
+    /// For a gateway: the id by which any node finds this attempt, if it has a lease.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn share_attempt(&self, time_limit: Option<Duration>) -> Option<u64> {
+        self.lease().map(|lease| lease.share(time_limit))
+    }
+
+    /// For a gateway: whether the attempt has ended at the keepers, or its client has gone on through another node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_disowned(&self) -> bool {
+        self.lease().is_some_and(Lease::is_disowned)
+    }
+
+    /// For a worker that stops a program in the middle of its job: gives the job back, unless it may be begun only once.
+    #[doc(hidden)]
+    pub fn interrupt(self) {
+        if self.lease().is_some_and(|lease| lease.terms.runs_once) {
+            self.requeue(Outcome::Rejected(
+                "it was interrupted, so its outcome is unknown".to_owned(),
+            ));
+        } else {
+            self.give_back();
+        }
+    }
+
+    /// For a gateway: how long its client has to stop, if later jobs wait for this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_lease(&self) -> Option<Duration> {
+        self.lease()
+            .filter(|lease| lease.terms.is_ordered)
+            .map(|lease| lease.terms.last_lease())
+    }
+
+    fn lease(&self) -> Option<&Lease> {
+        match &self.kept_attempt {
+            Some(KeptAttempt::Leased(lease)) => Some(lease),
+            _ => None,
+        }
+    }
+
+    fn requeue(mut self, outcome: Outcome) {
         let is_untracked = matches!(*self.reply_to.lock(), Some(ReplyTo::Untracked));
         if !is_untracked
             && self.overdue().is_none()
             && let Some(reply_to) = self.take_reply_to()
         {
-            self.worker.release_slot(reply_to);
+            self.worker.release_slot(reply_to, outcome);
         }
     }
 
@@ -275,7 +340,8 @@ impl Job {
         self.has_ended = true;
         let reply_to = self.reply_to.lock().take();
         if reply_to.is_none() {
-            self.worker.release_slot(ReplyTo::Untracked);
+            self.worker
+                .release_slot(ReplyTo::Untracked, Outcome::Returned);
         }
         reply_to
     }
@@ -312,7 +378,7 @@ impl Job {
     }
 
     /// Resolves when the job is not awaited any more: its client has cancelled it or has gone, its time limit has passed, or the keyed job was abandoned or starts over.
-    /// A kept job outlives its leader by ten seconds, so that the next leader can take it over.
+    /// A kept job goes on while the keepers are away, unless it has an order and its [lease](crate::Subscribe::lease) runs out.
     ///
     /// Cancel safe.
     ///
@@ -345,8 +411,17 @@ impl Job {
         if let Some(assembly) = &self.assembly {
             return assembly.lost().await;
         }
-        if let Some(id) = self.kept_attempt {
-            return self.worker.crew.kept.cancelled(&self.worker.core, id).await;
+        match &self.kept_attempt {
+            Some(KeptAttempt::Leased(lease)) => return lease.cancelled().await,
+            Some(KeptAttempt::Unleased(id)) => {
+                return self
+                    .worker
+                    .crew
+                    .kept
+                    .cancelled(&self.worker.core, *id)
+                    .await;
+            }
+            None => {}
         }
         if !self.header.is_awaited {
             return std::future::pending().await;
@@ -405,6 +480,10 @@ async fn deliver(
             Err(_) => Err(ReplyError::Closed(worker.core.closed_reason())),
         },
         ReplyTo::Client(responder) => reply(worker, responder, &outcome, reserves_slot).await,
+        ReplyTo::Leased(lease) => {
+            worker.record_outcome(&outcome, reserves_slot);
+            lease.deliver(outcome).await
+        }
         ReplyTo::Keepers(id) => {
             worker.record_outcome(&outcome, reserves_slot);
             let unsent = worker.crew.kept.end(id, &outcome);
@@ -458,11 +537,11 @@ impl WorkerState {
     }
 
     /// Frees the slot of a running job, and requeues the job.
-    fn release_slot(self: &Arc<Self>, job: ReplyTo) {
+    fn release_slot(self: &Arc<Self>, job: ReplyTo, outcome: Outcome) {
         let mut inner = self.lock();
         inner.report.running = inner.report.running.saturating_sub(1);
         drop(inner);
-        self.requeue(job);
+        self.send_outcome(job, outcome);
         self.changed.notify_one();
     }
 
@@ -477,6 +556,7 @@ impl WorkerState {
             // Its client may have gone.
             ReplyTo::Client(responder) => drop(responder.send_reply(reply_of(&outcome))),
             ReplyTo::Keepers(id) => self.crew.kept.end(id, &outcome).send(),
+            ReplyTo::Leased(lease) => lease.deliver_now(outcome),
             ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
             ReplyTo::Detached(job) => job.end_attempt(self, outcome),
             ReplyTo::Untracked => {}
@@ -495,6 +575,8 @@ pub(super) enum ReplyTo {
     Keyed(Arc<Assembly>),
     /// The leader of the keepers that follows this attempt by then.
     Keepers(AttemptId),
+    /// Whichever keeper leads, until it is stored.
+    Leased(Arc<Lease>),
 }
 
 /// `None` once the job has ended. Shared, because either the program or the time limit may end it.
@@ -517,11 +599,17 @@ struct TimeLimit {
 impl TimeLimit {
     fn start(worker: &Arc<WorkerState>, reply_to: &Arc<SharedReplyTo>, time: Duration) -> Self {
         let at = deadline_in(time);
+        let stops_within = match &*reply_to.lock() {
+            Some(ReplyTo::Leased(lease)) if lease.terms.is_ordered => {
+                lease.terms.last_lease().min(*LEASES.end())
+            }
+            _ => STOPS_WITHIN,
+        };
         let (timer, dropped) = oneshot::channel();
         let shared = Arc::clone(worker);
         let reply_to = Arc::clone(reply_to);
         worker.core.spawn(async move {
-            if timeout_at(at + STOPS_WITHIN, dropped).await.is_ok() {
+            if timeout_at(at + stops_within, dropped).await.is_ok() {
                 return;
             }
             let reply_to = reply_to.lock().take().inspect(|_| shared.hold_slot());

@@ -174,6 +174,8 @@ struct ClientState {
     is_outcome_seen: bool,
     /// What follows the last attempt, until [`KeyedJob::run_attempts`] has taken it.
     decision: Option<Decision>,
+    /// See [`Join::may_have_ended`].
+    may_have_ended: bool,
 }
 
 impl ClientState {
@@ -350,7 +352,7 @@ impl KeyedJob {
                 if let Some(placement) = found? {
                     let mut state = self.state.lock().await;
                     if state.upload.is_none() {
-                        state.upload = Some(self.join(placement, false)?);
+                        state.upload = Some(self.join(placement, false, &state)?);
                     }
                 }
                 continue;
@@ -620,6 +622,7 @@ impl KeyedJob {
                     // An error ends the previous job for this client.
                     if found.is_err() {
                         state.excluded = None;
+                        state.may_have_ended = false;
                     }
                     match found? {
                         Some(Placement {
@@ -632,7 +635,7 @@ impl KeyedJob {
                                 asks_if_ended: false,
                             });
                         }
-                        Some(placement) => break self.join(placement, true)?,
+                        Some(placement) => break self.join(placement, true, state)?,
                         None => {}
                     }
                 }
@@ -649,6 +652,7 @@ impl KeyedJob {
         let run = upload.run;
         let has_sent = upload.has_sent();
         let outcome = upload.ended()?;
+        state.may_have_ended |= outcome == Outcome::Lost && upload.may_have_completed();
         let end = match &outcome {
             Outcome::Done(payload) => Some(Ok(JobResult::new(payload.clone(), worker, 1))),
             Outcome::Failed(reason) | Outcome::Rejected(reason) | Outcome::Crashed(reason) => {
@@ -759,7 +763,12 @@ impl KeyedJob {
         }
     }
 
-    fn join(&self, placement: Placement, begins: bool) -> Result<Upload, JobError> {
+    fn join(
+        &self,
+        placement: Placement,
+        begins: bool,
+        state: &ClientState,
+    ) -> Result<Upload, JobError> {
         let Placement { worker, run } = placement;
         let core = &self.queue.core;
         self.renew_ended_life();
@@ -780,6 +789,7 @@ impl KeyedJob {
             is_conditional: self.is_conditional,
             worker: worker.number,
             may_share: !life.restriction().is_isolated,
+            may_have_ended: state.may_have_ended,
         };
         let workers = workers_channel(core, self.name()?);
         let headers = if begins {

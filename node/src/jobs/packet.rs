@@ -3,6 +3,7 @@
 //! A worker of an earlier release drops a request whose variant it does not know, so the client falls back to one that it does.
 
 use bytes::{Buf as _, Bytes};
+use rolecast_kept::LeaseTerms;
 use rolecast_membership::NodeId;
 use rolecast_queue::{
     AttemptId, BackOff, FailedWorkers, Fence, JobKey, Outcome, RunId, WorkerNumbers, or_default,
@@ -67,6 +68,8 @@ pub(super) enum WorkerRequest {
     List,
     /// Precedes a job, with or without its marks, if its worker has a number.
     Addressed(Address),
+    /// As `Marked`, for a `Kept` with a lease.
+    Leased(Marks, Box<Leasing>),
 }
 
 /// What the workers of release 0.1.3 do not know about a job.
@@ -80,6 +83,8 @@ pub(super) struct Address {
     pub(super) begins_within_ms: Option<u32>,
     /// For the [`Retries`] of a detached job.
     pub(super) failed: WorkerNumbers,
+    /// See [`Join::may_have_ended`].
+    pub(super) may_have_ended: bool,
 }
 
 /// What the workers of release 0.1.2 do not know about a job.
@@ -91,6 +96,16 @@ pub(super) struct Marks {
     pub(super) attempt: Option<AttemptId>,
     /// The group of a kept message.
     pub(super) group: Option<String>,
+    /// Travels in [`WorkerRequest::Leased`].
+    #[serde(skip)]
+    pub(super) lease: Option<Box<Leasing>>,
+}
+
+/// The lease of a kept attempt, with the name of its consumer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Leasing {
+    pub(super) consumer: String,
+    pub(super) terms: LeaseTerms,
 }
 
 /// A kept attempt that a worker knows.
@@ -193,6 +208,9 @@ pub(super) struct Join {
     /// Travels in an [`Address`]: an older worker would take a further field for the job's payload.
     #[serde(skip)]
     pub(super) may_share: bool,
+    /// Whether the client has lost a run that may have ended, in which case no other client sends its parts again. It travels in an [`Address`] too.
+    #[serde(skip)]
+    pub(super) may_have_ended: bool,
 }
 
 impl Join {
@@ -200,6 +218,7 @@ impl Join {
         let address = Address {
             worker: self.worker,
             may_share: self.may_share,
+            may_have_ended: self.may_have_ended,
             ..Address::default()
         };
         let join = pack(&WorkerRequest::Join(self), &[]);

@@ -25,6 +25,7 @@ use super::detached::Detached;
 use super::dispatching::dispatcher_channel;
 use super::job::{Content, Job, ReplyTo};
 use super::keyed::Assembly;
+use super::leases::Lease;
 use super::packet::{JobHeader, JobReply, send_reply};
 use super::reporting::{Reporter, send_report};
 use crate::error::RegisterError;
@@ -100,6 +101,7 @@ impl StartWorker<'_> {
     /// [Cancels](Job::cancelled) a job that has run for this long. The attempt fails, whatever result the program then gives.
     ///
     /// The client is notified when the program ends the job, or after another second.
+    /// A kept job with an order holds up the next one for [a last lease](crate::Subscribe::lease) instead.
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.config.time_limit = Some(limit);
         self
@@ -180,6 +182,12 @@ impl Worker {
         if before != interval {
             self.state.changed.notify_one();
         }
+    }
+
+    /// For a gateway: its client may go on with a job for this long after the node has gone.
+    #[doc(hidden)]
+    pub fn set_margin(&self, margin: Duration) {
+        self.state.lock().margin = Some(margin);
     }
 
     /// Takes no more jobs; running jobs continue.
@@ -296,6 +304,10 @@ pub(super) struct Inner {
     /// The jobs that the program has not dropped, by their numbers.
     taken: BTreeMap<u64, TakenJob>,
     last_number: u64,
+    /// See [`Worker::set_margin`].
+    pub(super) margin: Option<Duration>,
+    /// The slots of kept jobs whose outcomes wait for the keepers.
+    unstored: u32,
 }
 
 /// A job that has arrived, and that the program has not taken yet.
@@ -314,6 +326,7 @@ pub(super) enum Client {
     Keyed(Arc<Assembly>),
     /// A leader of the keepers, whose successor may adopt the attempt.
     Keepers(AttemptId),
+    Leased(Arc<Lease>),
 }
 
 /// What a worker knows of a job that its program has.
@@ -477,6 +490,23 @@ impl WorkerState {
         self.changed.notify_one();
     }
 
+    /// A job that has waited for its lease is ready.
+    pub(super) fn on_claimed(&self) {
+        let mut inner = self.lock();
+        if let Polling::Asked { away_at } = &mut inner.polling {
+            away_at.get_or_insert(Instant::now() + POLL_GRACE);
+        }
+        wake(inner);
+        self.changed.notify_one();
+    }
+
+    pub(super) fn count_unstored(&self, change: i32) {
+        let mut inner = self.lock();
+        inner.unstored = inner.unstored.wrapping_add_signed(change);
+        drop(inner);
+        self.changed.notify_one();
+    }
+
     /// Takes the next job that is ready. If there is none, the program counts as `polling`.
     fn poll_job(self: &Arc<Self>, cx: &Context<'_>, polling: Polling) -> Poll<Option<Job>> {
         let now = Instant::now();
@@ -484,8 +514,12 @@ impl WorkerState {
         if inner.attention(now) != Attention::Waiting {
             self.changed.notify_one();
         }
-        inner.held_until = None;
-        if let Some(job) = inner.waiting.pop_front() {
+        let next = inner
+            .waiting
+            .iter()
+            .position(|job| job.lease().is_none_or(Lease::may_begin));
+        if let Some(job) = next.and_then(|index| inner.waiting.remove(index)) {
+            inner.held_until = None;
             inner.polling = Polling::Stopped(now);
             let number = inner.begin_running(&job);
             drop(inner);
@@ -565,6 +599,13 @@ impl WorkerState {
             let waiting = std::mem::take(&mut inner.waiting);
             drop(inner);
             waiting.into_iter().for_each(|job| self.refuse(job));
+        } else if inner.waiting.iter().any(ReadyJob::is_stopped) {
+            let (stopped, rest) = std::mem::take(&mut inner.waiting)
+                .into_iter()
+                .partition(ReadyJob::is_stopped);
+            inner.waiting = rest;
+            drop(inner);
+            stopped.into_iter().for_each(|job| self.refuse(job));
         }
     }
 
@@ -669,12 +710,26 @@ impl WorkerState {
     }
 }
 
+impl ReadyJob {
+    fn lease(&self) -> Option<&Lease> {
+        match &self.client {
+            Client::Leased(lease) => Some(lease),
+            _ => None,
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.lease().is_some_and(Lease::is_stopped)
+    }
+}
+
 impl From<Client> for ReplyTo {
     fn from(client: Client) -> Self {
         match client {
             Client::Single(responder, _) => ReplyTo::Client(responder),
             Client::Keyed(assembly) => ReplyTo::Keyed(assembly),
             Client::Keepers(id) => ReplyTo::Keepers(id),
+            Client::Leased(lease) => ReplyTo::Leased(lease),
         }
     }
 }
@@ -737,7 +792,8 @@ impl Inner {
     fn free(&self, now: Instant) -> u32 {
         let free = self
             .at_once
-            .saturating_sub(self.report.running + self.waiting.len() as u32);
+            .saturating_sub(self.report.running + self.waiting.len() as u32)
+            .saturating_sub(self.unstored);
         match self.attention(now) {
             _ if self.is_stopped || self.is_gated => 0,
             Attention::Waiting => free,

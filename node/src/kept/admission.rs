@@ -3,7 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use rolecast_kept::{CheckIn, ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Query, Reply};
+use rolecast_kept::{
+    CheckIn, ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Query, Reply, Tuning,
+};
 use rolecast_membership::RoleName;
 
 use super::{KeptError, KeptStart, client};
@@ -25,6 +27,9 @@ pub struct Admission {
     pub(super) consumer: ConsumerId,
     pub(super) queue: RoleName,
     pub(super) settings: ConsumerSettings,
+    pub(super) tuning: Tuning,
+    /// The conditions that the consumer had when this worker started without any.
+    pub(super) inherited_filter: Option<String>,
     pub(super) start: KeptStart,
     pub(super) timeout: Duration,
     /// The era in which it was last admitted.
@@ -39,6 +44,18 @@ impl Admission {
     #[must_use]
     pub fn queue(&self) -> &RoleName {
         &self.queue
+    }
+
+    /// The era of the store in which the worker has applied its settings.
+    #[must_use]
+    pub fn era(&self) -> Option<u64> {
+        self.era
+    }
+
+    /// Goes on as a worker that has started in this [era](Self::era), perhaps at another node.
+    #[must_use]
+    pub fn started_in(self, era: Option<u64>) -> Self {
+        Admission { era, ..self }
     }
 
     /// Checks in; returns false if a live worker has another filter. The first success creates or changes the consumer.
@@ -72,20 +89,68 @@ impl Admission {
             }
             Err(error) => return Err(error),
         };
+        if era.is_some() && era != self.era {
+            self.tune().await?;
+            self.look_for_filter().await;
+        }
         self.is_waiting = era.is_none();
         self.era = era.or(self.era);
         Ok(!self.is_waiting)
     }
 
+    /// Why the worker gets fewer messages than its program may expect.
+    #[must_use]
+    pub fn notice(&self) -> Option<String> {
+        let ConsumerId { role, name } = &self.consumer;
+        if self.is_forgotten && name != DEFAULT_CONSUMER {
+            return Some(format!(
+                "the consumer {name} of {role} was forgotten, so this worker gets no more messages; restart the worker to create the consumer again"
+            ));
+        }
+        let filter = self.inherited_filter.as_ref()?;
+        Some(format!(
+            "this worker names no filter, but the consumer {name} of {role} still has {filter}, and discards all other messages; to remove that, run `rolecast kept consumer {role} {name} --no-where`"
+        ))
+    }
+
+    async fn look_for_filter(&mut self) {
+        let query = Query::Roles {
+            only: Some(self.consumer.role.clone()),
+            after: None,
+        };
+        if self.settings.conditions.is_none()
+            && let Ok(Reply::Roles(roles, _)) = client::read(&self.core, &query).await
+        {
+            let consumers = roles.into_iter().flat_map(|role| role.consumers);
+            let own = consumers.filter(|own| own.name == self.consumer.name);
+            let conditions = own.filter_map(|own| own.settings.conditions).flatten();
+            let conditions =
+                Vec::from_iter(conditions.map(|(name, value)| format!("{name}={value}")));
+            self.inherited_filter = (!conditions.is_empty()).then(|| conditions.join(" "));
+            self.warn();
+        }
+    }
+
+    fn warn(&self) {
+        if let Some(notice) = self.notice() {
+            tracing::warn!("{notice}");
+        }
+    }
+
+    pub(super) async fn tune(&self) -> Result<(), KeptError> {
+        if self.tuning != Tuning::default() {
+            let query = Query::Tune(self.consumer.clone(), self.tuning);
+            client::change(&self.core, &query, self.timeout).await?;
+        }
+        Ok(())
+    }
+
     /// Warns once when the consumer has gone. The next job would bring the default consumer back.
     fn set_forgotten(&mut self, is_forgotten: bool) {
-        let ConsumerId { role, name } = &self.consumer;
-        if is_forgotten && !self.is_forgotten && name != DEFAULT_CONSUMER {
-            tracing::warn!(
-                "the consumer {name} of {role} was forgotten, so this worker gets no more messages; restart the worker to create the consumer again"
-            );
+        if !std::mem::replace(&mut self.is_forgotten, is_forgotten) && is_forgotten {
+            self.inherited_filter = None;
+            self.warn();
         }
-        self.is_forgotten = is_forgotten;
     }
 
     /// Creates or changes the consumer, whatever its workers have asked for.

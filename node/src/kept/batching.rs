@@ -3,7 +3,7 @@
 //! One numbered batch is in flight, and the messages that come meanwhile form the next one. So they are stored in the order in which they were sent.
 //! A batch whose outcome is unknown is repeated unchanged, and the keepers store it once.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -308,7 +308,8 @@ impl Batcher {
     }
 
     fn answer(&mut self, batch: Vec<Outgoing>, outcomes: Vec<Stored>) {
-        let mut full_roles = BTreeSet::new();
+        // By role, and by group unless the whole role is refused.
+        let mut refusals = BTreeMap::new();
         for (outgoing, outcome) in batch
             .into_iter()
             .zip(outcomes.into_iter().flat_map(each_of))
@@ -317,32 +318,38 @@ impl Batcher {
             if outcome.is_ok_and(|placed| placed.has_evicted_id) {
                 self.log_eviction(&role);
             }
-            let result = outcome.map_err(|limit| match limit {
-                Limit::Bytes => {
-                    full_roles.insert(role.clone());
-                    KeptError::RoleFull { role }
+            let result = outcome.map_err(|limit| {
+                let error = match limit {
+                    Limit::Bytes => KeptError::RoleFull { role: role.clone() },
+                    other => KeptError::Limit {
+                        reason: other.to_string(),
+                    },
+                };
+                if limit == Limit::Bytes {
+                    refusals.insert((role, None), error.clone());
+                } else if let Some(group) = outgoing.message.properties().group() {
+                    refusals.insert((role, Some(group.to_owned())), error.clone());
                 }
-                other => KeptError::Limit {
-                    reason: other.to_string(),
-                },
+                error
             });
             if let Some(done) = outgoing.done {
                 // The sender may have gone.
                 let _ = done.send(result);
             }
         }
-        if full_roles.is_empty() {
+        if refusals.is_empty() {
             return;
         }
         // The role may have room again for a later message, which would leave a hole in its sender's order.
         self.receive();
         self.waiting.retain_mut(|next| {
-            let role = next.role.clone();
-            let is_full = full_roles.contains(&role);
-            if is_full {
-                next.fail_if_overdue(next.deadline, &KeptError::RoleFull { role });
-            }
-            !is_full
+            let groups = [None, next.message.properties().group().map(str::to_owned)];
+            let error = groups
+                .into_iter()
+                .find_map(|group| refusals.get(&(next.role.clone(), group)));
+            error
+                .inspect(|error| next.fail_if_overdue(next.deadline, error))
+                .is_none()
         });
     }
 

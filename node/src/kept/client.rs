@@ -1,13 +1,14 @@
 //! How a query is repeated until the leading keeper answers it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{ConsumerId, DEFAULT_CONSUMER, Query, Reply, Trouble};
+use rolecast_kept::{ConsumerId, DEFAULT_CONSUMER, Format, Query, Reply, Trouble};
 use rolecast_membership::{INTERNAL_PREFIX, Right, RoleName, RoleNameError};
 use tokio::time::Instant;
 
-use super::finding::Address;
+use super::finding::{Address, KnownLeader};
 use super::{KeptError, keeper_channel};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::{NotSent, SendError};
@@ -30,6 +31,10 @@ pub(super) struct Attempts {
     pub(super) wait: Duration,
     /// Whether the keepers of earlier releases refuse the query, because they do not know it.
     pub(super) needs_upgrade: bool,
+    /// Whether a short query overtakes queued data.
+    pub(super) is_urgent: bool,
+    /// Set if the query is for a particular store.
+    pub(super) leader: Option<Arc<KnownLeader>>,
 }
 
 /// Checks that a role can have kept messages, and that this process may use it.
@@ -103,6 +108,8 @@ impl Attempts {
             is_unknown: false,
             wait: Duration::ZERO,
             needs_upgrade: false,
+            is_urgent: false,
+            leader: None,
         }
     }
 
@@ -113,7 +120,7 @@ impl Attempts {
         query: &Query,
         deadline: Instant,
     ) -> Result<Reply, KeptError> {
-        self.needs_upgrade = !query.is_in_first_format();
+        self.needs_upgrade = query.format() > Format::V1;
         let query = encode(query);
         loop {
             match self.next(core, &query, deadline).await {
@@ -132,13 +139,13 @@ impl Attempts {
         query: &Bytes,
         deadline: Instant,
     ) -> Result<Reply, KeptError> {
-        let leader = &core.keepers().leader;
+        let leader = self.leader.as_deref().unwrap_or(&core.keepers().leader);
         let address = leader.find(core, deadline).await?;
         let within = ANSWERED_WITHIN * (1 << self.unanswered.min(DOUBLINGS_MAX));
         let within = deadline.min(deadline_in(
             within + self.wait + core.electors().timing.slack,
         ));
-        let error = match ask(core, address, query.clone(), within).await {
+        let error = match request(core, address, query.clone(), within, self.is_urgent).await {
             Ok(Reply::Elsewhere(_)) => KeptError::unavailable(Trouble::Electing),
             // This node has checked its rights itself.
             Ok(Reply::Refused) if self.needs_upgrade => return Err(KeptError::NeedsUpgrade),
@@ -186,11 +193,22 @@ pub(super) async fn ask(
     query: Bytes,
     deadline: Instant,
 ) -> Result<Reply, KeptError> {
+    request(core, address, query, deadline, false).await
+}
+
+async fn request(
+    core: &Core,
+    address: Address,
+    query: Bytes,
+    deadline: Instant,
+    is_urgent: bool,
+) -> Result<Reply, KeptError> {
     let within = deadline.saturating_duration_since(Instant::now());
     let node = address.node;
     match keeper_channel(core, address.seat)
         .request(query)
         .to(node)
+        .urgent(is_urgent)
         .timeout(within)
         .await
     {

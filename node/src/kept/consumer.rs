@@ -5,7 +5,7 @@ use std::future::IntoFuture;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use rolecast_kept::{ConsumerId, ConsumerSettings, Start};
+use rolecast_kept::{ConsumerId, ConsumerSettings, LEASES, Start, Tuning};
 use rolecast_membership::{RoleName, RoleNameError};
 use rolecast_protocol::{Filter, HeaderError};
 use rolecast_queue::BackOff;
@@ -41,9 +41,9 @@ impl From<KeptStart> for Start {
                 let since_1970 = time
                     .duration_since(SystemTime::UNIX_EPOCH)
                     .unwrap_or_default();
-                Start::Time(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX))
+                Start::Time(millis(since_1970))
             }
-            KeptStart::Age(age) => Start::Age(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            KeptStart::Age(age) => Start::Age(millis(age)),
             KeptStart::New => Start::New,
         }
     }
@@ -61,6 +61,7 @@ pub struct Subscribe {
     name: String,
     filter: Option<Result<Filter, HeaderError>>,
     settings: ConsumerSettings,
+    tuning: Tuning,
     start: KeptStart,
     timeout: Duration,
 }
@@ -108,6 +109,23 @@ macro_rules! consumer_setters {
             self
         }
 
+        /// Sets how long the keepers wait for a worker that has gone silent, from 2 s to a day. The default is 15 s.
+        ///
+        /// The node renews the lease by itself, so a job may take any time. One with an order is [cancelled](crate::Job::cancelled) after four fifths of a lease without the keepers.
+        /// After a cancellation or a time limit, it holds up the next one for one last lease of at least 10 s.
+        pub fn lease(mut self, length: Duration) -> Self {
+            self.subscribe().tuning.lease_ms = Some(millis(length));
+            self
+        }
+
+        /// Removes the result of a job this long after it is done, instead of at the end of its time to live. Its ticket goes on saying that it is done.
+        ///
+        /// Only the [default consumer](crate::DEFAULT_CONSUMER) has results.
+        pub fn keep_results(mut self, lifetime: Duration) -> Self {
+            self.subscribe().tuning.results_ms = Some(millis(lifetime));
+            self
+        }
+
         /// Sets the first message of the consumer, if it has to be created. One that exists goes on where it was; see [`Kept::rewind`](crate::Kept::rewind).
         pub fn start_at(mut self, start: KeptStart) -> Self {
             self.subscribe().start = start;
@@ -130,6 +148,7 @@ impl Subscribe {
             name,
             filter: None,
             settings: ConsumerSettings::default(),
+            tuning: Tuning::default(),
             start: KeptStart::Oldest,
             timeout: DEFAULT_TIMEOUT,
         }
@@ -144,6 +163,20 @@ impl Subscribe {
             role: checked_role(&self.core, &self.role, crate::Right::Hold)?,
             name: self.name,
         };
+        if self
+            .tuning
+            .lease_ms
+            .is_some_and(|ms| !LEASES.contains(&Duration::from_millis(ms)))
+        {
+            return Err(KeptError::invalid(
+                "a consumer's lease is at least 2 s, and at most a day",
+            ));
+        }
+        if self.tuning.results_ms.is_some() && consumer.name != crate::DEFAULT_CONSUMER {
+            return Err(KeptError::invalid(
+                "only the consumer `default` has results to keep",
+            ));
+        }
         Ok(Admission {
             core: self.core,
             queue: consumer.queue().map_err(KeptError::invalid)?,
@@ -153,6 +186,8 @@ impl Subscribe {
                 ..self.settings
             },
             start: self.start,
+            tuning: self.tuning,
+            inherited_filter: None,
             timeout: self.timeout,
             era: None,
             is_waiting: false,
@@ -173,6 +208,7 @@ impl IntoFuture for Subscribe {
         Box::pin(async move {
             let admission = self.into_admission()?;
             admission.subscribe().await?;
+            admission.tune().await?;
             Ok(admission.queue)
         })
     }
@@ -265,6 +301,10 @@ impl<'a> IntoFuture for StartKeptWorker<'a> {
             Ok(worker)
         })
     }
+}
+
+pub(super) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn conditions_of(filter: &Filter) -> Vec<(String, String)> {

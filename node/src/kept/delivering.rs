@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
-use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{AttemptId, Fence, Outcome};
+use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, LeaseTerms, Order};
+use rolecast_membership::NodeId;
+use rolecast_queue::{AttemptId, Fence, Outcome, WorkerId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -48,10 +48,8 @@ struct DeliveryTask {
     census_tasks: JoinSet<(NodeId, Vec<FoundAttempt>)>,
     attempts: JoinSet<()>,
     events: mpsc::UnboundedReceiver<(AttemptId, AttemptEvent)>,
-    /// Dropping one recalls the message at that position, unless a worker has it.
-    recalls: BTreeMap<u64, oneshot::Sender<()>>,
-    /// Lets the recorded attempt at that position go to its worker.
-    clearances: BTreeMap<u64, oneshot::Sender<()>>,
+    /// By position.
+    offers: BTreeMap<u64, OfferHandle>,
     ended: Ended,
     window: usize,
     /// Orders the messages in the queue's backlog.
@@ -61,7 +59,7 @@ struct DeliveryTask {
 /// What the tasks of the attempts share.
 struct AttemptContext {
     core: Core,
-    role: RoleName,
+    consumer: ConsumerId,
     backlog: Arc<Backlog>,
     /// How many messages workers have.
     running: AtomicUsize,
@@ -86,6 +84,16 @@ struct Offer {
     leaving: OnceLock<NodeId>,
 }
 
+/// What steers the task of an [`Offer`].
+struct OfferHandle {
+    attempt: AttemptId,
+    task: AbortHandle,
+    /// Dropping it recalls the message, unless a worker has it.
+    recall: Option<oneshot::Sender<()>>,
+    /// Lets a recorded attempt go to a worker without leases.
+    clearance: Option<oneshot::Sender<()>>,
+}
+
 /// Counts a message as running, until it is dropped.
 struct Running<'a>(&'a AtomicUsize);
 
@@ -107,7 +115,7 @@ pub(super) async fn run(
         context: Arc::new(AttemptContext {
             backlog: core.backlogs().of(&core, &queue),
             core,
-            role: id.role.clone(),
+            consumer: id.clone(),
             running: AtomicUsize::new(0),
             events: event_sender,
         }),
@@ -120,8 +128,7 @@ pub(super) async fn run(
         census_tasks: JoinSet::new(),
         attempts: JoinSet::new(),
         events,
-        recalls: BTreeMap::new(),
-        clearances: BTreeMap::new(),
+        offers: BTreeMap::new(),
         ended: Ended {
             current: 0,
             before: 0,
@@ -162,9 +169,21 @@ impl DeliveryTask {
     fn carry_out(&mut self, order: Order) {
         match order {
             Order::Deliver(all) => all.into_iter().for_each(|delivery| self.offer(delivery)),
-            Order::Recall(position) => drop(self.recalls.remove(&position)),
+            Order::Recall(position) => {
+                drop(self.offers.get_mut(&position).map(|own| own.recall.take()));
+            }
+            Order::Detach(position) => {
+                if let Some(offer) = self.offers.remove(&position) {
+                    offer.task.abort();
+                    self.ended.current += 1;
+                }
+            }
             Order::Proceed(position) => {
-                if let Some(clearance) = self.clearances.remove(&position) {
+                if let Some(clearance) = self
+                    .offers
+                    .get_mut(&position)
+                    .and_then(|own| own.clearance.take())
+                {
                     // The attempt may have been recalled.
                     let _ = clearance.send(());
                 }
@@ -233,6 +252,12 @@ impl DeliveryTask {
         }
     }
 
+    fn recall_all(&mut self) {
+        self.offers
+            .values_mut()
+            .for_each(|offer| offer.recall = None);
+    }
+
     fn report_workers(&self) {
         self.inputs
             .send(Input::Workers(self.id.clone(), self.workers.clone()));
@@ -270,7 +295,7 @@ impl DeliveryTask {
             0
         };
         if window == 0 {
-            self.recalls.clear();
+            self.recall_all();
         }
         if window > self.window + self.window / 4 || window < self.window.div_ceil(2) {
             self.window = window;
@@ -281,7 +306,7 @@ impl DeliveryTask {
     fn offer(&mut self, delivery: Delivery) {
         // A recovery begins another era under the same leader.
         self.fence = delivery.fence;
-        let position = delivery.attempt.position;
+        let attempt = delivery.attempt;
         self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
         let offer = Offer {
             priority: delivery.message.job_options().map_or(0, |job| job.priority),
@@ -290,19 +315,23 @@ impl DeliveryTask {
             delivery,
         };
         let (recall, recalled) = oneshot::channel();
-        self.recalls.insert(position, recall);
-        let cleared = offer.delivery.is_recorded.then(|| {
-            let (clearance, cleared) = oneshot::channel();
-            self.clearances.insert(position, clearance);
-            cleared
-        });
+        let (clearance, cleared) = offer.delivery.is_recorded.then(oneshot::channel).unzip();
         // Tasks start in any order, so the message takes its place before its task does.
         let queued = offer.enqueue(&self.context.backlog);
         let context = Arc::clone(&self.context);
-        self.attempts.spawn(async move {
+        let task = self.attempts.spawn(async move {
             let outcome = offer.run(&context, queued, recalled, cleared).await;
             context.report_end(offer.delivery.attempt, outcome, offer.leaving.into_inner());
         });
+        self.offers.insert(
+            attempt.position,
+            OfferHandle {
+                attempt,
+                task,
+                recall: Some(recall),
+                clearance,
+            },
+        );
     }
 
     /// Hands the keeper this event, and all others that have come.
@@ -311,8 +340,14 @@ impl DeliveryTask {
         let all: Vec<_> = first.into_iter().chain(rest).collect();
         for (attempt, event) in &all {
             if matches!(event, AttemptEvent::Ended(_)) {
-                self.recalls.remove(&attempt.position);
-                self.clearances.remove(&attempt.position);
+                // Its worker may have ended it by a report, so that the next attempt is here already.
+                if self
+                    .offers
+                    .get(&attempt.position)
+                    .is_some_and(|own| own.attempt == *attempt)
+                {
+                    self.offers.remove(&attempt.position);
+                }
                 self.ended.current += 1;
             }
         }
@@ -322,7 +357,7 @@ impl DeliveryTask {
     /// Returns what no worker has begun. The attempts that run on are left to the next leader.
     async fn stop(mut self) {
         self.inputs.send(Input::Window(self.id.clone(), 0));
-        self.recalls.clear();
+        self.recall_all();
         let drained = async { while self.attempts.join_next().await.is_some() {} };
         drop(timeout(DRAINS_WITHIN, drained).await);
         self.attempts.shutdown().await;
@@ -366,8 +401,14 @@ impl Offer {
             // A reused slot can race with a granted one, which would mix up the order for a worker that takes one at a time.
             let may_reuse_slot = context.running.load(Ordering::Relaxed) > 0;
             let running = Running::begin(&context.running);
-            context.report(*attempt, AttemptEvent::Assigned(slot.worker));
-            if let Some(cleared) = &mut cleared {
+            let is_leased = self.terms_for(&slot).is_some();
+            let event = if is_leased {
+                AttemptEvent::Leased
+            } else {
+                AttemptEvent::Assigned
+            };
+            context.report(*attempt, event(slot.worker));
+            if let Some(cleared) = cleared.as_mut().filter(|_| !is_leased) {
                 let is_cleared = tokio::select! {
                     biased;
                     _ = &mut recalled => false,
@@ -381,12 +422,20 @@ impl Offer {
             // Thousands of messages wait at a time, so what only the running ones need is boxed.
             let outcome = Box::pin(self.send(context, *slot, may_reuse_slot)).await;
             drop(running);
-            if outcome != Outcome::Returned || cleared.is_some() {
+            if outcome != Outcome::Returned || cleared.is_some() && !is_leased {
                 return outcome;
             }
             context.report(*attempt, AttemptEvent::Unassigned);
             queued = self.enqueue(backlog);
         }
+    }
+
+    /// The workers that have numbers know leases too.
+    fn terms_for(&self, slot: &Slot) -> Option<&LeaseTerms> {
+        self.delivery
+            .terms
+            .as_ref()
+            .filter(|_| slot.worker.number != WorkerId::ANY)
     }
 
     async fn send(&self, context: &AttemptContext, slot: Slot, may_reuse_slot: bool) -> Outcome {
@@ -395,9 +444,9 @@ impl Offer {
         } = &self.delivery;
         let properties = message.properties();
         let job = KeptJob {
-            role: context.role.clone(),
+            role: context.consumer.role.clone(),
             position: attempt.position,
-            id: message_id(&context.role, attempt.position, properties.id),
+            id: message_id(&context.consumer.role, attempt.position, properties.id),
             key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
             group: properties.group().map(str::to_owned),
         };
@@ -414,6 +463,9 @@ impl Offer {
                 job: &job,
                 attempt: *attempt,
                 fence: self.delivery.fence,
+                lease: self
+                    .terms_for(&slot)
+                    .map(|terms| (&context.consumer, terms)),
                 may_reuse_slot,
                 leaving: &self.leaving,
             },

@@ -81,7 +81,9 @@ pub enum KeptError {
         reason: String,
     },
     /// The store has no such message, or no longer knows what became of it.
-    #[error("the store has no outcome for it: the ticket is wrong, or its time to live has ended")]
+    #[error(
+        "the store has no outcome for it: the ticket is wrong, its result was removed, or its time to live has ended"
+    )]
     Forgotten,
     /// The job is done, but its result was not kept.
     #[error(

@@ -59,6 +59,12 @@ struct Known {
 }
 
 impl KnownLeader {
+    pub(super) fn of_store(store: u64) -> Self {
+        let leader = KnownLeader::default();
+        leader.known().store = Some(store);
+        leader
+    }
+
     pub(super) async fn find(&self, core: &Core, deadline: Instant) -> Result<Address, KeptError> {
         let known = || self.known().address;
         if let Some(address) = known() {

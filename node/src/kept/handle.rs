@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use rolecast_kept::{ConsumerId, Found, Page, Query, Reply};
+use rolecast_kept::{ConsumerId, Found, Page, Query, Reply, Tuning};
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_protocol::{Filter, HeaderError};
 
 use super::client::{self, checked_role};
-use super::consumer::conditions_of;
+use super::consumer::{conditions_of, millis};
 use super::options::check_name;
 use super::{KeptError, KeptStart, Subscribe, message_id};
 use crate::node::layer::{BoxFuture, Core, header_getter};
@@ -154,6 +154,7 @@ impl Kept {
             kept: self.clone(),
             positions: 0..u64::MAX,
             older: Duration::ZERO,
+            is_finished_only: false,
             filter: Ok(Filter::new()),
         }
     }
@@ -171,10 +172,7 @@ impl Kept {
     /// # Errors
     /// A name is invalid, or the keepers do not answer.
     pub async fn forget(&self, consumer: impl Into<String>) -> Result<bool, KeptError> {
-        let role = self.role()?;
-        let name = consumer.into();
-        let consumer = ConsumerId { role, name };
-        consumer.queue().map_err(KeptError::invalid)?;
+        let consumer = self.consumer_id(consumer.into())?;
         Ok(self.count(&Query::Forget(consumer)).await? > 0)
     }
 
@@ -190,13 +188,66 @@ impl Kept {
         consumer: impl Into<String>,
         from: KeptStart,
     ) -> Result<Option<u64>, KeptError> {
+        self.change_consumer(&Query::Rewind(
+            self.consumer_id(consumer.into())?,
+            from.into(),
+        ))
+        .await
+    }
+
+    /// Lets no further message of a consumer begin until it is [resumed](Self::resume); returns whether it exists. Running ones go on, and waiting ones can expire.
+    ///
+    /// Dropped before it resolved, the consumer may or may not be paused.
+    ///
+    /// # Errors
+    /// A name is invalid, or the keepers do not answer.
+    pub async fn pause(&self, consumer: impl Into<String>) -> Result<bool, KeptError> {
+        self.set_paused(consumer.into(), true).await
+    }
+
+    /// Undoes [`pause`](Self::pause); returns whether the consumer exists.
+    ///
+    /// Dropped before it resolved, the consumer may or may not be resumed.
+    ///
+    /// # Errors
+    /// A name is invalid, or the keepers do not answer.
+    pub async fn resume(&self, consumer: impl Into<String>) -> Result<bool, KeptError> {
+        self.set_paused(consumer.into(), false).await
+    }
+
+    /// Ends the back-off of a consumer's messages that wait for a retry; returns how many, or `None` if there is no such consumer. Delays stay.
+    ///
+    /// Dropped before it resolved, their back-off may or may not be over.
+    ///
+    /// # Errors
+    /// A name is invalid, or the keepers do not answer.
+    pub async fn retry_now(&self, consumer: impl Into<String>) -> Result<Option<u64>, KeptError> {
+        self.change_consumer(&Query::RetryNow(self.consumer_id(consumer.into())?))
+            .await
+    }
+
+    async fn set_paused(&self, name: String, is_paused: bool) -> Result<bool, KeptError> {
+        let tuning = Tuning {
+            is_paused: Some(is_paused),
+            ..Tuning::default()
+        };
+        Ok(self
+            .change_consumer(&Query::Tune(self.consumer_id(name)?, tuning))
+            .await?
+            .is_some())
+    }
+
+    fn consumer_id(&self, name: String) -> Result<ConsumerId, KeptError> {
         let consumer = ConsumerId {
             role: self.role()?,
-            name: consumer.into(),
+            name,
         };
         consumer.queue().map_err(KeptError::invalid)?;
-        let query = Query::Rewind(consumer, from.into());
-        match client::change(&self.core, &query, DEFAULT_TIMEOUT).await? {
+        Ok(consumer)
+    }
+
+    async fn change_consumer(&self, query: &Query) -> Result<Option<u64>, KeptError> {
+        match client::change(&self.core, query, DEFAULT_TIMEOUT).await? {
             Reply::Count(count) => Ok(Some(count)),
             Reply::NoConsumer => Ok(None),
             _ => Err(KeptError::unexpected()),
@@ -460,10 +511,17 @@ pub struct Purge {
     kept: Kept,
     positions: Range<u64>,
     older: Duration,
+    is_finished_only: bool,
     filter: Result<Filter, HeaderError>,
 }
 
 impl Purge {
+    /// Only the results of jobs, and the messages that all consumers have finished. It does not go with a filter, since a result has no headers.
+    pub fn finished(mut self) -> Self {
+        self.is_finished_only = true;
+        self
+    }
+
     /// Only those that were stored at least this long ago.
     pub fn older(self, older: Duration) -> Self {
         Purge { older, ..self }
@@ -498,14 +556,29 @@ impl IntoFuture for Purge {
         Box::pin(async move {
             let role = self.kept.role()?;
             let conditions = conditions_of(&self.filter?);
+            if self.is_finished_only && !conditions.is_empty() {
+                return Err(KeptError::invalid(
+                    "the result of a finished job has no headers: purge by a filter, or what is finished",
+                ));
+            }
+            let older_ms = millis(self.older);
             let mut left = self.positions;
             let mut total = 0_u64;
             while !left.is_empty() {
-                let query = Query::Purge {
-                    role: role.clone(),
-                    positions: left,
-                    older_ms: u64::try_from(self.older.as_millis()).unwrap_or(u64::MAX),
-                    conditions: conditions.clone(),
+                let role = role.clone();
+                let query = if self.is_finished_only {
+                    Query::PurgeFinished {
+                        role,
+                        positions: left,
+                        older_ms,
+                    }
+                } else {
+                    Query::Purge {
+                        role,
+                        positions: left,
+                        older_ms,
+                        conditions: conditions.clone(),
+                    }
                 };
                 let reply = client::change(&self.kept.core, &query, DEFAULT_TIMEOUT).await?;
                 let Reply::Purged(count, rest) = reply else {

@@ -63,7 +63,7 @@ pub struct ConsumerInfo {
     pub waiting: u64,
     /// Its dead letters.
     pub dead: u64,
-    /// How many messages have expired while they waited for it, since it was created.
+    /// How many messages have expired while they waited for it or were its dead letters, since it was created.
     pub expired: u64,
     /// The age of the oldest waiting message.
     pub oldest: Option<Duration>,
@@ -73,6 +73,14 @@ pub struct ConsumerInfo {
     pub attempts: Option<u32>,
     /// Whether it gets one message at a time, in order.
     pub is_in_order: bool,
+    /// How many messages its filter has left out, since it was created.
+    pub discarded: u64,
+    /// Whether it is [paused](crate::Kept::pause).
+    pub is_paused: bool,
+    /// The length of its [leases](crate::Subscribe::lease), if that was set.
+    pub lease: Option<Duration>,
+    /// How long its [results](crate::Subscribe::keep_results) stay, if that was set.
+    pub keep_results: Option<Duration>,
 }
 
 /// One keeper's state.
@@ -354,6 +362,10 @@ impl ConsumerInfo {
             filter: filter.unwrap_or_default(),
             attempts: status.settings.attempts,
             is_in_order: status.settings.is_in_order == Some(true),
+            discarded: status.discarded,
+            is_paused: status.tuning.is_paused == Some(true),
+            lease: status.tuning.lease_ms.map(Duration::from_millis),
+            keep_results: status.tuning.results_ms.map(Duration::from_millis),
         }
     }
 }

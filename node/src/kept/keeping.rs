@@ -27,6 +27,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 24 << 20;
 const PACKET_BYTES: usize = 128 << 10;
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
+/// How long it waits for this node's workers, of the five seconds that a shutdown has by default.
+const WORKERS_WITHIN: Duration = Duration::from_secs(3);
 /// How long a shutdown waits for the disk, and then for its last packets.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 const SENT_WITHIN: Duration = Duration::from_millis(200);
@@ -89,13 +91,13 @@ impl KeeperTask {
         self.find_peers().await;
         let mut own_seat = self.core.electors().watch_own_seat();
         own_seat.mark_changed();
-        let mut stopping = self.core.watch_stopping();
+        let mut stops = std::pin::pin!(stopping(self.core.clone()));
         let mut items = Vec::new();
         let mut seat_items = Vec::new();
         loop {
             tokio::select! {
                 biased;
-                () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => {
+                () = &mut stops => {
                     // With only this role left, it would pass for a keeper of an earlier release.
                     self.seat_inbox = None;
                     return None;
@@ -255,6 +257,18 @@ impl KeeperTask {
             }
         }
     }
+}
+
+/// Resolves when the keeper has to stop. A single one first stores the outcomes of its own node's workers, which no other could.
+async fn stopping(core: Core) {
+    drop(core.watch_stopping().wait_for(|stopping| *stopping).await);
+    let is_single = core.electors().watch_own_seat().borrow().seats == 1;
+    let settled = async {
+        while is_single && !core.leases().is_idle() {
+            core.pause(Duration::from_millis(10)).await;
+        }
+    };
+    drop(timeout(WORKERS_WITHIN, settled).await);
 }
 
 /// Returns the stream after its next change; `None` if the node is closed.

@@ -97,7 +97,7 @@ impl Notices {
             if let Some(consumer) = consumer {
                 tracing::warn!(
                     %role, consumer, messages,
-                    "kept messages have expired before their consumer processed them: start more workers, or raise their time to live"
+                    "kept messages have expired before their consumer processed them: start more workers, requeue dead letters in time, or raise their time to live"
                 );
             } else {
                 tracing::warn!(

@@ -5,17 +5,18 @@ use std::future::IntoFuture;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{GROUP_HEADER, Kind, Message, Properties, StoreOptions};
+use rolecast_kept::{GROUP_HEADER, Kind, Message, Properties, StoreOptions, TIMEOUT_HEADER};
 use rolecast_membership::{RoleName, RoleNameError};
 
 use super::batching::{Placed, store};
 use super::client::checked_role;
+use super::consumer::millis;
 use super::options::{JobOptions, KeepOptions, Spelling};
 use super::{KeptError, KeptReceipt, KeptTicket};
 use crate::error::NotSent;
 use crate::node::layer::{BoxFuture, Core, Draft, header_setters};
 use crate::runtime::clock::deadline_in;
-use crate::{Channel, DEFAULT_TIMEOUT, JobResult, Submit};
+use crate::{Channel, DEFAULT_TIMEOUT, Headers, JobResult, Submit};
 
 /// The longest payload of a kept message, and the longest result of a kept job: 1 MiB.
 pub const KEPT_BYTES_MAX: usize = rolecast_kept::PAYLOAD_BYTES_MAX;
@@ -103,6 +104,8 @@ struct MessageDraft {
     headers: Draft,
     options: KeepOptions,
     timeout: Duration,
+    /// How long a job may take, from when it is due.
+    done_within: Option<Duration>,
 }
 
 /// Defines the setters of a [`MessageDraft`] in the field `draft`.
@@ -113,6 +116,7 @@ macro_rules! draft_setters {
         /// Sets the id, of up to 256 bytes. A role stores one message for each id, so sending again is safe.
         ///
         /// The keepers remember an id for 24 hours, and at most 100,000 ids. Beyond that, the role with the most ids loses its oldest, and [`has_evicted_id`](crate::KeptReceipt::has_evicted_id) tells its sender.
+        /// A job that waits never loses its id, and a message that is cancelled or purged before it has run frees it.
         pub fn id(mut self, id: impl Into<String>) -> Self {
             self.draft.options.id = Some(id.into());
             self
@@ -175,6 +179,15 @@ pub struct KeptMulticast<'a> {
 
 impl KeptMulticast<'_> {
     draft_setters!();
+
+    /// For a sender of several messages, which must not go on after one that this node refuses.
+    ///
+    /// # Errors
+    /// The payload or the headers are too large.
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), KeptError> {
+        self.draft.checked_headers().map(drop)
+    }
 }
 
 impl<'a> IntoFuture for KeptMulticast<'a> {
@@ -205,6 +218,7 @@ impl Submit {
     ///
     /// The queue's ordinary workers take it. After its last attempt it becomes a [dead letter](crate::Kept::dead).
     /// By default it has three attempts, with pauses that double from one second.
+    /// With a [`timeout`](Submit::timeout), it also becomes one if it is not done that long after it is due.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -229,6 +243,7 @@ impl Submit {
     pub fn keep(self, time_to_live: Duration) -> KeptSubmit {
         let mut draft = MessageDraft::new(self.payload, self.headers, time_to_live);
         draft.timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        draft.done_within = self.timeout;
         KeptSubmit {
             core: self.queue.core,
             queue: self.queue.name,
@@ -264,6 +279,13 @@ impl KeptSubmit {
     /// If that job is running, done or a dead letter, this one is a [duplicate](KeptTicket::is_duplicate).
     pub fn reschedule(mut self) -> Self {
         self.draft.options.reschedules = true;
+        self
+    }
+
+    /// For the command and the gateway, whose timeout ends only their wait if they wait for the result.
+    #[doc(hidden)]
+    pub fn done_within(mut self, timeout: Option<Duration>) -> Self {
+        self.draft.done_within = timeout;
         self
     }
 
@@ -326,6 +348,7 @@ impl MessageDraft {
                 ..KeepOptions::default()
             },
             timeout: DEFAULT_TIMEOUT,
+            done_within: None,
         }
     }
 
@@ -346,24 +369,30 @@ impl MessageDraft {
         })
     }
 
-    fn encode(&self, core: &Core, kind: Kind) -> Result<Message, KeptError> {
+    /// The headers with which it is stored, if they and the payload are within their limits.
+    fn checked_headers(&self) -> Result<Headers, KeptError> {
         let bytes = self.payload.len();
         let max = KEPT_BYTES_MAX;
         if bytes > max {
             return Err(NotSent::TooLarge { bytes, max }.into());
         }
-        let millis = |time: Option<Duration>| {
-            u64::try_from(time.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-        };
         let mut headers = self.headers.get()?.clone();
         if let Some(group) = &self.options.group {
             headers.insert(GROUP_HEADER, group)?;
         }
+        if let Some(timeout) = self.done_within {
+            headers.insert(TIMEOUT_HEADER, &millis(timeout).to_string())?;
+        }
+        Ok(headers)
+    }
+
+    fn encode(&self, core: &Core, kind: Kind) -> Result<Message, KeptError> {
+        let headers = self.checked_headers()?;
         let properties = Properties {
             origin: core.id(),
             kind,
-            ttl_ms: millis(self.options.time_to_live),
-            delay_ms: millis(self.options.delay),
+            ttl_ms: self.options.time_to_live.map_or(0, millis),
+            delay_ms: self.options.delay.map_or(0, millis),
             id: self.options.id.as_deref().unwrap_or_default(),
             key: self.options.key.as_deref().unwrap_or_default(),
             headers: headers.encoded(),

@@ -616,7 +616,7 @@ pub(super) fn send_reply(responder: Responder, reply: &Reply) {
 
 /// The right that a node lacks for a query about one role, for the log; the keeper refuses the query itself.
 fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Right, &'a RoleName)> {
-    use rolecast_kept::{CheckIn, ConsumerId, Query};
+    use rolecast_kept::{CheckIn, ConsumerId, Query, Reports};
     match query {
         Query::Subscribe(ConsumerId { role, .. }, _)
         | Query::SubscribeFrom(ConsumerId { role, .. }, ..)
@@ -626,6 +626,13 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         })
         | Query::Rewind(ConsumerId { role, .. }, _)
         | Query::Forget(ConsumerId { role, .. })
+        | Query::Tune(ConsumerId { role, .. }, _)
+        | Query::RetryNow(ConsumerId { role, .. })
+        | Query::PurgeFinished { role, .. }
+        | Query::Report(Reports {
+            consumer: ConsumerId { role, .. },
+            ..
+        })
         | Query::Purge { role, .. }
         | Query::Revive { role, .. }
         | Query::Jobs(ConsumerId { role, .. })
@@ -641,6 +648,7 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         | Query::StoreWith { .. }
         | Query::Limit(..)
         | Query::Backup(_)
+        | Query::Attempt { .. }
         | Query::Readmit
         | Query::Recover { .. } => None,
     }

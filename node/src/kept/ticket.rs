@@ -138,6 +138,7 @@ impl KeptTicket {
 
     /// Where the job is in its life, and why its last attempt has failed.
     ///
+    /// The keepers know how a job has ended, and whether it has had an attempt, until a day after its time to live.
     /// Keepers of release 0.1.2 say of every job that has not ended that it waits.
     /// Cancel safe.
     ///
@@ -212,7 +213,8 @@ impl KeptTicket {
     /// The id is malformed, or the keepers do not answer.
     pub async fn cancel(&self) -> Result<bool, KeptError> {
         let (role, position) = self.parse()?;
-        let is_done = matches!(self.outcome().await?, Outcome::Taken(_));
+        let before = self.outcome().await?;
+        let is_done = matches!(before, Outcome::Taken(_));
         if is_done
             && matches!(
                 self.outcome_as(false).await?,
@@ -227,10 +229,14 @@ impl KeptTicket {
             older_ms: 0,
             conditions: Vec::new(),
         };
-        match client::change(&self.core, &query, DEFAULT_TIMEOUT).await? {
-            Reply::Purged(count, _) => Ok(count > 0 && !is_done),
-            _ => Err(KeptError::unexpected()),
+        client::change(&self.core, &query, DEFAULT_TIMEOUT).await?;
+        if !matches!(before, Outcome::Waiting | Outcome::Dead { .. }) {
+            return Ok(false);
         }
+        // Its result may have come first.
+        let after = self.outcome().await.map_err(KeptError::into_unknown)?;
+        // The oldest of very many ends is forgotten at once.
+        Ok(matches!(after, Outcome::Purged | Outcome::Unknown))
     }
 
     fn parse(&self) -> Result<(RoleName, u64), KeptError> {
@@ -306,8 +312,9 @@ fn status_of(outcome: Outcome) -> Result<JobStatus, KeptError> {
             status.last_error = Some(reason);
             JobPhase::Failed
         }
-        Outcome::Taken(result) => {
-            let properties = result.as_ref().ok_or(KeptError::Forgotten)?.properties();
+        Outcome::Taken(None) => JobPhase::Done,
+        Outcome::Taken(Some(result)) => {
+            let properties = result.properties();
             if let Kind::Result { attempts, .. } = properties.kind {
                 status.attempt = attempts;
             }

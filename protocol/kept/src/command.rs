@@ -5,9 +5,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use rolecast_membership::{CONSUMER_PREFIX, DISPATCHER_PREFIX, NodeId, RoleName};
 use rolecast_protocol::Filter;
-use rolecast_queue::BackOff;
+use rolecast_queue::{AttemptId, BackOff};
 use serde::{Deserialize, Serialize};
 
+use crate::state::attempts::{Holder, Key};
 use crate::state::members::Members;
 
 /// The consumer of kept jobs, and of workers that name none.
@@ -23,7 +24,7 @@ pub enum Format {
     V1,
     /// That of release 0.1.3.
     V2,
-    /// The log records its members.
+    /// The log records its members, and attempts have leases.
     V3,
 }
 
@@ -103,6 +104,45 @@ impl ConsumerSettings {
             is_in_order: newer.is_in_order.or(self.is_in_order),
         }
     }
+}
+
+/// The settings of a consumer that format 3 has added. What is `None` stays as it was, or has its default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tuning {
+    /// The length of a lease.
+    pub lease_ms: Option<u64>,
+    /// How long the result of a job stays.
+    pub results_ms: Option<u64>,
+    /// Whether no attempt begins.
+    pub is_paused: Option<bool>,
+}
+
+impl Tuning {
+    /// These settings with those that `newer` has.
+    pub(crate) fn updated(self, newer: Tuning) -> Self {
+        Tuning {
+            lease_ms: newer.lease_ms.or(self.lease_ms),
+            results_ms: newer.results_ms.or(self.results_ms),
+            is_paused: newer
+                .is_paused
+                .or(self.is_paused)
+                .filter(|is_paused| *is_paused),
+        }
+    }
+}
+
+/// Whether some message could match both filters.
+pub(crate) fn filters_overlap(one: &[(String, String)], other: &[(String, String)]) -> bool {
+    let covers = |wide: &str, narrow: &str| {
+        wide == narrow
+            || wide
+                .strip_suffix('*')
+                .is_some_and(|prefix| narrow.starts_with(prefix))
+    };
+    one.iter().all(|(name, value)| {
+        let mut rivals = other.iter().filter(|(rival, _)| rival == name);
+        rivals.all(|(_, rival)| covers(value, rival) || covers(rival, value))
+    })
 }
 
 pub(crate) fn filter_of(conditions: &[(String, String)]) -> Option<Filter> {
@@ -205,6 +245,17 @@ pub(crate) enum Command {
     Assign(ConsumerId, Vec<(u64, NodeId)>),
     /// The last entry of a configuration, which names the next one. It begins format 3.
     Reconfigure(Members),
+    /// As `Begin`, for attempts that stay in the state until they are closed. A consumer keeps the first key that it gets.
+    Open(ConsumerId, Key, Vec<u64>),
+    /// Records who holds the leases of open attempts.
+    Grant(ConsumerId, Vec<(AttemptId, Holder)>),
+    /// As `Settle`, for attempts that were opened. A result counts also after its attempt was closed.
+    Close(ConsumerId, Vec<(AttemptId, Next)>),
+    Tune(ConsumerId, Tuning),
+    /// Ends the back-off of all messages.
+    RetryNow(ConsumerId),
+    /// As `Purge`, for results and for the messages that all consumers have finished.
+    PurgeFinished(RoleName, Vec<Range<u64>>),
 }
 
 impl Command {
@@ -254,6 +305,19 @@ pub(crate) enum Next {
         /// See [`Restriction::is_suspect`](rolecast_queue::Restriction::is_suspect).
         is_suspect: bool,
     },
+    /// A program may have begun it, so the attempt's number is used up, but it has not failed. In format 3.
+    Requeued,
+    /// The filter leaves it out. In format 3.
+    Discarded,
+}
+
+impl Next {
+    pub(crate) fn result_bytes(&self) -> u32 {
+        match self {
+            Next::Done { result_bytes } => *result_bytes,
+            _ => 0,
+        }
+    }
 }
 
 pub(crate) fn encode(stamp: Stamp, command: &Command, body: &[u8]) -> Bytes {

@@ -13,11 +13,14 @@ mod admission;
 pub(crate) mod attempts;
 mod clock;
 mod contact;
+mod ending;
 mod founding;
 mod index;
 mod joining;
 mod leading;
+mod leases;
 pub(crate) mod peers;
+mod purging;
 mod reading;
 mod reconfiguring;
 mod rights;
@@ -25,6 +28,7 @@ mod scheduler;
 mod space;
 mod stores;
 pub(crate) mod transfer;
+mod unleased;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hasher as _;
@@ -121,6 +125,8 @@ pub enum Order {
     Follow(AttemptId, NodeId),
     /// Return the message at this position, unless a worker has it.
     Recall(u64),
+    /// Drop the message at this position, and stop waiting for its worker's reply. That worker reports by itself.
+    Detach(u64),
     /// Tell this worker to stop an attempt.
     Cancel(AttemptId, NodeId),
     /// Tell this [leaving](AttemptEvent::Leaving) worker that the outcome of an attempt is stored, or is not needed.

@@ -7,16 +7,20 @@
 //! | --- | --- |
 //! | `message.rs` | a message as it travels and as it lies on disk, and batches of them |
 //! | `query.rs` | the queries of clients, and their replies |
+//! | `lease.rs` | what workers report about their attempts |
 //! | `supplement.rs` | how replies stay readable for earlier clients |
 //! | `keeper.rs` | one keeper, and the order of its writes and its outputs |
 //! | `keeper/leading.rs`, `keeper/reading.rs` | the leader's answers to queries that change something, and to those that do not |
+//! | `keeper/purging.rs` | which messages a purge removes |
 //! | `keeper/rights.rs` | which queries a node may make |
 //! | `keeper/clock.rs` | the store's time, and how it outlasts a leader |
 //! | `keeper/space.rs` | whose lack of room stops the sends |
 //! | `keeper/admission.rs` | which workers may take a consumer's messages |
 //! | `keeper/index.rs` | which messages could start, and what the others wait for |
 //! | `keeper/scheduler.rs` | which of those a consumer gets next |
-//! | `keeper/attempts.rs` | how their attempts begin and end in the log |
+//! | `keeper/attempts.rs`, `keeper/ending.rs` | how their attempts begin and end in the log |
+//! | `keeper/leases.rs` | how long those attempts last |
+//! | `keeper/unleased.rs` | the attempts of earlier formats, and of earlier releases' workers |
 //! | `keeper/peers.rs`, `keeper/contact.rs` | which other keeper counts in each seat, and what they tell each other |
 //! | `keeper/joining.rs` | when a keeper may vote: members, newcomers and retired ones |
 //! | `keeper/reconfiguring.rs` | how the leader changes the members and the format |
@@ -36,6 +40,7 @@ pub mod canary;
 mod command;
 mod disk;
 mod keeper;
+mod lease;
 mod message;
 mod peer;
 mod query;
@@ -46,14 +51,18 @@ mod store;
 mod supplement;
 
 pub use backup::{Backup, BackupError, BackupProgress};
-pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Format};
+pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Format, Tuning};
 pub use disk::{Disk, SetAside, is_scarcity, lacks_descriptors};
 pub use keeper::attempts::{AttemptEvent, Delivery};
 pub use keeper::peers::Release;
 pub use keeper::{Config, Keeper, Now, Order, Output, QueryId, TICK};
+pub use lease::{
+    DEFAULT_LEASE, HELD_BYTES_MAX, LEASES, LeaseTerms, News, REPORTS_MAX, Report, Reports,
+    SECRET_MARK, Verdict,
+};
 pub use message::{
     BatchBuilder, GROUP_HEADER, JobOptions, Kind, Message, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX,
-    Properties, sender_id,
+    Properties, TIMEOUT_HEADER, sender_id,
 };
 pub use peer::Envelope;
 pub use query::{

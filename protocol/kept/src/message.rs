@@ -17,6 +17,8 @@ pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 pub const NAME_BYTES_MAX: usize = 256;
 /// The header that carries a message's group. [`Properties`] cannot grow, since clients of release 0.1.2 read them.
 pub const GROUP_HEADER: &str = "rolecast-group";
+/// The same for the milliseconds within which a job has to be done, from when it is due.
+pub const TIMEOUT_HEADER: &str = "rolecast-timeout-ms";
 
 /// Everything about a message except its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,6 +142,10 @@ impl<'a> Properties<'a> {
         self.headers.lines().find_map(group_in)
     }
 
+    pub(crate) fn timeout_ms(&self) -> Option<u64> {
+        self.headers.lines().find_map(timeout_in)?.parse().ok()
+    }
+
     pub(crate) fn job_options(&self) -> Option<JobOptions> {
         match self.kind {
             Kind::Job(options) => Some(options),
@@ -150,11 +156,12 @@ impl<'a> Properties<'a> {
     /// The headers that the program has set.
     #[must_use]
     pub fn decoded_headers(&self) -> Headers {
-        if self.group().is_none() {
+        let is_own = |line: &str| group_in(line).or(timeout_in(line)).is_none();
+        if self.headers.lines().all(is_own) {
             return Headers::decode(self.headers.as_bytes()).unwrap_or_default();
         }
         let lines = self.headers.split_inclusive('\n');
-        let own: String = lines.filter(|line| group_in(line).is_none()).collect();
+        let own: String = lines.filter(|line| is_own(line)).collect();
         Headers::decode(own.as_bytes()).unwrap_or_default()
     }
 }
@@ -297,6 +304,10 @@ pub(crate) fn is_intact(bytes: &[u8]) -> bool {
 
 fn group_in(header: &str) -> Option<&str> {
     header.strip_prefix(GROUP_HEADER)?.strip_prefix(':')
+}
+
+fn timeout_in(header: &str) -> Option<&str> {
+    header.strip_prefix(TIMEOUT_HEADER)?.strip_prefix(':')
 }
 
 fn split(bytes: &[u8]) -> Option<(Properties<'_>, &[u8])> {

@@ -8,7 +8,8 @@ use rolecast_membership::RoleName;
 use rolecast_queue::{JobInfo, JobStatus};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{ConsumerId, ConsumerSettings, Format};
+use crate::command::{ConsumerId, ConsumerSettings, Format, Tuning};
+use crate::lease::{LeaseTerms, Reports, Verdict};
 use crate::message::Message;
 
 /// A client's query. Only the leader answers, except where a variant says otherwise.
@@ -109,6 +110,28 @@ pub enum Query {
     Jobs(ConsumerId),
     /// Makes the keeper that is asked start over as a newcomer, if it is retired; [`Reply::Count`] is 1 if it was.
     Readmit,
+    /// Claims, renews and ends attempts; the reply is [`Reply::Verdicts`], or [`Reply::NoConsumer`] from another store.
+    Report(Reports),
+    /// Finds an open attempt; the reply is [`Reply::Attempt`].
+    Attempt {
+        /// See [`LeaseTerms::secret`].
+        secret: u64,
+        /// Whether it may also have ended without its program.
+        has_result: bool,
+    },
+    /// Changes further settings; the reply is [`Reply::Count`] or [`Reply::NoConsumer`].
+    Tune(ConsumerId, Tuning),
+    /// Ends the back-off of a consumer's messages; the reply is [`Reply::Count`] or [`Reply::NoConsumer`].
+    RetryNow(ConsumerId),
+    /// As `Purge`, for results and for the messages that all consumers have finished.
+    PurgeFinished {
+        /// The role.
+        role: RoleName,
+        /// The positions that are left to look at.
+        positions: Range<u64>,
+        /// Only those that were stored at least this long ago.
+        older_ms: u64,
+    },
 }
 
 /// What the messages of a batch do to earlier ones.
@@ -121,22 +144,26 @@ pub struct StoreOptions {
 }
 
 impl Query {
-    /// Whether the keepers of release 0.1.2 know it.
+    /// The format that a store needs for it.
     #[must_use]
-    pub fn is_in_first_format(&self) -> bool {
-        use Query::{Backup, CheckIn, Job, Jobs, Limit, Readmit, Rewind, StoreWith, SubscribeFrom};
-        !matches!(
-            self,
-            StoreWith { .. }
-                | Job(..)
-                | Jobs(_)
-                | SubscribeFrom(..)
-                | CheckIn(_)
-                | Rewind(..)
-                | Limit(..)
-                | Backup(_)
-                | Readmit
-        )
+    pub fn format(&self) -> Format {
+        match self {
+            Query::StoreWith { .. }
+            | Query::Job(..)
+            | Query::Jobs(_)
+            | Query::SubscribeFrom(..)
+            | Query::CheckIn(_)
+            | Query::Rewind(..)
+            | Query::Limit(..)
+            | Query::Backup(_)
+            | Query::Readmit => Format::V2,
+            Query::Report(_)
+            | Query::Attempt { .. }
+            | Query::Tune(..)
+            | Query::RetryNow(_)
+            | Query::PurgeFinished { .. } => Format::V3,
+            _ => Format::V1,
+        }
     }
 }
 
@@ -205,7 +232,7 @@ pub enum Reply {
     Recovery(Recovery),
     /// As `Full`, but some messages of the batch were stored before with their ids: the position of each, in order.
     FullWithRepeats(Vec<Option<u64>>),
-    /// Nothing was done: the query needs format 2, and some keeper does not know that.
+    /// Nothing was done: the query needs a later format than the store has.
     NeedsUpgrade,
     /// The worker may take jobs. This is the store's era.
     Admitted(u64),
@@ -215,10 +242,14 @@ pub enum Reply {
     NoConsumer,
     /// A part of a [`Backup`](crate::Backup).
     Backup(Bytes),
-    /// A job that has not ended.
+    /// A job that has not ended, or was removed after an attempt.
     Job(JobStatus),
     /// The first of the jobs that were asked for.
     Jobs(Vec<JobInfo>),
+    /// One for each report.
+    Verdicts(Vec<Verdict>),
+    /// `None` if no such attempt is open.
+    Attempt(Option<(ConsumerId, LeaseTerms)>),
 }
 
 /// What became of one message of a batch, or of several in a row.
@@ -356,6 +387,12 @@ pub struct ConsumerStatus {
     /// What those that it has not finished are doing. It travels in the supplement too.
     #[serde(skip)]
     pub jobs: JobCounts,
+    /// How many messages its filter has left out. It travels in the supplement too.
+    #[serde(skip)]
+    pub discarded: u64,
+    /// Its further settings. They travel in the supplement too.
+    #[serde(skip)]
+    pub tuning: Tuning,
 }
 
 /// How many of a consumer's unfinished messages are in each phase. The others wait.

@@ -7,13 +7,19 @@
 //! | --- | --- |
 //! | `role.rs` | one role's messages and consumers |
 //! | `consumer.rs` | one consumer's settings and progress |
-//! | `slots.rs`, `keys.rs`, `ranges.rs` | a role's indexes, and sets of positions |
+//! | `attempts.rs`, `unleased.rs` | its attempts, in format 3 and before |
+//! | `ends.rs` | why unfinished messages have gone |
+//! | `storing.rs` | what a batch does |
+//! | `slots.rs`, `keys.rs`, `jobs.rs`, `ranges.rs` | a role's indexes, and sets of positions |
 //! | `repeats.rs` | deduplication |
 //! | `members.rs` | the directories that hold the store |
 //! | `pieces.rs` | the state in pieces, for checkpoints and for other keepers |
 //! | `salvage.rs` | entries that follow a loss |
 
+pub(crate) mod attempts;
 pub(crate) mod consumer;
+mod ends;
+mod jobs;
 mod keys;
 pub(crate) mod members;
 pub(crate) mod pieces;
@@ -22,6 +28,8 @@ mod repeats;
 pub(crate) mod role;
 mod salvage;
 pub(crate) mod slots;
+mod storing;
+mod unleased;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -30,16 +38,17 @@ use rolecast_membership::RoleName;
 use serde::{Deserialize, Serialize};
 
 use self::consumer::{Consumer, RESERVED_MS};
+use self::ends::Cause;
 use self::members::Members;
+use self::ranges::Ranges;
+use self::repeats::Repeats;
 pub use self::repeats::{ID_WINDOW, IDS_MAX};
-use self::repeats::{KnownId, LastBatch, Repeats, SHARED};
-use self::role::{Earlier, End, Removed, Role, Table};
+use self::role::{Removed, Role, Table};
 use self::slots::Slot;
 use crate::command::{
-    self, Command, Conditions, ConsumerId, ConsumerSettings, Format, Next, Settled, Stamp,
+    self, Command, Conditions, ConsumerId, ConsumerSettings, Format, Next, Stamp, is_same_filter,
 };
-use crate::message::{self, Item, Kind};
-use crate::query::{Expiry, Limit, Outcome, Stored};
+use crate::query::{Expiry, Limit, Stored};
 
 const ROLES_MAX: usize = 10_000;
 /// How long finished messages stay after a recovery, for the consumers that their workers create again.
@@ -113,13 +122,6 @@ pub(crate) enum Effect {
     Limit(Limit),
 }
 
-/// What the messages of a batch do to earlier ones.
-struct StoreMode {
-    earlier: Earlier,
-    /// Set if they reschedule the jobs with their ids, except those at these positions.
-    running: Option<Vec<u64>>,
-}
-
 /// How much a state holds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Size {
@@ -147,11 +149,28 @@ impl State {
         }
         self.advance_time(stamp);
         let address = address + (entry.len() - body.len()) as u64;
+        self.resume_after_recovery();
         let effect = self.execute(command, body, address);
-        if self.era.hold == Hold::Beginning {
-            self.era.hold = Hold::Until(self.head.stamp.now_ms.saturating_add(HOLD_MS));
-        }
+        self.resume_after_recovery();
         effect
+    }
+
+    /// Does the part of a recovery that needs the present time.
+    fn resume_after_recovery(&mut self) {
+        if self.era.hold != Hold::Beginning {
+            return;
+        }
+        let now_ms = self.head.stamp.now_ms;
+        self.era.hold = Hold::Until(now_ms.saturating_add(HOLD_MS));
+        for role in self
+            .roles
+            .values_mut()
+            .filter(|_| self.format >= Format::V3)
+        {
+            for name in Vec::from_iter(role.consumers.keys().cloned()) {
+                role.doubt_attempts(&name, self.era.first_position, now_ms);
+            }
+        }
     }
 
     pub(crate) fn advance_time(&mut self, stamp: Stamp) {
@@ -179,20 +198,27 @@ impl State {
                 reserves_filter,
             } => return self.configure(&consumer, settings, first_position, reserves_filter),
             Command::Reserve(id, conditions) => return self.reserve(&id, conditions),
-            Command::Begin(id, positions) => {
-                let now_ms = (self.format >= Format::V2).then_some(self.head.stamp.now_ms);
-                self.change(&id.role, |role| {
-                    positions
-                        .iter()
-                        .for_each(|at| role.begin(&id.name, *at, now_ms));
-                    0
-                })
-            }
-            Command::Assign(id, workers) => self.change(&id.role, |role| {
-                role.assign(&id.name, workers);
+            Command::Begin(..)
+            | Command::Assign(..)
+            | Command::Settle(..)
+            | Command::Open(..)
+            | Command::Grant(..)
+            | Command::Close(..) => {
+                self.change_attempts(command, body.len(), address);
                 0
+            }
+            Command::Tune(id, newer) => self.consumer_mut(&id).map_or(0, |consumer| {
+                consumer.tuning = consumer.tuning.updated(newer);
+                1
             }),
-            Command::Settle(id, settled) => self.settle(&id, settled, body.len(), address),
+            Command::RetryNow(id) => {
+                let now_ms = self.head.stamp.now_ms;
+                self.consumer_mut(&id)
+                    .map_or(0, |consumer| consumer.retry_now(now_ms))
+            }
+            Command::PurgeFinished(role, ranges) => {
+                self.change(&role, |role| purge_finished(role, &ranges))
+            }
             Command::Expire => return self.expire(),
             Command::Purge(role, ranges) => self.change(&role, |role| purge(role, &ranges, format)),
             Command::GiveUp(role, positions) => {
@@ -203,8 +229,12 @@ impl State {
                 consumer,
                 positions,
             } => self.change(&role, |role| role.revive(consumer.as_deref(), &positions)),
-            Command::Rewind(id, from) => self.change(&id.role, |role| role.rewind(&id.name, from)),
-            Command::Forget(id) => self.change(&id.role, |role| role.forget(&id.name).into()),
+            Command::Rewind(id, from) => {
+                self.change(&id.role, |role| role.rewind(&id.name, from, format))
+            }
+            Command::Forget(id) => {
+                self.change(&id.role, |role| role.forget(&id.name, format).into())
+            }
             Command::Limit(role, bytes_max) => {
                 let done = self
                     .role_or_new(&role)
@@ -229,6 +259,43 @@ impl State {
         })
     }
 
+    /// `body` is the length of the entry's body.
+    fn change_attempts(&mut self, command: Command, body: usize, address: u64) -> Option<()> {
+        let now_ms = self.head.stamp.now_ms;
+        match command {
+            Command::Open(id, key, positions) => self
+                .roles
+                .get_mut(&id.role)?
+                .open(&id.name, key, &positions, now_ms),
+            Command::Grant(id, all) => {
+                let attempts = &mut self.consumer_mut(&id)?.attempts;
+                all.into_iter()
+                    .for_each(|(attempt, holder)| attempts.grant(attempt, holder));
+            }
+            Command::Close(id, all) => {
+                self.settle(&id, all, body, address, |role, attempt, next, result| {
+                    role.close(&id.name, attempt, next, result, now_ms);
+                });
+            }
+            Command::Begin(id, positions) => {
+                let now_ms = (self.format >= Format::V2).then_some(now_ms);
+                let role = self.roles.get_mut(&id.role)?;
+                positions
+                    .iter()
+                    .for_each(|at| role.begin(&id.name, *at, now_ms));
+            }
+            Command::Assign(id, workers) => self.roles.get_mut(&id.role)?.assign(&id.name, workers),
+            Command::Settle(id, all) => {
+                let all = all.into_iter().map(|one| (one.position, one.next));
+                self.settle(&id, all, body, address, |role, position, next, result| {
+                    role.settle(&id.name, position, next, result, now_ms);
+                });
+            }
+            _ => unreachable!("only the commands about attempts come here"),
+        }
+        Some(())
+    }
+
     /// Creates a consumer, or changes its settings.
     fn configure(
         &mut self,
@@ -239,6 +306,7 @@ impl State {
     ) -> Effect {
         let format = self.format;
         let until_ms = self.head.stamp.now_ms.saturating_add(RESERVED_MS);
+        let is_new = self.consumer(id).is_none();
         let role = self.role_or_new(&id.role);
         let consumer = match role.and_then(|role| role.consumer_or_new(&id.name, first_position)) {
             Ok(consumer) => consumer,
@@ -251,16 +319,26 @@ impl State {
             consumer.unreserve(settings.conditions.get_or_insert_default());
         }
         consumer.configure(settings);
+        if !is_same_filter(&former, consumer.conditions()) {
+            consumer.reconsider_left_out();
+        }
         if reserves_filter {
             consumer.reserve(former, until_ms);
+        }
+        // A restore may have forgotten the consumer, with all its attempts.
+        if is_new
+            && format >= Format::V3
+            && self.era.hold != Hold::Over
+            && let Some(role) = self.roles.get_mut(&id.role)
+        {
+            role.doubt_attempts(&id.name, self.era.first_position, self.head.stamp.now_ms);
         }
         Effect::Count(1)
     }
 
     fn reserve(&mut self, id: &ConsumerId, conditions: Conditions) -> Effect {
         let until_ms = self.head.stamp.now_ms.saturating_add(RESERVED_MS);
-        let role = self.roles.get_mut(&id.role);
-        let consumer = role.and_then(|role| role.consumers.get_mut(&id.name));
+        let consumer = self.consumer_mut(id);
         if consumer.is_none_or(|consumer| consumer.reserve(conditions, until_ms)) {
             Effect::Count(1)
         } else {
@@ -284,156 +362,18 @@ impl State {
         self.roles.get_mut(role).map_or(0, change)
     }
 
-    /// The sender, the number and the mode of a command that stores a batch.
-    fn batch_of(&self, command: Command) -> Option<(u64, u64, StoreMode)> {
-        let mode = |replaces, running| {
-            let earlier = match self.format {
-                _ if replaces => Earlier::Removed,
-                Format::V1 => Earlier::Untracked,
-                Format::V2 | Format::V3 => Earlier::Tracked,
-            };
-            StoreMode { earlier, running }
-        };
-        match command {
-            Command::Store { sender, number } => Some((sender, number, mode(false, None))),
-            Command::Replace { sender, number } => Some((sender, number, mode(true, None))),
-            Command::Reschedule {
-                sender,
-                number,
-                replaces,
-                running,
-            } => Some((sender, number, mode(replaces, Some(running)))),
-            _ => None,
-        }
-    }
-
     /// Whether it has ever given out a position.
     pub(crate) fn has_held_messages(&self) -> bool {
         self.head.last_forgotten > 0 || self.roles.values().any(|role| role.next_position > 1)
-    }
-
-    fn store(
-        &mut self,
-        sender: u64,
-        number: u64,
-        batch: &[u8],
-        address: u64,
-        mode: &StoreMode,
-    ) -> Effect {
-        if let Some(repeated) = self.repeated(sender, number) {
-            return repeated;
-        }
-        let mut outcomes = Vec::new();
-        for item in message::items(batch) {
-            match (self.store_one(&item, address, mode), outcomes.last_mut()) {
-                (Stored::At(next), Some(Stored::At(run)))
-                | (Stored::Evicting(next), Some(Stored::Evicting(run)))
-                    if run.end == next.start =>
-                {
-                    run.end = next.end;
-                }
-                (outcome, _) => outcomes.push(outcome),
-            }
-        }
-        self.repeats.add_batch(LastBatch {
-            sender,
-            number,
-            stored_ms: self.head.stamp.now_ms,
-            outcomes: outcomes.clone(),
-        });
-        Effect::Stored(outcomes)
-    }
-
-    /// The effect of a batch that must not be stored again.
-    pub(crate) fn repeated(&self, sender: u64, number: u64) -> Option<Effect> {
-        let last = self.repeats.batches.get(&sender)?;
-        (number <= last.number).then(|| {
-            if number == last.number {
-                Effect::Stored(last.outcomes.clone())
-            } else {
-                Effect::Outdated
-            }
-        })
-    }
-
-    /// The position of an earlier message with this one's id.
-    pub(crate) fn position_of(&self, item: &Item<'_>) -> Option<u64> {
-        let id = Some(item.properties.id).filter(|id| !id.is_empty())?;
-        self.repeats.position_of(&Repeats::hash(&item.role, id))
-    }
-
-    fn store_one(&mut self, item: &Item<'_>, batch_address: u64, mode: &StoreMode) -> Stored {
-        let properties = &item.properties;
-        let stored_ms = self.head.stamp.now_ms;
-        let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
-        let first = hash.and_then(|hash| self.repeats.position_of(&hash));
-        let gives_way = |first: u64| {
-            self.is_rescheduled(&item.role, first, mode) || self.is_lost(&item.role, first)
-        };
-        if let Some(position) = first.filter(|first| !gives_way(*first)) {
-            return Stored::Duplicate(position);
-        }
-        let slot = Slot {
-            address: batch_address + item.offset as u64,
-            bytes: item.bytes.len() as u32,
-            stored_ms,
-            due_ms: stored_ms.saturating_add(properties.delay_ms),
-            expires_ms: stored_ms.saturating_add(properties.ttl_ms),
-            is_history: properties.kind == Kind::History,
-        };
-        let role = self.role_or_new(&item.role);
-        let position = match role.and_then(|role| role.store(properties, slot, mode.earlier)) {
-            Ok(position) => position,
-            Err(limit) => return Stored::Refused(limit),
-        };
-        let positions = position..position.saturating_add(1);
-        let Some(hash) = hash else {
-            return Stored::At(positions);
-        };
-        if let Some(first) = first {
-            let format = self.format;
-            self.change(&item.role, |role| role.cancel(first, format).into());
-            self.repeats.forget_id(Repeats::owner_of(&item.role), &hash);
-        }
-        let id = KnownId {
-            hash,
-            position,
-            since_ms: match self.format {
-                Format::V1 => stored_ms,
-                Format::V2 | Format::V3 => slot.due_ms,
-            },
-        };
-        if self.format == Format::V1 {
-            self.repeats.add_id(SHARED, id);
-        } else if self.repeats.add_id(Repeats::owner_of(&item.role), id) {
-            return Stored::Evicting(positions);
-        }
-        Stored::At(positions)
-    }
-
-    /// Whether a job gives way to a later one with its id.
-    fn is_rescheduled(&self, role: &RoleName, position: u64, mode: &StoreMode) -> bool {
-        let outcome = || {
-            self.roles
-                .get(role)
-                .map(|role| role.outcome(position, true))
-        };
-        mode.running.as_ref().is_some_and(|running| {
-            !running.contains(&position)
-                && !matches!(outcome(), Some(Outcome::Taken(_) | Outcome::Dead { .. }))
-        })
-    }
-
-    /// Whether a recovery has discarded a message, so that its sender may store it again.
-    fn is_lost(&self, role: &RoleName, position: u64) -> bool {
-        let role = self.roles.get(role);
-        self.format >= Format::V2 && role.is_some_and(|role| role.is_lost(position))
     }
 
     /// For a keeper that does not lead, and so schedules nothing.
     pub(crate) fn forget_removed(&mut self) {
         for role in self.roles.values_mut() {
             role.removed = Removed::default();
+            for consumer in role.consumers.values_mut() {
+                consumer.withdrawn = Ranges::default();
+            }
         }
     }
 
@@ -463,21 +403,26 @@ impl State {
         }))
     }
 
-    fn settle(&mut self, id: &ConsumerId, all: Vec<Settled>, body: usize, address: u64) -> u64 {
-        let now_ms = self.head.stamp.now_ms;
-        self.change(&id.role, |role| {
-            let mut offset = 0;
-            for Settled { position, next } in all {
-                let result = address + offset;
-                if let Next::Done { result_bytes } = next {
-                    offset += u64::from(result_bytes);
-                }
-                if offset <= body as u64 {
-                    role.settle(&id.name, position, next, result, now_ms);
-                }
+    /// Calls `end` for each end of an entry, with the address of its result.
+    fn settle<T>(
+        &mut self,
+        id: &ConsumerId,
+        all: impl IntoIterator<Item = (T, Next)>,
+        body: usize,
+        address: u64,
+        end: impl Fn(&mut Role, T, Next, u64),
+    ) {
+        let Some(role) = self.roles.get_mut(&id.role) else {
+            return;
+        };
+        let mut offset = 0;
+        for (which, next) in all {
+            let result = address + offset;
+            offset += u64::from(next.result_bytes());
+            if offset <= body as u64 {
+                end(role, which, next, result);
             }
-            0
-        })
+        }
     }
 
     fn expire(&mut self) -> Effect {
@@ -488,6 +433,8 @@ impl State {
             for consumer in role.consumers.values_mut() {
                 (consumer.reserved).retain(|reserved| reserved.until_ms > now_ms);
             }
+            role.ends.forget_old(now_ms, role.next_position);
+            left -= role.time_out(now_ms, left);
             let messages: Vec<u64> = role.messages.expired(now_ms).take(left).collect();
             left -= messages.len();
             if !messages.is_empty() {
@@ -518,7 +465,9 @@ impl State {
     pub(crate) fn look_for_expired(&mut self, now_ms: u64) -> bool {
         let consumers = self.roles.values().flat_map(|role| role.consumers.values());
         let mut reserved = consumers.flat_map(|consumer| &consumer.reserved);
-        if reserved.any(|reserved| reserved.until_ms <= now_ms) {
+        let is_due =
+            |role: &Role| role.ends.has_old(now_ms) || role.jobs.first_overdue(now_ms).is_some();
+        if reserved.any(|reserved| reserved.until_ms <= now_ms) || self.roles.values().any(is_due) {
             return true;
         }
         let roles = self.roles.values_mut();
@@ -535,6 +484,10 @@ impl State {
     pub(crate) fn consumer(&self, id: &ConsumerId) -> Option<(&Role, &Consumer)> {
         let role = self.roles.get(&id.role)?;
         Some((role, role.consumers.get(&id.name)?))
+    }
+
+    fn consumer_mut(&mut self, id: &ConsumerId) -> Option<&mut Consumer> {
+        Some(self.roles.get_mut(&id.role)?.consumers.get_mut(&id.name)?)
     }
 
     pub(crate) fn slot(&self, id: &SlotId) -> Option<Slot> {
@@ -597,12 +550,9 @@ impl State {
 fn purge(role: &mut Role, ranges: &[Range<u64>], format: Format) -> u64 {
     let mut count = 0;
     for range in ranges {
-        let within = |table| -> Vec<u64> {
-            let positions = role.table(table).from(range.start).map(|(at, _)| at);
-            positions.take_while(|at| *at < range.end).collect()
-        };
-        let messages = within(Table::Messages);
-        let results = within(Table::Results);
+        let mut messages = positions_in(role, Table::Messages, range);
+        messages.extend(role.attempted_in(range.clone()));
+        let results = positions_in(role, Table::Results, range);
         for position in messages {
             count += u64::from(role.cancel(position, format));
         }
@@ -613,10 +563,33 @@ fn purge(role: &mut Role, ranges: &[Range<u64>], format: Format) -> u64 {
     count
 }
 
+/// Removes the results and the finished messages in these ranges, except the newest one of each key; returns at how many positions.
+fn purge_finished(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
+    let mut removed = Ranges::default();
+    for range in ranges {
+        for position in positions_in(role, Table::Messages, range) {
+            if !role.is_unfinished(position) && !role.keys.is_newest(position) {
+                role.evict(position, Cause::Purged, Format::V3);
+                removed.insert(position);
+            }
+        }
+        for position in positions_in(role, Table::Results, range) {
+            role.results.remove(position);
+            removed.insert(position);
+        }
+    }
+    removed.count()
+}
+
+fn positions_in(role: &Role, table: Table, range: &Range<u64>) -> Vec<u64> {
+    let positions = role.table(table).from(range.start).map(|(at, _)| at);
+    positions.take_while(|at| *at < range.end).collect()
+}
+
 fn give_up(role: &mut Role, positions: &[u64], format: Format) -> u64 {
     let remove = |&position: &u64| {
         role.results.remove(position);
-        u64::from(role.evict(position, End::Lost, format))
+        u64::from(role.evict(position, Cause::Lost, format))
     };
     positions.iter().map(remove).sum()
 }

@@ -4,13 +4,18 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::Tuning;
 use crate::query::{Affiliation, JobCounts, Limit, Reply, Stored};
 
 #[derive(Serialize, Deserialize)]
 enum Supplement {
     /// The true outcomes of a batch.
     Stored(Vec<Stored>),
-    Roles(Vec<RoleDetails>),
+    /// Release 0.1.3 lacks the second list, which has an item for each consumer of each role.
+    Roles(
+        Vec<RoleDetails>,
+        #[serde(deserialize_with = "rolecast_queue::or_default")] Vec<(u64, Tuning)>,
+    ),
     Status(Option<Affiliation>),
     Recovery {
         follows_resize: bool,
@@ -54,7 +59,12 @@ impl Reply {
                         consumers: consumers.collect(),
                     }
                 });
-                postcard::to_stdvec(&(self, Supplement::Roles(details.collect())))
+                let consumers = roles.iter().flat_map(|role| &role.consumers);
+                let further = consumers.map(|own| (own.discarded, own.tuning));
+                postcard::to_stdvec(&(
+                    self,
+                    Supplement::Roles(details.collect(), further.collect()),
+                ))
             }
             Reply::Status(status) => {
                 postcard::to_stdvec(&(self, Supplement::Status(status.affiliation)))
@@ -74,12 +84,14 @@ impl Reply {
         let (mut reply, rest) = postcard::take_from_bytes(bytes).ok()?;
         match (&mut reply, postcard::from_bytes(rest)) {
             (_, Ok(Supplement::Stored(outcomes))) => reply = Reply::Stored(outcomes),
-            (Reply::Roles(roles, _), Ok(Supplement::Roles(details))) => {
+            (Reply::Roles(roles, _), Ok(Supplement::Roles(details, further))) => {
+                let mut further = further.into_iter();
                 for (role, details) in roles.iter_mut().zip(details) {
                     role.bytes_max = details.bytes_max;
                     for (consumer, details) in role.consumers.iter_mut().zip(details.consumers) {
                         consumer.expired = details.expired;
                         consumer.jobs = details.jobs;
+                        (consumer.discarded, consumer.tuning) = further.next().unwrap_or_default();
                     }
                 }
             }

@@ -31,7 +31,7 @@ use crate::worker_id::WorkerId;
 
 /// The default for the maximum number of attempts.
 pub const DEFAULT_ATTEMPTS: u32 = 3;
-/// How long an attempt of a kept job goes on without a leader, and how long a new leader waits to hear of it.
+/// How long a kept attempt that has no lease goes on without a leader, and how long a new leader waits to hear of it.
 ///
 /// A guess: several times as long as an election and the detection of a crash take.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -76,7 +76,7 @@ pub struct JobStatus {
 }
 
 /// How one attempt has ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// The program has given this result.
     Done(Bytes),

@@ -87,7 +87,7 @@ pub struct AttemptId {
     pub position: u64,
     /// The number of the attempt, from 1.
     pub number: u32,
-    /// When it began, by the store's clock. A consumer that is rewound counts its attempts from 1 again.
+    /// When it began, by the store's clock. From format 3 on, it is later for each attempt of a message.
     pub begun_ms: u64,
 }
 

@@ -12,14 +12,14 @@ use crate::{check, effort};
 
 const MS: Duration = Duration::from_millis(1);
 
-async fn keeper(builder: NodeBuilder, place: usize, seats: usize) -> Node {
+pub(crate) async fn keeper(builder: NodeBuilder, place: usize, seats: usize) -> Node {
     let builder = builder.elector(place as u8 + 1, seats as u8).store("store");
     let builder = builder.state_dir(format!("state-{place}"));
     builder.start().await.unwrap()
 }
 
 /// The keepers, and two more nodes.
-async fn start(sim: &Sim, seats: usize) -> Vec<Node> {
+pub(crate) async fn start(sim: &Sim, seats: usize) -> Vec<Node> {
     let mut nodes = Vec::new();
     for place in 0..seats {
         nodes.push(keeper(sim.builder(), place, seats).await);
@@ -31,7 +31,7 @@ async fn start(sim: &Sim, seats: usize) -> Vec<Node> {
 }
 
 /// Waits until all keepers work, and returns the leader's place.
-async fn await_leader(sim: &Sim, keepers: &[Node]) -> usize {
+pub(crate) async fn await_leader(sim: &Sim, keepers: &[Node]) -> usize {
     let leader = || {
         keepers
             .iter()
@@ -46,7 +46,7 @@ async fn await_leader(sim: &Sim, keepers: &[Node]) -> usize {
     leader().unwrap()
 }
 
-fn job(client: &Node, payload: impl ToString) -> KeptSubmit {
+pub(crate) fn job(client: &Node, payload: impl ToString) -> KeptSubmit {
     client
         .queue("jobs")
         .submit(payload.to_string())
@@ -197,9 +197,11 @@ fn a_job_that_is_done_is_not_cancelled_although_another_consumer_lags() {
 }
 
 #[test]
-fn a_worker_that_reaches_no_leader_stops_after_the_grace_period() {
+fn in_format_2_a_worker_that_reaches_no_leader_stops_after_the_grace_period() {
     check(|sim| async move {
-        let nodes = start(&sim, 1).await;
+        let mut nodes = vec![keeper(sim.builder().store_format(2), 0, 1).await];
+        nodes.extend(sim.start(2).await);
+        sim.meet(&nodes).await;
         let mut jobs = nodes[1].worker("jobs").await.unwrap();
         let ticket = job(&nodes[2], "payout").later().await.unwrap();
         let first = jobs.next().await.unwrap();
@@ -293,8 +295,9 @@ fn a_job_that_expires_while_it_runs_is_running_until_its_worker_has_finished() {
         assert_eq!((status.phase, status.attempt), (JobPhase::Running, 1));
         assert_eq!(queue.jobs().await.unwrap().len(), 1);
         job.done("").await.unwrap();
-        sim.sleep(secs(1)).await;
-        assert_eq!(ticket.job_status().await.unwrap().phase, JobPhase::Expired);
+        ticket.result().await.unwrap();
+        sim.sleep(secs(70)).await;
+        assert_eq!(ticket.job_status().await.unwrap().phase, JobPhase::Done);
     });
 }
 
@@ -395,7 +398,7 @@ fn a_job_is_rescheduled_unless_it_is_running_or_has_run() {
         assert!(!second.is_duplicate());
         assert_eq!(first.job_status().await.unwrap().phase, JobPhase::Cancelled);
         assert!(second.cancel().await.unwrap());
-        assert!(reminder(5).later().await.unwrap().is_duplicate());
+        assert!(!reminder(5).later().await.unwrap().is_duplicate());
         reminder(0).reschedule().later().await.unwrap();
 
         // The leader has fetched it ahead, and no worker has it.

@@ -56,7 +56,7 @@ pub(crate) struct SubmitArgs {
     /// Give up if no worker has started the job within this time. Retries may start later
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     deadline: Option<Duration>,
-    /// Give up after this long, even if the job is running. A kept job continues, and the exit code is 75
+    /// Give up after this long, even if the job is running. A kept job continues, and the exit code is 75; with --no-wait, it becomes a dead letter
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Maximum number of attempts if workers fail or die. With 1, the job runs at most once [default: 3, or 1 with --no-wait and without --keep]

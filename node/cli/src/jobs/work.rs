@@ -313,7 +313,7 @@ async fn run_job(
     let sent = match outcome {
         Ok(result) => job.done(result).await,
         Err(_) if is_given_up => {
-            job.give_back();
+            job.interrupt();
             Ok(())
         }
         Err(reason) if is_rejected => job.reject(reason).await,

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::joining::failure;
 use super::messages;
+use crate::terminal::duration::show_duration;
 use crate::terminal::failure::Failure;
 use crate::terminal::headers::conditions;
 use crate::terminal::human::{self, size};
@@ -112,11 +113,20 @@ fn remarks_of(role: &KeptInfo) -> Cell {
 pub(super) fn settings_of(consumer: &ConsumerInfo) -> String {
     let filter = conditions(&consumer.filter).join(" and ");
     let settings = [
+        consumer.is_paused.then(|| "paused".to_owned()),
         (!filter.is_empty()).then(|| format!("only where {}", human::text(&filter))),
         consumer
             .attempts
             .map(|attempts| human::number_of(attempts as usize, "attempt")),
         consumer.is_in_order.then(|| "in order".to_owned()),
+        consumer
+            .lease
+            .map(|lease| format!("lease {}", show_duration(lease))),
+        consumer
+            .keep_results
+            .map(|time| format!("results stay {}", show_duration(time))),
+        (consumer.discarded > 0)
+            .then(|| format!("{} discarded by filters", human::count(consumer.discarded))),
     ];
     Vec::from_iter(settings.into_iter().flatten()).join(", ")
 }

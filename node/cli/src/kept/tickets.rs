@@ -58,6 +58,7 @@ pub(crate) async fn submit(
     mut interrupt: Interrupt,
     output: &Output,
 ) -> Result<(), Failure> {
+    job = job.done_within(patience.filter(|_| !waits));
     // The patience for a result may be hours, and an outage of the keepers is to be reported sooner.
     job = job.timeout(patience.map_or(STORED_WITHIN, |patience| patience.min(STORED_WITHIN)));
     let stored = tokio::select! {
@@ -180,6 +181,12 @@ async fn show(
             );
             ("waiting", Failure::Coded(NOT_FINISHED, why))
         }
+        Err(KeptError::Forgotten) if status.is_some() => (
+            "done",
+            Failure::failed(format!(
+                "{id} is done, but its result has expired or was purged"
+            )),
+        ),
         Err(error) => {
             let state = state_of(&error);
             (

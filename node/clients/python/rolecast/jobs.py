@@ -333,6 +333,9 @@ class BaseWorker:
         self._take_number = 1
         self._is_first_answer = True
         self._is_standby = False
+        self._notice: str | None = None
+        # It tells a node that has restarted that this worker has applied its settings.
+        self._era: str | None = None
         self._retry = Retry(f"the worker of {config.queue}", blocking.endpoint.worker_patience)
 
     def drain(self) -> None:
@@ -356,7 +359,7 @@ class BaseWorker:
         if "parts" in self._refused:
             del query["parts"]
         if "worker" not in self._refused:
-            query |= {"worker": self._id, "take_id": self._take_number}
+            query |= {"worker": self._id, "take_id": self._take_number, "era": self._era}
         return replace(self._take, query=query)
 
     def _begin(self, job: BaseJob) -> None:
@@ -379,6 +382,7 @@ class BaseWorker:
         if answer.status != 204 and "rolecast-job" not in answer.headers and not is_batch:
             raise self.blocking.endpoint.foreign("it sends no jobs", answer.status)
         self._take_number += 1
+        self._era = answer.headers.get("rolecast-era", self._era)
         self._retry.worked()
         self._log_warnings(answer)
         return answer.status != 204
@@ -399,6 +403,10 @@ class BaseWorker:
         warning = answer.headers.get("rolecast-warning")
         if warning and not self._is_standby:
             logger.warning("the worker of %s waits: %s; here: kept_as=...", queue, warning)
+        notice = answer.headers.get("rolecast-notice")
+        if notice and notice != self._notice:
+            logger.warning("%s", notice)
+        self._notice = notice
         self._is_first_answer = False
         self._is_standby = bool(warning)
 

@@ -63,7 +63,7 @@ class Ticket(BaseTicket):
         return self._caller.run(self._status())
 
     def cancel(self) -> bool:
-        """Cancel the job and forget the ticket; say whether the node still knew it."""
+        """Cancel the job and forget the ticket; say whether that came before the job was done."""
         return self._caller.run(self._cancel())
 
 

@@ -415,13 +415,14 @@ class BaseTicket:
         return JobStatus("done", result.attempts, result.node)
 
     def _cancel(self) -> Steps[bool]:
+        call = Call("DELETE", self._path, timeout=self._endpoint.timeout, is_repeatable=True)
         try:
-            yield Call("DELETE", self._path, timeout=self._endpoint.timeout, is_repeatable=True)
+            answer = yield call
         except RolecastError as error:
             if error.type == "gone":
                 return False
             raise _of_question(error) from None
-        return True
+        return answer.headers.get("rolecast-cancelled") != "false"
 
     def _get(self) -> Steps[Answer]:
         """Look at the job, with the usual patience. An error is its outcome only if `_is_outcome`."""

@@ -147,11 +147,11 @@ export class Ticket {
     }
   }
 
-  /** Cancels the job and deletes the ticket. It returns whether the node still knew the ticket. */
+  /** Cancels the job and deletes the ticket. It returns whether that came before the job was done. */
   async cancel({ signal }: Abortable = {}): Promise<boolean> {
     try {
-      await this.#caller.call({ method: "DELETE", path: this.#path, isRepeatable: true, signal });
-      return true;
+      const call = { method: "DELETE", path: this.#path, isRepeatable: true, signal } as const;
+      return (await this.#caller.call(call)).headers.get("rolecast-cancelled") !== "false";
     } catch (error) {
       if (hasType(error, "gone")) return false;
       throw ofQuestion(error);

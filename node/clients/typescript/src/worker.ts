@@ -110,6 +110,9 @@ export class Worker implements Drainable {
   #areIdsRefused = false;
   #hasAnswer = false;
   #isStandby = false;
+  #notice = "";
+  /** It tells a node that has restarted that this worker has applied its settings. */
+  #era: string | undefined;
 
   constructor(caller: Caller, queue: string, options: WorkOptions) {
     this.#options = options;
@@ -197,11 +200,14 @@ export class Worker implements Drainable {
 
   async #poll(): Promise<WireJob[]> {
     const count = Math.min(this.#atOnce - this.#attempts.size, BATCH_MAX);
-    const ids = this.#areIdsRefused ? {} : { worker: this.#id, take_id: this.#takeNumber };
+    const ids = this.#areIdsRefused
+      ? {}
+      : { worker: this.#id, take_id: this.#takeNumber, era: this.#era };
     const take = { ...this.#take, query: { ...this.#take.query, ...ids } };
     const call =
       count === 1 ? take : { ...take, path: `${take.path}/batch`, query: { ...take.query, count } };
     const answer = await this.#state.caller.call(call);
+    this.#era = answer.headers.get("rolecast-era") ?? this.#era;
     this.#passOnWarnings(answer);
     if (answer.status === 204) return [];
     const jobs = count === 1 ? [parse<WireJob>(answer)] : parse<{ jobs?: WireJob[] }>(answer).jobs;
@@ -219,6 +225,9 @@ export class Worker implements Drainable {
     }
     const warning = headers.get("rolecast-warning");
     if (warning && !this.#isStandby) caller.warn(`the worker of ${queue} waits: ${warning}`);
+    const notice = headers.get("rolecast-notice");
+    if (notice && notice !== this.#notice) caller.warn(notice);
+    this.#notice = notice ?? "";
     this.#hasAnswer = true;
     this.#isStandby = Boolean(warning);
   }

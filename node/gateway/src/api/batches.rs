@@ -129,9 +129,7 @@ impl Api {
         let (mut batch, _permit) =
             read::<OutgoingMessages>(call.body, &self.new_work_budget).await?;
         if let Some(key) = keep.id.take() {
-            for (number, message) in (1..).zip(&mut batch.messages) {
-                message.id.get_or_insert_with(|| format!("{key}#{number}"));
-            }
+            derive_ids(&key, &mut batch.messages);
         }
         let common = keep.check(Spelling::Http);
         let messages = each_checked(batch.messages, |message| message.check(&keep, &common))?;
@@ -150,9 +148,18 @@ impl Api {
         role: &RoleName,
         query: &Query,
         keep: &KeepOptions,
-        messages: Vec<Checked>,
+        mut messages: Vec<Checked>,
     ) -> Result<Vec<SendResult>, Problem> {
         let storing = Storing::begin(self, role, keep, query).await?;
+        let count = messages.len();
+        let refusal = messages.iter().enumerate().find_map(|(index, own)| {
+            let options = own.options.as_deref().unwrap_or(keep);
+            Some((
+                index,
+                storing.check(&own.payload, &own.headers, options).err()?,
+            ))
+        });
+        messages.truncate(refusal.as_ref().map_or(count, |(index, _)| *index));
         let store = async |message: Checked| {
             let options = (message.options).map_or_else(|| keep.clone(), |own| *own);
             let storing = storing.store(message.payload, &message.headers, options, ());
@@ -161,7 +168,12 @@ impl Api {
                 Err(problem) => SendResult::Failed(problem.object().into()),
             }
         };
-        Ok(join_all(messages.into_iter().map(store)).await)
+        let results = join_all(messages.into_iter().map(store)).await;
+        Ok(with_failure(
+            results,
+            refusal.map(|(_, problem)| problem),
+            count,
+        ))
     }
 
     pub(super) async fn end_many(&self, call: Call<'_>) -> Answer {
@@ -172,7 +184,11 @@ impl Api {
                 end.end.with(payload(end.payload, end.payload_hex)?),
             ))
         })?;
-        let ended = join_all(ends.into_iter().map(|(job, end)| self.jobs.end(job, end))).await;
+        let ended = join_all(
+            ends.into_iter()
+                .map(|(job, end)| self.end_attempt(call.client, job, end)),
+        )
+        .await;
         Ok(unsorted_object(&EndResults::of(ended)))
     }
 
@@ -233,6 +249,15 @@ async fn multicast_all(
             Err(error) => SendResult::Failed(Problem::from(error).object().into()),
         });
     }
+    with_failure(results, failure, count)
+}
+
+/// Adds the results of the message that has failed, and of the rest of a batch of `count`.
+fn with_failure(
+    mut results: Vec<SendResult>,
+    failure: Option<Problem>,
+    count: usize,
+) -> Vec<SendResult> {
     if let Some(problem) = failure {
         results.push(SendResult::Failed(problem.object().into()));
         let later = problem
@@ -241,6 +266,37 @@ async fn multicast_all(
         results.resize_with(count, || SendResult::Failed(later.object().into()));
     }
     results
+}
+
+/// Gives the messages without an id one that they have again when the batch, or only its rest, is repeated with the same key.
+///
+/// Equal messages are counted from the end for that reason. A repeat may belong to another trace.
+fn derive_ids(key: &str, messages: &mut [OutgoingMessage]) {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    for message in messages.iter_mut().rev().filter(|own| own.id.is_none()) {
+        let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+        let fields = [
+            &message.payload,
+            &message.payload_hex,
+            &message.key,
+            &message.group,
+        ]
+        .map(|own| own.as_deref().unwrap_or_default());
+        let headers = message
+            .headers
+            .iter()
+            .flatten()
+            .filter(|(name, _)| !["traceparent", "tracestate", "baggage"].contains(&name.as_str()))
+            .flat_map(|(name, value)| [name.as_str(), value.as_str()]);
+        for part in fields.into_iter().chain(headers) {
+            digest.update(&(part.len() as u64).to_le_bytes());
+            digest.update(part.as_bytes());
+        }
+        let content = data_encoding::HEXLOWER.encode(&digest.finish().as_ref()[..8]);
+        let count = counts.entry(content.clone()).or_default();
+        *count += 1;
+        message.id = Some(format!("{key}#{content}-{count}"));
+    }
 }
 
 impl OutgoingMessage {

@@ -39,6 +39,7 @@ const FILES: &[(&str, &str)] = files![
     "api.js",
     "charts.js",
     "clients.js",
+    "consumers.js",
     "dom.js",
     "electors.js",
     "events.js",

@@ -4,15 +4,16 @@ use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{FutureExt as _, stream};
+use futures_util::stream;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
-use rolecast::{Job, Part};
+use rolecast::{AttemptOutcome, ForeignAttempt, Job, KeptError, Part, Right};
 use rolecast_usage::units::{parse_duration, parse_rate};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep_until};
 
+use crate::api::access::Client;
 use crate::api::kept;
 use crate::api::kept::ConsumerTake;
 use crate::api::{Answer, Api, Call, NODE, accepts, no_content, object, raw};
@@ -21,13 +22,15 @@ use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
 use crate::http::problem::Problem;
 use crate::jobs::parts::NextPart;
-use crate::jobs::{EndJob, Handoff, TakeOptions, WAIT_MIN, WorkerKey};
+use crate::jobs::{Handoff, TakeOptions, WAIT_MIN, WorkerKey, gone};
 
 /// The heartbeat timeout of a worker that does not set `alive`.
 const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The most jobs that one call takes.
 const COUNT_MAX: usize = 1_000;
+/// More than the library keeps of a reason.
+const REASON_BYTES_MAX: usize = 8 << 10;
 
 const JOB: HeaderName = HeaderName::from_static("rolecast-job");
 const ATTEMPT: HeaderName = HeaderName::from_static("rolecast-attempt");
@@ -109,7 +112,7 @@ impl Api {
         }
         // With a body unread, it would not be noticed that the client goes.
         drop(body::read(call.body, BODY_BYTES_MAX, &self.budget).await?);
-        let mut consumer = self.consumer_take(&queue, query).await?;
+        let mut consumer = self.consumer_take(&worker, query).await?;
         let until = Instant::now() + options.wait;
         let taken = async {
             match &mut consumer {
@@ -173,8 +176,61 @@ impl Api {
     }
 
     pub(super) async fn heartbeat(&self, call: Call<'_>) -> Answer {
-        self.jobs.heartbeat(call.number(0)?, call.wait()?).await?;
-        Ok(no_content())
+        let number = call.number(0)?;
+        let wait = call.wait()?;
+        let until = Instant::now() + wait;
+        if self.jobs.heartbeat(number, wait).await? {
+            return Ok(no_content());
+        }
+        let attempt = self.foreign_attempt(call.client, number, false).await?;
+        while attempt.report(None).await.map_err(repeatable)? {
+            if Instant::now() >= until || self.jobs.is_draining() {
+                return Ok(no_content());
+            }
+            sleep_until(until.min(Instant::now() + attempt.renewed_every())).await;
+        }
+        Err(gone())
+    }
+
+    /// Ends a job that was taken here, or a kept one that was taken anywhere.
+    pub(super) async fn end_attempt(
+        &self,
+        client: &Client,
+        number: u64,
+        outcome: AttemptOutcome,
+    ) -> Result<(), Problem> {
+        if self.jobs.end(number, outcome.clone()).await? {
+            return Ok(());
+        }
+        // A batch has thousands of these futures.
+        Box::pin(async {
+            let has_result = matches!(outcome, AttemptOutcome::Done(_));
+            let attempt = self.foreign_attempt(client, number, has_result).await?;
+            let is_stored = attempt.report(Some(outcome)).await.map_err(repeatable)?;
+            is_stored.then_some(()).ok_or_else(gone)
+        })
+        .await
+    }
+
+    async fn foreign_attempt(
+        &self,
+        client: &Client,
+        number: u64,
+        has_result: bool,
+    ) -> Result<ForeignAttempt, Problem> {
+        let _caller = ForeignAttempt::could_have(number)
+            .then(|| self.admit_caller())
+            .transpose()?;
+        let attempt = self
+            .node
+            .foreign_attempt(number, has_result)
+            .await
+            .map_err(repeatable)?
+            .ok_or_else(gone)?;
+        if let Client::Limited(token) = client {
+            token.require(Right::Hold, attempt.role().as_str())?;
+        }
+        Ok(attempt)
     }
 
     pub(super) async fn read_part(&self, call: Call<'_>) -> Answer {
@@ -200,25 +256,36 @@ impl Api {
     pub(super) async fn end_job(&self, call: Call<'_>, end: End) -> Answer {
         let number = call.number(0)?;
         let (payload, _permit) = body::read(call.body, BODY_BYTES_MAX, &self.budget).await?;
-        self.jobs.end(number, end.with(payload)).await?;
+        self.end_attempt(call.client, number, end.with(payload))
+            .await?;
         Ok(no_content())
     }
 }
 
 impl End {
     /// `payload` is the result or the reason.
-    pub(super) fn with(self, payload: Bytes) -> EndJob {
-        let reason = |payload: &[u8]| String::from_utf8_lossy(payload).into_owned();
+    pub(super) fn with(self, payload: Bytes) -> AttemptOutcome {
+        let reason = || {
+            String::from_utf8_lossy(&payload[..payload.len().min(REASON_BYTES_MAX)]).into_owned()
+        };
         match self {
-            End::Done => Box::new(move |job| job.done(payload).boxed()),
-            End::Failed => Box::new(move |job| job.failed(reason(&payload)).boxed()),
-            End::Reject => Box::new(move |job| job.reject(reason(&payload)).boxed()),
-            End::Back => Box::new(|job| {
-                job.give_back();
-                std::future::ready(Ok(())).boxed()
-            }),
+            End::Done => AttemptOutcome::Done(payload),
+            End::Failed => AttemptOutcome::Failed(reason()),
+            End::Reject => AttemptOutcome::Rejected(reason()),
+            End::Back => AttemptOutcome::Interrupted { is_counted: false },
         }
     }
+}
+
+/// A report about an attempt may be repeated, also if the keepers may have got it.
+fn repeatable(error: KeptError) -> Problem {
+    Problem::from(match error {
+        KeptError::Unknown { reason } => KeptError::Unavailable { reason },
+        KeptError::NoKeepers => KeptError::Unavailable {
+            reason: "this node knows none of them".to_owned(),
+        },
+        other => other,
+    })
 }
 
 /// A part that is cut short ends its response with an error.

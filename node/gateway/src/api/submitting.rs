@@ -25,7 +25,7 @@ use crate::api::kept::keep_options;
 use crate::api::{
     Answer, Api, Call, WAIT_MAX, accepted, accepts, from_node, no_content, object, raw,
 };
-use crate::describe::jobs::{JobResult, Ticket, TicketId};
+use crate::describe::jobs::{JobResult, Progress, Ticket, TicketId};
 use crate::describe::values::{Hex, Payload};
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
@@ -121,8 +121,24 @@ impl Api {
     pub(super) async fn cancel_ticket(&self, call: Call<'_>) -> Answer {
         match kept_ticket(&call) {
             Some(id) => self.cancel_kept_ticket(id).await,
-            None => self.tickets.delete(call.number(0)?).map(|()| no_content()),
+            None => {
+                let number = call.number(0)?;
+                let status = self.tickets.find(number, Duration::ZERO).await?;
+                self.tickets.delete(number)?;
+                Ok(cancelled(matches!(status, TicketStatus::Unfinished(_))))
+            }
         }
+    }
+
+    pub(super) async fn ticket_status(&self, call: Call<'_>) -> Answer {
+        let status = match kept_ticket(&call) {
+            Some(id) => self.kept_ticket_status(id).await?,
+            None => match self.tickets.find(call.number(0)?, Duration::ZERO).await? {
+                TicketStatus::Ended(_, phase) => JobStatus::of(phase),
+                TicketStatus::Unfinished(status) => status,
+            },
+        };
+        Ok(object(&Progress::from(&status)))
     }
 
     /// Refuses a job at a limit; the result counts its request as a caller.
@@ -330,4 +346,12 @@ impl AsyncRead for BodyReader {
         buffer.put_slice(&self.piece.split_to(bytes));
         Poll::Ready(Ok(()))
     }
+}
+
+/// The response to a cancellation, which says whether that has come in time.
+pub(crate) fn cancelled(has_stopped: bool) -> Response<Body> {
+    let mut response = no_content();
+    let value = HeaderValue::from_static(if has_stopped { "true" } else { "false" });
+    response.headers_mut().insert("rolecast-cancelled", value);
+    response
 }

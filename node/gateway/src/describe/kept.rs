@@ -37,13 +37,24 @@ pub(crate) struct Consumer {
     /// The messages that it has not finished, without dead letters.
     pub(crate) waiting: u64,
     pub(crate) dead: u64,
-    /// The messages that expired while they waited for it.
+    /// The messages that expired while they waited for it, or as its dead letters.
     pub(crate) expired: u64,
     /// The age of its oldest waiting message.
     pub(crate) oldest_ms: Option<u64>,
     pub(crate) r#where: Vec<String>,
     pub(crate) attempts: Option<u32>,
     pub(crate) in_order: bool,
+    /// The messages that its filter has left out.
+    pub(crate) discarded: u64,
+    pub(crate) paused: bool,
+    pub(crate) lease_ms: Option<u64>,
+    pub(crate) keep_results_ms: Option<u64>,
+}
+
+/// How many messages have had their back-off ended.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Retried {
+    pub(crate) retried: u64,
 }
 
 /// The roles with kept messages or consumers.
@@ -229,6 +240,10 @@ impl From<&ConsumerInfo> for Consumer {
             r#where: conditions.collect(),
             attempts: info.attempts,
             in_order: info.is_in_order,
+            discarded: info.discarded,
+            paused: info.is_paused,
+            lease_ms: info.lease.map(ms),
+            keep_results_ms: info.keep_results.map(ms),
         }
     }
 }

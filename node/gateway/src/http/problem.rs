@@ -461,7 +461,9 @@ impl From<ReplyError> for Problem {
     fn from(error: ReplyError) -> Self {
         let (status, name) = match &error {
             ReplyError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "too-large"),
-            ReplyError::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),
+            ReplyError::Closed(_) | ReplyError::NotStored => {
+                (StatusCode::SERVICE_UNAVAILABLE, "closed")
+            }
             _ => (StatusCode::NOT_FOUND, "gone"),
         };
         Problem::new(status, name, error.to_string())

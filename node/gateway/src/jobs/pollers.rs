@@ -23,6 +23,8 @@ pub(crate) struct Poller {
     pub(crate) interval: Option<Duration>,
     /// Whether the worker can read the parts of a keyed job.
     pub(crate) reads_parts: bool,
+    /// How long the worker goes on with a job without hearing from this node.
+    pub(crate) heartbeat_timeout: Duration,
 }
 
 /// The lowest rate that a worker has asked for. It holds while such workers keep asking.
@@ -91,7 +93,7 @@ impl Offer {
 impl Drop for Offer {
     fn drop(&mut self) {
         if let Some((job, _)) = self.0.take() {
-            job.give_back();
+            job.put_back();
         }
     }
 }
@@ -159,6 +161,9 @@ pub(crate) async fn serve(
                 Some(job) => part_readers.pass_on(job),
                 None => {}
             }
+        }
+        if let Some(margin) = waiting.iter().map(|poller| poller.heartbeat_timeout).max() {
+            worker.set_margin(margin);
         }
         let running = jobs.count.load(Ordering::Relaxed);
         worker.at_once(running + waiting.len() as u32);
@@ -246,6 +251,7 @@ mod tests {
             let poller = Poller {
                 offer,
                 interval: None,
+                heartbeat_timeout: READER_TIMEOUT,
                 reads_parts,
             };
             assert!(pollers.try_send(poller).is_ok());
@@ -293,6 +299,7 @@ mod tests {
         let poller = Poller {
             offer,
             interval: None,
+            heartbeat_timeout: READER_TIMEOUT,
             reads_parts: false,
         };
         assert!(pollers.try_send(poller).is_ok());

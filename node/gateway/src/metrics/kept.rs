@@ -118,6 +118,14 @@ fn add_consumers(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]
         Kind::Counter,
         |consumer| consumer.expired as f64,
     );
+    add(
+        "rolecast_kept_consumer_discarded_total",
+        Kind::Counter,
+        |consumer| consumer.discarded as f64,
+    );
+    add("rolecast_kept_consumer_paused", Kind::Gauge, |consumer| {
+        f64::from(consumer.is_paused)
+    });
 }
 
 fn seconds(age: Option<Duration>) -> f64 {

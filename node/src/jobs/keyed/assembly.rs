@@ -37,6 +37,8 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 const CHUNKS_BYTES: usize = 64 << 20;
 /// The most clients, and the most named parts, in one job; further ones have to wait.
 const PARTICIPANTS_MAX: usize = 1_000_000;
+/// How long the clients of a lost run may take to send a further part again. A guess.
+const RESENT_WITHIN: Duration = Duration::from_secs(150);
 /// The pause between two queries to a dispatcher that has just started.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -84,6 +86,17 @@ struct AssemblyState {
 }
 
 impl AssemblyState {
+    /// How many parts it has, if it waits for more, and all have come from clients whose job may have ended.
+    fn orphaned_parts(&self) -> Option<u64> {
+        let mut senders = self
+            .participants
+            .values()
+            .filter(|own| own.contribution != Contribution::Nothing);
+        let are_orphans = senders.all(|own| own.may_have_ended && own.part.is_none());
+        (are_orphans && !self.is_ending && self.parts.is_empty() && self.begun < self.expected?)
+            .then_some(self.begun)
+    }
+
     /// The reply that tells the clients to resend their parts.
     fn again(&self) -> Bytes {
         let is_counted = self.is_complete;
@@ -114,6 +127,8 @@ enum Contribution {
 /// A client that has joined the job.
 #[derive(Default)]
 struct Participant {
+    /// See [`Join::may_have_ended`].
+    may_have_ended: bool,
     /// The pending `Join` request, which is answered when the job ends.
     responder: Option<Responder>,
     /// How often the client has joined.
@@ -299,6 +314,7 @@ impl Assembly {
         participant.responder = Some(responder);
         participant.presence = Presence::Connected;
         participant.is_conditional = header.is_conditional;
+        participant.may_have_ended = header.may_have_ended;
         let number = participant.joins;
         if state.absent.remove(&submission) {
             self.all_present.send_replace(state.absent.is_empty());
@@ -346,6 +362,31 @@ impl Assembly {
                 .values()
                 .all(|participant| participant.presence != Presence::Connected);
         self.lose_if(state, is_corrupt || is_abandoned);
+    }
+
+    /// Ends a run that waits in vain for the clients that have got the result of the run before. Cancel safe.
+    pub(super) async fn end_if_orphaned(&self) {
+        let mut before = None;
+        loop {
+            let waits_with = self.state().orphaned_parts();
+            if waits_with.is_some() && waits_with == before {
+                break;
+            }
+            before = waits_with;
+            tokio::time::sleep(RESENT_WITHIN).await;
+        }
+        let reason = "the other clients have not sent their parts again, so the job has probably ended before, and its result is lost";
+        let reply = reply_of(&Outcome::Rejected(reason.to_owned()));
+        let mut state = self.state();
+        for client in state
+            .participants
+            .values_mut()
+            .filter_map(|own| own.responder.take())
+        {
+            // The client may have gone.
+            let _ = client.send_reply(reply.clone());
+        }
+        self.lose_if(state, true);
     }
 
     /// Withdraws a client's parts, which abandons the run.

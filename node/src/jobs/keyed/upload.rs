@@ -45,11 +45,18 @@ pub(super) struct Upload {
     is_open: bool,
     /// Whether dropping the upload withdraws its parts.
     pub(super) withdraws: bool,
-    /// Whether the worker may have received data.
-    has_sent: Arc<AtomicBool>,
+    progress: Arc<Progress>,
     /// Whether the `Join` request is in flight, which has to precede the chunks.
     join_sent: watch::Receiver<bool>,
     end: watch::Receiver<Option<Outcome>>,
+}
+
+/// What an upload shares with the task that waits for its outcome.
+struct Progress {
+    /// Whether the worker may have received data.
+    has_sent: AtomicBool,
+    /// Whether the job can be completed without a further word from this client.
+    is_confirmed: AtomicBool,
 }
 
 impl Upload {
@@ -63,7 +70,10 @@ impl Upload {
     ) -> Self {
         let (ends, end) = watch::channel(None);
         let (join_sender, join_sent) = watch::channel(false);
-        let has_sent = Arc::new(AtomicBool::new(false));
+        let progress = Arc::new(Progress {
+            has_sent: false.into(),
+            is_confirmed: (!header.is_conditional).into(),
+        });
         let Join {
             run,
             submission,
@@ -76,7 +86,7 @@ impl Upload {
             worker,
             header,
             headers,
-            Arc::clone(&has_sent),
+            Arc::clone(&progress),
             join_sender,
             ends,
         ));
@@ -91,7 +101,7 @@ impl Upload {
             next_bytes_max: FIRST_CHUNK_BYTES_MAX,
             is_open: false,
             withdraws: is_conditional,
-            has_sent,
+            progress,
             join_sent,
             end,
         }
@@ -106,7 +116,12 @@ impl Upload {
 
     /// Whether the worker may have received data from this client.
     pub(super) fn has_sent(&self) -> bool {
-        self.has_sent.load(Ordering::Relaxed)
+        self.progress.has_sent.load(Ordering::Relaxed)
+    }
+
+    /// Whether the job may have been completed with this client's parts.
+    pub(super) fn may_have_completed(&self) -> bool {
+        self.has_sent() && self.progress.is_confirmed.load(Ordering::Relaxed)
     }
 
     /// Whether any chunk has been sent.
@@ -203,7 +218,7 @@ impl Upload {
                 .is_ok_and(|reply| next_bytes_max_in(reply).is_some())
                 || reply.as_ref().is_err_and(SendError::may_have_arrived)
             {
-                self.has_sent.store(true, Ordering::Relaxed);
+                self.progress.has_sent.store(true, Ordering::Relaxed);
             }
             if let Some(next_bytes_max) = reply.ok().as_ref().and_then(next_bytes_max_in) {
                 let bytes_max = chunk_bytes_max(self.core.limits());
@@ -262,10 +277,14 @@ async fn await_outcome(
     worker: NodeId,
     header: Join,
     headers: Headers,
-    has_sent: Arc<AtomicBool>,
+    progress: Arc<Progress>,
     join_sender: watch::Sender<bool>,
     end: watch::Sender<Option<Outcome>>,
 ) {
+    let Progress {
+        has_sent,
+        is_confirmed,
+    } = &*progress;
     let until_end = async {
         loop {
             let join = Join {
@@ -287,6 +306,7 @@ async fn await_outcome(
             match reply {
                 Ok(reply) => match unpack::<JobReply>(reply.payload.clone()) {
                     Some((JobReply::Confirm, _)) => {
+                        is_confirmed.store(true, Ordering::Relaxed);
                         has_sent.store(true, Ordering::Relaxed);
                         continue;
                     }

@@ -91,8 +91,12 @@ impl WorkerState {
             assemblies.by_submission.insert(submission, known);
             let assembly = Arc::clone(&assembly);
             self.core.spawn(async move {
-                // The request ends when it is cancelled or answered.
-                let _ = (&mut connection.cancelled).await;
+                tokio::select! {
+                    biased;
+                    // The request ends when it is cancelled or answered.
+                    _ = &mut connection.cancelled => {}
+                    () = assembly.end_if_orphaned(), if header.may_have_ended => return,
+                }
                 if assembly.on_disconnect(&connection) {
                     sleep(RECONNECT_TIMEOUT).await;
                     assembly.on_reconnect_timeout(&connection);

@@ -57,6 +57,9 @@ impl Counters {
         // An alert sees the first failure only if the counter was 0 before.
         let help = "Kept messages and jobs that the keepers have refused, or have not confirmed.";
         counter("rolecast_kept_sends_failed_total", help).increment(0);
+        let help =
+            "Kept jobs that were done here, and whose results the keepers have not confirmed";
+        counter("rolecast_kept_results_lost_total", help).increment(0);
         Counters {
             messages_sent: counter(
                 "rolecast_messages_sent_total",

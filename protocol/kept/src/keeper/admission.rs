@@ -14,7 +14,9 @@ use rolecast_quorum::LogIndex;
 
 use super::QueryId;
 use super::leading::{Leader, LeaderState, Proposal};
-use crate::command::{Command, Conditions, ConsumerId, ConsumerSettings, Format, is_same_filter};
+use crate::command::{
+    Command, Conditions, ConsumerId, ConsumerSettings, Format, Tuning, is_same_filter,
+};
 use crate::query::{CheckIn, Limit, Reply, Start};
 use crate::state::Hold;
 use crate::state::consumer::{RESERVED_MAX, RESERVED_MS};
@@ -157,6 +159,25 @@ impl Leader<'_> {
         self.change(&command, proposal)
     }
 
+    pub(super) fn tune(
+        &mut self,
+        id: QueryId,
+        consumer: ConsumerId,
+        tuning: Tuning,
+    ) -> io::Result<Option<Reply>> {
+        let command = Command::Tune(consumer.clone(), tuning);
+        // What was offered under the former settings is recalled.
+        self.change(
+            &command,
+            Proposal::Configure {
+                id,
+                consumer,
+                is_changed: true,
+                reply: Reply::Count(1),
+            },
+        )
+    }
+
     /// Whether a worker's settings wait for their commit. Until then, the consumer's filter may discard what that worker wants.
     pub(super) fn is_being_entered(&self, consumer: &ConsumerId) -> bool {
         self.proposed_filter(consumer).is_some()
@@ -171,13 +192,20 @@ impl Leader<'_> {
         &mut self,
         id: QueryId,
         from: NodeId,
-        query: CheckIn,
+        mut query: CheckIn,
     ) -> io::Result<Option<Reply>> {
         let era = self.era();
         let is_new = query.is_waiting || query.era != Some(era);
         let current = self.current_filter(&query.consumer);
-        if current.is_none() && !is_new {
-            return Ok(Some(Reply::NoConsumer));
+        if query.era == Some(era) {
+            if current.is_none() {
+                return Ok(Some(Reply::NoConsumer));
+            }
+            // It has started before. At most it takes its filter back.
+            query.settings = ConsumerSettings {
+                conditions: query.settings.conditions,
+                ..ConsumerSettings::default()
+            };
         }
         let wanted = query.settings.conditions.as_deref();
         let other_filter =
@@ -238,9 +266,13 @@ impl Leader<'_> {
         let CheckIn {
             consumer, settings, ..
         } = query;
-        // The workers of the former filter may only be restarting. No filter at all is mostly that of a consumer that has had no worker yet.
-        let reserves_filter =
-            (former.as_ref()).is_some_and(|former| !former.is_empty() || query.is_waiting);
+        // The workers of the former filter may only be restarting. A consumer that has neither a filter nor a past has had none.
+        let known = self.store.state.consumer(&consumer);
+        let is_in_use = known.is_some_and(|(_, own)| {
+            own.pending.count() > 0 || own.attempts.numbering.key.is_some()
+        });
+        let reserves_filter = (former.as_ref())
+            .is_some_and(|former| !former.is_empty() || query.is_waiting || is_in_use);
         let conditions = settings.conditions.clone();
         let conditions = conditions.or_else(|| self.current_filter(&consumer));
         let mut proposal =
@@ -251,9 +283,9 @@ impl Leader<'_> {
             first_position,
             reserves_filter,
         };
-        // A restore may have brought back the former filter, which has left out messages that are still held.
+        // A restore may have brought back the former filter, which has left out messages that are still held. Only format 3 knows which.
         let era = self.store.state.era;
-        if former.is_some() && era.hold != Hold::Over {
+        if former.is_some() && era.hold != Hold::Over && self.store.state.format < Format::V3 {
             if let Some(refusal) = self.change(&command, Proposal::Preliminary)? {
                 return Ok(Some(refusal));
             }

@@ -1,33 +1,32 @@
 //! The leader's part in the attempts of kept messages.
 //!
 //! It commits that an attempt begins before a worker sees the message, so the numbers of attempts rise across any crash.
-//! The driver finds a worker, as a client of the consumer's queue, and reports the outcome. The message's [`Life`] decides what follows, and the leader commits that.
+//! The driver finds a worker, as a client of the consumer's queue, and reports the outcome. What follows is in `ending.rs`.
 //!
 //! A message may kill a process that is both its worker and the leader, and then nobody reports an outcome.
-//! So once an attempt has had no end, the leader also commits the worker of each later one, and its successor counts that worker as lost.
+//! So once an attempt has had no end, the worker of each later one is committed before it begins, and the next leader counts that worker as lost.
+//! The same holds for a job that has only one attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use rand::RngExt as _;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{
-    AttemptId, Decision, Fence, LISTED_ERROR_BYTES_MAX, Life, Outcome, Restriction, RetryPolicy,
-    WorkerId, truncate,
-};
+use rolecast_queue::{AttemptId, Fence, Outcome, Restriction, WorkerId};
 use rolecast_quorum::SEATS_MAX;
 
 use super::admission::Roster;
-use super::leading::{Leader, Proposal, message_id};
-use super::scheduler::{End, Fetched, Scheduler, Stage, TURN_BYTES, TURN_MESSAGES, Turn};
+use super::ending::policy_of;
+use super::leading::{Leader, Proposal};
+use super::leases::Lease;
+use super::scheduler::{Fetched, Scheduler, Stage, Turn};
 use super::{Order, Output};
-use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Format, Next, Settled};
-use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
-use crate::state::State;
-use crate::state::consumer::{Consumer, NO_REASON};
-use crate::state::role::Role;
+use crate::command::{Command, ConsumerId, Format};
+use crate::lease::LeaseTerms;
+use crate::message::Message;
+use crate::state::role::Removed;
+use crate::state::{Hold, State};
 
-const REASON_BYTES_MAX: usize = 1_024;
 /// How long the scheduler of a queue outlasts its last job and its last worker.
 const UNUSED_MS: u64 = 5_000;
 
@@ -38,7 +37,9 @@ pub struct Delivery {
     pub attempt: AttemptId,
     /// Whether a failure makes it a dead letter.
     pub is_last: bool,
-    /// Whether its worker has to be in the log first. The driver reports [`AttemptEvent::Assigned`] once, and waits for [`Order::Proceed`].
+    /// Its lease, in format 3.
+    pub terms: Option<LeaseTerms>,
+    /// Whether a worker without leases has to be in the log first. The driver reports [`AttemptEvent::Assigned`] once, and waits for [`Order::Proceed`].
     pub is_recorded: bool,
     /// The workers that may take it.
     pub restriction: Restriction,
@@ -53,7 +54,9 @@ pub struct Delivery {
 /// What the driver reports about an attempt.
 #[derive(Clone, Debug)]
 pub enum AttemptEvent {
-    /// It is being sent to this worker.
+    /// It is being sent to this worker, with its lease.
+    Leased(WorkerId),
+    /// It is being sent to this worker, without a lease.
     Assigned(WorkerId),
     /// That worker has not begun it, and the driver looks for another one.
     Unassigned,
@@ -84,23 +87,31 @@ impl Leader<'_> {
             return Ok(());
         };
         let removed = std::mem::take(&mut role.removed);
-        let consumers: Vec<String> = role.consumers.keys().cloned().collect();
+        let consumers = role
+            .consumers
+            .iter_mut()
+            .map(|(name, own)| (name.clone(), std::mem::take(&mut own.withdrawn)));
+        let consumers = Vec::from_iter(consumers);
         if consumers.is_empty() && role.messages.count() > 0 {
             self.outputs.push_back(Output::Unclaimed(name.clone()));
         }
-        for consumer in consumers {
+        for (consumer, all) in consumers {
+            let withdrawn = Removed {
+                cancelled: all.clone(),
+                all,
+            };
             let id = ConsumerId {
                 role: name.clone(),
                 name: consumer,
             };
             self.ensure_scheduler(&id);
             self.with_scheduler(&id, |leader, turn, scheduler| {
-                for position in scheduler.on_removed(turn, &leader.store.state, &removed) {
-                    leader.withdraw(&id, scheduler, position);
+                for removed in [&removed, &withdrawn] {
+                    for position in scheduler.on_removed(turn, &leader.store.state, removed) {
+                        leader.withdraw(turn, scheduler, position);
+                    }
                 }
-                for position in scheduler.end_grace_period(turn) {
-                    leader.give_up_doubt(turn, scheduler, position);
-                }
+                leader.propose_holders(&id, scheduler)?;
                 leader.propose_assignments(&id, scheduler)?;
                 leader.propose_attempts(turn, scheduler)?;
                 leader.propose_ends(&id, scheduler)
@@ -112,38 +123,11 @@ impl Leader<'_> {
 
     /// Hands the driver the messages whose attempts are committed.
     pub(super) fn on_begun(&mut self, id: &ConsumerId, all: Vec<Fetched>) {
-        let fence = self.fence();
         self.with_scheduler(id, |leader, turn, scheduler| {
-            let state = &leader.store.state;
-            let (role, consumer) = state.consumer(id).expect("the consumer exists");
-            let mut deliveries = Vec::new();
-            for Fetched { position, message } in all {
-                let selected = scheduler.get_mut(position);
-                // A leader that stops has returned it.
-                let Some(selected) = selected.filter(|own| own.stage == Stage::Beginning) else {
-                    continue;
-                };
-                let progress = consumer.progress.get(&position);
-                let Some((progress, slot)) = progress.zip(role.messages.get(position)) else {
-                    scheduler.release(turn, state, position);
-                    leader.state.changed.insert(id.role.clone());
-                    continue;
-                };
-                let attempt = progress.attempt_at(position);
-                let policy = policy_of(role, consumer, position, selected.job);
-                selected.stage = Stage::Offered(attempt);
-                selected.is_recorded = state.format >= Format::V2
-                    && progress.attempts > progress.failures.saturating_add(1);
-                deliveries.push(Delivery {
-                    attempt,
-                    is_recorded: selected.is_recorded,
-                    is_last: progress.failures.saturating_add(1) >= policy.attempts,
-                    restriction: selected.lane.clone().unwrap_or_default().restriction,
-                    left_ms: slot.expires_ms.saturating_sub(turn.now_ms),
-                    message,
-                    fence,
-                });
-            }
+            let deliveries = all
+                .into_iter()
+                .filter_map(|fetched| leader.offer(turn, scheduler, fetched));
+            let deliveries = Vec::from_iter(deliveries);
             let positions = deliveries.iter().map(|one| one.attempt.position);
             let withheld = Vec::from_iter(positions.filter(|at| scheduler.is_withheld(turn, *at)));
             leader.order(id, Order::Deliver(deliveries));
@@ -153,16 +137,60 @@ impl Leader<'_> {
         });
     }
 
-    /// Lets the driver send the attempts whose workers are committed.
-    pub(super) fn on_recorded(&mut self, id: &ConsumerId, attempts: &[AttemptId]) {
-        self.with_scheduler(id, |leader, _, scheduler| {
-            for attempt in attempts {
-                let stage = scheduler.stage_of(attempt.position);
-                if matches!(stage, Some(Stage::Running(own, _)) if own == *attempt) {
-                    leader.order(id, Order::Proceed(attempt.position));
-                }
-            }
+    /// `None` if the message is not to be delivered after all.
+    fn offer(
+        &mut self,
+        turn: Turn<'_>,
+        scheduler: &mut Scheduler,
+        Fetched { position, message }: Fetched,
+    ) -> Option<Delivery> {
+        let state = &self.store.state;
+        let (role, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        // A leader that stops has returned it.
+        let selected = scheduler
+            .get_mut(position)
+            .filter(|own| own.stage == Stage::Beginning)?;
+        let open = consumer.attempts.open.get(&position);
+        let progress = consumer.progress.get(&position).filter(|_| {
+            open.is_some() || state.format < Format::V3 || consumer.attempts.numbering.key.is_none()
         });
+        let Some((progress, slot)) = progress
+            .zip(role.messages.get(position))
+            .filter(|_| !consumer.is_paused())
+        else {
+            match open {
+                Some(open) => {
+                    selected.stage = Stage::Offered(open.id);
+                    self.end_attempt(turn, scheduler, position, Outcome::Returned);
+                }
+                None => scheduler.release(turn, state, position),
+            }
+            self.state.changed.insert(turn.id.role.clone());
+            return None;
+        };
+        let attempt = open.map_or(progress.attempt_at(position), |open| open.id);
+        let policy = policy_of(role, consumer, position, selected.kind);
+        selected.stage = Stage::Offered(attempt);
+        selected.is_recorded =
+            state.format >= Format::V2 && progress.attempts > progress.failures.saturating_add(1);
+        let terms = open
+            .and_then(|open| self.terms_of(consumer, open.id))
+            .map(|terms| LeaseTerms {
+                runs_once: policy.attempts == 1,
+                is_recorded: policy.attempts == 1 || selected.is_recorded,
+                ..terms
+            });
+        selected.needs_claim = terms.is_some_and(|terms| terms.needs_claim());
+        Some(Delivery {
+            attempt,
+            terms,
+            is_recorded: selected.is_recorded,
+            is_last: progress.failures.saturating_add(1) >= policy.attempts,
+            restriction: selected.lane.clone().unwrap_or_default().restriction,
+            left_ms: slot.expires_ms.saturating_sub(turn.now_ms),
+            message,
+            fence: self.fence(),
+        })
     }
 
     pub(super) fn on_attempt_events(
@@ -175,6 +203,7 @@ impl Leader<'_> {
                 leader.on_attempt_event(turn, scheduler, attempt, event);
             }
         });
+        self.state.changed.insert(id.role.clone());
     }
 
     /// Lets messages wait again, or forgets them, once their ends are committed.
@@ -322,7 +351,7 @@ impl Leader<'_> {
     }
 
     /// Calls `act` if the consumer exists and has a scheduler.
-    fn with_scheduler<T>(
+    pub(super) fn with_scheduler<T>(
         &mut self,
         id: &ConsumerId,
         act: impl FnOnce(&mut Self, Turn<'_>, &mut Scheduler) -> T,
@@ -335,7 +364,7 @@ impl Leader<'_> {
         Some(result)
     }
 
-    fn ensure_scheduler(&mut self, id: &ConsumerId) {
+    pub(super) fn ensure_scheduler(&mut self, id: &ConsumerId) {
         if !self.state.schedulers.contains_key(id)
             && needs_scheduler(&self.store.state, &self.state.rosters, id)
         {
@@ -356,18 +385,34 @@ impl Leader<'_> {
         }
     }
 
-    fn order(&mut self, id: &ConsumerId, order: Order) {
+    pub(super) fn order(&mut self, id: &ConsumerId, order: Order) {
         self.outputs.push_back(Output::Consumer(id.clone(), order));
     }
 
     fn propose_attempts(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler) -> io::Result<()> {
         let id = turn.id;
-        let may_begin = !self.state.is_removed && !self.is_being_entered(id);
+        let state = &self.store.state;
+        let (_, consumer) = state.consumer(id).expect("the consumer exists");
+        let key = consumer.attempts.numbering.key;
+        // The first entry after a recovery decides which messages may have run already.
+        if state.era.hold == Hold::Beginning {
+            return Ok(());
+        }
+        let may_begin =
+            !self.state.is_removed && !self.is_being_entered(id) && !consumer.is_paused();
         let selection = scheduler.select(turn, self.store, may_begin);
         let due = [self.state.due_ms, scheduler.due_ms()];
         self.state.due_ms = due.into_iter().flatten().min();
         let positions: Vec<u64> = selection.fetched.iter().map(|one| one.position).collect();
-        let command = Command::Begin(id.clone(), positions.clone());
+        let command = if self.store.state.format >= Format::V3 {
+            Command::Open(
+                id.clone(),
+                key.unwrap_or_else(|| self.rng.random()),
+                positions.clone(),
+            )
+        } else {
+            Command::Begin(id.clone(), positions.clone())
+        };
         let proposal = Proposal::Begin(id.clone(), selection.fetched);
         if !positions.is_empty() && !self.propose(&command, &[], proposal)? {
             // The next tick tries again.
@@ -380,55 +425,15 @@ impl Leader<'_> {
         Ok(())
     }
 
-    fn propose_assignments(
-        &mut self,
-        id: &ConsumerId,
-        scheduler: &mut Scheduler,
-    ) -> io::Result<()> {
-        if scheduler.assignments.is_empty() {
-            return Ok(());
-        }
-        let all = scheduler.assignments.iter();
-        let workers = all.clone().map(|(own, worker)| (own.position, *worker));
-        let command = Command::Assign(id.clone(), workers.collect());
-        let proposal = Proposal::Assign(id.clone(), all.map(|(own, _)| *own).collect());
-        // Otherwise the next tick tries again.
-        if self.propose(&command, &[], proposal)? {
-            scheduler.assignments.clear();
-        }
-        Ok(())
-    }
-
-    fn propose_ends(&mut self, id: &ConsumerId, scheduler: &mut Scheduler) -> io::Result<()> {
-        while !scheduler.ends.is_empty() {
-            let mut ends = Vec::new();
-            let mut results = Vec::new();
-            let mut bytes = 0;
-            for end in scheduler.ends.iter().take(TURN_MESSAGES / 4) {
-                ends.push(end.settled.clone());
-                results.extend_from_slice(end.result.as_ref().map_or(&[], Message::as_bytes));
-                bytes += end.bytes();
-                if bytes >= TURN_BYTES {
-                    break;
-                }
-            }
-            let positions: Vec<u64> = ends.iter().map(|end| end.position).collect();
-            let count = ends.len();
-            let proposal = Proposal::Settle(id.clone(), positions);
-            if !self.propose(&Command::Settle(id.clone(), ends), &results, proposal)? {
-                break;
-            }
-            scheduler.ends.drain(..count);
-            scheduler.end_bytes -= bytes;
-        }
-        Ok(())
-    }
-
     /// Recalls the attempt of a message that has gone. If a worker has it, that goes on unless the message was cancelled.
-    fn withdraw(&mut self, id: &ConsumerId, scheduler: &mut Scheduler, position: u64) {
+    fn withdraw(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, position: u64) {
+        let id = turn.id;
         let selected = scheduler
             .get_mut(position)
             .expect("its attempt is under way");
+        if let Some(lease) = selected.lease.as_mut().filter(|_| selected.is_cancelled) {
+            lease.grant_last(turn.now_ms);
+        }
         if selected.stage.may_be_recalled() {
             self.order(id, Order::Recall(position));
         }
@@ -447,163 +452,42 @@ impl Leader<'_> {
         event: AttemptEvent,
     ) {
         let position = attempt.position;
-        let stage = scheduler.stage_of(position);
-        let is_own =
-            matches!(stage, Some(Stage::Offered(own) | Stage::Running(own, _)) if own == attempt);
-        match event {
-            AttemptEvent::Found { worker, .. } if stage == Some(Stage::InDoubt(attempt)) => {
-                if self.resume(turn, scheduler, attempt, worker) {
-                    self.order(turn.id, Order::Follow(attempt, worker));
-                }
+        let selected = scheduler.get_mut(position).filter(|own| {
+            own.stage.attempt() == Some(attempt) && own.lease.is_none_or(|lease| lease.is_followed)
+        });
+        match (event, selected) {
+            (AttemptEvent::Found { worker, is_running }, _) => {
+                self.on_found(turn, scheduler, attempt, worker, is_running);
             }
-            AttemptEvent::Found { worker, is_running } => {
-                if is_running && !is_own {
-                    self.order(turn.id, Order::Cancel(attempt, worker));
-                }
+            (AttemptEvent::Leaving(worker), _) => self.on_leaving(turn, scheduler, attempt, worker),
+            (_, None) => {}
+            (AttemptEvent::Ended(Outcome::Lost), Some(selected)) if selected.lease.is_some() => {
+                self.on_unfollowed(turn, scheduler, position);
             }
-            AttemptEvent::Leaving(worker) if matches!(stage, Some(Stage::Ending { .. })) => {
-                scheduler.leaving.insert(position, (attempt, worker));
-            }
-            AttemptEvent::Leaving(worker) => self.order(turn.id, Order::Confirm(attempt, worker)),
-            _ if !is_own => {}
-            AttemptEvent::Assigned(worker) => {
-                let selected = scheduler.get_mut(position).expect("it has a stage");
-                selected.stage = Stage::Running(attempt, worker);
-                let worker = worker.node;
-                if selected.is_cancelled {
-                    self.order(turn.id, Order::Cancel(attempt, worker));
-                }
-                if selected.is_recorded {
-                    scheduler.assignments.push((attempt, worker));
-                    self.state.changed.insert(turn.id.role.clone());
-                }
-            }
-            AttemptEvent::Unassigned => {
-                scheduler.get_mut(position).expect("it has a stage").stage =
-                    Stage::Offered(attempt);
-            }
-            AttemptEvent::Ended(outcome) => {
+            (AttemptEvent::Ended(outcome), _) => {
                 self.end_attempt(turn, scheduler, position, outcome);
-                self.state.changed.insert(turn.id.role.clone());
             }
-        }
-    }
-
-    /// Takes over an attempt of a former leader. Returns false if its message is unreadable; it then stays in doubt.
-    fn resume(
-        &mut self,
-        turn: Turn<'_>,
-        scheduler: &mut Scheduler,
-        attempt: AttemptId,
-        worker: NodeId,
-    ) -> bool {
-        let position = attempt.position;
-        let Ok(message) = self.store.read(&message_id(&turn.id.role, position)) else {
-            return false;
-        };
-        let fetched = Fetched { position, message };
-        let stage = Stage::Running(attempt, worker.into());
-        scheduler.admit(turn, &self.store.state, &fetched, stage);
-        true
-    }
-
-    /// Ends an attempt that no worker has reported. It counts only if the log names its worker.
-    fn give_up_doubt(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, position: u64) {
-        let state = &self.store.state;
-        let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
-        if let Some(&worker) = consumer.assignments.get(&position)
-            && let Some(Stage::InDoubt(attempt)) = scheduler.stage_of(position)
-            && self.resume(turn, scheduler, attempt, worker)
-        {
-            self.end_attempt(turn, scheduler, position, Outcome::Lost);
-        } else {
-            scheduler.release(turn, &self.store.state, position);
-        }
-    }
-
-    /// Lets the message's life decide what follows an attempt, and queues that for the log.
-    fn end_attempt(
-        &mut self,
-        turn: Turn<'_>,
-        scheduler: &mut Scheduler,
-        position: u64,
-        outcome: Outcome,
-    ) {
-        (scheduler.assignments).retain(|(attempt, _)| attempt.position != position);
-        let state = &self.store.state;
-        let (role, consumer) = state.consumer(turn.id).expect("the consumer exists");
-        // At the limit, an end must not need more space than its message frees.
-        let room = usize::try_from(self.store.room_bytes()).unwrap_or(usize::MAX);
-        let room = room.saturating_sub(scheduler.end_bytes);
-        let selected = scheduler
-            .get_mut(position)
-            .expect("its attempt is under way");
-        let progress = consumer
-            .progress
-            .get(&position)
-            .copied()
-            .unwrap_or_default();
-        let restriction = selected.lane.clone().unwrap_or_default().restriction;
-        let mut life = Life::resume(
-            policy_of(role, consumer, position, selected.job),
-            progress.failures,
-            restriction.failed_workers,
-            restriction.is_suspect,
-        );
-        let is_returned = outcome == Outcome::Returned;
-        let worker = match selected.stage {
-            Stage::Running(_, worker) if !is_returned => Some(worker),
-            _ => None,
-        };
-        if let Some(worker) = worker {
-            life.on_granted(worker);
-        }
-        if selected.is_rewound && !is_returned {
-            return scheduler.release(turn, state, position);
-        }
-        let worker = worker.map(NodeId::from);
-        selected.stage = Stage::Ending { worker };
-        let workers = self.state.workers_of(turn.id);
-        let decision = life.on_outcome(outcome, &workers, self.rng.random());
-        let reason = |bytes_max| match life.last_failure() {
-            Some(failure) if room > REASON_BYTES_MAX => truncate(failure.to_string(), bytes_max),
-            _ => NO_REASON.to_owned(),
-        };
-        let mut result = None;
-        let next = match decision {
-            Decision::Finish(payload) => {
-                let is_wanted = selected.job.is_some() && turn.id.name == DEFAULT_CONSUMER;
-                let room = room.max(selected.bytes);
-                let worker = worker.filter(|_| is_wanted);
-                result = worker.map(|worker| result_of(worker, progress.attempts, &payload, room));
-                let result_bytes = result
-                    .as_ref()
-                    .map_or(0, |result| result.as_bytes().len() as u32);
-                Next::Done { result_bytes }
+            // The worker's own report has overtaken the event.
+            (_, Some(selected)) if selected.lease.is_some_and(|lease| lease.holder.is_some()) => {}
+            (AttemptEvent::Unassigned, Some(selected)) => {
+                selected.stage = Stage::Offered(attempt);
+                selected.lease = None;
             }
-            Decision::Retry(pause) => {
-                scheduler.restrict(position, life.restriction().clone());
-                let pause_ms = pause.as_millis() as u64;
-                match state.format {
-                    Format::V1 => Next::Retry { pause_ms },
-                    Format::V2 | Format::V3 => Next::Failed {
-                        pause_ms,
-                        reason: reason(LISTED_ERROR_BYTES_MAX),
-                        is_suspect: life.restriction().is_suspect,
-                    },
+            (
+                event @ (AttemptEvent::Leased(worker) | AttemptEvent::Assigned(worker)),
+                Some(selected),
+            ) => {
+                selected.stage = Stage::Running(attempt, worker);
+                if selected.is_cancelled {
+                    self.order(turn.id, Order::Cancel(attempt, worker.node));
+                }
+                if matches!(event, AttemptEvent::Leased(_)) {
+                    selected.lease = Some(Lease::followed(turn.now_ms));
+                } else if selected.is_recorded {
+                    scheduler.assignments.push((attempt, worker.node));
                 }
             }
-            Decision::Requeue if is_returned => Next::Returned,
-            // Its number is used up, so the log has nothing to take back.
-            Decision::Requeue => return scheduler.release(turn, state, position),
-            Decision::GiveUp => Next::Dead {
-                reason: reason(REASON_BYTES_MAX),
-            },
-        };
-        let settled = Settled { position, next };
-        let end = End { settled, result };
-        scheduler.end_bytes += end.bytes();
-        scheduler.ends.push(end);
+        }
     }
 }
 
@@ -614,42 +498,8 @@ fn is_unassigned(stage: Stage) -> bool {
 /// Whether a consumer has messages or workers to look after. One that only its jobs have created needs nothing between them.
 fn needs_scheduler(state: &State, rosters: &BTreeMap<ConsumerId, Roster>, id: &ConsumerId) -> bool {
     state.consumer(id).is_some_and(|(_, consumer)| {
-        consumer.pending.count() > 0
+        consumer.has_work()
             || !consumer.is_implicit(&id.name)
             || rosters.get(id).is_some_and(Roster::has_visits)
     })
-}
-
-/// A job's own options override the consumer's settings.
-fn policy_of(
-    role: &Role,
-    consumer: &Consumer,
-    position: u64,
-    job: Option<JobOptions>,
-) -> RetryPolicy {
-    let job = job.unwrap_or_default();
-    let settings = &consumer.settings;
-    RetryPolicy::kept(
-        job.attempts.or(settings.attempts),
-        job.back_off.or(settings.back_off),
-        settings.is_in_order == Some(true) || role.tags(position).group.is_some(),
-    )
-}
-
-/// The result of a job, without its payload if that takes more than `room`.
-fn result_of(worker: NodeId, attempts: u32, payload: &[u8], room: usize) -> Message {
-    let is_dropped = payload.len() > room.min(PAYLOAD_BYTES_MAX);
-    let properties = Properties {
-        origin: worker,
-        kind: Kind::Result {
-            attempts,
-            is_dropped,
-        },
-        ttl_ms: 0,
-        delay_ms: 0,
-        id: "",
-        key: "",
-        headers: "",
-    };
-    Message::new(&properties, if is_dropped { &[] } else { payload })
 }

@@ -17,21 +17,19 @@ use siphasher::sip::SipHasher13;
 
 use super::admission::Roster;
 use super::clock::Clock;
+use super::leases::Reporters;
 use super::peers::Peers;
 use super::reading::Reads;
 use super::scheduler::{Fetched, Scheduler};
 use super::transfer::missing_after;
 use super::{Config, Now, Order, Output, QueryId, store_log};
-use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Format, filter_of};
+use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Format};
 use crate::message;
 use crate::peer::{Relay, Report};
 use crate::query::{Query, Recovery, Reply, Start, StoreOptions, Trouble};
 use crate::state::role::Table;
 use crate::state::{Effect, Hold, REMOVED_MAX, SlotId};
 use crate::store::{INDEX_BYTES, Store};
-
-/// How much one step of a purge reads to compare headers.
-const PURGE_READ_BYTES: usize = 4 << 20;
 
 /// The state that only a leader has.
 pub(super) struct LeaderState {
@@ -64,6 +62,7 @@ pub(super) struct LeaderState {
     pub(super) schedulers: BTreeMap<ConsumerId, Scheduler>,
     pub(super) rosters: BTreeMap<ConsumerId, Roster>,
     pub(super) reads: Reads,
+    pub(super) reporters: Reporters,
 }
 
 /// What follows when an entry is committed.
@@ -96,7 +95,7 @@ pub(super) enum Proposal {
     Upgrade,
     Reconfigure,
     Tidy,
-    /// The first of two entries for one query.
+    /// An entry after which nothing has to be done.
     Preliminary,
     Begin(ConsumerId, Vec<Fetched>),
     Assign(ConsumerId, Vec<AttemptId>),
@@ -145,6 +144,7 @@ impl LeaderState {
             schedulers: BTreeMap::new(),
             rosters: BTreeMap::new(),
             reads: Reads::default(),
+            reporters: Reporters::default(),
         }
     }
 
@@ -185,7 +185,12 @@ impl LeaderState {
             }
         }
         let unavailable = |id| Output::Reply(id, Reply::Unavailable(Trouble::Electing));
-        outputs.extend(self.reads.into_ids().map(unavailable));
+        outputs.extend(
+            self.reads
+                .into_ids()
+                .chain(self.reporters.into_ids())
+                .map(unavailable),
+        );
         let retire = |id| Output::Consumer(id, Order::Retire);
         outputs.extend(self.schedulers.into_keys().map(retire));
     }
@@ -204,9 +209,7 @@ impl Leader<'_> {
             _ => StoreOptions::default(),
         };
         let reply = match query {
-            _ if self.store.state.format == Format::V1 && !query.is_in_first_format() => {
-                Some(Reply::NeedsUpgrade)
-            }
+            _ if self.store.state.format < query.format() => Some(Reply::NeedsUpgrade),
             Query::Store {
                 sender,
                 number,
@@ -229,6 +232,17 @@ impl Leader<'_> {
             Query::Subscribe(consumer, settings) => self.subscribe(id, consumer, settings, None)?,
             Query::SubscribeFrom(consumer, settings, start) => {
                 self.subscribe(id, consumer, settings, Some(start))?
+            }
+            Query::Report(reports) => self.on_reports(id, from, reports),
+            Query::Tune(consumer, _) | Query::RetryNow(consumer)
+                if self.store.state.consumer(&consumer).is_none() =>
+            {
+                Some(Reply::NoConsumer)
+            }
+            Query::Tune(consumer, tuning) => self.tune(id, consumer, tuning)?,
+            Query::RetryNow(consumer) => {
+                let proposal = Proposal::Revive(id, consumer.role.clone());
+                self.change(&Command::RetryNow(consumer), proposal)?
             }
             Query::CheckIn(query) => self.check_in(id, from, query)?,
             Query::Rewind(consumer, start) => self.rewind(id, consumer, start)?,
@@ -258,7 +272,12 @@ impl Leader<'_> {
                 positions,
                 older_ms,
                 conditions,
-            } => self.purge(id, role, positions, older_ms, &conditions)?,
+            } => self.purge(id, role, positions, older_ms, &conditions, Command::Purge)?,
+            Query::PurgeFinished {
+                role,
+                positions,
+                older_ms,
+            } => self.purge(id, role, positions, older_ms, &[], Command::PurgeFinished)?,
             Query::Recover { is_dry_run } => self.recover(id, is_dry_run)?,
             read => self.state.reads.add(id, may, read),
         };
@@ -288,6 +307,9 @@ impl Leader<'_> {
         let mut roles = BTreeSet::new();
         let mut cost = batch.bytes.len() as u64;
         for item in message::items(&batch.bytes) {
+            if !batch.options.reschedules && state.is_id_in_doubt(&item) {
+                return Ok(Some(Reply::Unavailable(Trouble::Busy)));
+            }
             cost += INDEX_BYTES;
             roles.insert(item.role);
         }
@@ -295,7 +317,7 @@ impl Leader<'_> {
             self.state.has_refused = true;
             let items = message::items(&batch.bytes);
             let known: Vec<_> = items
-                .map(|item| self.store.state.position_of(&item))
+                .map(|item| self.store.state.original_of(&item))
                 .collect();
             return Ok(Some(
                 if !batch.options.reschedules && known.iter().any(Option::is_some) {
@@ -415,68 +437,6 @@ impl Leader<'_> {
         first.map_or(role.next_position, |(position, _)| position)
     }
 
-    /// Chooses the first messages of a purge, by what is committed.
-    fn purge(
-        &mut self,
-        id: QueryId,
-        name: RoleName,
-        mut left: Range<u64>,
-        older_ms: u64,
-        conditions: &[(String, String)],
-    ) -> io::Result<Option<Reply>> {
-        let Some(role) = self.store.state.roles.get(&name) else {
-            return Ok(Some(Reply::Purged(0, 0..0)));
-        };
-        let filter = filter_of(conditions).unwrap_or_default();
-        let stored_by = self.now_ms().checked_sub(older_ms);
-        left.end = left.end.min(role.next_position);
-        let tables = [Table::Messages, Table::Results].into_iter();
-        let mut candidates = BTreeSet::new();
-        for table in tables.take(if filter.is_empty() { 2 } else { 1 }) {
-            let slots = role.table(table).from(left.start);
-            let slots =
-                slots.take_while(|(at, slot)| *at < left.end && Some(slot.stored_ms) <= stored_by);
-            candidates.extend(slots.map(|(at, _)| at).take(REMOVED_MAX));
-        }
-        let mut ranges: Vec<Range<u64>> = Vec::new();
-        let mut read_bytes = 0;
-        if candidates.is_empty() {
-            return Ok(Some(Reply::Purged(0, 0..0)));
-        }
-        for position in candidates.into_iter().take(REMOVED_MAX) {
-            let before = std::mem::replace(&mut left.start, position + 1);
-            if !filter.is_empty() {
-                let message = match self.store.read(&message_id(&name, position)) {
-                    Ok(message) => message,
-                    Err(trouble) => return Ok(Some(Reply::Unavailable(trouble))),
-                };
-                read_bytes += message.as_bytes().len() + 256;
-                if !filter.accepts(&message.headers()) {
-                    if read_bytes < PURGE_READ_BYTES {
-                        continue;
-                    } else {
-                        break;
-                    }
-                }
-            }
-            // Between two messages there may be results, which no filter has matched.
-            let may_span = filter.is_empty() || before == position;
-            match ranges.last_mut() {
-                Some(last) if last.end == before && may_span => last.end = position + 1,
-                _ => ranges.push(position..position + 1),
-            }
-            if read_bytes >= PURGE_READ_BYTES {
-                break;
-            }
-        }
-        let proposal = Proposal::Purge {
-            id,
-            role: name.clone(),
-            left,
-        };
-        self.change(&Command::Purge(name, ranges), proposal)
-    }
-
     /// While the store works, a recovery removes the messages that no keeper can read, a role at a time.
     ///
     /// When there are none, it begins an era: copies of the files work at once, and no keeper can tell that they were restored.
@@ -556,6 +516,7 @@ impl Leader<'_> {
             return Ok(());
         }
         self.note_busy_roles();
+        self.review_leases();
         self.retire_unused();
         if cfg!(any(debug_assertions, feature = "canaries")) {
             self.state
@@ -644,6 +605,7 @@ impl Leader<'_> {
             self.answer_waiting(&role);
         }
         self.answer_reads();
+        self.answer_reports();
         if self.state.is_removed {
             self.reconfigure()?;
         }
@@ -716,6 +678,7 @@ impl Leader<'_> {
                 // Workers may refuse what has the fence of the era before.
                 for consumer in Vec::from_iter(self.state.schedulers.keys().cloned()) {
                     self.recall_all(&consumer);
+                    self.start_over(&consumer.role);
                 }
                 (id, Reply::Recovery(recovery))
             }

@@ -145,6 +145,9 @@ impl Leader<'_> {
             }
             Query::Roles { only, after } => self.roles(&may, only, after),
             Query::Job(role, position) => return self.job(id, role, position),
+            Query::Attempt { secret, has_result } => {
+                Reply::Attempt(self.find_attempt(&may, secret, has_result))
+            }
             Query::Jobs(consumer) => Reply::Jobs(self.jobs(&consumer)),
             _ => Reply::Refused,
         })
@@ -164,10 +167,23 @@ impl Leader<'_> {
             until_ms: 0,
         };
         let reply = self.outcome(&consumer.role, waiter)?;
-        if reply != Reply::Outcome(Outcome::Waiting) {
-            return Some(reply);
-        }
-        Some(Reply::Job(status.unwrap_or_default()))
+        let mut status = match reply {
+            Reply::Outcome(Outcome::Waiting) => {
+                return Some(Reply::Job(status.unwrap_or_default()));
+            }
+            Reply::Outcome(Outcome::Expired) => JobStatus::of(JobPhase::Expired),
+            Reply::Outcome(Outcome::Purged) => JobStatus::of(JobPhase::Cancelled),
+            _ => return Some(reply),
+        };
+        let fate = self
+            .role(&consumer.role)
+            .and_then(|role| role.ends.fate_of(position));
+        status.attempt = fate.map_or(0, |fate| fate.attempts);
+        Some(if status.attempt > 0 {
+            Reply::Job(status)
+        } else {
+            reply
+        })
     }
 
     /// `None` unless the message is pending at this consumer, or one of its workers is still at work on it.

@@ -1,8 +1,11 @@
 //! Which queries a node may make.
 
+use std::time::Duration;
+
 use rolecast_membership::{INTERNAL_PREFIX, May, NodeId, RoleName};
 
 use crate::command::{ConsumerId, DEFAULT_CONSUMER, filter_of};
+use crate::lease::{LEASES, REPORTS_MAX};
 use crate::message::{self, is_valid_batch};
 use crate::query::{CheckIn, Query};
 
@@ -15,7 +18,19 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
     let may_hold = |role: &RoleName| is_plain(role) && may.hold(role);
     let may_send = |role: &RoleName| is_plain(role) && may.send_to(role);
     match query {
-        Query::Status | Query::Roles { .. } => true,
+        Query::Status | Query::Roles { .. } | Query::Attempt { .. } => true,
+        Query::Report(own) => {
+            may_hold(&own.consumer.role)
+                && own.consumer.queue().is_ok()
+                && own.reports.len() <= REPORTS_MAX
+        }
+        Query::Tune(id, tuning) => {
+            may_hold(&id.role)
+                && id.queue().is_ok()
+                && tuning
+                    .lease_ms
+                    .is_none_or(|ms| LEASES.contains(&Duration::from_millis(ms)))
+        }
         Query::Store { batch, .. } | Query::StoreWith { batch, .. } => {
             let mut checked = None;
             is_valid_batch(batch, from, |role| {
@@ -39,7 +54,9 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
             settings,
             ..
         }) => may_hold(&id.role) && id.queue().is_ok() && settings.filter().is_some(),
-        Query::Forget(id) | Query::Rewind(id, _) => may_hold(&id.role) && id.queue().is_ok(),
+        Query::Forget(id) | Query::Rewind(id, _) | Query::RetryNow(id) => {
+            may_hold(&id.role) && id.queue().is_ok()
+        }
         Query::Purge {
             role, conditions, ..
         } => may_hold(role) && filter_of(conditions).is_some(),
@@ -47,7 +64,9 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
             may_hold(role) && consumer.as_ref().is_none_or(|name| name.len() <= 128)
         }
         Query::Last(role, key) => may_hold(role) && key.len() <= message::NAME_BYTES_MAX,
-        Query::Read(role, _) | Query::Dead(role, _) => may_hold(role),
+        Query::Read(role, _) | Query::Dead(role, _) | Query::PurgeFinished { role, .. } => {
+            may_hold(role)
+        }
         Query::Outcome { role, .. } | Query::Job(role, _) => may_send(role),
         Query::Jobs(id) => may_hold(&id.role),
         Query::Limit(role, _) => may.is_all() && is_plain(role),

@@ -5,7 +5,7 @@
 //! So a message that waits for a particular worker keeps no other one out, and an urgent one always gets in.
 //!
 //! **A new leader doubts** every attempt that the log has begun and not ended, since a worker may be running it.
-//! It adopts those that workers report, and begins the others again after the [`GRACE_PERIOD`].
+//! It adopts those that workers report, and begins the others again when their leases have run out (`leases.rs`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,12 +16,13 @@ use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, 
 
 use super::index::{Facts, Index, Lane, Pause};
 use super::leading::message_id;
+use super::leases::Lease;
 use crate::canary::planted;
 use crate::command::{Conditions, ConsumerId, DEFAULT_CONSUMER, Format, Next, Settled};
-use crate::message::{JobOptions, Message};
+use crate::message::{Kind, Message};
 use crate::query::JobCounts;
 use crate::state::State;
-use crate::state::consumer::Progress;
+use crate::state::attempts::{Holder, Standing};
 use crate::state::role::Removed;
 use crate::store::Store;
 
@@ -43,6 +44,8 @@ const RESTRICTIONS_MAX: usize = 16_384;
 const FILTERED_OUT: &str =
     "the consumer's filter leaves it out: change the filter, and requeue the dead letters";
 
+const RESTORED: &str = "its outcome is unknown: it has only one attempt, which may have run before the store was recovered";
+
 #[derive(Default)]
 pub(super) struct Scheduler {
     /// The last index of the log when it was created. Earlier entries are those of a forgotten consumer with the same name.
@@ -50,15 +53,15 @@ pub(super) struct Scheduler {
     /// How many messages a window takes; 0 while there is no worker.
     pub(super) window: usize,
     index: Index,
-    selected: BTreeMap<u64, Selected>,
+    pub(super) selected: BTreeMap<u64, Selected>,
     loads: BTreeMap<Lane, Load>,
     /// The size of the messages in all windows.
     bytes: usize,
     restrictions: BTreeMap<u64, Restriction>,
     /// The messages that get no attempt until a time.
     withheld: BTreeMap<u64, u64>,
-    /// When the attempts that are in doubt are given up.
-    doubts_until_ms: Option<u64>,
+    /// The holders of leases that are not proposed yet.
+    pub(super) holders: BTreeMap<AttemptId, Holder>,
     /// The filters in reserve, as of the last selection.
     reserved: BTreeSet<Conditions>,
     /// The position after the last message that waits for one of them. An in-order consumer looks no further back.
@@ -81,12 +84,17 @@ pub(super) struct Selected {
     /// The lane in whose window it counts, if it does.
     pub(super) lane: Option<Lane>,
     pub(super) bytes: usize,
-    pub(super) job: Option<JobOptions>,
+    /// `None` until its message was read.
+    pub(super) kind: Option<Kind>,
+    /// `None` until a worker may have it, and while a worker without leases does.
+    pub(super) lease: Option<Lease>,
+    /// See [`LeaseTerms::needs_claim`](crate::LeaseTerms::needs_claim).
+    pub(super) needs_claim: bool,
     /// Whether it was cancelled, so that a worker that gets it has to stop.
     pub(super) is_cancelled: bool,
     /// See [`Delivery::is_recorded`](super::attempts::Delivery::is_recorded).
     pub(super) is_recorded: bool,
-    /// Whether its consumer was rewound to before it, so that it runs again in its turn however this attempt ends.
+    /// Whether its consumer was rewound to before it, so that it runs again in its turn however this attempt ends. Only for an attempt that the state does not know.
     pub(super) is_rewound: bool,
     /// The group that it holds up, even if the message has gone meanwhile.
     group: Option<u64>,
@@ -96,7 +104,7 @@ pub(super) struct Selected {
 pub(super) enum Stage {
     /// A former leader has begun this attempt, and no worker has reported it.
     InDoubt(AttemptId),
-    /// The consumer's filter leaves it out, and its end waits for the commit.
+    /// It gets no attempt, and its end waits for the commit.
     Skipped,
     /// The beginning of its attempt waits for the commit.
     Beginning,
@@ -113,6 +121,10 @@ pub(super) enum Stage {
 pub(super) struct End {
     pub(super) settled: Settled,
     pub(super) result: Option<Message>,
+    /// Set if the log has opened it.
+    pub(super) attempt: Option<AttemptId>,
+    /// Whether it is the result of an attempt that was closed before.
+    pub(super) is_late: bool,
 }
 
 /// A message that was read for an attempt.
@@ -167,19 +179,60 @@ impl Scheduler {
             created_at,
             ..Scheduler::default()
         };
+        scheduler.doubt_open_attempts(turn, state);
         if planted!(ForgetsRunningAttempts) {
             return scheduler;
         }
         let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
-        for (&position, progress) in &consumer.progress {
-            if progress.may_be_running(turn.now_ms) {
-                let selected = Selected::new(Stage::InDoubt(progress.attempt_at(position)));
-                scheduler.selected.insert(position, selected);
-                scheduler.doubts_until_ms = Some(turn.now_ms + GRACE_PERIOD.as_millis() as u64);
-            }
+        for attempt in consumer.unleased_attempts(state.format, turn.now_ms) {
+            scheduler
+                .selected
+                .entry(attempt.position)
+                .or_insert(Selected {
+                    lease: Some(Lease::new(
+                        turn.now_ms,
+                        GRACE_PERIOD.as_millis() as u64,
+                        None,
+                    )),
+                    ..Selected::new(Stage::InDoubt(attempt))
+                });
         }
         scheduler.start_over(turn, state);
         scheduler
+    }
+
+    /// Grants a full lease to each open attempt that another scheduler has begun.
+    pub(super) fn doubt_open_attempts(&mut self, turn: Turn<'_>, state: &State) {
+        if planted!(ForgetsRunningAttempts) {
+            return;
+        }
+        let facts = turn.facts(state, &self.restrictions);
+        let count = self.selected.len();
+        let grace_ms = GRACE_PERIOD.as_millis() as u64;
+        for (&position, open) in &facts.consumer.attempts.open {
+            // Without a holder it has only just begun, if at all, or its worker knows only the grace period.
+            let (stage, length_ms) = match open.holder {
+                Some(holder) => (Stage::Running(open.id, holder.node.into()), open.lease_ms),
+                None if open.group.is_some() || facts.is_in_order() => {
+                    (Stage::InDoubt(open.id), open.lease_ms.max(grace_ms))
+                }
+                None => (Stage::InDoubt(open.id), grace_ms),
+            };
+            let is_cancelled = open.standing == Standing::Cancelled;
+            let mut lease = Lease::new(turn.now_ms, length_ms, open.holder);
+            if is_cancelled {
+                lease.grant_last(turn.now_ms);
+            }
+            self.selected.entry(position).or_insert_with(|| Selected {
+                lease: Some(lease),
+                is_cancelled,
+                group: open.group,
+                ..Selected::new(stage)
+            });
+        }
+        if self.selected.len() > count {
+            self.start_over(turn, state);
+        }
     }
 
     /// Files all messages again, after some have become pending or the consumer's settings have changed.
@@ -207,15 +260,6 @@ impl Scheduler {
     /// Whether no attempt is under way, and nothing waits to be proposed.
     pub(super) fn is_at_rest(&self) -> bool {
         self.selected.is_empty() && self.ends.is_empty()
-    }
-
-    /// Ends the grace period if its time has come; returns the positions of the attempts that are still in doubt then.
-    pub(super) fn end_grace_period(&mut self, turn: Turn<'_>) -> Vec<u64> {
-        let ended = (self.doubts_until_ms).take_if(|until_ms| *until_ms <= turn.now_ms);
-        if ended.is_none() {
-            return Vec::new();
-        }
-        self.positions_where(|stage| matches!(stage, Stage::InDoubt(_)))
     }
 
     /// Reads the messages that get an attempt next. Those that the filter leaves out are ended at once.
@@ -296,7 +340,8 @@ impl Scheduler {
         let selected = Selected {
             lane: Some(lane),
             bytes,
-            job: fetched.message.job_options(),
+            kind: Some(fetched.message.properties().kind),
+            is_cancelled: in_doubt.is_some_and(|selected| selected.is_cancelled),
             is_rewound: in_doubt.is_some_and(|selected| selected.is_rewound),
             group: facts.role.tags(fetched.position).group,
             ..Selected::new(stage)
@@ -310,23 +355,46 @@ impl Scheduler {
 
     /// Ends the selection of a message, which waits again if it is still pending.
     pub(super) fn release(&mut self, turn: Turn<'_>, state: &State, position: u64) {
-        let Some(selected) = self.selected.remove(&position) else {
+        self.leave_window(position);
+        if self.selected.remove(&position).is_none() {
             return;
-        };
-        if let Some(lane) = &selected.lane {
-            let load = self.loads.get_mut(lane).expect("its lane counts it");
-            load.count -= 1;
-            load.bytes -= selected.bytes;
-            self.bytes -= selected.bytes;
-            if load.count == 0 {
-                self.loads.remove(lane);
-            }
         }
         if !turn.facts(state, &self.restrictions).is_open(position) {
             self.restrictions.remove(&position);
         }
         self.index
             .put_back(turn.facts(state, &self.restrictions), position);
+    }
+
+    /// Makes room for another message, because the driver does not hold this one any more.
+    pub(super) fn leave_window(&mut self, position: u64) {
+        if let Some(selected) = self.selected.get_mut(&position)
+            && let Some(lane) = selected.lane.take()
+        {
+            let load = self.loads.get_mut(&lane).expect("its lane counts it");
+            load.count -= 1;
+            load.bytes -= selected.bytes;
+            self.bytes -= selected.bytes;
+            if load.count == 0 {
+                self.loads.remove(&lane);
+            }
+        }
+    }
+
+    pub(super) fn restriction_of(
+        &self,
+        turn: Turn<'_>,
+        state: &State,
+        position: u64,
+    ) -> Restriction {
+        turn.facts(state, &self.restrictions)
+            .lane(position)
+            .restriction
+    }
+
+    pub(super) fn push_end(&mut self, end: End) {
+        self.end_bytes += end.bytes();
+        self.ends.push(end);
     }
 
     pub(super) fn withhold(&mut self, turn: Turn<'_>, position: u64) {
@@ -354,18 +422,25 @@ impl Scheduler {
         removed: &Removed,
     ) -> Vec<u64> {
         let mut under_way = Vec::new();
+        let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
         for position in removed.all.ranges().flatten() {
             self.restrictions.remove(&position);
             self.withheld.remove(&position);
+            let open = consumer.attempts.open.get(&position);
             match self.selected.get_mut(&position) {
+                // It has been requeued since.
+                None if consumer.pending.contains(position) => {}
                 None => self
                     .index
                     .remove(turn.facts(state, &self.restrictions), position),
-                Some(selected) if matches!(selected.stage, Stage::InDoubt(_)) => {
+                Some(selected) if open.is_none() && matches!(selected.stage, Stage::InDoubt(_)) => {
                     self.release(turn, state, position);
                 }
                 Some(selected) => {
-                    selected.is_cancelled = removed.cancelled.contains(position);
+                    selected.is_cancelled = open
+                        .map_or(removed.cancelled.contains(position), |open| {
+                            open.standing == Standing::Cancelled
+                        });
                     under_way.push(position);
                 }
             }
@@ -375,12 +450,7 @@ impl Scheduler {
 
     /// When another turn may select more, without any other event.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let times = [self.index.due_ms(), self.doubts_until_ms];
-        times
-            .into_iter()
-            .flatten()
-            .min()
-            .filter(|_| self.window > 0)
+        self.index.due_ms().filter(|_| self.window > 0)
     }
 
     /// The status of a message that is pending, or [at work](Self::is_at_work).
@@ -445,8 +515,13 @@ impl Scheduler {
     pub(super) fn assert_invariants(&self) {
         let mut loads: BTreeMap<Lane, Load> = BTreeMap::new();
         for selected in self.selected.values() {
+            let is_held = matches!(selected.stage, Stage::Beginning | Stage::Offered(_));
             let is_outside = matches!(selected.stage, Stage::InDoubt(_) | Stage::Skipped);
-            assert_eq!(is_outside, selected.lane.is_none());
+            assert!(if selected.lane.is_some() {
+                !is_outside
+            } else {
+                !is_held
+            });
             if let Some(lane) = &selected.lane {
                 let load = loads.entry(lane.clone()).or_default();
                 load.count += 1;
@@ -520,7 +595,7 @@ impl Scheduler {
         }
     }
 
-    /// Reads a message that was taken from the index, and selects or skips it. Returns false if it is withheld or unreadable.
+    /// Reads a message that was taken from the index, and selects or skips it. Returns false if it holds up the later ones instead.
     fn fetch(
         &mut self,
         turn: Turn<'_>,
@@ -548,27 +623,44 @@ impl Scheduler {
         selection.bytes += message.as_bytes().len();
         selection.is_unfinished |= selection.bytes >= TURN_BYTES;
         let facts = turn.facts(&store.state, &self.restrictions);
-        let filter = &facts.consumer.filter;
-        if filter.is_empty() || filter.accepts(&message.headers()) {
-            let fetched = Fetched { position, message };
-            self.admit(turn, &store.state, &fetched, Stage::Beginning);
-            selection.fetched.push(fetched);
-            return true;
-        }
-        self.index.forget_taken(facts, position);
-        if facts.consumer.reserves(&message.headers()) {
-            self.reserved_until = self.reserved_until.max(position + 1);
-        } else {
-            self.selected
-                .insert(position, Selected::new(Stage::Skipped));
-            let next = end_of_excluded(turn, &store.state, position, &message);
-            let end = End {
-                settled: Settled { position, next },
-                result: None,
+        let consumer = facts.consumer;
+        let next = if consumer.filter.is_empty() || consumer.filter.accepts(&message.headers()) {
+            let attempts = || {
+                message
+                    .job_options()
+                    .and_then(|job| job.attempts)
+                    .or(consumer.settings.attempts)
             };
-            self.end_bytes += end.bytes();
-            self.ends.push(end);
-        }
+            if !consumer.attempts.restored.contains(position)
+                || attempts().is_none_or(|count| count > 1)
+            {
+                let fetched = Fetched { position, message };
+                self.admit(turn, &store.state, &fetched, Stage::Beginning);
+                selection.fetched.push(fetched);
+                return true;
+            }
+            Next::Dead {
+                reason: RESTORED.to_owned(),
+            }
+        } else if consumer.reserves_in_order(&message.headers()) {
+            // It stays the head of its group until the filters change.
+            return false;
+        } else if consumer.reserves(&message.headers()) {
+            self.index.forget_taken(facts, position);
+            self.reserved_until = self.reserved_until.max(position + 1);
+            return true;
+        } else {
+            end_of_excluded(turn, &store.state, position, &message)
+        };
+        self.index.forget_taken(facts, position);
+        self.selected
+            .insert(position, Selected::new(Stage::Skipped));
+        self.push_end(End {
+            settled: Settled { position, next },
+            result: None,
+            attempt: None,
+            is_late: false,
+        });
         true
     }
 }
@@ -580,6 +672,8 @@ fn end_of_excluded(turn: Turn<'_>, state: &State, position: u64, message: &Messa
     if state.format >= Format::V2 && (is_unwanted_job || consumer.is_revived(position)) {
         let reason = FILTERED_OUT.to_owned();
         Next::Dead { reason }
+    } else if state.format >= Format::V3 {
+        Next::Discarded
     } else {
         Next::Done { result_bytes: 0 }
     }
@@ -591,7 +685,9 @@ impl Selected {
             stage,
             lane: None,
             bytes: 0,
-            job: None,
+            kind: None,
+            lease: None,
+            needs_claim: false,
             is_cancelled: false,
             is_recorded: false,
             is_rewound: false,
@@ -601,6 +697,16 @@ impl Selected {
 }
 
 impl Stage {
+    /// Its attempt, from when that is committed until it ends.
+    pub(super) fn attempt(self) -> Option<AttemptId> {
+        match self {
+            Stage::InDoubt(attempt) | Stage::Offered(attempt) | Stage::Running(attempt, _) => {
+                Some(attempt)
+            }
+            Stage::Skipped | Stage::Beginning | Stage::Ending { .. } => None,
+        }
+    }
+
     /// Whether the driver has the message. A worker that it is assigned to may still return it.
     pub(super) fn may_be_recalled(self) -> bool {
         matches!(self, Stage::Offered(_) | Stage::Running(..))
@@ -619,22 +725,6 @@ impl End {
             (_, Some(result)) => result.as_bytes().len(),
             (Next::Dead { reason } | Next::Failed { reason, .. }, None) => reason.len(),
             _ => 0,
-        }
-    }
-}
-
-impl Progress {
-    /// Whether the last attempt may have no end in the log. It also holds for a message that an earlier attempt without an end has left waiting.
-    fn may_be_running(&self, now_ms: u64) -> bool {
-        self.attempts > self.failures && self.due_ms <= now_ms
-    }
-
-    /// The last attempt, while it has not ended.
-    pub(super) fn attempt_at(&self, position: u64) -> AttemptId {
-        AttemptId {
-            position,
-            number: self.attempts,
-            begun_ms: self.due_ms,
         }
     }
 }

@@ -4,10 +4,16 @@ use std::collections::BTreeMap;
 
 use rolecast_membership::NodeId;
 use rolecast_protocol::{Filter, Headers};
+use rolecast_queue::AttemptId;
 use serde::{Deserialize, Serialize};
 
+use super::attempts::Attempts;
 use super::ranges::Ranges;
-use crate::command::{Conditions, ConsumerSettings, DEFAULT_CONSUMER, filter_of, is_same_filter};
+use crate::command::{
+    Conditions, ConsumerSettings, DEFAULT_CONSUMER, Tuning, filter_of, filters_overlap,
+    is_same_filter,
+};
+use crate::lease::DEFAULT_LEASE;
 
 /// The memory for the reasons of one consumer's dead letters. Beyond it, a dead letter has [`NO_REASON`].
 const REASON_BYTES_MAX: u64 = 16 << 20;
@@ -39,6 +45,15 @@ pub(crate) struct Consumer {
     /// How many messages have expired while they were pending.
     pub(super) expired: u64,
     reason_bytes: u64,
+    /// This and the rest are empty before format 3.
+    pub(crate) tuning: Tuning,
+    pub(crate) attempts: Attempts,
+    /// How many messages its filter has left out.
+    pub(super) discarded: u64,
+    /// Those of them that are held after a recovery, which may have brought back a former filter.
+    pub(super) left_out: Ranges,
+    /// The messages that something else than their open attempt has ended since the leader last looked. It is no part of the replicated state.
+    pub(crate) withdrawn: Ranges,
 }
 
 #[derive(Clone, Debug)]
@@ -79,7 +94,82 @@ impl Consumer {
 
     /// Whether only a job has created it, given its name.
     pub(crate) fn is_implicit(&self, name: &str) -> bool {
-        name == DEFAULT_CONSUMER && self.settings == ConsumerSettings::default()
+        name == DEFAULT_CONSUMER
+            && self.settings == ConsumerSettings::default()
+            && self.tuning == Tuning::default()
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        self.pending.count() + self.withdrawn.count() > 0 || !self.attempts.open.is_empty()
+    }
+
+    pub(super) fn lease_ms(&self) -> u64 {
+        self.tuning
+            .lease_ms
+            .unwrap_or(DEFAULT_LEASE.as_millis() as u64)
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.tuning.is_paused == Some(true)
+    }
+
+    /// Whether the result of an attempt that is closed would still finish its message.
+    pub(crate) fn takes_late_result(&self, id: AttemptId) -> bool {
+        self.pending.contains(id.position) && self.attempts.is_after_last_rewind(id)
+    }
+
+    /// How many attempts a pending message has had, at least.
+    pub(super) fn attempts_of(&self, position: u64) -> u32 {
+        let known = self.progress.get(&position).map_or(0, |own| own.attempts);
+        known.max(self.attempts.repeated.contains(position).into())
+    }
+
+    /// Takes a message that is about to end away from the workers.
+    pub(super) fn withdraw(&mut self, position: u64) {
+        self.attempts.cancel(position);
+        self.withdrawn.insert(position);
+    }
+
+    pub(super) fn discard(&mut self, position: u64, is_held: bool) {
+        self.discarded = self.discarded.saturating_add(1);
+        if is_held {
+            self.left_out.insert(position);
+        }
+    }
+
+    /// Lets another filter judge the held messages that the former one has left out.
+    pub(super) fn reconsider_left_out(&mut self) {
+        let left_out = std::mem::take(&mut self.left_out);
+        self.discarded = self.discarded.saturating_sub(left_out.count());
+        left_out
+            .ranges()
+            .for_each(|range| self.pending.insert_all(range));
+    }
+
+    /// When a result goes, given when its job would.
+    pub(super) fn result_expiry(&self, job_ms: u64, now_ms: u64) -> u64 {
+        job_ms.min(now_ms.saturating_add(self.tuning.results_ms.unwrap_or(u64::MAX)))
+    }
+
+    /// Ends every back-off; returns how many.
+    pub(super) fn retry_now(&mut self, now_ms: u64) -> u64 {
+        let mut count = 0;
+        for progress in self.progress.values_mut().filter(|own| own.due_ms > now_ms) {
+            progress.due_ms = now_ms;
+            count += 1;
+        }
+        count
+    }
+
+    /// Forgets a message that has gone. Its attempt stays open.
+    pub(super) fn forget_message(&mut self, position: u64) {
+        self.progress.remove(&position);
+        self.assignments.remove(&position);
+        self.attempts.forget(position);
+        self.remove_setback(position);
+        self.pending.remove(position);
+        self.left_out.remove(position);
+        self.unbury(position);
     }
 
     /// Whether a message was a dead letter, and has had no attempt since it was requeued.
@@ -96,6 +186,14 @@ impl Consumer {
     pub(crate) fn reserves(&self, headers: &Headers) -> bool {
         let mut all = self.reserved.iter();
         all.any(|reserved| reserved.filter.accepts(headers))
+    }
+
+    /// Whether such a filter also wants messages that the present one takes, and so needs both kinds in one order.
+    pub(crate) fn reserves_in_order(&self, headers: &Headers) -> bool {
+        let mut all = self.reserved.iter();
+        all.any(|own| {
+            own.filter.accepts(headers) && filters_overlap(&own.conditions, self.conditions())
+        })
     }
 
     pub(crate) fn reservation(&self, conditions: &[(String, String)]) -> Option<&Reserved> {
@@ -178,6 +276,9 @@ impl Consumer {
     pub(super) fn forget_progress(&mut self, pending: Ranges) {
         self.pending = pending;
         self.progress.clear();
+        self.attempts.open.clear();
+        self.attempts.abandoned.clear();
+        self.left_out = Ranges::default();
         self.assignments.clear();
         self.setbacks.clear();
         self.setback_bytes = 0;
@@ -190,6 +291,7 @@ impl Consumer {
             + 2 * self.assignments.len()
             + self.setbacks.len()
             + self.dead.len()
+            + self.left_out.ranges().len()
             + self.pending.ranges().len();
         let reserved = self
             .reserved
@@ -199,6 +301,9 @@ impl Consumer {
         let filters: usize = conditions
             .map(|(name, value)| name.len() + value.len() + 16)
             .sum();
-        512 + (20 * entries + filters) as u64 + self.reason_bytes + self.setback_bytes
+        512 + (20 * entries + filters) as u64
+            + self.reason_bytes
+            + self.setback_bytes
+            + self.attempts.checkpoint_bytes()
     }
 }

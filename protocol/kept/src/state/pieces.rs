@@ -6,15 +6,19 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rolecast_membership::{NodeId, RoleName};
+use rolecast_queue::AttemptId;
 use serde::{Deserialize, Serialize};
 
+use super::attempts::{Numbering, OpenAttempt};
 use super::consumer::{Consumer, Dead, Progress, Setback};
+use super::ends::{End, Ends, Retention};
+use super::jobs::JobEntry;
 use super::members::Members;
 use super::repeats::{KnownId, LastBatch, SHARED};
-use super::role::{Ends, Role, Table, Tags};
+use super::role::{Role, Table, Tags};
 use super::slots::{MISSING, Slot};
 use super::{Era, Head, State};
-use crate::command::{Conditions, ConsumerId, ConsumerSettings, Format};
+use crate::command::{Conditions, ConsumerId, ConsumerSettings, Format, Tuning};
 
 /// The most items of a list in one piece.
 const ITEMS_MAX: usize = 512;
@@ -58,6 +62,35 @@ enum Part {
     Assignments(ConsumerId, Vec<(u64, NodeId)>),
     /// Marks format 3. The flag says whether they were resized.
     Members(Option<Members>, bool),
+    OfRole(RoleName, RolePart),
+    OfConsumer(ConsumerId, ConsumerPart),
+}
+
+/// What format 3 adds to a role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum RolePart {
+    Retention(Retention),
+    Ends(Vec<(u64, (u64, End))>),
+    Jobs(Vec<(u64, JobEntry)>),
+    Begun(Vec<Range<u64>>),
+}
+
+/// What format 3 adds to a consumer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum ConsumerPart {
+    Head(ConsumerHead),
+    Open(Vec<OpenAttempt>),
+    Repeated(Vec<Range<u64>>),
+    Restored(Vec<Range<u64>>),
+    LeftOut(Vec<Range<u64>>),
+    Abandoned(Vec<AttemptId>),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct ConsumerHead {
+    tuning: Tuning,
+    discarded: u64,
+    numbering: Numbering,
 }
 
 impl Piece {
@@ -75,6 +108,7 @@ impl Piece {
             | Part::Keys(role, _)
             | Part::RoleDetails { role, .. }
             | Part::EarlierKeys(role, _)
+            | Part::OfRole(role, _)
             | Part::Tags(role, _) => Some(role),
             Part::Consumer(consumer, _)
             | Part::Pending(consumer, _)
@@ -82,13 +116,17 @@ impl Piece {
             | Part::Dead(consumer, _)
             | Part::ConsumerDetails { consumer, .. }
             | Part::Setbacks(consumer, _)
+            | Part::OfConsumer(consumer, _)
             | Part::Assignments(consumer, _) => Some(&consumer.role),
         }
     }
 
     /// Whether release 0.1.3 can read it.
     pub(crate) fn is_in_format_2(&self) -> bool {
-        !matches!(self.0, Part::Members(..))
+        !matches!(
+            self.0,
+            Part::Members(..) | Part::OfRole(..) | Part::OfConsumer(..)
+        )
     }
 }
 
@@ -146,6 +184,8 @@ impl State {
                 self.members = members;
                 self.was_resized = was_resized;
             }
+            Part::OfRole(name, part) => part.add_to(self.roles.entry(name).or_default()),
+            Part::OfConsumer(id, part) => part.add_to(self.consumer_or_new(id)),
             Part::Ids(ids) => self.add_ids(SHARED, ids),
             Part::OwnedIds(owner, ids) => self.add_ids(owner, ids),
             Part::Batches(all) => all.into_iter().for_each(|one| self.repeats.add_batch(one)),
@@ -248,7 +288,81 @@ impl State {
     }
 }
 
-fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Iterator<Item = Part> {
+impl RolePart {
+    fn take_from(role: &mut Role) -> impl Iterator<Item = Self> + use<> {
+        let retention = role.ends.retention.take();
+        // With it, the ends may be too many for one piece.
+        let ends = retention.map(|_| std::mem::take(&mut role.ends.ranges));
+        (retention.map(RolePart::Retention).into_iter())
+            .chain(lists(ends.unwrap_or_default()).map(RolePart::Ends))
+            .chain(lists(std::mem::take(&mut role.jobs).entries).map(RolePart::Jobs))
+            .chain(lists(Vec::from_iter(role.begun.ranges())).map(RolePart::Begun))
+    }
+
+    fn add_to(self, role: &mut Role) {
+        match self {
+            RolePart::Retention(retention) => role.ends.retention = Some(retention),
+            RolePart::Ends(ranges) => role.ends.ranges.extend(ranges),
+            RolePart::Jobs(all) => all
+                .into_iter()
+                .for_each(|(at, job)| role.jobs.insert(at, job)),
+            RolePart::Begun(all) => all.into_iter().for_each(|one| role.begun.insert_all(one)),
+        }
+    }
+}
+
+impl ConsumerPart {
+    fn all_of(consumer: &Consumer) -> Vec<Self> {
+        let attempts = &consumer.attempts;
+        let head = ConsumerHead {
+            tuning: consumer.tuning,
+            discarded: consumer.discarded,
+            numbering: attempts.numbering,
+        };
+        let head = (head != ConsumerHead::default()).then_some(ConsumerPart::Head(head));
+        (head.into_iter())
+            .chain(lists(attempts.open.values().copied()).map(ConsumerPart::Open))
+            .chain(lists(attempts.repeated.ranges()).map(ConsumerPart::Repeated))
+            .chain(lists(attempts.restored.ranges()).map(ConsumerPart::Restored))
+            .chain(lists(consumer.left_out.ranges()).map(ConsumerPart::LeftOut))
+            .chain(lists(attempts.abandoned.values().copied()).map(ConsumerPart::Abandoned))
+            .collect()
+    }
+
+    fn add_to(self, consumer: &mut Consumer) {
+        let attempts = &mut consumer.attempts;
+        let (set, ranges) = match self {
+            ConsumerPart::Head(head) => {
+                consumer.tuning = head.tuning;
+                consumer.discarded = head.discarded;
+                attempts.numbering = head.numbering;
+                return;
+            }
+            ConsumerPart::Open(all) => {
+                return attempts
+                    .open
+                    .extend(all.into_iter().map(|one| (one.id.position, one)));
+            }
+            ConsumerPart::Abandoned(all) => {
+                return attempts
+                    .abandoned
+                    .extend(all.into_iter().map(|id| (id.position, id)));
+            }
+            ConsumerPart::Repeated(ranges) => (&mut attempts.repeated, ranges),
+            ConsumerPart::Restored(ranges) => (&mut attempts.restored, ranges),
+            ConsumerPart::LeftOut(ranges) => (&mut consumer.left_out, ranges),
+        };
+        ranges.into_iter().for_each(|one| set.insert_all(one));
+    }
+}
+
+fn parts_of_role(
+    name: RoleName,
+    mut role: Role,
+    with_addresses: bool,
+) -> impl Iterator<Item = Part> {
+    let further = std::iter::repeat(name.clone()).zip(RolePart::take_from(&mut role));
+    let further = further.map(|(name, part)| Part::OfRole(name, part));
     let head = Part::Role(name.clone(), role.next_position, role.ends);
     let details = (role.bytes_max.is_some() || role.is_holding).then(|| Part::RoleDetails {
         role: name.clone(),
@@ -275,12 +389,18 @@ fn parts_of_role(name: RoleName, role: Role, with_addresses: bool) -> impl Itera
         parts_of_consumer(ConsumerId { role, name }, *consumer)
     });
     let head = [head].into_iter().chain(details);
-    head.chain(slots).chain(keys).chain(tags).chain(consumers)
+    head.chain(slots)
+        .chain(keys)
+        .chain(tags)
+        .chain(further)
+        .chain(consumers)
 }
 
 fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item = Part> {
     let pending: Vec<Range<u64>> = consumer.pending.ranges().collect();
     let ids = || std::iter::repeat(id.clone());
+    let further = ids().zip(ConsumerPart::all_of(&consumer));
+    let further = further.map(|(id, part)| Part::OfConsumer(id, part));
     let pending = (ids().zip(lists(pending))).map(|(id, list)| Part::Pending(id, list));
     let progress = (ids().zip(lists(consumer.progress))).map(|(id, list)| Part::Progress(id, list));
     let dead = (ids().zip(lists(consumer.dead))).map(|(id, list)| Part::Dead(id, list));
@@ -303,6 +423,7 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
         .chain(setbacks)
         .chain(assignments)
         .chain(dead)
+        .chain(further)
 }
 
 fn lists<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = Vec<T>> {

@@ -48,7 +48,8 @@ pub(super) struct Repeats {
     by_count: BTreeSet<(usize, u64)>,
     by_age: BTreeSet<(u64, u64)>,
     id_count: usize,
-    positions: BTreeMap<IdHash, u64>,
+    /// The position and the time of each id.
+    positions: BTreeMap<IdHash, (u64, u64)>,
     pub(super) batches: BTreeMap<u64, LastBatch>,
     /// The senders, by the time of their last batch.
     senders: BTreeMap<(u64, u64), usize>,
@@ -69,12 +70,12 @@ impl Repeats {
     }
 
     pub(super) fn position_of(&self, hash: &IdHash) -> Option<u64> {
-        self.positions.get(hash).copied()
+        self.positions.get(hash).map(|(position, _)| *position)
     }
 
     /// Returns whether an id of the same owner was evicted to make room.
     pub(super) fn add_id(&mut self, owner: u64, id: KnownId) -> bool {
-        self.positions.insert(id.hash, id.position);
+        self.positions.insert(id.hash, (id.position, id.since_ms));
         let ids = self.ids.entry(owner).or_default();
         self.by_count.remove(&(ids.len(), owner));
         let index = match ids.back() {
@@ -115,10 +116,16 @@ impl Repeats {
 
     /// Forgets an id of this owner, or one from format 1.
     pub(super) fn forget_id(&mut self, owner: u64, hash: &IdHash) {
+        let Some(&(_, since_ms)) = self.positions.get(hash) else {
+            return;
+        };
         for owner in [owner, SHARED] {
-            let ids = self.ids.get(&owner);
-            if let Some(index) = ids.and_then(|ids| ids.iter().rposition(|id| id.hash == *hash)) {
-                return self.forget_id_at(owner, index);
+            let Some(ids) = self.ids.get(&owner) else {
+                continue;
+            };
+            let first = ids.partition_point(|id| id.since_ms < since_ms);
+            if let Some(offset) = ids.range(first..).position(|id| id.hash == *hash) {
+                return self.forget_id_at(owner, first + offset);
             }
         }
     }

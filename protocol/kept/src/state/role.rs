@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::consumer::{Consumer, Dead, NO_REASON, Setback};
+use super::ends::{Cause, End, Ends, Fate, JobEnd};
+use super::jobs::{JobEntry, JobIndex};
 use super::keys::{self, Keys};
 use super::ranges::Ranges;
 use super::slots::{Slot, Slots};
@@ -15,8 +16,8 @@ use crate::message::{Kind, Properties};
 use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome};
 
 const CONSUMERS_MAX: usize = 64;
-/// How many ranges of unfinished messages are remembered after they have gone.
-const ENDS_MAX: usize = 1_024;
+/// Why a job is a dead letter although it has not failed.
+const TIMED_OUT: &str = "its timeout has passed before it was done";
 
 /// Which of a role's indexes a slot is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,7 +35,10 @@ pub(crate) struct Role {
     pub(super) keys: Keys,
     /// Boxed, because a map allocates room for eleven at once, and most roles have one or none.
     pub(crate) consumers: BTreeMap<String, Box<Consumer>>,
-    pub(super) ends: Ends,
+    pub(crate) ends: Ends,
+    pub(super) jobs: JobIndex,
+    /// The stored messages that a program may have begun. Empty before format 3.
+    pub(super) begun: Ranges,
     /// No message is stored while the role has this many bytes.
     pub(crate) bytes_max: Option<u64>,
     /// Whether finished messages stay, for the consumers that a restore may have forgotten.
@@ -70,28 +74,6 @@ pub(super) enum Earlier {
     Removed,
 }
 
-/// Why messages went before they were finished.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum End {
-    Expired,
-    Purged,
-    /// They were damaged, or a recovery has skipped their positions.
-    Lost,
-    /// As `Expired`, for a job that was done but had not been finished by another consumer. Not in format 1.
-    DoneAndExpired,
-    /// The same for `Purged`.
-    DoneAndPurged,
-}
-
-/// The last messages that went before they were finished. Any other message that has gone was taken.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Ends {
-    /// The end of each range and its cause, by its start.
-    ranges: BTreeMap<u64, (u64, End)>,
-    /// Nothing is known of the other positions below this one.
-    known_from: u64,
-}
-
 impl Role {
     pub(super) fn starting_at(position: u64) -> Self {
         let mut role = Role {
@@ -123,7 +105,9 @@ impl Role {
     /// Whether it is empty but for a consumer that only its jobs have created. Its next job would create that again.
     pub(super) fn is_idle_queue(&self) -> bool {
         let mut consumers = self.consumers.iter();
-        let is_implicit = consumers.all(|(name, consumer)| consumer.is_implicit(name));
+        let is_implicit = consumers.all(|(name, consumer)| {
+            consumer.is_implicit(name) && consumer.attempts.open.is_empty()
+        });
         !self.has_content() && is_implicit
     }
 
@@ -142,6 +126,7 @@ impl Role {
         properties: &Properties<'_>,
         slot: Slot,
         earlier: Earlier,
+        format: Format,
     ) -> Result<u64, Limit> {
         if self.is_holding && self.is_full_without(&[]) {
             self.end_hold();
@@ -159,7 +144,7 @@ impl Role {
             self.consumer_or_new(DEFAULT_CONSUMER, 0)?;
         }
         for position in replaced {
-            self.evict(position, End::Purged, Format::V2);
+            self.evict(position, Cause::Replaced, format.max(Format::V2));
         }
         let position = self.next_position;
         self.next_position = position.saturating_add(1);
@@ -171,9 +156,9 @@ impl Role {
         if earlier != Earlier::Untracked && tags != Tags::default() {
             self.tags.insert(position, tags);
         }
-        let mut is_pending = self.offer(position, properties);
-        if earlier != Earlier::Untracked && properties.job_options().is_some() {
-            is_pending |= self.offer_job(position);
+        let is_pending = self.offer(position, properties, format);
+        if format >= Format::V3 {
+            self.ends.note_expiry(slot.expires_ms);
         }
         if let Some(key) = key
             && let Some(superseded) = self.keys.set_newest(key.into(), position)
@@ -201,36 +186,34 @@ impl Role {
     }
 
     /// Makes a new message wait for the consumers that want it; returns whether there is one.
-    fn offer(&mut self, position: u64, properties: &Properties<'_>) -> bool {
+    fn offer(&mut self, position: u64, properties: &Properties<'_>, format: Format) -> bool {
+        let is_job = format >= Format::V2 && properties.job_options().is_some();
         let mut headers = None;
         let mut is_pending = false;
-        for consumer in self.consumers.values_mut() {
-            let is_wanted = consumer.filter.is_empty() || {
+        for (name, consumer) in self
+            .consumers
+            .iter_mut()
+            .filter(|(_, own)| position >= own.first_position)
+        {
+            // A job's client waits for an outcome, if only for a dead letter.
+            let is_wanted = consumer.filter.is_empty() || is_job && name == DEFAULT_CONSUMER || {
                 let headers = headers.get_or_insert_with(|| properties.decoded_headers());
                 consumer.filter.accepts(headers) || consumer.reserves(headers)
             };
-            if is_wanted && position >= consumer.first_position {
+            if is_wanted {
                 consumer.pending.insert(position);
                 is_pending = true;
+            } else if format >= Format::V3 {
+                consumer.discard(position, self.is_holding);
             }
         }
         is_pending
     }
 
-    /// Gives a job to the default consumer whatever its filter, if only to become a dead letter: its client waits for an outcome.
-    fn offer_job(&mut self, position: u64) -> bool {
-        let default = self.consumers.get_mut(DEFAULT_CONSUMER);
-        let Some(default) = default.filter(|own| position >= own.first_position) else {
-            return false;
-        };
-        default.pending.insert(position);
-        true
-    }
-
     /// Whether a consumer has a message to finish, or has to hear of one that has gone.
     pub(crate) fn has_work(&self) -> bool {
         let mut consumers = self.consumers.values();
-        self.removed.all.count() > 0 || consumers.any(|consumer| consumer.pending.count() > 0)
+        self.removed.all.count() > 0 || consumers.any(|consumer| consumer.has_work())
     }
 
     pub(crate) fn tags(&self, position: u64) -> Tags {
@@ -267,20 +250,28 @@ impl Role {
     }
 
     /// Makes the stored messages from a position on wait for a consumer again; returns how many did not before.
-    pub(super) fn rewind(&mut self, name: &str, position: u64) -> u64 {
+    pub(super) fn rewind(&mut self, name: &str, position: u64, format: Format) -> u64 {
         let positions = self.positions_from(position);
         let Some(consumer) = self.consumers.get_mut(name) else {
             return 0;
         };
         let before = consumer.pending.count();
-        consumer.first_position = consumer.first_position.min(position);
-        // An attempt is known by its time. With another one, no later leader adopts it and counts its ack.
-        for (_, progress) in consumer.progress.range_mut(position..) {
-            if progress.attempts > progress.failures && progress.due_ms > 1 {
-                progress.due_ms -= 1;
-            }
-        }
+        consumer.disown_unleased(position);
         consumer.revive(position, u64::MAX);
+        if format >= Format::V3 {
+            let mut unfinished = consumer.pending.clone();
+            if position < consumer.first_position {
+                unfinished.insert_all(position..consumer.first_position);
+            }
+            consumer.attempts.rewind(&positions, &unfinished);
+            consumer.left_out = consumer
+                .left_out
+                .ranges()
+                .flatten()
+                .filter(|at| *at < position)
+                .collect();
+        }
+        consumer.first_position = consumer.first_position.min(position);
         for range in positions.ranges() {
             consumer.pending.insert_all(range);
         }
@@ -297,6 +288,9 @@ impl Role {
     /// Removes the finished messages that were held.
     pub(super) fn end_hold(&mut self) {
         self.is_holding = false;
+        for consumer in self.consumers.values_mut() {
+            consumer.left_out = Ranges::default();
+        }
         let pending = self.pending();
         let mut next = 0;
         while !self.consumers.is_empty()
@@ -324,7 +318,21 @@ impl Role {
     }
 
     /// Removes a consumer, and the messages that only it had left, unless it was the last one.
-    pub(super) fn forget(&mut self, name: &str) -> bool {
+    pub(super) fn forget(&mut self, name: &str, format: Format) -> bool {
+        if let Some(own) = self.consumers.get(name)
+            && name == DEFAULT_CONSUMER
+            && format >= Format::V3
+        {
+            for position in own
+                .pending
+                .ranges()
+                .flatten()
+                .chain(own.dead.keys().copied())
+            {
+                let end = self.end_of(position, Cause::Forgotten, format);
+                self.ends.set(position, end);
+            }
+        }
         let Some(consumer) = self.consumers.remove(name) else {
             return false;
         };
@@ -333,30 +341,6 @@ impl Role {
             self.release(position);
         }
         true
-    }
-
-    /// Counts an attempt. Format 1 does not record its time.
-    pub(super) fn begin(&mut self, name: &str, position: u64, now_ms: Option<u64>) {
-        if let Some(consumer) = self.consumers.get_mut(name)
-            && consumer.pending.contains(position)
-        {
-            let progress = consumer.progress.entry(position).or_default();
-            progress.attempts = progress.attempts.saturating_add(1);
-            progress.due_ms = now_ms.unwrap_or(progress.due_ms);
-            consumer.assignments.remove(&position);
-        }
-    }
-
-    /// Records the workers of attempts that have begun.
-    pub(super) fn assign(&mut self, name: &str, workers: Vec<(u64, NodeId)>) {
-        let Some(consumer) = self.consumers.get_mut(name) else {
-            return;
-        };
-        for (position, worker) in workers {
-            if consumer.progress.contains_key(&position) {
-                consumer.assignments.insert(position, worker);
-            }
-        }
     }
 
     /// Ends an attempt. `result` is the address of its result, if it has one.
@@ -368,7 +352,16 @@ impl Role {
         let mut progress = consumer.progress.remove(&position).unwrap_or_default();
         consumer.assignments.remove(&position);
         match next {
-            Next::Done { result_bytes } => {
+            Next::Done { .. } | Next::Discarded => {
+                let result_bytes = next.result_bytes();
+                if next == Next::Discarded {
+                    consumer.discard(position, self.is_holding);
+                }
+                if name == DEFAULT_CONSUMER {
+                    // A consumer that was forgotten may have been created again.
+                    self.ends.amend(position, |fate| fate.job = JobEnd::Done);
+                }
+                consumer.attempts.forget(position);
                 consumer.pending.remove(position);
                 consumer.remove_setback(position);
                 if let Some(job) = self.messages.get(position).filter(|_| result_bytes > 0) {
@@ -377,6 +370,7 @@ impl Role {
                     let slot = Slot {
                         address,
                         bytes,
+                        expires_ms: consumer.result_expiry(job.expires_ms, now),
                         ..job
                     };
                     self.results.insert(position, slot);
@@ -384,6 +378,7 @@ impl Role {
                 return self.release(position);
             }
             Next::Dead { reason } => {
+                consumer.attempts.restored.remove(position);
                 consumer.pending.remove(position);
                 consumer.remove_setback(position);
                 let reason = consumer.fitting_reason(&reason).into();
@@ -402,7 +397,10 @@ impl Role {
                     consumer.add_setback(position, Setback { reason, is_suspect });
                 }
             }
+            Next::Requeued => progress.due_ms = now,
             Next::Returned => {
+                // A leader that stops names no attempt if that has not been committed yet.
+                consumer.attempts.open.remove(&position);
                 progress.attempts = progress.attempts.saturating_sub(1);
                 if progress.failures == 0 {
                     // A requeued dead letter is known by this until an attempt reaches a program.
@@ -435,59 +433,143 @@ impl Role {
 
     /// Removes a message if nothing holds it any more.
     fn release(&mut self, position: u64) {
-        let holds = |consumer: &Consumer| {
-            consumer.pending.contains(position) || consumer.dead.contains_key(&position)
-        };
-        let is_held = position < self.first_claimed()
-            || self.is_holding
-            || self.consumers.values().map(Box::as_ref).any(holds)
+        let is_held = self.is_holding
+            || self.is_unfinished(position)
             || self.keys.is_newest(position)
             || self
                 .messages
                 .get(position)
                 .is_none_or(|slot| slot.is_history);
         if !is_held {
-            self.messages.remove(position);
-            self.keys.remove(position);
-            self.tags.remove(&position);
+            self.remove(position);
         }
+    }
+
+    fn remove(&mut self, position: u64) {
+        self.messages.remove(position);
+        self.keys.remove(position);
+        self.tags.remove(&position);
+        self.jobs.remove(position);
+        self.begun.remove(position);
+    }
+
+    /// Whether a consumer has yet to finish a stored message, or it waits for one.
+    pub(super) fn is_unfinished(&self, position: u64) -> bool {
+        let mut consumers = self.consumers.values();
+        position < self.first_claimed()
+            || consumers
+                .any(|own| own.pending.contains(position) || own.dead.contains_key(&position))
     }
 
     /// Removes a message, and tells a worker that has it to stop; returns whether there was one.
     pub(super) fn cancel(&mut self, position: u64, format: Format) -> bool {
-        let was_stored = self.evict(position, End::Purged, format);
+        let was_stored = self.evict(position, Cause::Purged, format);
+        // It may have expired during its attempt.
+        let is_running = self.is_undecided(position);
+        if is_running {
+            self.ends.amend(position, |fate| {
+                if fate.cause == Cause::Expired {
+                    fate.cause = Cause::Purged;
+                }
+            });
+        }
+        for consumer in self.consumers.values_mut() {
+            if consumer.attempts.cancel(position) {
+                self.removed.all.insert(position);
+            }
+        }
         if self.removed.all.contains(position) {
             self.removed.cancelled.insert(position);
         }
-        was_stored
+        was_stored || is_running
+    }
+
+    /// Whether an attempt is open that decides the outcome of a job.
+    fn is_undecided(&self, position: u64) -> bool {
+        let default = self.consumers.get(DEFAULT_CONSUMER);
+        default.is_some_and(|own| own.attempts.is_deciding(position))
+    }
+
+    /// The positions in a range that have open attempts.
+    pub(crate) fn attempted_in(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
+        let all = self.consumers.values().flat_map(move |own| {
+            own.attempts
+                .open
+                .range(range.start..range.end.max(range.start))
+        });
+        all.map(|(position, _)| *position)
     }
 
     /// Removes a message, whatever holds it; returns whether there was one.
-    pub(super) fn evict(&mut self, position: u64, end: End, format: Format) -> bool {
-        if self.messages.remove(position).is_none() {
+    pub(super) fn evict(&mut self, position: u64, cause: Cause, format: Format) -> bool {
+        if self.messages.get(position).is_none() {
             return false;
         }
-        self.keys.remove(position);
-        self.tags.remove(&position);
-        let mut was_unfinished = position < self.first_claimed();
-        for consumer in self.consumers.values_mut() {
-            consumer.progress.remove(&position);
-            consumer.assignments.remove(&position);
-            consumer.remove_setback(position);
-            was_unfinished |= consumer.pending.remove(position);
-            was_unfinished |= consumer.unbury(position).is_some();
-        }
-        if was_unfinished {
-            let is_done = format >= Format::V2 && self.results.get(position).is_some();
-            let end = match end {
-                End::Expired if is_done => End::DoneAndExpired,
-                End::Purged if is_done => End::DoneAndPurged,
-                end => end,
-            };
-            self.ends.add(position..position.saturating_add(1), end);
+        if self.is_unfinished(position) {
+            let end = self.end_of(position, cause, format);
+            self.ends.set(position, end);
             self.removed.all.insert(position);
         }
+        let job = self.jobs.remove(position);
+        self.remove(position);
+        if let Some(job) = job.filter(|_| self.is_undecided(position)) {
+            // Its attempt goes on, and so does its timeout.
+            self.jobs.insert(position, JobEntry { id: None, ..job });
+        }
+        for consumer in self.consumers.values_mut() {
+            consumer.forget_message(position);
+        }
         true
+    }
+
+    /// What is remembered of an unfinished message that is about to go.
+    fn end_of(&self, position: u64, cause: Cause, format: Format) -> End {
+        if format < Format::V3 || cause == Cause::Lost {
+            return End::plain(
+                cause,
+                format >= Format::V2 && self.results.get(position).is_some(),
+            );
+        }
+        let (job, attempts) = match self.outcome(position, true) {
+            Outcome::Taken(_) => (JobEnd::Done, 0),
+            Outcome::Dead { attempts, .. } => (JobEnd::Dead, attempts),
+            _ => (
+                JobEnd::Unfinished,
+                self.consumers
+                    .get(DEFAULT_CONSUMER)
+                    .map_or(0, |own| own.attempts_of(position)),
+            ),
+        };
+        let was_begun = self.begun.contains(position)
+            || self.results.get(position).is_some()
+            || self.attempts_at(position).any(|open| open.holder.is_some())
+            || self
+                .consumers
+                .values()
+                .any(|own| own.attempts.repeated.contains(position));
+        End::Known(Fate {
+            cause,
+            job,
+            attempts,
+            was_begun,
+        })
+    }
+
+    /// Makes dead letters of up to `count_max` jobs whose timeout has passed; returns how many it has looked at.
+    pub(super) fn time_out(&mut self, now_ms: u64, count_max: usize) -> usize {
+        let overdue =
+            Vec::from_iter(std::iter::from_fn(|| self.jobs.take_overdue(now_ms)).take(count_max));
+        for &position in &overdue {
+            let default = self.consumers.get_mut(DEFAULT_CONSUMER);
+            if let Some(default) = default
+                .filter(|own| own.pending.contains(position) || own.attempts.is_deciding(position))
+            {
+                default.withdraw(position);
+                let reason = TIMED_OUT.to_owned();
+                self.settle(DEFAULT_CONSUMER, position, Next::Dead { reason }, 0, now_ms);
+            }
+        }
+        overdue.len()
     }
 
     /// Removes messages whose time to live has ended; returns how many of them each consumer had not finished.
@@ -505,7 +587,10 @@ impl Role {
         for (name, consumer) in &self.consumers {
             missed.push((
                 Some(name.clone()),
-                count(&|at| consumer.pending.contains(at)),
+                count(&|at| {
+                    consumer.pending.contains(at)
+                        || format >= Format::V3 && consumer.dead.contains_key(&at)
+                }),
             ));
         }
         let first_claimed = self.first_claimed();
@@ -515,7 +600,7 @@ impl Role {
             count(&|at| at < first_claimed && is_plain(at) && !self.keys.has_key(at)),
         ));
         for &position in positions {
-            self.evict(position, End::Expired, format);
+            self.evict(position, Cause::Expired, format);
         }
         missed.retain(|(_, count)| *count > 0);
         missed
@@ -540,11 +625,10 @@ impl Role {
             let is_known = position < self.next_position;
             return match self.ends.of(position).filter(|_| is_known) {
                 _ if is_job && self.results.get(position).is_some() => Outcome::Taken(None),
-                Some(End::DoneAndExpired | End::DoneAndPurged) if is_job => Outcome::Taken(None),
-                Some(End::Expired | End::DoneAndExpired) => Outcome::Expired,
-                Some(End::Purged | End::DoneAndPurged) => Outcome::Purged,
+                Some(End::Known(_)) if is_job && self.is_undecided(position) => Outcome::Waiting,
+                Some(end) => end.outcome(is_job),
                 None if is_known => Outcome::Taken(None),
-                Some(End::Lost) | None => Outcome::Unknown,
+                None => Outcome::Unknown,
             };
         }
         let consumers = self.consumers.iter();
@@ -608,6 +692,8 @@ impl Role {
             oldest_ms: self.age_ms(consumer.pending.first_from(0), now_ms),
             settings: consumer.settings.clone(),
             jobs: JobCounts::default(),
+            discarded: consumer.discarded,
+            tuning: consumer.tuning,
         };
         let consumers = self.consumers.iter();
         consumers.map(|(name, own)| status(name, own)).collect()
@@ -616,33 +702,16 @@ impl Role {
     /// About how much of a checkpoint it takes, rather more than less.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let slots = self.messages.count() + self.results.count();
-        let entries = slots + (self.ends.ranges.len() + self.tags.len()) as u64;
+        let entries = slots
+            + (self.ends.ranges.len()
+                + self.tags.len()
+                + 2 * self.jobs.entries.len()
+                + self.begun.ranges().len()) as u64;
         let consumers: u64 = self
             .consumers
             .values()
             .map(|consumer| consumer.checkpoint_bytes())
             .sum();
         256 + 20 * entries + self.keys.checkpoint_bytes() + consumers
-    }
-}
-
-impl Ends {
-    fn add(&mut self, positions: Range<u64>, end: End) {
-        match self.ranges.range_mut(..positions.start).next_back() {
-            Some((_, before)) if *before == (positions.start, end) => before.0 = positions.end,
-            _ => drop(self.ranges.insert(positions.start, (positions.end, end))),
-        }
-        if self.ranges.len() > ENDS_MAX
-            && let Some((_, (forgotten, _))) = self.ranges.pop_first()
-        {
-            self.known_from = self.known_from.max(forgotten);
-        }
-    }
-
-    fn of(&self, position: u64) -> Option<End> {
-        match self.ranges.range(..=position).next_back() {
-            Some((_, &(until, end))) if position < until => Some(end),
-            _ => (position < self.known_from).then_some(End::Lost),
-        }
     }
 }

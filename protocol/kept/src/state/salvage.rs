@@ -61,11 +61,38 @@ impl State {
     /// Applies an entry whose place in the log is passed, or before which entries are lost.
     pub(crate) fn apply_after_loss(&mut self, entry: &[u8], address: u64) {
         match command::decode(entry) {
-            Some((_, Command::Begin(id, _) | Command::Settle(id, _), _)) => {
+            Some((
+                _,
+                Command::Begin(id, _) | Command::Settle(id, _) | Command::Open(id, ..),
+                _,
+            )) => {
                 // The entry that created it may be lost.
                 self.change(&id.role, |role| {
                     role.consumer_or_new(&id.name, 0).is_ok().into()
                 });
+            }
+            Some((stamp, Command::Close(id, all), body)) => {
+                self.advance_time(stamp);
+                // So may those that opened its attempts, whose outcomes count nevertheless.
+                self.change(&id.role, |role| {
+                    role.consumer_or_new(&id.name, 0).is_ok().into()
+                });
+                let address = address + (entry.len() - body.len()) as u64;
+                let now_ms = self.head.stamp.now_ms;
+                self.settle(
+                    &id,
+                    all,
+                    body.len(),
+                    address,
+                    |role, attempt, next, result| {
+                        let known = role.consumers.get(&id.name).map(|own| &own.attempts);
+                        if known.is_some_and(|own| {
+                            own.get(attempt).is_none() && own.is_after_last_rewind(attempt)
+                        }) {
+                            role.settle(&id.name, attempt.position, next, result, now_ms);
+                        }
+                    },
+                );
             }
             Some((_, command, _)) => {
                 if let Some((sender, number, _)) = self.batch_of(command)
@@ -98,7 +125,7 @@ impl State {
     fn forget_id_of(&mut self, item: &Item<'_>) {
         if self.position_of(item).is_some() {
             let hash = Repeats::hash(&item.role, item.properties.id);
-            self.repeats.forget_id(Repeats::owner_of(&item.role), &hash);
+            self.forget_id(&item.role, &hash);
         }
     }
 }

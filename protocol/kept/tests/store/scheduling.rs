@@ -203,7 +203,7 @@ pub(crate) fn adoption(seed: u64) {
     );
     cluster.report(&running[0], AttemptEvent::Ended(Outcome::Done("".into())));
     assert_eq!(positions(&cluster.delivered_within(1_000)), [3]);
-    let again = cluster.delivered_within(grace_ms);
+    let again = cluster.delivered_within(rolecast_kept::DEFAULT_LEASE.as_millis() as u64);
     assert_eq!((positions(&again), again[0].attempt.number), (vec![2], 2));
     cluster.report(
         &running[1],

@@ -56,7 +56,7 @@ enum Timer {
     Operator,
     Machines,
     Send { sender: usize, round: u64 },
-    Work(workers::Attempt),
+    Work(Box<workers::Attempt>),
 }
 
 impl World {
@@ -203,7 +203,7 @@ impl World {
                 Timer::Operator => self.operate(),
                 Timer::Machines => self.change_machines(),
                 Timer::Send { sender, round } => self.send(sender, round),
-                Timer::Work(attempt) => self.end_attempt(attempt),
+                Timer::Work(attempt) => self.end_attempt(*attempt),
             }
         }
         while let Some(event) = self.cluster.events.pop_front() {

@@ -214,6 +214,42 @@ async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>, sending: Sending, scal
 }
 
 #[test]
+fn a_client_that_has_missed_the_end_gets_an_error_also_after_the_dispatchers_crash() {
+    rolecast_sim::Check::new()
+        .seeds(0..2)
+        .within(secs(900))
+        .run(|sim| async move {
+            let nodes = sim.start(3).await;
+            sim.meet(&nodes).await;
+            let mut jobs = nodes[0].worker("merge").await.unwrap();
+            let [reached, missed] = [1, 2].map(|place| {
+                let job = nodes[place].queue("merge").job("day").parts(2);
+                tokio::spawn(async move { job.submit_all(|| ["part"]).await })
+            });
+            let read_all = async |job: &rolecast::Job| {
+                let mut parts = job.parts();
+                while let Some(part) = parts.next().await {
+                    part.into_bytes().await.unwrap();
+                }
+            };
+            let job = jobs.next().await.unwrap();
+            read_all(&job).await;
+            sim.isolate(2);
+            job.done("merged").await.unwrap();
+            reached.await.unwrap().unwrap();
+            sim.crash(0);
+            sim.heal();
+            let mut jobs = nodes[1].worker("merge").await.unwrap();
+            let again = jobs.next().await.unwrap();
+            tokio::time::timeout(secs(310), read_all(&again))
+                .await
+                .unwrap();
+            let error = missed.await.unwrap().unwrap_err();
+            assert!(error.to_string().contains("ended before"), "{error}");
+        });
+}
+
+#[test]
 fn a_key_names_the_next_job_once_one_has_ended() {
     check(|sim| async move {
         let nodes = sim.start(4).await;

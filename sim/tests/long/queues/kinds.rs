@@ -82,7 +82,8 @@ const SITUATIONS: [Situation; 8] = [
         attempts: &[1, 1],
         phase: JobPhase::Done,
         // Its clients cannot tell that from a program that has lost all parts after it had them.
-        differences: &[(Kind::Keyed, &[1, 2])],
+        // A kept job never comes twice with one number.
+        differences: &[(Kind::Keyed, &[1, 2]), (Kind::Kept, &[1, 2])],
     },
     Situation {
         name: "cancelled",

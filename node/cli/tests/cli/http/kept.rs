@@ -284,6 +284,65 @@ fn an_open_take_recreates_its_consumer_after_a_recovery() {
 }
 
 #[test]
+fn ending_a_job_at_another_node_needs_the_right_to_work_its_queue() {
+    let place = Place::new();
+    let keeper = start(&place, &KEEPER);
+    let tokens = "[shop]\ntoken = '0000000000000000'\nsend = ['a']\n[mill]\ntoken = '1111111111111111'\nhold = ['a']";
+    place.write("tokens", tokens);
+    let other = Served::start(
+        &place,
+        &["--seed", &keeper.addr(), "--http-tokens", "tokens"],
+    );
+    send_from(&keeper, "eu");
+    let done = format!("v1/jobs/{}/done", take(&keeper, "a", "as=c")["job"]);
+    for (digit, status) in [("0", 403), ("1", 204)] {
+        let bearer = format!("Authorization: Bearer {}", digit.repeat(16));
+        let answer = eventually_some("it reaches the keeper", || {
+            Some(other.get(&done, &["-X", "POST", "-H", &bearer]).status).filter(|own| *own != 503)
+        });
+        assert_eq!(answer, status);
+    }
+}
+
+#[test]
+fn the_command_manages_a_consumer_that_has_no_worker() {
+    let place = Place::new();
+    let keeper = start(&place, &KEEPER);
+    let kept = |line: &str| {
+        let args = Vec::from_iter(["kept"].into_iter().chain(line.split(' ')));
+        place.visit(&keeper.addr(), &args).code
+    };
+    assert_eq!(kept("pause a c"), Some(1));
+    assert_eq!(
+        kept("consumer a c --where region=eu --back-off 1h..1h --lease 1m"),
+        Some(0)
+    );
+    assert_eq!(kept("pause a c"), Some(0));
+    send_from(&keeper, "us");
+    send_from(&keeper, "eu");
+    let consumer = &parsed(&keeper.get("v1/kept/a", &[]).body)["consumers"][0];
+    assert_eq!(
+        json!([
+            consumer["paused"],
+            consumer["discarded"],
+            consumer["lease_ms"]
+        ]),
+        json!([true, 1, 60_000])
+    );
+    assert_eq!(kept("resume a c"), Some(0));
+    end(&keeper, &take(&keeper, "a", "as=c"), "failed", "");
+    eventually("it pauses", || {
+        keeper
+            .get("v1/queues/rolecast:kept:c:a", &[])
+            .body
+            .contains("\"all_retrying\":1")
+    });
+    assert_eq!(kept("purge a --finished"), Some(0));
+    assert_eq!(kept("retry a c"), Some(0));
+    assert_eq!(take(&keeper, "a", "as=c")["attempt"], 2);
+}
+
+#[test]
 fn a_worker_in_a_long_job_recreates_its_consumer_in_another_store() {
     let place = Place::new();
     let mut keeper = start(&place, &KEEPER);

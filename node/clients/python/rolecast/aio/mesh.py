@@ -62,7 +62,7 @@ class Ticket(BaseTicket):
         return await self._caller.run(self._status())
 
     async def cancel(self) -> bool:
-        """Cancel the job and forget the ticket; say whether the node still knew it."""
+        """Cancel the job and forget the ticket; say whether that came before the job was done."""
         return await self._caller.run(self._cancel())
 
 

@@ -2,6 +2,8 @@
 //!
 //! A `take` must be admitted before it polls that queue: it waits while a live worker has another filter.
 //! The leading keeper knows the workers on other nodes. It does not tell those of one node apart by their filters, so this file does.
+//!
+//! Only a worker's first take applies its settings; with `era`, a take says that it is not the first. Takes without a `worker` id are one worker for as long as they follow each other with equal settings.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,8 +23,9 @@ use crate::api::submitting::set;
 use crate::http::headers;
 use crate::http::problem::Problem;
 use crate::http::query::{Query, WHERE};
+use crate::jobs::WorkerKey;
 
-/// How long a `take` relies on an earlier one to have created its consumer. Another node may forget the consumer meanwhile.
+/// How long a `take` relies on an earlier one to have checked in.
 const SUBSCRIBED_FOR: Duration = Duration::from_secs(2);
 /// How often an open `take` or a running job checks in with the leader, which may have been restored from a backup.
 const CHECK_IN_EVERY: Duration = Duration::from_secs(3);
@@ -30,8 +33,20 @@ const CHECK_IN_EVERY: Duration = Duration::from_secs(3);
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// How long a client counts as a live worker after its last `take` or job. It exceeds [`SUBSCRIBED_FOR`], so a subscription that is reused is still protected from other filters.
 const LIVE_FOR: Duration = Duration::from_secs(3);
-const SETTINGS: [&str; 7] = [
-    WHERE, "attempts", "back_off", "in_order", "from", "since", "new",
+/// How long a worker with an id is remembered after its last `take` or job, and how many idle ones a consumer has at most.
+const REMEMBERED_FOR: Duration = Duration::from_secs(3_600);
+const IDLE_MAX: usize = 1_024;
+const SETTINGS: [&str; 10] = [
+    WHERE,
+    "era",
+    "lease",
+    "keep_results",
+    "attempts",
+    "back_off",
+    "in_order",
+    "from",
+    "since",
+    "new",
 ];
 
 const OTHER_FILTER: &str = "a live worker of this consumer has another filter, so this take gets no messages until that worker is gone; to run both, give each its own name with as=NAME";
@@ -45,32 +60,37 @@ pub(super) struct Consumers(Mutex<BTreeMap<(RoleName, String), Arc<Consumer>>>);
 struct Consumer {
     /// Requests take turns, so that two takes with different filters are not both admitted.
     turn: tokio::sync::Mutex<()>,
-    /// The last admitted subscription, so that not every `take` costs a write to the keepers' disks.
-    latest: Mutex<Option<(Instant, Arc<Subscription>)>>,
-    workers: Mutex<Vec<Workers>>,
+    /// By their ids.
+    workers: Mutex<BTreeMap<Option<String>, Vec<Arc<Subscription>>>>,
 }
 
-/// The admitted clients that have asked for one filter.
-struct Workers {
-    filter: Option<Filter>,
-    /// Their open takes and unfinished jobs.
-    active: usize,
-    last_active: Instant,
-}
-
-/// What takes with equal settings share.
+/// One worker, with the settings with which it has started.
 struct Subscription {
     settings: Settings,
     queue: RoleName,
     is_start_ignored: bool,
     admission: tokio::sync::Mutex<Admission>,
-    /// When the leader was last asked; `None` if it has not admitted the subscription.
-    admitted_at: Mutex<Option<Instant>>,
+    standing: Mutex<Standing>,
+}
+
+#[derive(Default)]
+struct Standing {
+    /// When the leader was last asked; `None` if it has not admitted the worker.
+    admitted_at: Option<Instant>,
+    notice: Option<HeaderValue>,
+    era: Option<u64>,
+    /// Its admitted takes and unfinished jobs, and when the last one ended.
+    active: usize,
+    active_at: Option<Instant>,
+    /// When a take has last ended, admitted or not.
+    seen_at: Option<Instant>,
 }
 
 /// What is `None` stays as it was.
 #[derive(PartialEq)]
-struct Settings {
+pub(super) struct Settings {
+    lease: Option<Duration>,
+    keep_results: Option<Duration>,
     filter: Option<Filter>,
     attempts: Option<u32>,
     back_off: Option<Range<Duration>>,
@@ -88,16 +108,13 @@ pub(crate) struct ConsumerTake {
 }
 
 /// Counts a client as a live worker until this is dropped, and for [`LIVE_FOR`] afterwards.
-struct Presence {
-    consumer: Arc<Consumer>,
-    filter: Option<Filter>,
-}
+struct Presence(Arc<Subscription>);
 
 impl Api {
     /// With `as`, creates or changes the consumer, unless a live worker has another filter.
     pub(crate) async fn consumer_take(
         &self,
-        role: &RoleName,
+        worker: &WorkerKey,
         query: &Query,
     ) -> Result<Option<ConsumerTake>, Problem> {
         let Some(name) = query.text("as") else {
@@ -109,31 +126,50 @@ impl Api {
             };
         };
         let settings = Settings::parse(query)?;
-        let start = settings.start;
-        let consumer = self.kept.consumers.entry(role, name);
-        if let Some(take) = consumer.reuse(&settings) {
-            return Ok(Some(take));
-        }
-        let _caller = self.admit_caller()?;
-        let kept = self.node.kept(role.as_str());
-        self.reach_keepers(&kept, PATIENCE).await?;
-        let is_start_ignored = start.is_some() && self.has_consumer(&kept, name).await?;
-        let subscribe = settings.apply(kept.consumer(name).timeout(PATIENCE));
-        let admission = set(subscribe, start, Subscribe::start_at).into_admission()?;
-        let subscription = Arc::new(Subscription {
-            settings,
-            queue: admission.queue().clone(),
-            is_start_ignored,
-            admission: admission.into(),
-            admitted_at: Mutex::default(),
-        });
+        let era = query.number("era")?;
+        let consumer = self.kept.consumers.entry(&worker.name, name);
+        let subscription = match consumer.find(worker, &settings) {
+            Some(known) => known,
+            None => consumer.add(
+                worker,
+                self.new_subscription(&worker.name, name, settings, era)
+                    .await?,
+            ),
+        };
         let mut take = ConsumerTake {
             consumer,
             subscription,
             presence: None,
         };
-        take.request().await?;
+        if !take.enter_if_fresh() {
+            let _caller = self.admit_caller()?;
+            self.reach_keepers(&self.node.kept(worker.name.as_str()), PATIENCE)
+                .await?;
+            take.request().await?;
+        }
         Ok(Some(take))
+    }
+
+    async fn new_subscription(
+        &self,
+        role: &RoleName,
+        name: &str,
+        settings: Settings,
+        era: Option<u64>,
+    ) -> Result<Subscription, Problem> {
+        let _caller = self.admit_caller()?;
+        let kept = self.node.kept(role.as_str());
+        let admission = settings
+            .apply(kept.consumer(name))
+            .into_admission()?
+            .started_in(era);
+        Ok(Subscription {
+            is_start_ignored: settings.start.is_some() && self.has_consumer(&kept, name).await?,
+            settings,
+            queue: admission.queue().clone(),
+            admission: admission.into(),
+            standing: Mutex::default(),
+        })
     }
 
     async fn has_consumer(&self, kept: &Kept, name: &str) -> Result<bool, KeptError> {
@@ -182,6 +218,13 @@ impl ConsumerTake {
         if self.presence.is_none() {
             fields.insert("rolecast-warning", HeaderValue::from_static(OTHER_FILTER));
         }
+        let standing = lock(&self.subscription.standing);
+        if let Some(era) = standing.era {
+            fields.insert("rolecast-era", era.into());
+        }
+        if let Some(notice) = &standing.notice {
+            fields.insert("rolecast-notice", notice.clone());
+        }
         if self.subscription.is_start_ignored {
             fields.insert(
                 "rolecast-start-ignored",
@@ -197,36 +240,55 @@ impl ConsumerTake {
             let reason = "no leader has answered in time".to_owned();
             return Err(KeptError::Unavailable { reason });
         };
+        if self.enter_if_fresh() {
+            return Ok(());
+        }
         let subscription = Arc::clone(&self.subscription);
-        if self.presence.is_none()
-            && let Some(take) = consumer.reuse(&subscription.settings)
-        {
-            *self = take;
-            return Ok(());
-        }
-        let admitted_at = *lock(&subscription.admitted_at);
-        if self.presence.is_some() && admitted_at.is_some_and(|at| at.elapsed() < SUBSCRIBED_FOR) {
-            return Ok(());
-        }
-        let filter = subscription.settings.filter.as_ref();
         let mut admission = subscription.admission.lock().await;
-        let is_admitted = admission.request(consumer.has_rival(filter)).await?;
-        *lock(&subscription.admitted_at) = is_admitted.then(Instant::now);
-        if !is_admitted {
+        let is_admitted = admission
+            .request(consumer.has_rival(subscription.settings.filter.as_ref()))
+            .await?;
+        let notice = admission.notice().and_then(|text| {
+            text.replace(|char: char| !char.is_ascii(), "?")
+                .try_into()
+                .ok()
+        });
+        let mut standing = lock(&subscription.standing);
+        standing.admitted_at = is_admitted.then(Instant::now);
+        standing.notice = notice;
+        standing.era = admission.era();
+        drop(standing);
+        if !self.enter_if_fresh() {
             self.presence = None;
-        } else if self.presence.is_none() {
-            self.presence = Some(Presence::new(&consumer, filter));
-            *lock(&consumer.latest) = Some((Instant::now(), Arc::clone(&subscription)));
         }
         Ok(())
+    }
+
+    /// Counts as admitted if the leader has admitted its worker a moment ago.
+    fn enter_if_fresh(&mut self) -> bool {
+        let mut standing = lock(&self.subscription.standing);
+        let is_fresh = is_within(standing.admitted_at, SUBSCRIBED_FOR);
+        if is_fresh && self.presence.is_none() {
+            standing.active += 1;
+            self.presence = Some(Arc::new(Presence(Arc::clone(&self.subscription))));
+        }
+        is_fresh
+    }
+}
+
+impl Drop for ConsumerTake {
+    fn drop(&mut self) {
+        lock(&self.subscription.standing).seen_at = Some(Instant::now());
     }
 }
 
 impl Consumers {
-    /// Makes the next `take` create the consumer again.
+    /// Lets a `take` without an id create the consumer again, unless its worker is at work.
     pub(super) fn forget(&self, role: RoleName, name: &str) {
-        if let Some(consumer) = lock(&self.0).get(&(role, name.to_owned())) {
-            *lock(&consumer.latest) = None;
+        if let Some(consumer) = lock(&self.0).get(&(role, name.to_owned()))
+            && let Some(unnamed) = lock(&consumer.workers).get_mut(&None)
+        {
+            unnamed.retain(|own| Arc::strong_count(own) > 1);
         }
     }
 
@@ -234,9 +296,9 @@ impl Consumers {
         let key = (role.clone(), name.to_owned());
         let mut all = lock(&self.0);
         if !all.contains_key(&key) {
+            let is_crowded = all.len() > IDLE_MAX;
             all.retain(|_, consumer| {
-                Arc::strong_count(consumer) > 1
-                    || lock(&consumer.workers).iter().any(Workers::is_live)
+                Arc::strong_count(consumer) > 1 || consumer.forget_idle(is_crowded) > 0
             });
         }
         Arc::clone(all.entry(key).or_default())
@@ -244,67 +306,72 @@ impl Consumers {
 }
 
 impl Consumer {
-    /// An admitted take, if one with these settings has subscribed a moment ago.
-    fn reuse(self: &Arc<Self>, settings: &Settings) -> Option<ConsumerTake> {
-        let (subscribed_at, subscription) = lock(&self.latest).clone()?;
-        let is_usable = subscription.settings == *settings
-            && subscribed_at.elapsed() < SUBSCRIBED_FOR
-            && lock(&subscription.admitted_at).is_some();
-        is_usable.then(|| ConsumerTake {
-            consumer: Arc::clone(self),
-            subscription,
-            presence: Some(Presence::new(self, settings.filter.as_ref())),
-        })
+    fn find(&self, worker: &WorkerKey, settings: &Settings) -> Option<Arc<Subscription>> {
+        let workers = lock(&self.workers);
+        let mut known = workers.get(&worker.id)?.iter();
+        known
+            .find(|own| own.settings == *settings && own.is_remembered(worker.id.is_some()))
+            .cloned()
+    }
+
+    fn add(&self, worker: &WorkerKey, subscription: Subscription) -> Arc<Subscription> {
+        if self.forget_idle(false) > IDLE_MAX {
+            self.forget_idle(true);
+        }
+        // Another take of the same worker may have come first.
+        self.find(worker, &subscription.settings)
+            .unwrap_or_else(|| {
+                let subscription = Arc::new(subscription);
+                lock(&self.workers)
+                    .entry(worker.id.clone())
+                    .or_default()
+                    .push(Arc::clone(&subscription));
+                subscription
+            })
+    }
+
+    /// Forgets the workers that have ended; returns how many are left.
+    fn forget_idle(&self, is_crowded: bool) -> usize {
+        let mut workers = lock(&self.workers);
+        workers.retain(|id, all| {
+            all.retain(|own| own.is_remembered(id.is_some() && !is_crowded));
+            !all.is_empty()
+        });
+        workers.values().map(Vec::len).sum()
     }
 
     /// A client that names no filter is a rival too, because it relies on the filter that the consumer has.
     fn has_rival(&self, filter: Option<&Filter>) -> bool {
-        let all = lock(&self.workers);
-        all.iter()
-            .any(|workers| workers.is_live() && workers.filter.as_ref() != filter)
+        let workers = lock(&self.workers);
+        workers
+            .values()
+            .flatten()
+            .any(|own| own.settings.filter.as_ref() != filter && own.is_live())
     }
 }
 
-impl Workers {
+impl Subscription {
     fn is_live(&self) -> bool {
-        self.active > 0 || self.last_active.elapsed() < LIVE_FOR
+        let standing = lock(&self.standing);
+        standing.active > 0 || is_within(standing.active_at, LIVE_FOR)
     }
-}
 
-impl Presence {
-    fn new(consumer: &Arc<Consumer>, filter: Option<&Filter>) -> Arc<Self> {
-        let mut all = lock(&consumer.workers);
-        all.retain(Workers::is_live);
-        match all
-            .iter_mut()
-            .find(|workers| workers.filter.as_ref() == filter)
-        {
-            Some(workers) => workers.active += 1,
-            None => all.push(Workers {
-                filter: filter.cloned(),
-                active: 1,
-                last_active: Instant::now(),
-            }),
-        }
-        Arc::new(Presence {
-            consumer: Arc::clone(consumer),
-            filter: filter.cloned(),
-        })
+    fn is_remembered(self: &Arc<Self>, has_id: bool) -> bool {
+        let time = if has_id { REMEMBERED_FOR } else { LIVE_FOR };
+        Arc::strong_count(self) > 1 || is_within(lock(&self.standing).seen_at, time)
     }
 }
 
 impl Drop for Presence {
     fn drop(&mut self) {
-        let mut all = lock(&self.consumer.workers);
-        if let Some(workers) = all.iter_mut().find(|workers| workers.filter == self.filter) {
-            workers.active -= 1;
-            workers.last_active = Instant::now();
-        }
+        let mut standing = lock(&self.0.standing);
+        standing.active -= 1;
+        standing.active_at = Some(Instant::now());
     }
 }
 
 impl Settings {
-    fn parse(query: &Query) -> Result<Self, Problem> {
+    pub(super) fn parse(query: &Query) -> Result<Self, Problem> {
         let filter = match query.all(WHERE).collect::<Vec<_>>()[..] {
             [] => None,
             [""] => Some(Filter::new()),
@@ -318,6 +385,8 @@ impl Settings {
             ));
         }
         Ok(Settings {
+            lease: query.duration("lease")?,
+            keep_results: query.duration("keep_results")?,
             filter,
             attempts,
             back_off: query.parsed("back_off", parse_back_off)?,
@@ -326,7 +395,10 @@ impl Settings {
         })
     }
 
-    fn apply(&self, subscribe: Subscribe) -> Subscribe {
+    pub(super) fn apply(&self, subscribe: Subscribe) -> Subscribe {
+        let subscribe = set(subscribe.timeout(PATIENCE), self.start, Subscribe::start_at);
+        let subscribe = set(subscribe, self.lease, Subscribe::lease);
+        let subscribe = set(subscribe, self.keep_results, Subscribe::keep_results);
         let subscribe = set(subscribe, self.filter.as_ref(), Subscribe::filter);
         let subscribe = set(subscribe, self.attempts, Subscribe::attempts);
         let subscribe = set(subscribe, self.back_off.clone(), Subscribe::back_off);
@@ -352,6 +424,10 @@ pub(super) fn parse_start(query: &Query) -> Result<Option<KeptStart>, Problem> {
             "from, since and new each name a start: give one",
         )),
     }
+}
+
+fn is_within(at: Option<Instant>, time: Duration) -> bool {
+    at.is_some_and(|at| at.elapsed() < time)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -6,13 +6,13 @@ use rolecast::{Kept, Purge, SendAgain};
 use rolecast_usage::units::parse_bytes;
 use tokio::sync::SemaphorePermit;
 
-use super::consumers::parse_start;
+use super::consumers::{Settings, parse_start};
 use super::{PATIENCE, add_fields};
 use crate::api::submitting::set;
 use crate::api::{Answer, Api, Call, accepts, no_content, object, raw};
 use crate::describe::kept::{
-    DeadLetter, DeadLetters, Keeper, Keepers, KeptMessage, KeptMessages, KeptRole, KeptRoles,
-    Purged, Readmitted, Rewound, SentAgain, StoreRecovery,
+    Consumer, DeadLetter, DeadLetters, Keeper, Keepers, KeptMessage, KeptMessages, KeptRole,
+    KeptRoles, Purged, Readmitted, Retried, Rewound, SentAgain, StoreRecovery,
 };
 use crate::http::headers;
 use crate::http::problem::Problem;
@@ -152,6 +152,11 @@ impl Api {
     pub(crate) async fn purge(&self, call: Call<'_>) -> Answer {
         let (kept, _caller) = self.kept_of(&call)?;
         let purge = kept.purge().filter(&headers::filter(&call.query)?);
+        let purge = if call.query.flag("finished")? {
+            purge.finished()
+        } else {
+            purge
+        };
         let purge = set(purge, call.query.duration("older")?, Purge::older);
         let purge = set(purge, call.query.number("position")?, Purge::position);
         self.reach_keepers(&kept, PATIENCE).await?;
@@ -189,6 +194,43 @@ impl Api {
         self.reach_keepers(&kept, PATIENCE).await?;
         kept.limit(bytes_max).await?;
         Ok(no_content())
+    }
+
+    pub(crate) async fn set_consumer(&self, call: Call<'_>) -> Answer {
+        let (kept, _caller) = self.kept_of(&call)?;
+        let name = &*call.names[1];
+        let subscribe = Settings::parse(&call.query)?.apply(kept.consumer(name));
+        self.reach_keepers(&kept, PATIENCE).await?;
+        subscribe.await?;
+        let mut consumers = kept
+            .info()
+            .await?
+            .into_iter()
+            .flat_map(|info| info.consumers);
+        let own = consumers
+            .find(|own| own.name == name)
+            .ok_or_else(|| no_consumer(&call))?;
+        Ok(object(&Consumer::from(&own)))
+    }
+
+    pub(crate) async fn set_paused(&self, call: Call<'_>, is_paused: bool) -> Answer {
+        let (kept, _caller) = self.kept_of(&call)?;
+        let name = &*call.names[1];
+        self.reach_keepers(&kept, PATIENCE).await?;
+        let exists = if is_paused {
+            kept.pause(name).await?
+        } else {
+            kept.resume(name).await?
+        };
+        exists.then(no_content).ok_or_else(|| no_consumer(&call))
+    }
+
+    pub(crate) async fn retry_now(&self, call: Call<'_>) -> Answer {
+        let (kept, _caller) = self.kept_of(&call)?;
+        self.reach_keepers(&kept, PATIENCE).await?;
+        let retried = kept.retry_now(&*call.names[1]).await?;
+        let retried = retried.ok_or_else(|| no_consumer(&call))?;
+        Ok(object(&Retried { retried }))
     }
 
     pub(crate) async fn rewind(&self, call: Call<'_>) -> Answer {

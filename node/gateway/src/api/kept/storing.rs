@@ -9,14 +9,14 @@ use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rolecast::{
     DEFAULT_TIMEOUT, Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeepOptions, KeptChannel,
-    KeptError, KeptTicket, RoleName, Spelling,
+    KeptError, KeptMulticast, KeptTicket, RoleName, Spelling,
 };
 use tokio::time::{Instant, timeout};
 
 use super::PATIENCE;
 use crate::api::sending::{CHOICE, PLACE};
-use crate::api::submitting::{Submission, result};
-use crate::api::{Api, accepted, no_content, object};
+use crate::api::submitting::{Submission, cancelled, result, set};
+use crate::api::{Api, accepted, object};
 use crate::describe::jobs::{Ticket, TicketId};
 use crate::describe::sending::SentToKeepers;
 use crate::http::body::{self, Body};
@@ -132,6 +132,17 @@ impl Storing {
         Ok(storing)
     }
 
+    /// Fails if this node would refuse a message without asking the keepers.
+    pub(crate) fn check(
+        &self,
+        payload: &Bytes,
+        headers: &Headers,
+        options: &KeepOptions,
+    ) -> Result<(), Problem> {
+        let message = self.channel.multicast(payload.clone()).headers(headers);
+        Ok(set(message, options.group.as_deref(), KeptMulticast::group).check()?)
+    }
+
     /// Stores a message, and then drops `permit`. With `ack`, it also waits until the message is taken.
     pub(crate) async fn store(
         &self,
@@ -214,6 +225,7 @@ impl Api {
         let job = submission.job(&self.node.queue(queue.as_str()), payload);
         let job = job.keep(time_to_live).options(options.keep.clone());
         let ticket = job
+            .done_within(options.timeout.filter(|_| submission.wait.is_some()))
             .timeout(limit.saturating_sub(began.elapsed()))
             .later()
             .await?;
@@ -267,8 +279,15 @@ impl Api {
     ) -> Result<Response<Body>, Problem> {
         let _caller = self.admit_caller()?;
         let ticket = self.node.ticket(id);
-        if let Some(done) = self.ask_keepers(PATIENCE, ticket.try_result()).await? {
-            return result(fields, Ok(done));
+        match self.ask_keepers(PATIENCE, ticket.try_result()).await {
+            Ok(Some(done)) => return result(fields, Ok(done)),
+            Ok(None) => {}
+            // It may be done, and have outlived its result.
+            Err(error @ KeptError::Forgotten) => {
+                let status = self.ask_keepers(PATIENCE, ticket.job_status()).await?;
+                return Err(Problem::from(error).in_phase(status.phase));
+            }
+            Err(error) => return Err(error.into()),
         }
         if let Some(ended) = result_within(fields, &ticket, wait).await {
             return ended;
@@ -285,16 +304,24 @@ impl Api {
         )))
     }
 
+    pub(crate) async fn kept_ticket_status(&self, id: &str) -> Result<JobStatus, Problem> {
+        let _caller = self.admit_caller()?;
+        Ok(self
+            .ask_keepers(PATIENCE, self.node.ticket(id).job_status())
+            .await?)
+    }
+
     /// Removes a kept job, or its result.
     pub(crate) async fn cancel_kept_ticket(&self, id: &str) -> Result<Response<Body>, Problem> {
         use KeptError::{Dead, Expired, ResultDropped};
         let _caller = self.admit_caller()?;
         let ticket = self.node.ticket(id);
         match self.ask_keepers(PATIENCE, ticket.try_result()).await {
-            Ok(_) | Err(Dead { .. } | Expired | ResultDropped) => ticket.cancel().await?,
-            Err(error) => return Err(error.into()),
-        };
-        Ok(no_content())
+            Ok(_) | Err(Dead { .. } | Expired | ResultDropped) => {
+                Ok(cancelled(ticket.cancel().await?))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

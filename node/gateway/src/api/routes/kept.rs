@@ -5,8 +5,8 @@ use rolecast::Right;
 use super::parameters::KEPT_ROLE;
 use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, path, query};
 use crate::describe::kept::{
-    DeadLetters, Keepers, KeptMessage, KeptMessages, KeptRole, KeptRoles, Purged, Readmitted,
-    Rewound, SentAgain, StoreRecovery,
+    Consumer, DeadLetters, Keepers, KeptMessage, KeptMessages, KeptRole, KeptRoles, Purged,
+    Readmitted, Retried, Rewound, SentAgain, StoreRecovery,
 };
 
 pub(super) fn routes() -> Vec<Route> {
@@ -23,6 +23,10 @@ pub(super) fn routes() -> Vec<Route> {
         purge(),
         set_limit(),
         lift_limit(),
+        set_consumer(),
+        pause_consumer(),
+        resume_consumer(),
+        retry_consumer(),
         rewind_consumer(),
         forget_consumer(),
     ]
@@ -157,6 +161,11 @@ fn purge() -> Route {
     .takes([
         KEPT_ROLE,
         query(
+            "finished",
+            Kind::Flag,
+            "Only results, and what all consumers have finished. Not with `where`",
+        ),
+        query(
             "older",
             Kind::Duration,
             "Only those that were stored at least this long ago",
@@ -212,6 +221,61 @@ fn lift_limit() -> Route {
     .fails(&[504])
 }
 
+fn set_consumer() -> Route {
+    Route::post("/v1/kept/{role}/consumers/{consumer}", |api, call| {
+        Box::pin(api.set_consumer(call))
+    })
+    .named(
+        "setConsumer",
+        "Create a consumer, or change the settings that are given",
+    )
+    .access(Need::Right(Right::Hold), Scope::Instance)
+    .takes([KEPT_ROLE, CONSUMER])
+    .takes(SETTINGS)
+    .answers(Success::new(200, "The consumer").json::<Consumer>())
+    .fails(&[404, 504, 507])
+}
+
+fn pause_consumer() -> Route {
+    Route::post("/v1/kept/{role}/consumers/{consumer}/pause", |api, call| {
+        Box::pin(api.set_paused(call, true))
+    })
+    .named(
+        "pauseConsumer",
+        "Let no further message of a consumer begin",
+    )
+    .access(Need::Right(Right::Hold), Scope::Instance)
+    .takes([KEPT_ROLE, CONSUMER])
+    .answers(Success::new(204, "It is paused; running jobs go on"))
+    .fails(&[404, 504, 507])
+}
+
+fn resume_consumer() -> Route {
+    Route::post(
+        "/v1/kept/{role}/consumers/{consumer}/resume",
+        |api, call| Box::pin(api.set_paused(call, false)),
+    )
+    .named("resumeConsumer", "Let a paused consumer go on")
+    .access(Need::Right(Right::Hold), Scope::Instance)
+    .takes([KEPT_ROLE, CONSUMER])
+    .answers(Success::new(204, "It is not paused"))
+    .fails(&[404, 504, 507])
+}
+
+fn retry_consumer() -> Route {
+    Route::post("/v1/kept/{role}/consumers/{consumer}/retry", |api, call| {
+        Box::pin(api.retry_now(call))
+    })
+    .named(
+        "retryConsumer",
+        "End the back-off of a consumer's failed messages",
+    )
+    .access(Need::Right(Right::Hold), Scope::Instance)
+    .takes([KEPT_ROLE, CONSUMER])
+    .answers(Success::new(200, "How many").json::<Retried>())
+    .fails(&[404, 504, 507])
+}
+
 fn rewind_consumer() -> Route {
     Route::post(
         "/v1/kept/{role}/consumers/{consumer}/rewind",
@@ -256,5 +320,50 @@ const PAGE: [Parameter; 2] = [
         "limit",
         Kind::Integer(1, u64::MAX),
         "The most items, at most 1,000; a page also ends after 4 MiB; by default 100",
+    ),
+];
+
+const SETTINGS: [Parameter; 9] = [
+    query(
+        "where",
+        Kind::Texts,
+        "Only messages with this header, `NAME=VALUE` or `NAME=PREFIX*`; the others are discarded at once. An empty value removes the filter",
+    ),
+    query(
+        "attempts",
+        Kind::Integer(1, u32::MAX as u64),
+        "After so many failed attempts a message becomes a dead letter",
+    ),
+    query("back_off", Kind::Text, "The pauses after failed attempts").example("1s..10m"),
+    query(
+        "in_order",
+        Kind::Flag,
+        "One message at a time, in the order stored",
+    ),
+    query(
+        "lease",
+        Kind::Duration,
+        "How long the keepers wait for a silent worker's node, from 2 s to a day",
+    )
+    .example("30s"),
+    query(
+        "keep_results",
+        Kind::Duration,
+        "For `default`: how long the result of a job stays",
+    ),
+    query(
+        "from",
+        Kind::Integer(0, u64::MAX),
+        "A new consumer starts at this position",
+    ),
+    query(
+        "since",
+        Kind::Text,
+        "A new consumer starts at this age, or RFC 3339 time",
+    ),
+    query(
+        "new",
+        Kind::Flag,
+        "A new consumer skips the stored messages",
     ),
 ];

@@ -9,7 +9,9 @@ use super::parameters::{
 use crate::api::batches::{EndResults, JobEnds};
 use crate::api::queues::End;
 use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, field, path, query};
-use crate::describe::jobs::{JobResult, ListedJobs, Queue, Queues, TakenJob, TakenJobs, Ticket};
+use crate::describe::jobs::{
+    JobResult, ListedJobs, Progress, Queue, Queues, TakenJob, TakenJobs, Ticket,
+};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -18,6 +20,7 @@ pub(super) fn routes() -> Vec<Route> {
         list_jobs(),
         submit(),
         follow_ticket(),
+        ticket_status(),
         cancel_ticket(),
         take(),
         done(),
@@ -72,7 +75,7 @@ fn submit() -> Route {
             query("attempts", Kind::Integer(0, u32::MAX as u64), "How often it is tried if workers fail or die; with 1 it runs at most once, and 0 counts as 1; by default 3"),
             query("back_off", Kind::Text, "The pauses after failed attempts, which double from the first to the longest, with jitter; by default they grow fourfold from 100 ms to a minute").example("1s..10m"),
             query("deadline", Kind::Duration, "Give up if no worker has begun with it after this long").example("20"),
-            query("timeout", Kind::Duration, "Give up after this long, also while a worker has it").example("2m"),
+            query("timeout", Kind::Duration, "Give up after this long, also while a worker has it. A kept job then becomes a dead letter; without `wait`, it goes on and only the request ends").example("2m"),
             query("wait", Kind::Duration, "Answer with a ticket unless the job ends within this time, at most 60 s; with 0, always. The job then waits at this node and outlives the request").example("0"),
             query("key", Kind::NonEmpty, "The body is one part, of any length, of the job with this key"),
             query("parts", Kind::Integer(1, u32::MAX as u64), "With `key`: how many parts the job has"),
@@ -109,6 +112,21 @@ fn follow_ticket() -> Route {
         .fails_with(409, "The keyed job starts over, and this part was chunked or longer than 1 MiB: post it again")
 }
 
+fn ticket_status() -> Route {
+    Route::get("/v1/tickets/{ticket}/status", |api, call| {
+        Box::pin(api.ticket_status(call))
+    })
+    .named(
+        "ticketStatus",
+        "Where a job is in its life, or how it has ended",
+    )
+    .details("That of a kept job is known until a day after its time to live.")
+    .access(Need::Ticket(Right::Send), Scope::Instance)
+    .takes([TICKET])
+    .answers(Success::new(200, "Its phase").json::<Progress>())
+    .fails(&[404, 504])
+}
+
 fn cancel_ticket() -> Route {
     Route::delete("/v1/tickets/{ticket}", |api, call| {
         Box::pin(api.cancel_ticket(call))
@@ -116,10 +134,14 @@ fn cancel_ticket() -> Route {
     .named("cancelTicket", "Cancel a job, and forget its ticket")
     .access(Need::Ticket(Right::Hold), Scope::Instance)
     .takes([TICKET])
-    .answers(Success::new(
-        204,
-        "The job is cancelled, unless it had ended",
-    ))
+    .answers(
+        Success::new(204, "The job is cancelled, unless it had ended").fields([field(
+            "Rolecast-Cancelled",
+            Kind::Text,
+            "`false` if it came too late",
+        )
+        .required()]),
+    )
     .fails(&[404, 504])
 }
 
@@ -135,12 +157,16 @@ fn take() -> Route {
             field("Rolecast-Group", Kind::Text, "Of a kept message: its group, percent-encoded"),
             field("Rolecast-Job-Key", Kind::Text, "Of a keyed job: its key, percent-encoded"),
             field("Rolecast-Key", Kind::Text, "Of a kept message: its key, percent-encoded"),
+            field("Rolecast-Era", Kind::Text, "With `as`: the value for `era` in this worker's later takes"),
+            field("Rolecast-Notice", Kind::Text, "Present if the consumer was forgotten, or has a filter that the take does not name"),
             field("Rolecast-Start-Ignored", Kind::Text, "Present if `from`, `since` or `new` had no effect, because the consumer exists"),
             field("Rolecast-Job", Kind::NUMBER, "The job's number").required(),
             field("Rolecast-Attempt", Kind::Integer(1, u64::MAX), "Which attempt it is, from 1").required(),
         ]))
         .answers(Success::new(204, "No job came in time").fields([
             field("Rolecast-Warning", Kind::Text, "Present if the take got no message because a live worker of the consumer has another filter. It says what to do"),
+            field("Rolecast-Era", Kind::Text, "With `as`: the value for `era` in this worker's later takes"),
+            field("Rolecast-Notice", Kind::Text, "Present if the consumer was forgotten, or has a filter that the take does not name"),
             field("Rolecast-Start-Ignored", Kind::Text, "Present if `from`, `since` or `new` had no effect, because the consumer exists"),
         ]))
         .fails(&[504, 507])
@@ -194,7 +220,7 @@ fn give_job_back() -> Route {
     })
     .named(
         "giveJobBack",
-        "Give a job back undone, which counts as no attempt",
+        "Give a job back undone, which does not count against its attempts",
     )
     .access(Need::Nothing, Scope::Instance)
     .takes([JOB])
@@ -260,17 +286,20 @@ fn end_many() -> Route {
 }
 
 /// A worker's settings.
-const TAKING: [Parameter; 16] = [
+const TAKING: [Parameter; 19] = [
     query("program", Kind::NAME, "The name of the worker's program. The takes of different programs count as different workers").example("billing"),
     query("worker", Kind::NAME, "An id that the worker has chosen for all its takes, such as a random one for each process. A job that has failed is retried at another worker").example("7f3a"),
     query("take_id", Kind::NAME, "With `worker`: an id that is new for each take, except that one which has failed is repeated with the same id. The jobs in the lost response then cost no attempt").example("17"),
     query("parts", Kind::Flag, "The worker reads the parts of a keyed job from `/v1/jobs/{job}/parts/{part}`. Without this, it fails such a job"),
     query("wait", Kind::Duration, "Wait this long for a job; more than 60 s count as 60 s").example("0"),
-    query("as", Kind::NonEmpty, "Take the kept messages of the role with this name, as this consumer, which is created if need be. Its settings stay as they were unless they are given").example("billing"),
+    query("as", Kind::NonEmpty, "Take the kept messages of the role with this name, as this consumer, which is created if need be. A worker's first take applies the settings that it gives").example("billing"),
     query("where", Kind::Texts, "With `as`: only messages with this header, `NAME=VALUE` or `NAME=PREFIX*`. An empty value removes the filter"),
     query("attempts", Kind::Integer(1, u32::MAX as u64), "With `as`: after so many failed attempts a message becomes a dead letter"),
     query("back_off", Kind::Text, "With `as`: the pauses after failed attempts, such as `1s..10m`"),
     query("in_order", Kind::Flag, "With `as`: one message at a time, in the order stored"),
+    query("era", Kind::Integer(0, u64::MAX), "With `as`: the last `Rolecast-Era` that this worker has got. A node that does not know the worker then leaves the consumer as it is"),
+    query("lease", Kind::Duration, "With `as`: how long the keepers wait for a silent worker's node"),
+    query("keep_results", Kind::Duration, "With `as=default`: how long the result of a job stays"),
     query("from", Kind::Integer(0, u64::MAX), "With `as`: a consumer that does not exist yet starts at this position. Give at most one of `from`, `since` and `new`"),
     query("since", Kind::Text, "With `as`: a consumer that does not exist yet starts at this time, which is an age such as `2h`, or an RFC 3339 time"),
     query("new", Kind::Flag, "With `as`: a consumer that does not exist yet skips the stored messages"),

@@ -60,6 +60,7 @@ pub(super) struct Ledger {
 struct Role {
     /// The serial number at each position that was seen.
     serials: BTreeMap<u64, usize>,
+    /// The last position of each id.
     ids: BTreeMap<String, u64>,
     /// The positions of each purge, and whether it is only for one region.
     purges: Vec<(Range<u64>, bool)>,
@@ -499,8 +500,16 @@ impl Ledger {
         let role = sent.role;
         let id = sent.message.properties().id.to_owned();
         if !id.is_empty() {
-            let before = *self.role_mut(role).ids.entry(id).or_insert(position);
-            assert_eq!(before, position, "an id of {role} has two positions");
+            let own = self.role_mut(role);
+            let last = own.ids.entry(id).or_insert(position);
+            let earlier = position.min(*last);
+            *last = position.max(*last);
+            // A purge frees the id of a message that has not run.
+            let is_purged = own.purges.iter().any(|(all, _)| all.contains(&earlier));
+            assert!(
+                earlier == *last || is_purged,
+                "an id of {role} has two positions"
+            );
         }
     }
 

@@ -63,7 +63,7 @@ impl World {
             Order::Recall(position) => self.on_recall(node, consumer, position),
             Order::Proceed(_) => self.count("recorded attempts"),
             // The worker goes on, as it may.
-            Order::Cancel(..) | Order::Confirm(..) => {}
+            Order::Cancel(..) | Order::Confirm(..) | Order::Detach(_) => {}
             Order::Retire => self.feeds.retire(node, consumer),
         }
     }
@@ -135,7 +135,7 @@ impl World {
             feed: serial,
             delivery,
         };
-        self.after(ms, Timer::Work(attempt));
+        self.after(ms, Timer::Work(Box::new(attempt)));
         serial
     }
 

@@ -1,0 +1,556 @@
+//! The kept attempts that this node's workers hold by a lease, and their outcomes until those are stored.
+//!
+//! An outcome first goes out as the reply to its job, which frees the slot at once. The node then asks whichever keeper leads whether it is stored, and hands it in again if not.
+//! This file decides what is reported and what a verdict means; the layer above talks to the keepers.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_kept::{
+    ConsumerId, DEFAULT_CONSUMER, HELD_BYTES_MAX, LeaseTerms, News, PAYLOAD_BYTES_MAX, Verdict,
+};
+use rolecast_membership::{RoleName, Time};
+use rolecast_queue::{AttemptId, Outcome};
+use tokio::sync::Notify;
+
+use super::packet::reply_of;
+use super::worker::WorkerState;
+use crate::Responder;
+use crate::error::ReplyError;
+use crate::node::layer::ShutdownGuard;
+
+/// How long a worker that drains waits for an outcome to be stored.
+const DRAINS_WITHIN: Duration = Duration::from_secs(10);
+/// An outcome that is not stored after this long takes its slot again.
+const OCCUPIES_AFTER: Duration = Duration::from_secs(1);
+const UNKNOWN: &str = "its worker has lost the lease, so its outcome is unknown";
+
+/// The attempt and its secret, which tells consumers and stores apart.
+type Key = (AttemptId, u64);
+
+#[derive(Default)]
+pub(crate) struct Leases {
+    table: Mutex<Table>,
+    /// Signalled for a claim, and for the first lease of an idle node.
+    pub(crate) claimed: Notify,
+    /// Signalled for the first outcome that waits.
+    pub(crate) ended: Notify,
+    /// Signalled for an outcome that should be reported at once.
+    pub(crate) awaited: Notify,
+}
+
+#[derive(Default)]
+struct Table {
+    running: BTreeMap<Key, Arc<Lease>>,
+    ended: BTreeMap<Key, Arc<Lease>>,
+    /// Set while there is any lease.
+    guard: Option<ShutdownGuard>,
+    is_closed: bool,
+}
+
+pub(crate) struct Lease {
+    pub(crate) consumer: ConsumerId,
+    pub(crate) terms: LeaseTerms,
+    worker: Arc<WorkerState>,
+    /// See [`Worker::set_margin`](super::Worker::set_margin).
+    margin: Option<Duration>,
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+struct State {
+    /// The request that has brought the job, until it is answered.
+    responder: Option<Responder>,
+    is_claiming: bool,
+    /// Whether the keepers or a program may know that this node has it, so that no other worker may get the same attempt.
+    is_known: bool,
+    /// Whether the leader has said that the attempt is not this node's any more.
+    is_disowned: bool,
+    /// When a program in another process has got it, and its time limit.
+    time_limit: Option<(Time, Duration)>,
+    renew_at: Time,
+    valid_until: Time,
+    /// Set once the program has to stop, to when the attempt ends without it.
+    ends_at: Option<Time>,
+    ending: Option<Ending>,
+}
+
+struct Ending {
+    outcome: Outcome,
+    at: Time,
+    /// Whether the leader is likely to have it.
+    is_replied: bool,
+    occupies_slot: bool,
+    answer: Option<Result<(), ReplyError>>,
+}
+
+impl Leases {
+    /// Takes an attempt of so many bytes; returns the responder if it must not begin.
+    pub(super) fn begin(
+        &self,
+        worker: &Arc<WorkerState>,
+        consumer: ConsumerId,
+        terms: LeaseTerms,
+        bytes: usize,
+        responder: Responder,
+    ) -> Result<Arc<Lease>, Responder> {
+        let key = (terms.attempt, terms.secret);
+        let margin = worker.lock().margin;
+        let mut table = self.table();
+        // This node may be about to hand in the result of an earlier attempt.
+        let is_done = terms.attempt.number > 1
+            && at_position(&table.ended, terms.attempt.position)
+                .any(|own| own.consumer == consumer && own.state().has_result());
+        if is_done || table.is_closed || table.running.contains_key(&key) {
+            return Err(responder);
+        }
+        let now = worker.core.clock().now_with_sleep();
+        let state = State {
+            responder: Some(responder),
+            is_claiming: terms.needs_claim(),
+            is_known: false,
+            is_disowned: false,
+            time_limit: None,
+            renew_at: if bytes > HELD_BYTES_MAX {
+                now
+            } else {
+                now + terms.renewed_every()
+            },
+            valid_until: now + terms.valid_for(),
+            ends_at: None,
+            ending: None,
+        };
+        let lease = Arc::new(Lease {
+            consumer,
+            terms,
+            worker: Arc::clone(worker),
+            margin,
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        });
+        table.running.insert(key, Arc::clone(&lease));
+        self.mark_busy(&mut table, worker);
+        if terms.needs_claim() {
+            self.claimed.notify_one();
+        }
+        Ok(lease)
+    }
+
+    /// Tells the program of an attempt to stop. Returns false if no such attempt is running.
+    pub(super) fn cancel(&self, queue: &RoleName, attempt: AttemptId) -> bool {
+        let is_meant =
+            |own: &&Arc<Lease>| own.terms.attempt == attempt && own.worker.queue == *queue;
+        let lease = at_position(&self.table().running, attempt.position)
+            .find(is_meant)
+            .cloned();
+        lease
+            .inspect(|own| own.stop(own.terms.last_lease()))
+            .is_some()
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.table().guard.is_none()
+    }
+
+    /// Does what time alone calls for. It must not wait for the keepers.
+    pub(crate) fn review(&self, now: Time) {
+        let table = self.table();
+        let all = Vec::from_iter(table.running.values().chain(table.ended.values()).cloned());
+        drop(table);
+        all.iter().for_each(|lease| lease.review(now));
+    }
+
+    /// The claims and the renewals that are due.
+    pub(crate) fn renewals(&self, now: Time) -> Vec<(Arc<Lease>, News)> {
+        let table = self.table();
+        let all = table.running.values();
+        all.filter_map(|own| own.renewal(now).map(|news| (Arc::clone(own), news)))
+            .collect()
+    }
+
+    /// The outcomes that are not known to be stored.
+    pub(crate) fn outcomes(&self) -> Vec<Arc<Lease>> {
+        self.table().ended.values().cloned().collect()
+    }
+
+    /// The node has closed.
+    pub(crate) fn close(&self) {
+        let closed = Table {
+            is_closed: true,
+            ..Table::default()
+        };
+        let table = std::mem::replace(&mut *self.table(), closed);
+        table
+            .running
+            .values()
+            .for_each(|lease| lease.stop(Duration::ZERO));
+        table
+            .ended
+            .values()
+            .for_each(|lease| lease.give_up("this node has closed"));
+    }
+
+    fn mark_busy(&self, table: &mut Table, worker: &WorkerState) {
+        if table.guard.is_none() {
+            table.guard = Some(worker.core.delay_shutdown());
+            self.claimed.notify_one();
+        }
+    }
+
+    /// Moves a lease that does not run any more to the outcomes, or forgets it.
+    fn file(&self, lease: &Arc<Lease>) {
+        let key = (lease.terms.attempt, lease.terms.secret);
+        let mut table = self.table();
+        table.running.remove(&key);
+        let is_waiting = lease
+            .state()
+            .ending
+            .as_ref()
+            .is_some_and(|own| own.answer.is_none());
+        if is_waiting && table.is_closed {
+            drop(table);
+            lease.give_up("this node has closed");
+        } else if is_waiting {
+            if table.ended.is_empty() {
+                self.ended.notify_one();
+            }
+            table.ended.insert(key, Arc::clone(lease));
+            self.mark_busy(&mut table, &lease.worker);
+        } else {
+            table.ended.remove(&key);
+            if table.running.is_empty() && table.ended.is_empty() {
+                table.guard = None;
+            }
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        // The maps are well-formed at every point.
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The program's side.
+impl Lease {
+    pub(super) fn may_begin(&self) -> bool {
+        let state = self.state();
+        !state.is_claiming
+            && state.ends_at.is_none()
+            && (!self.terms.needs_claim() || self.now() < state.valid_until)
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.state().ends_at.is_some()
+    }
+
+    pub(super) fn is_disowned(&self) -> bool {
+        self.state().is_disowned
+    }
+
+    /// The secret, for a program in another process. The leader has to learn of that before this node can die.
+    pub(super) fn share(&self, time_limit: Option<Duration>) -> u64 {
+        let now = self.now();
+        let mut state = self.state();
+        state.is_known = true;
+        state.renew_at = now;
+        state.time_limit = time_limit.map(|limit| (now, limit));
+        self.terms.secret
+    }
+
+    /// Resolves when the program has to stop. Cancel safe.
+    pub(super) async fn cancelled(self: &Arc<Self>) {
+        self.wait_for(|| {
+            // A process that was paused may run its program before its timers.
+            self.review(self.now());
+            self.is_stopped().then_some(())
+        })
+        .await;
+    }
+
+    /// Ends the attempt, and resolves when the leader that has sent it is likely to have the outcome.
+    /// If that leader has gone, or the worker drains, it resolves when the outcome is stored.
+    pub(super) async fn deliver(self: &Arc<Self>, outcome: Outcome) -> Result<(), ReplyError> {
+        let is_stopped = self.is_stopped();
+        if is_stopped && !matches!(outcome, Outcome::Done(_)) {
+            self.deliver_now(outcome);
+            return Err(ReplyError::Gone);
+        }
+        if let Some((responder, reply)) = self.end(outcome) {
+            if responder.reply(reply).await.is_err() {
+                self.note_unreplied();
+            } else if !is_stopped && !*self.worker.is_stopped.borrow() {
+                return Ok(());
+            }
+        }
+        // The future of every job's end would otherwise have room for this wait.
+        Box::pin(self.stored()).await
+    }
+
+    /// Ends the attempt without waiting.
+    pub(super) fn deliver_now(self: &Arc<Self>, outcome: Outcome) {
+        if let Some((responder, reply)) = self.end(outcome) {
+            // If the leader has gone, the next one finds it missing.
+            let _ = responder.send_reply(reply);
+        }
+    }
+
+    async fn stored(&self) -> Result<(), ReplyError> {
+        self.leases().awaited.notify_one();
+        let drained = async {
+            self.worker.stopped().await;
+            self.worker.core.pause(DRAINS_WITHIN).await;
+        };
+        tokio::select! {
+            biased;
+            answer = self.wait_for(|| self.state().ending.as_ref()?.answer.clone()) => answer,
+            () = drained => Err(ReplyError::NotStored),
+        }
+    }
+
+    /// Records the outcome, and returns the reply to send. Only a result replaces an end without the program.
+    fn end(self: &Arc<Self>, outcome: Outcome) -> Option<(Responder, Bytes)> {
+        let mut state = self.state();
+        let outcome = match outcome {
+            // The keepers would drop the rest.
+            Outcome::Done(_) if self.consumer.name != DEFAULT_CONSUMER => {
+                Outcome::Done(Bytes::new())
+            }
+            Outcome::Done(mut result) => {
+                result.truncate(PAYLOAD_BYTES_MAX + 1);
+                Outcome::Done(result)
+            }
+            _ if state.ending.is_some() => return None,
+            _ if state.is_claiming => Outcome::Returned,
+            outcome if outcome == Outcome::Returned || state.ends_at.is_none() => outcome,
+            _ if self.terms.runs_once => Outcome::Rejected(UNKNOWN.to_owned()),
+            // A program that was told to stop has not failed.
+            _ => Outcome::Interrupted { is_counted: false },
+        };
+        // The leader would offer an attempt that its reply returns to the next worker.
+        let is_returned = outcome == Outcome::Returned;
+        let is_known = state.is_known;
+        let needs_no_report =
+            is_returned && !is_known || state.is_disowned && !matches!(outcome, Outcome::Done(_));
+        let responder = state.responder.take_if(|_| !(is_returned && is_known));
+        let reply = responder.map(|responder| (responder, reply_of(&outcome)));
+        state.ending = Some(Ending {
+            outcome,
+            at: self.now(),
+            is_replied: reply.is_some(),
+            occupies_slot: state.ending.as_ref().is_some_and(|own| own.occupies_slot),
+            answer: needs_no_report.then_some(Ok(())),
+        });
+        drop(state);
+        self.leases().file(self);
+        if reply.is_none() {
+            self.leases().awaited.notify_one();
+        }
+        reply
+    }
+
+    async fn wait_for<T>(&self, value: impl Fn() -> Option<T>) -> T {
+        loop {
+            let changed = pin!(self.changed.notified());
+            if let Some(value) = value() {
+                return value;
+            }
+            changed.await;
+        }
+    }
+}
+
+/// The keepers' side.
+impl Lease {
+    fn renewal(&self, now: Time) -> Option<News> {
+        let mut state = self.state();
+        if state.ending.is_some() || !state.is_claiming && now < state.renew_at {
+            return None;
+        }
+        state.is_known = true;
+        let is_guarded = self.terms.is_ordered || self.terms.runs_once;
+        let margin = self.margin.filter(|_| is_guarded).unwrap_or_default();
+        Some(if state.is_claiming {
+            News::Claim {
+                margin_ms: u64::try_from(margin.as_millis()).unwrap_or(u64::MAX),
+                is_recorded: self.terms.is_recorded || !margin.is_zero(),
+            }
+        } else {
+            News::Renew {
+                outlives_node: self.margin.is_some(),
+                time_left_ms: state.time_limit.and_then(|(since, limit)| {
+                    limit
+                        .saturating_sub(now.max(since) - since)
+                        .as_millis()
+                        .try_into()
+                        .ok()
+                }),
+            }
+        })
+    }
+
+    /// The report of an attempt that has ended.
+    pub(crate) fn outcome(&self) -> Option<News> {
+        let state = self.state();
+        let ending = state.ending.as_ref().filter(|own| own.answer.is_none())?;
+        Some(if ending.is_replied {
+            News::Replied {
+                is_done: state.has_result(),
+            }
+        } else {
+            News::End(ending.outcome.clone())
+        })
+    }
+
+    /// The leader has answered a report that was sent at this time, or later.
+    pub(crate) fn on_verdict(self: &Arc<Self>, news: &News, sent_at: Time, verdict: Verdict) {
+        let is_renewal = matches!(news, News::Claim { .. } | News::Renew { .. });
+        let is_result = matches!(
+            news,
+            News::Replied { is_done: true } | News::End(Outcome::Done(_))
+        );
+        match verdict {
+            Verdict::Missing if is_renewal => {}
+            Verdict::Over if is_renewal => {
+                self.state().is_disowned = true;
+                self.stop(Duration::ZERO);
+            }
+            _ if is_renewal => {
+                if verdict == Verdict::Cancelled {
+                    self.stop(self.terms.last_lease());
+                }
+                self.on_renewed(sent_at);
+            }
+            Verdict::Missing => self.note_unreplied(),
+            Verdict::Accepted => self.answer(is_result, Ok(())),
+            Verdict::Over | Verdict::Cancelled => self.answer(is_result, Err(ReplyError::Gone)),
+        }
+    }
+
+    /// The keepers will never take its reports.
+    pub(crate) fn give_up(self: &Arc<Self>, cause: &str) {
+        let is_result = self.state().has_result();
+        if is_result {
+            let node = self.worker.core.id().to_string();
+            metrics::counter!("rolecast_kept_results_lost_total", "node" => node).increment(1);
+            tracing::warn!(
+                role = %self.consumer.role, consumer = self.consumer.name, position = self.terms.attempt.position, cause,
+                "the keepers have not confirmed that a job is done, so it may run again"
+            );
+        }
+        self.stop(Duration::ZERO);
+        self.answer(is_result, Err(ReplyError::NotStored));
+    }
+
+    fn on_renewed(&self, sent_at: Time) {
+        let mut state = self.state();
+        let had_lapsed = self.now() >= state.valid_until;
+        state.valid_until = sent_at + self.terms.valid_for();
+        let was_claiming = std::mem::take(&mut state.is_claiming);
+        if !was_claiming {
+            state.renew_at = sent_at + self.terms.renewed_every();
+        }
+        drop(state);
+        if was_claiming || had_lapsed {
+            self.worker.on_claimed();
+        }
+    }
+
+    fn note_unreplied(&self) {
+        if self
+            .state()
+            .ending
+            .as_mut()
+            .is_some_and(|own| std::mem::take(&mut own.is_replied))
+        {
+            self.leases().awaited.notify_one();
+        }
+    }
+
+    /// Ends the wait of an outcome, unless a result has replaced that since it was reported.
+    fn answer(self: &Arc<Self>, is_result: bool, answer: Result<(), ReplyError>) {
+        let mut state = self.state();
+        let is_current = state.has_result() == is_result;
+        let Some(ending) = state.ending.as_mut().filter(|_| is_current) else {
+            return;
+        };
+        ending.answer = Some(answer);
+        let has_slot = std::mem::take(&mut ending.occupies_slot);
+        state.responder = None;
+        drop(state);
+        if has_slot {
+            self.worker.count_unstored(-1);
+        }
+        self.leases().file(self);
+        self.changed.notify_waiters();
+    }
+
+    fn review(self: &Arc<Self>, now: Time) {
+        let mut state = self.state();
+        if let Some(ending) = &mut state.ending {
+            let is_overdue = ending.answer.is_none() && now >= ending.at + OCCUPIES_AFTER;
+            if is_overdue && !std::mem::replace(&mut ending.occupies_slot, true) {
+                drop(state);
+                self.worker.count_unstored(1);
+            }
+            return;
+        }
+        // An attempt without an order goes on, since nothing waits for it.
+        let has_lapsed = (self.terms.is_ordered || state.is_claiming) && now >= state.valid_until;
+        let ends_at = state.ends_at;
+        drop(state);
+        match ends_at {
+            Some(at) if now >= at => self.deliver_now(Outcome::Interrupted { is_counted: false }),
+            None if has_lapsed => self.stop(self.terms.last_lease()),
+            _ => {}
+        }
+    }
+
+    /// Tells the program to stop within this time.
+    fn stop(&self, within: Duration) {
+        let at = self.now() + within;
+        let mut state = self.state();
+        state.ends_at = Some(state.ends_at.map_or(at, |earlier| earlier.min(at)));
+        drop(state);
+        self.changed.notify_waiters();
+        // It gives the job back if the program has not taken it.
+        self.worker.changed.notify_one();
+    }
+
+    fn now(&self) -> Time {
+        self.worker.core.clock().now_with_sleep()
+    }
+
+    fn leases(&self) -> &Leases {
+        self.worker.core.leases()
+    }
+
+    /// No other lock is taken while this one is held.
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The state is well-formed at every point.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn has_result(&self) -> bool {
+        self.ending
+            .as_ref()
+            .is_some_and(|own| matches!(own.outcome, Outcome::Done(_)))
+    }
+}
+
+fn at_position(
+    leases: &BTreeMap<Key, Arc<Lease>>,
+    position: u64,
+) -> impl Iterator<Item = &Arc<Lease>> {
+    let first = AttemptId {
+        position,
+        number: 0,
+        begun_ms: 0,
+    };
+    let later = leases.range((first, 0)..).map(|(_, lease)| lease);
+    later.take_while(move |own| own.terms.attempt.position == position)
+}

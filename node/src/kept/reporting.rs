@@ -1,0 +1,321 @@
+//! The task that claims and renews this node's attempts, and hands in their outcomes.
+//!
+//! Renewals and outcomes travel separately, so that a large result delays no lease.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use rolecast_kept::{
+    ConsumerId, LeaseTerms, News, Query, REPORTS_MAX, Reply, Report, Reports, SECRET_MARK, Verdict,
+};
+use rolecast_membership::RoleName;
+use rolecast_queue::Outcome;
+use tokio::time::{sleep, timeout};
+
+use super::KeptError;
+use super::client::{self, Attempts, is_transient};
+use super::finding::KnownLeader;
+use crate::Node;
+use crate::jobs::Lease;
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::runtime::future_set::FutureSet;
+
+/// How often leases are looked at while there are any.
+const TICK: Duration = Duration::from_millis(100);
+/// How long an outcome has to be committed before the node asks about it.
+const STORED_WITHIN: Duration = Duration::from_millis(20);
+/// How long one query is repeated. A grant counts from its first attempt.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
+/// A result may need longer on a narrow link.
+const HANDED_IN_WITHIN: Duration = Duration::from_secs(30);
+/// So many renewals are short enough to overtake queued data.
+const RENEWALS_MAX: usize = 100;
+/// A query takes no further outcome at this size.
+const OUTCOME_BYTES: usize = 256 << 10;
+
+type Batch = Vec<(Arc<Lease>, News)>;
+
+/// Ends the leases with their task, also if the node's runtime has gone.
+struct Reporter(Core);
+
+/// An open attempt whose worker has got it through another node, or through an earlier run of this one.
+#[doc(hidden)]
+pub struct ForeignAttempt {
+    core: Core,
+    consumer: ConsumerId,
+    terms: LeaseTerms,
+}
+
+/// Runs until the node closes.
+pub(crate) async fn report_attempts(core: Core) {
+    let mut closed = core.watch_closed();
+    let reporter = Reporter(core);
+    tokio::select! {
+        biased;
+        _ = closed.wait_for(|closed| *closed) => {}
+        () = reporter.renew() => {}
+        () = reporter.hand_in() => {}
+    }
+}
+
+impl Reporter {
+    async fn renew(&self) {
+        let Reporter(core) = self;
+        let leases = core.leases();
+        let now = || core.clock().now_with_sleep();
+        let review = async || {
+            while !leases.is_idle() {
+                sleep(TICK).await;
+                leases.review(now());
+            }
+        };
+        let renew = async || loop {
+            self.report(leases.renewals(now()), true).await;
+            drop(timeout(TICK, leases.claimed.notified()).await);
+        };
+        loop {
+            leases.claimed.notified().await;
+            tokio::select! {
+                biased;
+                () = review() => {}
+                () = renew() => {}
+            }
+        }
+    }
+
+    async fn hand_in(&self) {
+        let leases = self.0.leases();
+        loop {
+            let mut ended = leases.outcomes();
+            if ended.is_empty() {
+                leases.ended.notified().await;
+                continue;
+            }
+            if timeout(STORED_WITHIN, leases.awaited.notified())
+                .await
+                .is_ok()
+            {
+                ended = leases.outcomes();
+            }
+            let all = ended
+                .into_iter()
+                .filter_map(|lease| lease.outcome().map(|news| (lease, news)));
+            self.report(all.collect(), false).await;
+        }
+    }
+
+    /// Sends all renewals at once, or the first outcomes of each consumer.
+    async fn report(&self, all: Batch, are_renewals: bool) {
+        let mut by_consumer: BTreeMap<(u64, &ConsumerId), (usize, Batch)> = BTreeMap::new();
+        for (lease, news) in &all {
+            let (bytes, batch) = by_consumer
+                .entry((lease.terms.store, &lease.consumer))
+                .or_default();
+            if *bytes < OUTCOME_BYTES {
+                *bytes += length_of(news);
+                batch.push((Arc::clone(lease), news.clone()));
+            }
+        }
+        let count_max = if are_renewals {
+            RENEWALS_MAX
+        } else {
+            REPORTS_MAX
+        };
+        let mut in_flight = FutureSet::new();
+        let mut count = 0;
+        for batch in by_consumer
+            .values()
+            .flat_map(|(_, batch)| batch.chunks(count_max))
+        {
+            in_flight.push(send(self.0.clone(), batch.to_vec(), are_renewals));
+            count += 1;
+        }
+        while count > 0 {
+            count -= in_flight.next().await.len();
+        }
+    }
+}
+
+impl Drop for Reporter {
+    fn drop(&mut self) {
+        self.0.leases().close();
+    }
+}
+
+/// Reports attempts of one consumer, and gives them their verdicts.
+async fn send(core: Core, batch: Batch, are_renewals: bool) {
+    let first = &batch[0].0;
+    let reports = batch
+        .iter()
+        .map(|(lease, news)| report_of(&lease.terms, news.clone()));
+    let reports = Reports {
+        store: first.terms.store,
+        consumer: first.consumer.clone(),
+        takes_over: false,
+        reports: reports.collect(),
+    };
+    let sent_at = core.clock().now_with_sleep();
+    match ask(&core, reports, are_renewals).await {
+        Ok(verdicts) => {
+            for ((lease, news), verdict) in batch.iter().zip(verdicts) {
+                lease.on_verdict(news, sent_at, verdict);
+            }
+        }
+        // A lease runs out by itself.
+        Err(error) if are_renewals || is_transient(&error) => {}
+        Err(error) => batch
+            .iter()
+            .for_each(|(lease, _)| lease.give_up(&error.to_string())),
+    }
+}
+
+/// Asks the leader of a store, which need not be the one that this node sends to.
+async fn ask(core: &Core, reports: Reports, is_urgent: bool) -> Result<Vec<Verdict>, KeptError> {
+    let store = reports.store;
+    let mut attempts = Attempts::new();
+    attempts.is_urgent = is_urgent;
+    attempts.leader = Some({
+        // The map is well-formed at every point.
+        let mut known = core
+            .keepers()
+            .lessors
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(
+            known
+                .entry(store)
+                .or_insert_with(|| Arc::new(KnownLeader::of_store(store))),
+        )
+    });
+    let within = if is_urgent {
+        ANSWERED_WITHIN
+    } else {
+        HANDED_IN_WITHIN
+    };
+    match attempts
+        .until(core, &Query::Report(reports), deadline_in(within))
+        .await?
+    {
+        Reply::Verdicts(verdicts) => Ok(verdicts),
+        Reply::NoConsumer => Err(KeptError::invalid(
+            "another store has replaced that of the job",
+        )),
+        _ => Err(KeptError::unexpected()),
+    }
+}
+
+fn report_of(terms: &LeaseTerms, news: News) -> Report {
+    Report {
+        attempt: terms.attempt,
+        secret: terms.secret,
+        news,
+    }
+}
+
+fn length_of(news: &News) -> usize {
+    match news {
+        News::End(Outcome::Done(result)) => result.len(),
+        News::End(
+            Outcome::Failed(reason) | Outcome::Rejected(reason) | Outcome::Crashed(reason),
+        ) => reason.len(),
+        _ => 0,
+    }
+}
+
+impl Node {
+    /// For a gateway: the open attempt with this [id](crate::Job::share_attempt), or one that can still take a result.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The keepers do not answer.
+    #[doc(hidden)]
+    pub async fn foreign_attempt(
+        &self,
+        id: u64,
+        has_result: bool,
+    ) -> Result<Option<ForeignAttempt>, KeptError> {
+        if !ForeignAttempt::could_have(id) {
+            return Ok(None);
+        }
+        let core = self.core();
+        match client::read(
+            &core,
+            &Query::Attempt {
+                secret: id,
+                has_result,
+            },
+        )
+        .await
+        {
+            Ok(Reply::Attempt(found)) => Ok(found.map(|(consumer, terms)| ForeignAttempt {
+                core,
+                consumer,
+                terms,
+            })),
+            Ok(_) => Err(KeptError::unexpected()),
+            Err(KeptError::NeedsUpgrade) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl ForeignAttempt {
+    /// Whether a number has the form of an attempt's id.
+    #[must_use]
+    pub fn could_have(id: u64) -> bool {
+        (id ^ SECRET_MARK) >> SECRET_MARK.trailing_zeros() == 0
+    }
+
+    /// The role or the queue of its job.
+    #[must_use]
+    pub fn role(&self) -> &RoleName {
+        &self.consumer.role
+    }
+
+    /// How often it should be renewed.
+    #[must_use]
+    pub fn renewed_every(&self) -> Duration {
+        self.terms.renewed_every()
+    }
+
+    /// Ends it with an outcome, or renews it without one. Returns false if it is over or cancelled.
+    ///
+    /// Dropped before it resolved, the keepers may or may not have the report.
+    ///
+    /// # Errors
+    /// The keepers do not answer, or cannot store it at the moment.
+    pub async fn report(&self, mut outcome: Option<Outcome>) -> Result<bool, KeptError> {
+        if let Some(Outcome::Done(result)) = &mut outcome {
+            result.truncate(crate::KEPT_BYTES_MAX + 1);
+        }
+        let news = outcome.map_or(
+            News::Renew {
+                outlives_node: true,
+                time_left_ms: None,
+            },
+            News::End,
+        );
+        let reports = Reports {
+            store: self.terms.store,
+            consumer: self.consumer.clone(),
+            takes_over: true,
+            reports: vec![report_of(&self.terms, news)],
+        };
+        match ask(&self.core, reports, true).await?[..] {
+            [Verdict::Missing] => Err(KeptError::unavailable(rolecast_kept::Trouble::Busy)),
+            [verdict] => Ok(verdict == Verdict::Accepted),
+            _ => Err(KeptError::unexpected()),
+        }
+    }
+}
+
+impl std::fmt::Debug for ForeignAttempt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ForeignAttempt")
+            .field("consumer", &self.consumer)
+            .finish_non_exhaustive()
+    }
+}

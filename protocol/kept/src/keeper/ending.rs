@@ -1,0 +1,288 @@
+//! The end of an attempt: the message's [`Life`] decides what follows its outcome, and the leader commits that.
+
+use std::io;
+use std::time::Duration;
+
+use rand::RngExt as _;
+use rolecast_membership::NodeId;
+use rolecast_queue::{
+    AttemptId, Decision, LISTED_ERROR_BYTES_MAX, Life, Outcome, RetryPolicy, truncate,
+};
+
+use super::Order;
+use super::leading::{Leader, Proposal, message_id};
+use super::scheduler::{End, Scheduler, Stage, TURN_BYTES, TURN_MESSAGES, Turn};
+use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Format, Next, Settled};
+use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
+use crate::state::consumer::{Consumer, NO_REASON};
+use crate::state::role::Role;
+
+const REASON_BYTES_MAX: usize = 1_024;
+
+impl Leader<'_> {
+    /// Queues the end of an attempt for the log. Nothing happens while its message is unreadable.
+    pub(super) fn end_attempt(
+        &mut self,
+        turn: Turn<'_>,
+        scheduler: &mut Scheduler,
+        position: u64,
+        outcome: Outcome,
+    ) {
+        (scheduler.assignments).retain(|(attempt, _)| attempt.position != position);
+        let selected = scheduler
+            .get_mut(position)
+            .expect("its attempt is under way");
+        let is_uncounted = matches!(
+            outcome,
+            Outcome::Returned | Outcome::Interrupted { is_counted: false }
+        );
+        if selected.kind.is_none() && !is_uncounted {
+            let id = message_id(&turn.id.role, position);
+            if self.store.state.slot(&id).is_some() {
+                let Ok(message) = self.store.read(&id) else {
+                    return;
+                };
+                selected.kind = Some(message.properties().kind);
+                selected.bytes = message.as_bytes().len();
+            }
+        }
+        let state = &self.store.state;
+        let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        let attempt = selected
+            .stage
+            .attempt()
+            .filter(|id| consumer.attempts.get(*id).is_some());
+        let is_returned = outcome == Outcome::Returned;
+        // The log has no attempt to close, and no number to take back.
+        if attempt.is_none() && !is_returned && (selected.is_rewound || is_uncounted) {
+            return scheduler.release(turn, state, position);
+        }
+        let (next, result) = self.decide(turn, scheduler, position, outcome);
+        let selected = scheduler
+            .get_mut(position)
+            .expect("its attempt is under way");
+        let worker = match selected.stage {
+            Stage::Running(_, worker) if !is_returned => Some(worker.node),
+            _ => None,
+        };
+        selected.stage = Stage::Ending { worker };
+        selected.lease = None;
+        scheduler.push_end(End {
+            settled: Settled { position, next },
+            result,
+            attempt,
+            is_late: false,
+        });
+    }
+
+    /// Lets the message's life decide what follows an attempt. Returns that with the result to store.
+    fn decide(
+        &mut self,
+        turn: Turn<'_>,
+        scheduler: &mut Scheduler,
+        position: u64,
+        outcome: Outcome,
+    ) -> (Next, Option<Message>) {
+        let state = &self.store.state;
+        let (role, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        let room = self.room_for_end(scheduler);
+        let selected = &scheduler.selected[&position];
+        let mut policy = policy_of(role, consumer, position, selected.kind);
+        if selected.lease.is_some() {
+            // Its worker has been waited for.
+            policy.pause_after_loss = Duration::ZERO;
+        }
+        let failures = consumer
+            .progress
+            .get(&position)
+            .map_or(0, |own| own.failures);
+        let restriction = scheduler.restriction_of(turn, state, position);
+        let mut life = Life::resume(
+            policy,
+            failures,
+            restriction.failed_workers,
+            restriction.is_suspect,
+        );
+        if let Stage::Running(_, worker) = selected.stage {
+            life.on_granted(worker);
+        }
+        let is_returned = outcome == Outcome::Returned;
+        let doubt = if matches!(outcome, Outcome::Lost | Outcome::Crashed(_)) {
+            ", so its outcome is unknown"
+        } else {
+            ""
+        };
+        let workers = self.state.workers_of(turn.id);
+        let decision = life.on_outcome(outcome, &workers, self.rng.random());
+        let reason = |suffix, bytes_max| match life.last_failure() {
+            Some(failure) if room > REASON_BYTES_MAX => {
+                truncate(format!("{failure}{suffix}"), bytes_max)
+            }
+            _ => NO_REASON.to_owned(),
+        };
+        let next = match decision {
+            Decision::Finish(payload) => {
+                return match selected.stage {
+                    Stage::Running(attempt, worker) if keeps_result(turn.id, selected.kind) => {
+                        done_with(
+                            worker.node,
+                            attempt.number,
+                            &payload,
+                            room.max(selected.bytes),
+                        )
+                    }
+                    _ => (Next::Done { result_bytes: 0 }, None),
+                };
+            }
+            Decision::Retry(pause) => {
+                scheduler.restrict(position, life.restriction().clone());
+                let pause_ms = pause.as_millis() as u64;
+                match state.format {
+                    Format::V1 => Next::Retry { pause_ms },
+                    Format::V2 | Format::V3 => Next::Failed {
+                        pause_ms,
+                        reason: reason("", LISTED_ERROR_BYTES_MAX),
+                        is_suspect: life.restriction().is_suspect,
+                    },
+                }
+            }
+            Decision::Requeue if is_returned => Next::Returned,
+            Decision::Requeue => Next::Requeued,
+            Decision::GiveUp => Next::Dead {
+                reason: reason(doubt, REASON_BYTES_MAX),
+            },
+        };
+        (next, None)
+    }
+
+    /// Queues the result of an attempt whose lease has run out.
+    pub(super) fn end_late(
+        &mut self,
+        turn: Turn<'_>,
+        scheduler: &mut Scheduler,
+        attempt: AttemptId,
+        worker: NodeId,
+        payload: &[u8],
+    ) {
+        let position = attempt.position;
+        if scheduler
+            .ends
+            .iter()
+            .any(|end| end.is_late && end.attempt == Some(attempt))
+        {
+            return;
+        }
+        let Ok(message) = self.store.read(&message_id(&turn.id.role, position)) else {
+            return;
+        };
+        let (next, result) = if keeps_result(turn.id, Some(message.properties().kind)) {
+            let room = self.room_for_end(scheduler).max(message.as_bytes().len());
+            done_with(worker, attempt.number, payload, room)
+        } else {
+            (Next::Done { result_bytes: 0 }, None)
+        };
+        scheduler.push_end(End {
+            settled: Settled { position, next },
+            result,
+            attempt: Some(attempt),
+            is_late: true,
+        });
+        self.order(turn.id, Order::Recall(position));
+    }
+
+    /// At the limit, an end must not need more space than its message frees.
+    fn room_for_end(&self, scheduler: &Scheduler) -> usize {
+        let room = usize::try_from(self.store.room_bytes()).unwrap_or(usize::MAX);
+        room.saturating_sub(scheduler.end_bytes)
+    }
+
+    pub(super) fn propose_ends(
+        &mut self,
+        id: &ConsumerId,
+        scheduler: &mut Scheduler,
+    ) -> io::Result<()> {
+        while !scheduler.ends.is_empty() {
+            // An entry has only one of the two kinds.
+            scheduler.ends.sort_by_key(|end| end.attempt.is_some());
+            let closes = scheduler.ends[0].attempt.is_some();
+            let mut count = 0;
+            let mut results = Vec::new();
+            let mut bytes = 0;
+            for end in scheduler.ends.iter().take(TURN_MESSAGES / 4) {
+                if bytes >= TURN_BYTES || end.attempt.is_some() != closes {
+                    break;
+                }
+                count += 1;
+                results.extend_from_slice(end.result.as_ref().map_or(&[], Message::as_bytes));
+                bytes += end.bytes();
+            }
+            let ends = scheduler.ends[..count].iter();
+            let positions = ends
+                .clone()
+                .filter(|end| !end.is_late)
+                .map(|end| end.settled.position);
+            let proposal = Proposal::Settle(id.clone(), positions.collect());
+            let command = if closes {
+                let ends = ends.filter_map(|end| Some((end.attempt?, end.settled.next.clone())));
+                Command::Close(id.clone(), ends.collect())
+            } else {
+                Command::Settle(id.clone(), ends.map(|end| end.settled.clone()).collect())
+            };
+            if !self.propose(&command, &results, proposal)? {
+                break;
+            }
+            scheduler.ends.drain(..count);
+            scheduler.end_bytes -= bytes;
+        }
+        Ok(())
+    }
+}
+
+/// A job's own options override the consumer's settings.
+pub(super) fn policy_of(
+    role: &Role,
+    consumer: &Consumer,
+    position: u64,
+    kind: Option<Kind>,
+) -> RetryPolicy {
+    let job = match kind {
+        Some(Kind::Job(job)) => job,
+        _ => JobOptions::default(),
+    };
+    let settings = &consumer.settings;
+    RetryPolicy::kept(
+        job.attempts.or(settings.attempts),
+        job.back_off.or(settings.back_off),
+        settings.is_in_order == Some(true) || role.tags(position).group.is_some(),
+    )
+}
+
+/// A message that went before this leader could read it may have been a job.
+fn keeps_result(id: &ConsumerId, kind: Option<Kind>) -> bool {
+    id.name == DEFAULT_CONSUMER && matches!(kind, None | Some(Kind::Job(_)))
+}
+
+/// The end and the result of a job, without its payload if that takes more than `room`.
+fn done_with(
+    worker: NodeId,
+    attempts: u32,
+    payload: &[u8],
+    room: usize,
+) -> (Next, Option<Message>) {
+    let is_dropped = payload.len() > room.min(PAYLOAD_BYTES_MAX);
+    let properties = Properties {
+        origin: worker,
+        kind: Kind::Result {
+            attempts,
+            is_dropped,
+        },
+        ttl_ms: 0,
+        delay_ms: 0,
+        id: "",
+        key: "",
+        headers: "",
+    };
+    let result = Message::new(&properties, if is_dropped { &[] } else { payload });
+    let result_bytes = result.as_bytes().len() as u32;
+    (Next::Done { result_bytes }, Some(result))
+}

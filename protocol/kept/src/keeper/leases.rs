@@ -1,0 +1,484 @@
+//! How long the leader waits for an attempt, and what it answers to the workers' reports.
+//!
+//! An attempt ends when its worker says so, or when its lease runs out. The leader counts from the arrival of a renewal, and the worker from its sending.
+//! A grant waits until a majority has confirmed the leader, and a new leader begins with full leases, so only the holder of a lease is in the log.
+//!
+//! While the driver waits for the reply to a job, it *follows* the attempt: the worker's node is alive, and ends the attempt itself.
+
+use std::io;
+
+use rolecast_membership::{May, NodeId};
+use rolecast_queue::{AttemptId, Outcome};
+use rolecast_quorum::LogIndex;
+
+use super::leading::{Leader, Proposal};
+use super::scheduler::{Scheduler, Stage, Turn};
+use super::{Order, Output, QueryId};
+use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER};
+use crate::lease::{
+    DEFAULT_LEASE, HELD_BYTES_MAX, LEASES, LeaseTerms, News, REPORTS_MAX, Report, Reports, Verdict,
+    last_lease,
+};
+use crate::query::{self, Reply, Trouble};
+use crate::state::attempts::{Holder, Standing};
+use crate::state::consumer::Consumer;
+
+/// The most reports that wait for their verdicts.
+const WAITING_MAX: usize = 64 * REPORTS_MAX;
+/// A leader that has taken no turn for this long could not hear renewals either.
+const STALL_MS: u64 = 1_000;
+
+/// The leader's view of a lease.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lease {
+    renewed_ms: u64,
+    length_ms: u64,
+    /// `None` until a worker has reported the attempt.
+    pub(super) holder: Option<Holder>,
+    pub(super) is_followed: bool,
+    /// Whether it need not be waited for, because its worker has gone with its node.
+    is_forfeit: bool,
+    is_last: bool,
+}
+
+/// The queries with reports that have no reply yet.
+#[derive(Default)]
+pub(super) struct Reporters {
+    waiting: Vec<Reporter>,
+    report_count: usize,
+    reviewed_ms: u64,
+    /// The end of the leader's last stall.
+    resumed_ms: Option<u64>,
+}
+
+struct Reporter {
+    id: QueryId,
+    from: NodeId,
+    /// Without outcomes.
+    query: Reports,
+    /// The round that confirms the leader, and the entry that has to be committed; `None` until they are proposed.
+    awaits: Option<(u64, LogIndex)>,
+}
+
+impl Lease {
+    pub(super) fn new(now_ms: u64, length_ms: u64, holder: Option<Holder>) -> Self {
+        Lease {
+            renewed_ms: now_ms,
+            length_ms,
+            holder,
+            is_followed: false,
+            is_forfeit: false,
+            is_last: false,
+        }
+    }
+
+    pub(super) fn followed(now_ms: u64) -> Self {
+        Lease {
+            is_followed: true,
+            ..Lease::new(now_ms, DEFAULT_LEASE.as_millis() as u64, None)
+        }
+    }
+
+    /// Gives a worker the time to stop. No renewal extends that.
+    pub(super) fn grant_last(&mut self, now_ms: u64) {
+        if !std::mem::replace(&mut self.is_last, true) {
+            self.renewed_ms = now_ms;
+            self.length_ms = last_lease(self.length_ms).as_millis() as u64;
+        }
+    }
+
+    fn margin_ms(&self) -> Option<u64> {
+        self.holder?.margin_ms
+    }
+
+    fn is_over(&self, now_ms: u64, resumed_ms: Option<u64>) -> bool {
+        let margin_ms = self.margin_ms().filter(|_| !self.is_last).unwrap_or(0);
+        let has_passed = |since_ms: u64| {
+            now_ms.saturating_sub(since_ms) >= self.length_ms.saturating_add(margin_ms)
+        };
+        // To a leader that has just stalled, all nodes may seem to be gone.
+        let is_forfeit = self.is_forfeit && resumed_ms.is_none_or(has_passed);
+        !self.is_followed && (is_forfeit || has_passed(self.renewed_ms))
+    }
+}
+
+impl Reporters {
+    pub(super) fn into_ids(self) -> impl Iterator<Item = QueryId> {
+        self.waiting.into_iter().map(|reporter| reporter.id)
+    }
+}
+
+impl Leader<'_> {
+    /// Acts on reports. Returns the reply if that need not wait.
+    pub(super) fn on_reports(
+        &mut self,
+        id: QueryId,
+        from: NodeId,
+        mut query: Reports,
+    ) -> Option<Reply> {
+        if self
+            .store
+            .membership()
+            .is_none_or(|own| own.group.id != query.store)
+        {
+            return Some(Reply::NoConsumer);
+        }
+        if self.state.reporters.report_count >= WAITING_MAX {
+            return Some(Reply::Unavailable(Trouble::Busy));
+        }
+        self.ensure_scheduler(&query.consumer);
+        self.with_scheduler(&query.consumer, |leader, turn, scheduler| {
+            for report in query
+                .reports
+                .iter()
+                .filter(|own| !matches!(own.news, News::Replied { .. }))
+            {
+                leader.on_report(turn, scheduler, from, query.takes_over, report);
+            }
+        });
+        for report in &mut query.reports {
+            if let News::End(outcome) = &report.news {
+                report.news = News::Replied {
+                    is_done: matches!(outcome, Outcome::Done(_)),
+                };
+            }
+        }
+        self.state.changed.insert(query.consumer.role.clone());
+        let reporters = &mut self.state.reporters;
+        reporters.report_count += query.reports.len() + 1;
+        reporters.waiting.push(Reporter {
+            id,
+            from,
+            query,
+            awaits: None,
+        });
+        None
+    }
+
+    fn on_report(
+        &mut self,
+        turn: Turn<'_>,
+        scheduler: &mut Scheduler,
+        from: NodeId,
+        takes_over: bool,
+        report: &Report,
+    ) {
+        let attempt = report.attempt;
+        let position = attempt.position;
+        let (_, consumer) = self
+            .store
+            .state
+            .consumer(turn.id)
+            .expect("the consumer exists");
+        if consumer.attempts.secret_of(attempt) != Some(report.secret) {
+            return;
+        }
+        let Some(&open) = consumer.attempts.get(attempt) else {
+            if let News::End(Outcome::Done(result)) = &report.news
+                && consumer.takes_late_result(attempt)
+            {
+                self.end_late(turn, scheduler, attempt, from, result);
+            }
+            return;
+        };
+        let Some(selected) = scheduler
+            .get_mut(position)
+            .filter(|own| own.stage.attempt() == Some(attempt))
+        else {
+            return;
+        };
+        let lease = selected.lease.get_or_insert(Lease::followed(turn.now_ms));
+        let has_moved = lease.holder.is_some_and(|holder| holder.node != from);
+        if has_moved && !takes_over && !matches!(report.news, News::End(Outcome::Done(_))) {
+            return;
+        }
+        if !matches!(selected.stage, Stage::Running(_, worker) if worker.node == from) {
+            selected.stage = Stage::Running(attempt, from.into());
+        }
+        // The driver need not hold a large payload for as long as its job runs.
+        let is_large = selected.bytes > HELD_BYTES_MAX && matches!(report.news, News::Renew { .. });
+        let detaches =
+            lease.is_followed && (takes_over || is_large || matches!(report.news, News::End(_)));
+        lease.is_followed &= !detaches;
+        let (margin_ms, is_recorded) = match report.news {
+            News::Claim {
+                margin_ms,
+                is_recorded,
+            } => (
+                Some(margin_ms.min(LEASES.end().as_millis() as u64)),
+                is_recorded,
+            ),
+            News::Renew { outlives_node, .. } => (outlives_node.then_some(0), true),
+            News::Replied { .. } | News::End(_) => (None, false),
+        };
+        let deadline_ms = match report.news {
+            News::Renew { time_left_ms, .. } => {
+                time_left_ms.map(|ms| turn.now_ms.saturating_add(ms))
+            }
+            _ => None,
+        };
+        let holder = Holder {
+            node: from,
+            margin_ms: margin_ms.max(lease.margin_ms()),
+            deadline_ms: lease.holder.and_then(|own| own.deadline_ms).or(deadline_ms),
+        };
+        lease.holder = Some(holder);
+        lease.is_forfeit = false;
+        if !lease.is_last {
+            lease.renewed_ms = turn.now_ms;
+            lease.length_ms = open.lease_ms;
+        }
+        // Only the node that has handed out the job watches its time limit.
+        if open.standing == Standing::Cancelled || takes_over && holder.is_overdue(turn.now_ms) {
+            lease.grant_last(turn.now_ms);
+        }
+        if is_recorded && open.holder != Some(holder) {
+            scheduler.holders.insert(attempt, holder);
+        }
+        if detaches {
+            scheduler.leave_window(position);
+            self.order(turn.id, Order::Detach(position));
+        }
+        if let News::End(outcome) = &report.news {
+            self.end_attempt(turn, scheduler, position, outcome.clone());
+        }
+    }
+
+    /// The driver's request has ended without an outcome.
+    pub(super) fn on_unfollowed(
+        &mut self,
+        turn: Turn<'_>,
+        scheduler: &mut Scheduler,
+        position: u64,
+    ) {
+        let selected = scheduler
+            .get_mut(position)
+            .expect("its attempt is under way");
+        let lease = selected
+            .lease
+            .as_mut()
+            .expect("it was followed with a lease");
+        if selected.needs_claim && lease.holder.is_none() {
+            return self.end_attempt(turn, scheduler, position, Outcome::Returned);
+        }
+        lease.is_followed = false;
+        lease.is_forfeit = lease.margin_ms().is_none();
+        scheduler.leave_window(position);
+    }
+
+    pub(super) fn propose_holders(
+        &mut self,
+        id: &ConsumerId,
+        scheduler: &mut Scheduler,
+    ) -> io::Result<()> {
+        let all = Vec::from_iter(std::mem::take(&mut scheduler.holders));
+        // If this fails, the next report brings its holder again.
+        for some in all.chunks(REPORTS_MAX / 4) {
+            self.propose(
+                &Command::Grant(id.clone(), some.to_vec()),
+                &[],
+                Proposal::Preliminary,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Ends the attempts whose leases have run out.
+    pub(super) fn review_leases(&mut self) {
+        let now_ms = self.now_ms();
+        let reporters = &mut self.state.reporters;
+        let before_ms = std::mem::replace(&mut reporters.reviewed_ms, now_ms);
+        if before_ms > 0 && now_ms > before_ms + STALL_MS {
+            reporters.resumed_ms = Some(now_ms);
+            // Each turn still counts for something, or no lease would ever run out on a slow disk.
+            let stalled_ms = now_ms - before_ms - STALL_MS;
+            let all = self
+                .state
+                .schedulers
+                .values_mut()
+                .flat_map(|own| own.selected.values_mut());
+            for lease in all.filter_map(|own| own.lease.as_mut()) {
+                lease.renewed_ms = now_ms.min(lease.renewed_ms + stalled_ms);
+            }
+        }
+        let resumed_ms = reporters.resumed_ms;
+        let busy = self
+            .state
+            .schedulers
+            .keys()
+            .filter(|id| self.state.changed.contains(&id.role));
+        for id in Vec::from_iter(busy.cloned()) {
+            self.with_scheduler(&id, |leader, turn, scheduler| {
+                scheduler.doubt_open_attempts(turn, &leader.store.state);
+                let all = scheduler.selected.values();
+                let over = all.filter(|own| {
+                    own.lease
+                        .is_some_and(|lease| lease.is_over(now_ms, resumed_ms))
+                });
+                for attempt in Vec::from_iter(over.filter_map(|own| own.stage.attempt())) {
+                    leader.give_up(turn, scheduler, attempt);
+                }
+            });
+        }
+    }
+
+    /// Ends an attempt without its worker. It counts only if that worker is known.
+    fn give_up(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, attempt: AttemptId) {
+        let (_, consumer) = self
+            .store
+            .state
+            .consumer(turn.id)
+            .expect("the consumer exists");
+        let selected = scheduler
+            .get_mut(attempt.position)
+            .expect("its attempt is under way");
+        if let Some(&worker) = consumer.assignments.get(&attempt.position) {
+            selected.stage = Stage::Running(attempt, worker.into());
+        }
+        let outcome = if selected.stage.is_running() {
+            Outcome::Lost
+        } else {
+            Outcome::Interrupted { is_counted: false }
+        };
+        self.end_attempt(turn, scheduler, attempt.position, outcome);
+    }
+
+    /// Answers the reports whose entries are committed. The schedulers have proposed all that they can.
+    pub(super) fn answer_reports(&mut self) {
+        let mut round = None;
+        for mut reporter in std::mem::take(&mut self.state.reporters.waiting) {
+            if reporter.awaits.is_none() {
+                // An end that is committed stays so, even if this keeper has been replaced.
+                let reports = &reporter.query.reports;
+                let verdicts = self.verdicts(&reporter);
+                let mut pairs = reports.iter().zip(&verdicts);
+                let is_final = pairs.all(|(own, verdict)| {
+                    matches!(own.news, News::Replied { .. }) && *verdict == Verdict::Accepted
+                });
+                let index = if verdicts.contains(&Verdict::Missing) {
+                    self.replica.last_index()
+                } else {
+                    0
+                };
+                if is_final {
+                    self.answer_reporter(&reporter, verdicts);
+                    continue;
+                }
+                round = round.or_else(|| self.replica.confirm());
+                reporter.awaits = round.map(|round| (round, index));
+            }
+            let is_due = reporter.awaits.is_some_and(|(round, index)| {
+                round <= self.replica.confirmed() && index <= self.store.marks().commit_index
+            });
+            if is_due {
+                self.answer_reporter(&reporter, self.verdicts(&reporter));
+            } else {
+                self.state.reporters.waiting.push(reporter);
+            }
+        }
+    }
+
+    fn answer_reporter(&mut self, reporter: &Reporter, verdicts: Vec<Verdict>) {
+        self.state.reporters.report_count -= reporter.query.reports.len() + 1;
+        self.outputs
+            .push_back(Output::Reply(reporter.id, Reply::Verdicts(verdicts)));
+    }
+
+    /// What the committed state says about each report.
+    fn verdicts(&self, Reporter { from, query, .. }: &Reporter) -> Vec<Verdict> {
+        let Some((role, consumer)) = self.store.state.consumer(&query.consumer) else {
+            return vec![Verdict::Over; query.reports.len()];
+        };
+        let scheduler = self.state.schedulers.get(&query.consumer);
+        let judge = |report: &Report| {
+            let position = report.attempt.position;
+            let is_done = report.news == News::Replied { is_done: true };
+            if consumer.attempts.secret_of(report.attempt) != Some(report.secret)
+                || !consumer.attempts.has_had(report.attempt) && !is_done
+            {
+                return Verdict::Over;
+            }
+            let Some(open) = consumer.attempts.get(report.attempt) else {
+                let is_purged = || {
+                    role.outcome(position, query.consumer.name == DEFAULT_CONSUMER)
+                        == query::Outcome::Purged
+                };
+                return match report.news {
+                    _ if is_done && consumer.takes_late_result(report.attempt) => Verdict::Missing,
+                    _ if is_done
+                        && (!consumer.attempts.has_had(report.attempt)
+                            || consumer.dead.contains_key(&position)
+                            || is_purged()) =>
+                    {
+                        Verdict::Over
+                    }
+                    News::Replied { .. } => Verdict::Accepted,
+                    _ => Verdict::Over,
+                };
+            };
+            let lease = scheduler.and_then(|own| own.selected.get(&position)?.lease);
+            let holder = lease.and_then(|lease| lease.holder);
+            match report.news {
+                _ if !is_done && holder.is_some_and(|holder| holder.node != *from) => Verdict::Over,
+                News::Replied { .. } | News::End(_) => Verdict::Missing,
+                _ if holder.is_none() => Verdict::Over,
+                _ if open.standing == Standing::Cancelled => Verdict::Cancelled,
+                _ if query.takes_over
+                    && holder.is_some_and(|own| own.is_overdue(self.now_ms())) =>
+                {
+                    Verdict::Cancelled
+                }
+                News::Claim { .. }
+                    if !consumer.pending.contains(position)
+                        || consumer.is_paused()
+                        || open.standing == Standing::Rewound =>
+                {
+                    Verdict::Cancelled
+                }
+                News::Claim {
+                    is_recorded: true, ..
+                } if open.holder != holder => Verdict::Missing,
+                News::Renew { .. } if query.takes_over && open.holder != holder => Verdict::Missing,
+                News::Claim { .. } | News::Renew { .. } => Verdict::Accepted,
+            }
+        };
+        query.reports.iter().map(judge).collect()
+    }
+
+    /// The terms of an attempt, as far as they do not depend on its message.
+    pub(super) fn terms_of(&self, consumer: &Consumer, attempt: AttemptId) -> Option<LeaseTerms> {
+        let open = consumer.attempts.get(attempt);
+        Some(LeaseTerms {
+            store: self.store.membership()?.group.id,
+            attempt,
+            secret: consumer.attempts.secret_of(attempt)?,
+            lease_ms: open.map_or(0, |open| open.lease_ms),
+            is_ordered: open.is_some_and(|open| open.group.is_some())
+                || consumer.settings.is_in_order == Some(true),
+            runs_once: false,
+            is_recorded: false,
+        })
+    }
+
+    /// The open attempt with a secret, among those that a node may work on. A result also finds an abandoned one.
+    pub(super) fn find_attempt(
+        &self,
+        may: &May,
+        secret: u64,
+        has_result: bool,
+    ) -> Option<(ConsumerId, LeaseTerms)> {
+        let mut allowed = self.state.schedulers.keys().filter(|id| may.hold(&id.role));
+        allowed.find_map(|id| {
+            let (_, consumer) = self.store.state.consumer(id)?;
+            let attempts = &consumer.attempts;
+            let abandoned = attempts
+                .abandoned
+                .values()
+                .take_while(|_| has_result)
+                .filter(|own| consumer.takes_late_result(**own));
+            let mut all = attempts.open.values().map(|open| &open.id).chain(abandoned);
+            let attempt = *all.find(|own| attempts.secret_of(**own) == Some(secret))?;
+            Some((id.clone(), self.terms_of(consumer, attempt)?))
+        })
+    }
+}

@@ -1,0 +1,232 @@
+//! What is remembered of the messages that went before they were finished. Any other message that has gone was taken.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use crate::query::Outcome;
+
+/// How many ranges are remembered however old they are, and before format 3 at all.
+const ENDS_MIN: usize = 1_024;
+const ENDS_MAX: usize = 100_000;
+/// How long an outcome is remembered after its message's time to live.
+const REMEMBERED_MS: u64 = 24 * 60 * 60 * 1_000;
+
+/// Why messages went before they were finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum End {
+    Expired,
+    Purged,
+    /// They were damaged, or a recovery has skipped their positions.
+    Lost,
+    /// As `Expired`, for a job that was done but had not been finished by another consumer. Not in format 1.
+    DoneAndExpired,
+    /// The same for `Purged`.
+    DoneAndPurged,
+    /// Format 3 has only this and `Lost`.
+    Known(Fate),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Fate {
+    pub(super) cause: Cause,
+    /// How far the default consumer had come, and with how many attempts.
+    pub(super) job: JobEnd,
+    pub(crate) attempts: u32,
+    /// Whether a program of any consumer may have begun it.
+    pub(super) was_begun: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Cause {
+    Expired,
+    /// It was purged, cancelled or rescheduled.
+    Purged,
+    Replaced,
+    Lost,
+    /// The default consumer was removed before it had finished it. This is recorded while it is still stored.
+    Forgotten,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum JobEnd {
+    Unfinished,
+    Done,
+    Dead,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ends {
+    /// The end of each range and its cause, by its start.
+    pub(super) ranges: BTreeMap<u64, (u64, End)>,
+    /// Nothing is known of the other positions below this one.
+    pub(super) known_from: u64,
+    /// `None` before format 3. It has a piece of its own.
+    #[serde(skip)]
+    pub(super) retention: Option<Retention>,
+}
+
+/// Ends are forgotten in generations, so that they need no times of their own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Retention {
+    /// The latest end of a time to live so far.
+    last_expiry_ms: u64,
+    /// The ends below this position may go at this time.
+    position: u64,
+    until_ms: u64,
+}
+
+impl End {
+    /// Without the details of format 3.
+    pub(super) fn plain(cause: Cause, is_done: bool) -> Self {
+        match cause {
+            Cause::Lost => End::Lost,
+            Cause::Expired if is_done => End::DoneAndExpired,
+            Cause::Expired => End::Expired,
+            Cause::Purged | Cause::Replaced | Cause::Forgotten if is_done => End::DoneAndPurged,
+            Cause::Purged | Cause::Replaced | Cause::Forgotten => End::Purged,
+        }
+    }
+
+    pub(super) fn outcome(self, is_job: bool) -> Outcome {
+        match self {
+            End::Known(Fate {
+                cause: Cause::Expired,
+                job: JobEnd::Dead,
+                attempts,
+                ..
+            }) if is_job => {
+                let reason = "the reason has expired with the dead letter".to_owned();
+                Outcome::Dead { attempts, reason }
+            }
+            End::Known(fate) if fate.cause == Cause::Forgotten && !is_job => Outcome::Taken(None),
+            End::Known(fate) => End::plain(fate.cause, fate.job == JobEnd::Done).outcome(is_job),
+            End::DoneAndExpired | End::DoneAndPurged if is_job => Outcome::Taken(None),
+            End::Expired | End::DoneAndExpired => Outcome::Expired,
+            End::Purged | End::DoneAndPurged => Outcome::Purged,
+            End::Lost => Outcome::Unknown,
+        }
+    }
+}
+
+impl Ends {
+    pub(super) fn add(&mut self, positions: Range<u64>, end: End) {
+        match self.ranges.range_mut(..positions.start).next_back() {
+            Some((_, before)) if *before == (positions.start, end) => before.0 = positions.end,
+            _ => drop(self.ranges.insert(positions.start, (positions.end, end))),
+        }
+        while self.ranges.len() > self.retention.map_or(ENDS_MIN, |_| ENDS_MAX) {
+            self.forget_first();
+        }
+    }
+
+    pub(super) fn of(&self, position: u64) -> Option<End> {
+        match self.ranges.range(..=position).next_back() {
+            Some((_, &(until, end))) if position < until => Some(end),
+            _ => (position < self.known_from).then_some(End::Lost),
+        }
+    }
+
+    pub(crate) fn fate_of(&self, position: u64) -> Option<Fate> {
+        match self.of(position)? {
+            End::Known(fate) => Some(fate),
+            _ => None,
+        }
+    }
+
+    /// Changes the fate of one message, if that is known.
+    pub(super) fn amend(&mut self, position: u64, change: impl FnOnce(&mut Fate)) {
+        let Some(mut fate) = self.fate_of(position) else {
+            return;
+        };
+        change(&mut fate);
+        self.set(position, End::Known(fate));
+    }
+
+    /// Records the end of one message, in place of any earlier record.
+    pub(super) fn set(&mut self, position: u64, end: End) {
+        let after = position.saturating_add(1);
+        if let Some((&start, &(until, before))) = self.ranges.range(..=position).next_back()
+            && position < until
+            && matches!(before, End::Known(_))
+        {
+            if before == end {
+                return;
+            }
+            self.ranges.remove(&start);
+            for rest in [start..position, after..until] {
+                if !rest.is_empty() {
+                    self.ranges.insert(rest.start, (rest.end, before));
+                }
+            }
+        }
+        self.add(position..after, end);
+    }
+
+    pub(super) fn note_expiry(&mut self, expires_ms: u64) {
+        let retention = self.retention.get_or_insert_default();
+        retention.last_expiry_ms = retention.last_expiry_ms.max(expires_ms);
+    }
+
+    pub(super) fn has_old(&self, now_ms: u64) -> bool {
+        self.ranges.len() > ENDS_MIN && self.retention.is_some_and(|own| own.until_ms <= now_ms)
+    }
+
+    /// Forgets a generation whose time has come. The next one ends at `next_position`.
+    pub(super) fn forget_old(&mut self, now_ms: u64, next_position: u64) {
+        let Some(old) = self.retention.filter(|_| self.has_old(now_ms)) else {
+            return;
+        };
+        while self.ranges.len() > ENDS_MIN
+            && self
+                .ranges
+                .values()
+                .next()
+                .is_some_and(|(until, _)| *until <= old.position)
+        {
+            self.forget_first();
+        }
+        self.retention = Some(Retention {
+            position: next_position,
+            until_ms: old.last_expiry_ms.saturating_add(REMEMBERED_MS),
+            ..old
+        });
+    }
+
+    fn forget_first(&mut self) {
+        if let Some((_, (forgotten, _))) = self.ranges.pop_first() {
+            self.known_from = self.known_from.max(forgotten);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ends_stay_for_a_day_after_their_time_to_live_and_then_make_room() {
+        let mut ends = Ends::default();
+        for round in 0..2 {
+            let first = round * 10_000;
+            let expires_ms = (round + 1) * 5 * REMEMBERED_MS;
+            ends.note_expiry(expires_ms);
+            for position in (first..first + 10_000).step_by(2) {
+                ends.add(position..position + 1, End::Purged);
+            }
+            for now_ms in [expires_ms, expires_ms + REMEMBERED_MS - 1] {
+                ends.forget_old(now_ms, first + 10_000);
+                assert_eq!(
+                    (ends.of(first), ends.of(first + 1)),
+                    (Some(End::Purged), None)
+                );
+            }
+            ends.forget_old(expires_ms + REMEMBERED_MS, first + 10_000);
+            assert_eq!(
+                (ends.ranges.len(), ends.of(first + 1)),
+                (ENDS_MIN, Some(End::Lost))
+            );
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The ids and the timeouts of a role's stored jobs, in format 3.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::repeats::IdHash;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct JobIndex {
+    pub(super) entries: BTreeMap<u64, JobEntry>,
+    by_id: BTreeMap<IdHash, u64>,
+    by_deadline: BTreeSet<(u64, u64)>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct JobEntry {
+    pub(super) id: Option<IdHash>,
+    pub(super) deadline_ms: Option<u64>,
+}
+
+impl JobIndex {
+    pub(super) fn insert(&mut self, position: u64, entry: JobEntry) {
+        if entry != JobEntry::default() {
+            self.entries.insert(position, entry);
+            self.by_id.extend(entry.id.map(|id| (id, position)));
+            self.by_deadline
+                .extend(entry.deadline_ms.map(|ms| (ms, position)));
+        }
+    }
+
+    pub(super) fn remove(&mut self, position: u64) -> Option<JobEntry> {
+        let entry = self.entries.remove(&position)?;
+        if let Some(id) = &entry.id {
+            self.by_id.remove(id);
+        }
+        if let Some(deadline_ms) = entry.deadline_ms {
+            self.by_deadline.remove(&(deadline_ms, position));
+        }
+        Some(entry)
+    }
+
+    pub(super) fn position_of(&self, id: &IdHash) -> Option<u64> {
+        self.by_id.get(id).copied()
+    }
+
+    /// Leaves an id to a later message.
+    pub(super) fn forget_id(&mut self, id: &IdHash) {
+        if let Some(position) = self.position_of(id)
+            && let Some(entry) = self.remove(position)
+        {
+            self.insert(position, JobEntry { id: None, ..entry });
+        }
+    }
+
+    pub(super) fn first_overdue(&self, now_ms: u64) -> Option<u64> {
+        let &(deadline_ms, position) = self.by_deadline.first()?;
+        (deadline_ms <= now_ms).then_some(position)
+    }
+
+    /// A timeout ends a job once, so that its dead letter can be requeued.
+    pub(super) fn take_overdue(&mut self, now_ms: u64) -> Option<u64> {
+        let position = self.first_overdue(now_ms)?;
+        let entry = self.remove(position)?;
+        self.insert(
+            position,
+            JobEntry {
+                deadline_ms: None,
+                ..entry
+            },
+        );
+        Some(position)
+    }
+}

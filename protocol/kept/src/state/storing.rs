@@ -1,0 +1,244 @@
+//! Applying a batch: which of its messages are stored, and which are duplicates.
+
+use std::collections::BTreeMap;
+
+use rolecast_membership::RoleName;
+
+use super::jobs::JobEntry;
+use super::repeats::{ID_WINDOW, IdHash, KnownId, LastBatch, Repeats, SHARED};
+use super::role::Earlier;
+use super::slots::Slot;
+use super::{Effect, State};
+use crate::command::{Command, Format};
+use crate::message::{self, Item, Kind};
+use crate::query::{Outcome, Stored};
+
+/// What the messages of a batch do to earlier ones.
+pub(super) struct StoreMode {
+    earlier: Earlier,
+    /// Set if they reschedule the jobs with their ids, except those at these positions.
+    pub(super) running: Option<Vec<u64>>,
+}
+
+impl State {
+    /// The sender, the number and the mode of a command that stores a batch.
+    pub(super) fn batch_of(&self, command: Command) -> Option<(u64, u64, StoreMode)> {
+        let mode = |replaces, running| {
+            let earlier = match self.format {
+                _ if replaces => Earlier::Removed,
+                Format::V1 => Earlier::Untracked,
+                Format::V2 | Format::V3 => Earlier::Tracked,
+            };
+            StoreMode { earlier, running }
+        };
+        match command {
+            Command::Store { sender, number } => Some((sender, number, mode(false, None))),
+            Command::Replace { sender, number } => Some((sender, number, mode(true, None))),
+            Command::Reschedule {
+                sender,
+                number,
+                replaces,
+                running,
+            } => Some((sender, number, mode(replaces, Some(running)))),
+            _ => None,
+        }
+    }
+
+    pub(super) fn store(
+        &mut self,
+        sender: u64,
+        number: u64,
+        batch: &[u8],
+        address: u64,
+        mode: &StoreMode,
+    ) -> Effect {
+        if let Some(repeated) = self.repeated(sender, number) {
+            return repeated;
+        }
+        let mut outcomes = Vec::new();
+        // The later messages of a group must not be stored without one that was refused.
+        let mut refused = BTreeMap::new();
+        for item in message::items(batch) {
+            let group = || Some((item.role.clone(), item.properties.group()?));
+            let limit = if refused.is_empty() {
+                None
+            } else {
+                group().and_then(|group| refused.get(&group))
+            };
+            let outcome = match limit {
+                Some(&limit) if self.original_of(&item).is_none() => Stored::Refused(limit),
+                _ => self.store_one(&item, address, mode),
+            };
+            if let Stored::Refused(limit) = outcome
+                && self.format >= Format::V3
+            {
+                refused.extend(group().map(|group| (group, limit)));
+            }
+            match (outcome, outcomes.last_mut()) {
+                (Stored::At(next), Some(Stored::At(run)))
+                | (Stored::Evicting(next), Some(Stored::Evicting(run)))
+                    if run.end == next.start =>
+                {
+                    run.end = next.end;
+                }
+                (outcome, _) => outcomes.push(outcome),
+            }
+        }
+        self.repeats.add_batch(LastBatch {
+            sender,
+            number,
+            stored_ms: self.head.stamp.now_ms,
+            outcomes: outcomes.clone(),
+        });
+        Effect::Stored(outcomes)
+    }
+
+    /// The effect of a batch that must not be stored again.
+    pub(crate) fn repeated(&self, sender: u64, number: u64) -> Option<Effect> {
+        let last = self.repeats.batches.get(&sender)?;
+        (number <= last.number).then(|| {
+            if number == last.number {
+                Effect::Stored(last.outcomes.clone())
+            } else {
+                Effect::Outdated
+            }
+        })
+    }
+
+    /// The position of an earlier message with this one's id.
+    pub(crate) fn position_of(&self, item: &Item<'_>) -> Option<u64> {
+        let id = Some(item.properties.id).filter(|id| !id.is_empty())?;
+        self.position_with(&item.role, &Repeats::hash(&item.role, id))
+    }
+
+    /// The same, unless that message has left its id free.
+    pub(crate) fn original_of(&self, item: &Item<'_>) -> Option<u64> {
+        self.position_of(item)
+            .filter(|first| !self.has_freed_its_id(&item.role, *first))
+    }
+
+    /// Whether that message was purged on its way to a worker, which has yet to say if it has begun.
+    pub(crate) fn is_id_in_doubt(&self, item: &Item<'_>) -> bool {
+        self.position_of(item).is_some_and(|first| {
+            self.roles.get(&item.role).is_some_and(|role| {
+                role.seems_purged_unbegun(first)
+                    && role.attempts_at(first).any(|open| open.holder.is_none())
+            })
+        })
+    }
+
+    /// A stored job keeps its id however many others come, and beyond the window for as long as it waits.
+    fn position_with(&self, role: &RoleName, hash: &IdHash) -> Option<u64> {
+        self.repeats.position_of(hash).or_else(|| {
+            let role = self.roles.get(role)?;
+            let position = role.jobs.position_of(hash)?;
+            let age_ms = self
+                .head
+                .stamp
+                .now_ms
+                .saturating_sub(role.messages.get(position)?.due_ms);
+            let is_recent = u128::from(age_ms) < ID_WINDOW.as_millis();
+            (is_recent || role.outcome(position, true) == Outcome::Waiting).then_some(position)
+        })
+    }
+
+    pub(super) fn forget_id(&mut self, role: &RoleName, hash: &IdHash) {
+        self.repeats.forget_id(Repeats::owner_of(role), hash);
+        if let Some(role) = self.roles.get_mut(role) {
+            role.jobs.forget_id(hash);
+        }
+    }
+
+    pub(super) fn store_one(
+        &mut self,
+        item: &Item<'_>,
+        batch_address: u64,
+        mode: &StoreMode,
+    ) -> Stored {
+        let properties = &item.properties;
+        let stored_ms = self.head.stamp.now_ms;
+        let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
+        let first = hash.and_then(|hash| self.position_with(&item.role, &hash));
+        let gives_way = |first: u64| {
+            self.is_rescheduled(&item.role, first, mode) || self.has_freed_its_id(&item.role, first)
+        };
+        if let Some(position) = first.filter(|first| !gives_way(*first)) {
+            return Stored::Duplicate(position);
+        }
+        let slot = Slot {
+            address: batch_address + item.offset as u64,
+            bytes: item.bytes.len() as u32,
+            stored_ms,
+            due_ms: stored_ms.saturating_add(properties.delay_ms),
+            expires_ms: stored_ms.saturating_add(properties.ttl_ms),
+            is_history: properties.kind == Kind::History,
+        };
+        let format = self.format;
+        let stored = self.role_or_new(&item.role).and_then(|role| {
+            let position = role.store(properties, slot, mode.earlier, format)?;
+            hash.inspect(|hash| role.jobs.forget_id(hash));
+            if format >= Format::V3 && properties.job_options().is_some() {
+                let deadline_ms = properties
+                    .timeout_ms()
+                    .map(|ms| slot.due_ms.saturating_add(ms));
+                role.jobs.insert(
+                    position,
+                    JobEntry {
+                        id: hash,
+                        deadline_ms,
+                    },
+                );
+            }
+            Ok(position)
+        });
+        let position = match stored {
+            Ok(position) => position,
+            Err(limit) => return Stored::Refused(limit),
+        };
+        let positions = position..position.saturating_add(1);
+        let Some(hash) = hash else {
+            return Stored::At(positions);
+        };
+        if let Some(first) = first {
+            self.change(&item.role, |role| role.cancel(first, format).into());
+            self.repeats.forget_id(Repeats::owner_of(&item.role), &hash);
+        }
+        let id = KnownId {
+            hash,
+            position,
+            since_ms: match self.format {
+                Format::V1 => stored_ms,
+                Format::V2 | Format::V3 => slot.due_ms,
+            },
+        };
+        if self.format == Format::V1 {
+            self.repeats.add_id(SHARED, id);
+        } else if self.repeats.add_id(Repeats::owner_of(&item.role), id) {
+            return Stored::Evicting(positions);
+        }
+        Stored::At(positions)
+    }
+
+    /// Whether a job gives way to a later one with its id.
+    fn is_rescheduled(&self, role: &RoleName, position: u64, mode: &StoreMode) -> bool {
+        let outcome = || {
+            self.roles
+                .get(role)
+                .map(|role| role.outcome(position, true))
+        };
+        mode.running.as_ref().is_some_and(|running| {
+            !running.contains(&position)
+                && !matches!(outcome(), Some(Outcome::Taken(_) | Outcome::Dead { .. }))
+        })
+    }
+
+    /// Whether a recovery has discarded a message, or it was purged before it ran, so that its sender may store it again.
+    fn has_freed_its_id(&self, role: &RoleName, position: u64) -> bool {
+        let role = self.roles.get(role).filter(|_| self.format >= Format::V2);
+        role.is_some_and(|role| {
+            role.is_lost(position)
+                || role.seems_purged_unbegun(position)
+                    && role.attempts_at(position).next().is_none()
+        })
+    }
+}
