@@ -5,7 +5,7 @@
 //!
 //! `ROLECAST_SIM_SEEDS=0..2000 cargo test-long gateway::` runs a sweep.
 
-mod client;
+pub(crate) mod client;
 mod history;
 mod model;
 mod readers;

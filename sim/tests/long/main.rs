@@ -1,5 +1,6 @@
 //! The simulations that take long: electors, queues, keepers, gateways and programs on whole nodes, and the planted bugs.
 
+mod attempts;
 mod canaries;
 mod electors;
 mod gateway;

@@ -1,6 +1,6 @@
 //! An HTTP client over connections in memory, one for each request.
 
-use rolecast::NodeId;
+use rolecast::{Node, NodeId};
 use rolecast_gateway::InMemory;
 use rolecast_sim::Sim;
 use serde_json::Value;
@@ -22,6 +22,7 @@ pub(crate) struct Client {
 
 pub(crate) struct Response {
     pub(crate) status: u16,
+    pub(crate) head: String,
     /// Null unless the body is JSON.
     pub(crate) body: Value,
 }
@@ -44,14 +45,28 @@ impl Client {
 
     /// Makes a request such as `POST /v1/jobs/17/done`.
     pub(crate) async fn call(&self, request: &str) -> Response {
+        self.call_with(request, "", "").await
+    }
+
+    pub(crate) async fn call_with(&self, request: &str, fields: &str, body: &str) -> Response {
         let mut text = String::new();
-        let mut stream = self.send(request, "").await;
+        let length = if body.is_empty() {
+            String::new()
+        } else {
+            format!("Content-Length: {}\r\n", body.len())
+        };
+        let mut stream = self.send(request, &(length + fields)).await;
+        stream.write_all(body.as_bytes()).await.unwrap();
         stream.read_to_string(&mut text).await.unwrap();
         let (head, body) = text.split_once("\r\n\r\n").expect("it is a response");
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         assert_ne!(status, 400, "{request}: {body}");
         let body = serde_json::from_str(body).unwrap_or_default();
-        Response { status, body }
+        Response {
+            status,
+            head: head.to_owned(),
+            body,
+        }
     }
 
     /// Opens a stream, which resumes after an event unless `last_id` is empty.
@@ -94,4 +109,11 @@ impl Events {
             }
         }
     }
+}
+
+/// Starts a gateway at a place, and returns its client.
+pub(crate) fn serve(sim: &Sim, nodes: &[Node], place: usize) -> Client {
+    let (serving, gateway) = InMemory::serve(nodes[place].clone());
+    sim.spawn(place, serving);
+    Client::new(sim, place, nodes[place].id(), gateway)
 }

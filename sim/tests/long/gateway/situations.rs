@@ -6,12 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rolecast::{Credential, MeshSecret, Node, Rights};
-use rolecast_gateway::InMemory;
 use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
 use serde_json::Value;
 
-use super::client::{Client, Events};
+use super::client::{Client, Events, serve};
 
 const ROLE: &str = "mail";
 const MESSAGES: &str = "/v1/roles/mail/messages";
@@ -28,12 +27,6 @@ impl Handled {
 
 fn check() -> Check {
     Check::new().seeds(0..effort(2, 20))
-}
-
-fn serve(sim: &Sim, nodes: &[Node], place: usize) -> Client {
-    let (serving, gateway) = InMemory::serve(nodes[place].clone());
-    sim.spawn(place, serving);
-    Client::new(sim, place, nodes[place].id(), gateway)
 }
 
 /// Reads up to an event of this kind, and returns that with its id.

@@ -1,0 +1,189 @@
+//! Kept jobs that outlast failures, with all options mixed, against a model of what their users are promised.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `programs.rs` | the client, the operator and the workers |
+//! | `history.rs` | what they have seen |
+//! | `model.rs` | the promises, which share no code with the keepers |
+//! | `situations.rs`, `http.rs` | what random programs seldom meet |
+
+mod history;
+mod http;
+mod model;
+mod programs;
+mod situations;
+
+use std::panic::catch_unwind;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use rolecast::Node;
+use rolecast_kept::canary::{Canary, plant};
+use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_test_support::effort;
+
+use crate::kept_jobs::{await_leader, keeper, start};
+use crate::planted::assert_found;
+use history::{Fault, History, Span, Victim};
+
+/// How long jobs are submitted, and faults begin.
+const TROUBLE: Duration = Duration::from_secs(50);
+
+#[derive(Clone)]
+struct World {
+    sim: Sim,
+    history: Arc<Mutex<History>>,
+    /// The keepers have the first places. Two workers and the client follow.
+    seats: usize,
+    calm_at: Duration,
+}
+
+#[test]
+fn kept_jobs_keep_their_promises_through_long_failures() {
+    let check = Check::new().seeds(0..effort(6, 200)).within(secs(3_000));
+    check.run(run);
+}
+
+#[test]
+fn the_model_finds_a_planted_bug() {
+    let fails = |bug, seed| {
+        plant(bug);
+        // A bug may keep a program waiting for ever.
+        let bounded = async |sim| tokio::time::timeout(secs(3_000), run(sim)).await.unwrap();
+        catch_unwind(|| Sim::run_unchecked(seed, bounded)).is_err()
+    };
+    let bug = Canary::ForgetsRunningAttempts;
+    assert_found("attempts", [(bug, format!("{bug:?}"), 20)], |bug, seed| {
+        fails(Some(bug), seed) && !fails(None, seed)
+    });
+}
+
+async fn run(sim: Sim) {
+    let seats = [1, 3][sim.below(2)];
+    let mut nodes = start(&sim, seats).await;
+    let client = sim.builder().start().await.unwrap();
+    let history = History {
+        is_audit_in_order: sim.below(2) == 0,
+        time_limit: (sim.below(3) == 0).then_some(secs(12)),
+        ..History::default()
+    };
+    let world = World {
+        history: Arc::new(Mutex::new(history)),
+        seats,
+        calm_at: sim.now() + TROUBLE,
+        sim,
+    };
+    world.create_consumers(&client).await;
+    for place in [seats, seats + 1] {
+        world.start_workers(&nodes[place], place);
+    }
+    tokio::join!(world.use_the_queue(&client), world.break_things(&mut nodes));
+    world.collect_outcomes(&client).await;
+    model::check(&world.history());
+}
+
+impl World {
+    /// Causes one fault after the other. Half of all runs spare the workers, so that nothing excuses a repeat.
+    async fn break_things(&self, nodes: &mut [Node]) {
+        let spares_workers = self.one_in(2);
+        loop {
+            self.sim.sleep(self.time_up_to(secs(20))).await;
+            if self.sim.now() >= self.calm_at {
+                return;
+            }
+            let leader = await_leader(&self.sim, &nodes[..self.seats]).await;
+            let from = self.sim.now();
+            let length = secs(self.choose(&[1, 3, 12, 40]));
+            let victim = if !spares_workers && self.one_in(2) {
+                let place = self.seats + self.sim.below(2);
+                self.break_worker(nodes, place, length).await
+            } else if self.one_in(3) {
+                self.restart_keepers(nodes, 0..self.seats, length).await;
+                Victim::Store
+            } else {
+                self.break_leader(nodes, leader, length).await
+            };
+            self.sim.meet(&*nodes).await;
+            await_leader(&self.sim, &nodes[..self.seats]).await;
+            let span = self.since(from);
+            self.history().faults.push(Fault { victim, span });
+        }
+    }
+
+    async fn break_worker(&self, nodes: &mut [Node], place: usize, length: Duration) -> Victim {
+        match self.sim.below(3) {
+            0 => {
+                self.sim.crash(place);
+                self.sim.sleep(length).await;
+                nodes[place] = self.sim.restart(place).await;
+                self.start_workers(&nodes[place], place);
+            }
+            1 => self.pause(place, length).await,
+            _ => self.isolate(place, length).await,
+        }
+        Victim::Worker(place)
+    }
+
+    async fn break_leader(&self, nodes: &mut [Node], place: usize, length: Duration) -> Victim {
+        match self.sim.below(4) {
+            0 => self.pause(place, length).await,
+            // A single keeper cannot tell its isolation from that of its workers.
+            1 if self.seats > 1 => self.isolate(place, length).await,
+            _ => self.restart_keepers(nodes, place..place + 1, length).await,
+        }
+        if self.seats == 1 {
+            Victim::Store
+        } else {
+            Victim::Leader
+        }
+    }
+
+    async fn restart_keepers(
+        &self,
+        nodes: &mut [Node],
+        places: std::ops::Range<usize>,
+        length: Duration,
+    ) {
+        if self.one_in(2) {
+            places.clone().for_each(|place| self.sim.crash(place));
+        } else {
+            futures_util::future::join_all(nodes[places.clone()].iter().map(Node::shutdown)).await;
+        }
+        self.sim.sleep(length).await;
+        for place in places {
+            nodes[place] = keeper(self.sim.builder_at(place), place, self.seats).await;
+        }
+    }
+
+    async fn pause(&self, place: usize, length: Duration) {
+        self.sim.pause(place);
+        self.sim.sleep(length).await;
+        self.sim.resume(place);
+    }
+
+    async fn isolate(&self, place: usize, length: Duration) {
+        self.sim.isolate(place);
+        self.sim.sleep(length).await;
+        self.sim.heal();
+    }
+
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap()
+    }
+
+    fn since(&self, from: Duration) -> Span {
+        from..self.sim.now()
+    }
+
+    fn one_in(&self, count: usize) -> bool {
+        self.sim.below(count) == 0
+    }
+
+    fn choose<T: Copy>(&self, choices: &[T]) -> T {
+        choices[self.sim.below(choices.len())]
+    }
+
+    fn time_up_to(&self, longest: Duration) -> Duration {
+        millis(self.sim.below(longest.as_millis() as usize) as u64)
+    }
+}

@@ -1,0 +1,414 @@
+//! What the manual promises about kept jobs, as rules over a history.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::time::Duration;
+
+use rolecast::JobPhase;
+use rolecast_sim::secs;
+
+use super::history::{Action, ActionKind, Consumer, End, History, Run, Send, Span, Victim};
+
+/// How long news may take while nothing is broken.
+const MOMENT: Duration = Duration::from_secs(2);
+/// An attempt with an order outlasts an outage of the store that is shorter than this.
+const TOLERATED: Duration = Duration::from_secs(10);
+const LEASE: Duration = Duration::from_secs(15);
+
+struct Model<'a> {
+    history: &'a History,
+    /// The first breach of each promise.
+    breaches: BTreeMap<&'static str, String>,
+}
+
+pub(super) fn check(history: &History) {
+    let mut model = Model {
+        history,
+        breaches: BTreeMap::new(),
+    };
+    for (index, send) in history.sends.iter().enumerate() {
+        model.check_id(send, &history.sends[..index]);
+        if !send.is_duplicate {
+            model.check_attempts(send, Consumer::Default);
+            model.check_attempts(send, Consumer::Audit);
+            model.check_ticket(send);
+            model.check_filter(send);
+        }
+    }
+    for (index, run) in history.runs.iter().enumerate() {
+        model.check_run(run);
+        for earlier in &history.runs[..index] {
+            model.check_order(earlier, run);
+        }
+    }
+    let breaches = model
+        .breaches
+        .iter()
+        .map(|(promise, what)| format!("broken: {promise}: {what}"));
+    let report = Vec::from_iter(breaches).join("\n");
+    assert!(
+        report.is_empty(),
+        "\n{report}\n{:?}\n{:?}",
+        history.faults,
+        history.actions
+    );
+}
+
+impl Model<'_> {
+    fn require(&mut self, holds: bool, promise: &'static str, evidence: impl Debug) {
+        if !holds {
+            self.breaches
+                .entry(promise)
+                .or_insert_with(|| format!("{evidence:?}"));
+        }
+    }
+
+    fn check_attempts(&mut self, job: &Send, consumer: Consumer) {
+        let history = self.history;
+        let runs = history.runs_of(job, consumer);
+        let evidence = (job, &runs);
+        for (index, later) in runs.iter().enumerate() {
+            for earlier in &runs[..index] {
+                // A worker that was stalled may begin a job without an order after its retry.
+                let is_late = history.is_troubled(later) && !history.is_ordered(later);
+                let rises =
+                    later.attempt > earlier.attempt || is_late && later.attempt != earlier.attempt;
+                self.require(rises, "attempt numbers rise", evidence);
+                if history.is_rewound(consumer, &(earlier.span.start..later.span.start)) {
+                    continue;
+                }
+                let may_repeat = job.options.attempts > 1 || earlier.end == End::GaveBack;
+                self.require(may_repeat, "a job with one attempt is begun once", evidence);
+                let has_cause = earlier.end != End::Done || history.is_troubled(earlier) || is_late;
+                self.require(has_cause, "a finished job does not run again", evidence);
+            }
+        }
+        let failures = runs
+            .iter()
+            .filter(|run| run.end == End::Failed && !history.is_troubled(run));
+        let is_within = failures.count() <= job.options.attempts as usize;
+        self.require(
+            is_within || history.is_ever_rewound(consumer),
+            "failures count",
+            evidence,
+        );
+    }
+
+    fn check_run(&mut self, run: &Run) {
+        let history = self.history;
+        let job = history.job_of(run);
+        let began = run.span.start;
+        self.require(
+            began + MOMENT >= job.span.start + job.options.delay,
+            "a delay holds",
+            (job, run),
+        );
+        if history.is_troubled(run) {
+            return;
+        }
+        let is_gone = history
+            .removed_at(job)
+            .is_some_and(|at| at + MOMENT < began && !history.has_fault(&(at..began), |_| true));
+        self.require(
+            !is_gone,
+            "a job that was removed does not begin",
+            (job, run),
+        );
+        let Some(told_at) = run.told_at else { return };
+        let has_cause = run.end == End::Overdue
+            || history.cancellations(job).any(|span| span.start <= told_at)
+            || history.is_ordered(run) && history.has_long_outage(&(began..told_at))
+            || history
+                .runs_of(job, run.consumer)
+                .iter()
+                .any(|other| other.end == End::Done && history.is_troubled(other));
+        self.require(
+            has_cause,
+            "a job is interrupted only for a cause",
+            (job, run),
+        );
+    }
+
+    fn check_order(&mut self, earlier: &Run, later: &Run) {
+        let history = self.history;
+        let group_of = |run| history.job_of(run).options.group;
+        let is_one_group = group_of(later).is_some() && group_of(later) == group_of(earlier);
+        if earlier.consumer != later.consumer
+            || !(is_one_group || history.is_in_order(later.consumer))
+        {
+            return;
+        }
+        // A program that works on after it has lost its lease is promised nothing.
+        let has_disobeyed = earlier.told_at.is_some_and(|told_at| {
+            let is_cut_off = history.is_troubled(earlier) || history.has_long_outage(&earlier.span);
+            told_at <= earlier.span.end && is_cut_off
+        });
+        let is_apart = earlier.span.end <= later.span.start || has_disobeyed;
+        self.require(is_apart, "a group does not overlap", (earlier, later));
+        let is_rewound =
+            history.is_rewound(later.consumer, &(earlier.span.start..later.span.start));
+        self.require(
+            earlier.position <= later.position || is_rewound,
+            "a group keeps its order",
+            (earlier, later),
+        );
+    }
+
+    fn check_ticket(&mut self, job: &Send) {
+        let history = self.history;
+        let runs = history.runs_of(job, Consumer::Default);
+        let evidence = (job, &runs);
+        let Some(status) = &job.status else {
+            return self.require(false, "a ticket answers", evidence);
+        };
+        let done = || runs.iter().filter(|run| run.end == End::Done);
+        let may_be_cancelled = history.cancellations(job).next().is_some();
+        let is_true = match status.phase {
+            JobPhase::Done => done().any(|run| [0, run.attempt].contains(&status.attempt)),
+            JobPhase::Cancelled => may_be_cancelled || history.replacements(job).next().is_some(),
+            JobPhase::Expired => job.is_short_lived(),
+            JobPhase::Failed => true,
+            _ => false,
+        };
+        self.require(is_true, "a ticket is true", evidence);
+        let was_stopped = history.actions.iter().any(|action| action.has_stopped(job));
+        self.require(
+            !was_stopped || status.phase == JobPhase::Cancelled,
+            "cancel is true",
+            evidence,
+        );
+        if status.phase == JobPhase::Done {
+            return;
+        }
+        self.require(
+            runs.is_empty() || status.attempt > 0,
+            "a ticket says that its job has run",
+            evidence,
+        );
+        let is_excused = may_be_cancelled || history.is_ever_rewound(Consumer::Default);
+        self.require(
+            is_excused || done().all(|run| history.is_troubled(run)),
+            "a result is stored",
+            evidence,
+        );
+        if status.phase == JobPhase::Failed {
+            let is_once = job.options.attempts == 1;
+            let counted = runs.iter().filter(|run| {
+                matches!(run.end, End::Failed | End::Overdue) || is_once && run.end == End::Stopped
+            });
+            let losses = history.faults.iter().filter(|fault| {
+                matches!(fault.victim, Victim::Worker(_)) && fault.span.end >= job.span.start
+            });
+            let is_used_up = counted.count() + losses.count() >= job.options.attempts as usize;
+            self.require(
+                is_used_up,
+                "only a run or a lost worker uses up an attempt",
+                evidence,
+            );
+        }
+    }
+
+    fn check_filter(&mut self, job: &Send) {
+        let history = self.history;
+        let has_run = !history.runs_of(job, Consumer::Audit).is_empty();
+        let may_be_missed = job.is_short_lived()
+            || history
+                .cancellations(job)
+                .chain(history.replacements(job))
+                .next()
+                .is_some()
+            || history.has_fault(&(job.span.start..Duration::MAX), |victim| {
+                matches!(victim, Victim::Worker(_))
+            });
+        let is_right = match job.options.tag {
+            "a1" => has_run || may_be_missed,
+            "b" => !has_run,
+            _ => true,
+        };
+        self.require(is_right, "a consumer gets what its filter matches", job);
+    }
+
+    fn check_id(&mut self, send: &Send, before: &[Send]) {
+        let history = self.history;
+        let id = send.options.id;
+        let Some(first) = before
+            .iter()
+            .rfind(|own| !own.is_duplicate && id.is_some() && own.options.id == id)
+        else {
+            return self.require(!send.is_duplicate, "a new id is stored", send);
+        };
+        if send.is_duplicate {
+            let has_run = history
+                .runs
+                .iter()
+                .any(|run| run.position == first.position);
+            let mut earlier = history
+                .actions
+                .iter()
+                .filter(|action| action.span.end <= send.span.start);
+            let is_free = !has_run
+                && earlier.any(|action| action.has_stopped(first))
+                && !history.has_fault(&(first.span.start..send.span.end), |_| true);
+            self.require(
+                send.position == first.position && !is_free,
+                "a duplicate has an original",
+                (first, send),
+            );
+        } else {
+            let is_free = history
+                .cancellations(first)
+                .any(|span| span.start <= send.span.start);
+            let is_done = first
+                .status
+                .as_ref()
+                .is_some_and(|status| status.phase == JobPhase::Done);
+            let has_run = history
+                .runs
+                .iter()
+                .any(|run| run.position == first.position);
+            let may_follow = !has_run || send.options.reschedules;
+            self.require(
+                is_free && !is_done && may_follow,
+                "an id is stored once",
+                (first, send),
+            );
+        }
+    }
+}
+
+impl History {
+    fn job_of(&self, run: &Run) -> &Send {
+        self.sends
+            .iter()
+            .find(|send| send.position == run.position)
+            .expect("only what was stored runs")
+    }
+
+    fn runs_of(&self, job: &Send, consumer: Consumer) -> Vec<&Run> {
+        Vec::from_iter(
+            self.runs
+                .iter()
+                .filter(|run| run.position == job.position && run.consumer == consumer),
+        )
+    }
+
+    fn is_in_order(&self, consumer: Consumer) -> bool {
+        consumer == Consumer::Audit && self.is_audit_in_order
+    }
+
+    fn is_ordered(&self, run: &Run) -> bool {
+        self.is_in_order(run.consumer) || self.job_of(run).options.group.is_some()
+    }
+
+    fn has_fault(&self, span: &Span, is_meant: impl Fn(Victim) -> bool) -> bool {
+        self.faults
+            .iter()
+            .any(|fault| is_meant(fault.victim) && touch(&fault.span, span))
+    }
+
+    /// Whether its worker died or was cut off before its outcome could be stored.
+    fn is_troubled(&self, run: &Run) -> bool {
+        let mut span = run.span.start..run.told_at.unwrap_or_default().max(run.span.end);
+        for fault in &self.faults {
+            if matches!(fault.victim, Victim::Leader | Victim::Store) && touch(&fault.span, &span) {
+                span.end = span.end.max(fault.span.end);
+            }
+        }
+        self.has_fault(&span, |victim| victim == Victim::Worker(run.place))
+    }
+
+    fn has_long_outage(&self, span: &Span) -> bool {
+        let mut outages = self
+            .faults
+            .iter()
+            .filter(|fault| fault.victim == Victim::Store);
+        outages
+            .any(|fault| fault.span.start + TOLERATED <= fault.span.end && touch(&fault.span, span))
+    }
+
+    fn is_rewound(&self, consumer: Consumer, span: &Span) -> bool {
+        let mut rewinds = self
+            .actions
+            .iter()
+            .filter(|action| action.kind == ActionKind::Rewind(consumer));
+        // An attempt that was under way may begin within its lease.
+        rewinds.any(|action| {
+            action.span.start <= span.end
+                && (!action.is_confirmed || span.start <= action.span.end + LEASE)
+        })
+    }
+
+    fn is_ever_rewound(&self, consumer: Consumer) -> bool {
+        self.is_rewound(consumer, &(Duration::ZERO..Duration::MAX))
+    }
+
+    /// The calls that may have cancelled, purged or rescheduled a job.
+    fn cancellations<'a>(&'a self, job: &'a Send) -> impl Iterator<Item = &'a Span> {
+        let actions = self.actions.iter().filter(|action| match action.kind {
+            ActionKind::Cancel { position, .. } => position == job.position,
+            ActionKind::Purge { tag } => {
+                tag == job.options.tag
+                    && (action.span.end >= job.span.start || !action.is_confirmed)
+            }
+            ActionKind::Rewind(_) => false,
+        });
+        let moves = self
+            .stored_after(job)
+            .filter(|send| send.options.reschedules && send.options.id == job.options.id);
+        actions
+            .map(|action| &action.span)
+            .chain(moves.map(|send| &send.span))
+    }
+
+    fn replacements<'a>(&'a self, job: &'a Send) -> impl Iterator<Item = &'a Span> {
+        let replacing = self
+            .stored_after(job)
+            .filter(|send| send.options.replaces && send.options.key == job.options.key);
+        replacing.map(|send| &send.span)
+    }
+
+    fn stored_after<'a>(&'a self, job: &'a Send) -> impl Iterator<Item = &'a Send> {
+        self.sends
+            .iter()
+            .filter(|send| !send.is_duplicate && send.position > job.position)
+    }
+
+    /// From when on a job is certain to be gone.
+    fn removed_at(&self, job: &Send) -> Option<Duration> {
+        let purge = ActionKind::Purge {
+            tag: job.options.tag,
+        };
+        let removals = self.actions.iter().filter(|action| {
+            action.has_stopped(job)
+                || action.is_confirmed && action.kind == purge && action.span.start >= job.span.end
+        });
+        let spans = removals
+            .map(|action| &action.span)
+            .chain(self.replacements(job));
+        spans
+            .map(|span| span.end)
+            .chain([job.span.end + job.options.time_to_live])
+            .min()
+    }
+}
+
+impl Send {
+    fn is_short_lived(&self) -> bool {
+        self.options.time_to_live < secs(3_000)
+    }
+}
+
+impl Action {
+    fn has_stopped(&self, job: &Send) -> bool {
+        self.kind
+            == ActionKind::Cancel {
+                position: job.position,
+                has_stopped: true,
+            }
+    }
+}
+
+/// Whether two spans are at most a moment apart.
+fn touch(one: &Span, other: &Span) -> bool {
+    one.start.saturating_sub(MOMENT) <= other.end && other.start.saturating_sub(MOMENT) <= one.end
+}
