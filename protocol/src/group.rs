@@ -65,6 +65,8 @@ pub(crate) struct Inbox {
     pub(crate) call_bytes: usize,
     pub(crate) kind: InboxKind,
     pub(crate) opened: Time,
+    /// When the program was first told that the members know of it.
+    pub(crate) announced: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,6 +169,7 @@ impl Group {
             filter,
             call_bytes: 0,
             opened: now,
+            announced: None,
             kind,
         };
         self.inboxes.insert(id, inbox);

@@ -22,7 +22,7 @@ pub struct CallQueue<T> {
     keyed_count: usize,
     /// Whether a call with a key was ever taken.
     has_had_keys: bool,
-    /// How often the keys were shared out anew.
+    /// How often the keys were rebalanced.
     generation: u64,
 }
 

@@ -168,6 +168,13 @@ impl Buffers {
         }
     }
 
+    /// Lets the buffer of a stalled inbox hold at least so much.
+    pub(crate) fn widen(&mut self, inbox: InboxId, bytes_max: usize) {
+        if let Some(buffer) = self.0.get_mut(&inbox) {
+            buffer.bytes_max = buffer.bytes_max.max(bytes_max);
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }

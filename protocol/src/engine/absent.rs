@@ -5,7 +5,7 @@
 //! When an absent member comes, it is told how long ago that was for each role that it receives, and tells those of its inboxes that are older.
 //! So is a member whose registration this node learns of after it has been out of touch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +33,8 @@ pub(super) struct Absent {
     sent_to_others: Option<Time>,
     /// Until when this node catches up on the registrations that it has missed while it was out of touch.
     catches_up_until: Time,
+    /// The members that have joined or returned last. Earlier announcements did not wait for them.
+    arrivals: VecDeque<(NodeId, Time)>,
 }
 
 /// Roles, each with the time of the last send. `None` stands for all roles.
@@ -57,6 +59,7 @@ impl Absent {
             sent: BTreeMap::new(),
             sent_to_others: None,
             catches_up_until: Time::ZERO,
+            arrivals: VecDeque::new(),
         }
     }
 
@@ -74,6 +77,13 @@ impl Absent {
             self.sent.clear();
         }
         self.sent.insert(role.clone(), now + SEND_NOTED_FOR);
+    }
+
+    fn note_arrival(&mut self, now: Time, node: NodeId) {
+        if self.arrivals.len() == MEMBERS_MAX {
+            self.arrivals.pop_front();
+        }
+        self.arrivals.push_back((node, now));
     }
 
     /// Counts a member as absent, since now unless it was before.
@@ -198,14 +208,13 @@ impl Engine {
 
     /// Tells a member that has joined what it has missed.
     pub(super) fn on_member_present(&mut self, now: Time, node: NodeId) {
+        self.absent.note_arrival(now, node);
         let known = self.absent.members.get(&node);
         let Some(since) = known.map(|own| own.since).or(self.absent.uninformed_since) else {
-            // It may have joined among members that this node could not reach.
-            if now < self.absent.catches_up_until || !self.absent.members.is_empty() {
-                let record = self.cx.group.record_of(node).into_iter();
-                let names = record.flat_map(|own| own.roles.keys());
-                self.add_missed(now, node, self.absent.sent_before(names));
-            }
+            // It may have been running for a while, cut off from this node. Only it knows that.
+            let record = self.cx.group.record_of(node).into_iter();
+            let names = record.flat_map(|own| own.roles.keys());
+            self.add_missed(now, node, self.absent.sent_before(names));
             return;
         };
         if known.is_none_or(|absence| absence.missed.is_none()) {
@@ -318,11 +327,14 @@ impl Engine {
     pub(super) fn on_passed_over(&mut self, from: NodeId, role: Option<&RoleName>, ago: Duration) {
         let now = self.cx.links.now;
         // A node that has just started is not expected to be known.
-        if now.since(self.absent.started).saturating_sub(JOINS_WITHIN)
-            < ago.max(Duration::from_micros(1))
-        {
-            return;
-        }
+        let had_joined = now.since(self.absent.started).saturating_sub(JOINS_WITHIN)
+            >= ago.max(Duration::from_micros(1));
+        let arrival = self.absent.arrivals.iter().rfind(|(node, _)| *node == from);
+        // A program relies on its announcement at once, however young its inbox and its node are.
+        let has_left_sender_out = |announced: Time| {
+            arrival.is_some_and(|&(_, at)| announced < at)
+                && now.since(before_announcement(announced)) >= ago
+        };
         let group = &self.cx.group;
         let inboxes = match role {
             Some(role) => [group.inboxes_for(role), group.own_observers(role)].concat(),
@@ -333,7 +345,8 @@ impl Engine {
             let inbox = &group.inboxes[id];
             let name = inbox.role.observed().unwrap_or_else(|| inbox.role.clone());
             inbox.kind != InboxKind::Calls
-                && now.since(inbox.opened) >= ago
+                && (had_joined && now.since(inbox.opened) >= ago
+                    || inbox.announced.is_some_and(has_left_sender_out))
                 && !name.as_str().starts_with(INTERNAL_PREFIX)
                 && may.send_to(role.unwrap_or(&name))
         };

@@ -63,6 +63,10 @@ impl Engine {
         });
         if let Some(version) = lowest {
             self.announcing.reported = version;
+            let newest = self.cx.group.inboxes.values_mut().rev();
+            for inbox in newest.take_while(|inbox| inbox.announced.is_none()) {
+                inbox.announced = Some(self.cx.links.now);
+            }
             self.cx.event(Event::Announced(version));
         }
     }

@@ -176,6 +176,11 @@ impl Engine {
         self.cx.review_pressures();
     }
 
+    /// Gives a [stalled](crate::Event::Stalled) inbox a buffer of at least this size, until it has caught up.
+    pub fn widen_buffer(&mut self, inbox: InboxId, bytes_max: usize) {
+        self.cx.buffers.widen(inbox, bytes_max);
+    }
+
     /// Publishes whether the program behind this inbox is ready for calls. Senders prefer holders that are.
     pub fn set_ready(&mut self, now: Time, inbox: InboxId, is_ready: bool) {
         if let Some(role) = self

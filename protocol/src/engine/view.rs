@@ -124,13 +124,24 @@ impl Engine {
     /// Whether another node holds a role, is ready for its calls, and seems to be alive.
     #[must_use]
     pub fn has_substitute(&self, role: &RoleName) -> bool {
+        self.other_ready_holders(role)
+            .any(|node| !self.cx.group.membership.is_suspect(node))
+    }
+
+    /// The same, even if that node is suspect.
+    #[must_use]
+    pub fn has_other_ready_holder(&self, role: &RoleName) -> bool {
+        self.other_ready_holders(role).next().is_some()
+    }
+
+    fn other_ready_holders(&self, role: &RoleName) -> impl Iterator<Item = NodeId> {
         let cx = &self.cx;
-        cx.group.holders_of(role).iter().any(|holder| {
+        let ready = cx.group.holders_of(role).into_iter().filter(|holder| {
             holder.node != cx.me.id
                 && cx.group.is_ready(holder.node, role)
-                && !cx.group.membership.is_suspect(holder.node)
                 && !cx.links.is_stopping(holder.node, holder.epoch)
-        })
+        });
+        ready.map(|holder| holder.node)
     }
 
     /// The inbox that gets the calls to a role, if this node holds it.

@@ -46,6 +46,8 @@ struct World {
 #[test]
 fn programs_behind_a_gateway_get_what_they_are_promised() {
     let check = Check::new().seeds(0..effort(6, 200)).within(secs(900));
+    // The sender wrongly suspected the healthy node, and sent a request to the one whose reader hung.
+    let check = check.also(970_782);
     check.run(|sim| async move {
         let mut nodes = vec![sim.builder().elector(1, 1).start().await.unwrap()];
         nodes.extend(sim.start(GATEWAYS.len()).await);

@@ -48,6 +48,10 @@ fn programs_with_many_tasks_get_what_they_are_promised() {
     let check = check.also(983_192);
     // A subscriber joined while its sender was cut off, and was never told what it had missed.
     let check = check.also(984_109);
+    // A subscription waited for a large payload on a congested link, and lost the messages behind that.
+    let check = check.also(994_580);
+    // A node was cut off as it started, so its announcement did not wait for a sender.
+    let check = check.also(994_918);
     check.run(|sim| async move {
         let is_calm = sim.below(5) < 2;
         let mut run = Run::start(sim, is_calm).await;

@@ -19,6 +19,8 @@ pub(crate) struct Reader {
     in_use: AtomicUsize,
     /// The longest large payload that the driver may gather before a subscription asks for it; 0 while it has one.
     gathers_bytes: AtomicU64,
+    /// Whether its next message is a large payload that has not arrived in full.
+    awaits_payload: AtomicBool,
 }
 
 /// Counts a subscription's messages as work in progress while the program has any of them, in whichever task.
@@ -74,6 +76,14 @@ impl Reader {
     pub(super) fn gather_next(&self, bytes_max: usize) {
         self.gathers_bytes
             .store(bytes_max as u64, Ordering::Release);
+    }
+
+    pub(crate) fn set_awaits_payload(&self, awaits: bool) {
+        self.awaits_payload.store(awaits, Ordering::Relaxed);
+    }
+
+    pub(crate) fn awaits_payload(&self) -> bool {
+        self.awaits_payload.load(Ordering::Relaxed)
     }
 
     pub(crate) fn begin_gathering(&self) -> Option<u64> {

@@ -44,7 +44,7 @@ struct Unconfirmed {
 pub enum Availability {
     /// It does.
     Ready,
-    /// It does, but senders should prefer other nodes, unless a sibling is ready.
+    /// It seems to hang. Unless a sibling is ready, this node takes only the calls that no ready node can.
     Unready,
     /// It does not. Without a sibling that does, calls go to a ready node if there is one, and otherwise wait.
     Away,

@@ -416,7 +416,9 @@ impl Subscription {
     fn poll_large(&mut self, cx: &mut Context<'_>) -> Poll<Item> {
         let bytes_max = self.bytes_max as u64;
         let large = self.large.as_ref().expect("its caller has checked");
-        if large.poll_whole(cx, bytes_max).is_pending() {
+        let is_pending = large.poll_whole(cx, bytes_max).is_pending();
+        self.inbox.reader.set_awaits_payload(is_pending);
+        if is_pending {
             self.inbox.take_arrivals(cx);
             for arrival in &self.inbox.arrived {
                 if let Arrival::Large(later) = arrival.content() {

@@ -181,7 +181,16 @@ impl Driver {
         }
     }
 
-    pub(super) fn on_stalled(&self, inbox: InboxId) {
+    pub(super) fn on_stalled(&mut self, inbox: InboxId) {
+        let reader = self.inboxes.readers.get(&inbox);
+        if reader.is_some_and(|reader| reader.awaits_payload()) {
+            // The network holds it up, and not its program. It gathers the messages behind that payload as it does further payloads.
+            let limits = &self.shared.limits;
+            let bytes_max = limits
+                .flow_window_bytes
+                .saturating_add(limits.payload_bytes_max);
+            return self.engine.widen_buffer(inbox, bytes_max);
+        }
         let role = self.engine.role_of_inbox(inbox).map(RoleName::as_str);
         tracing::warn!(
             role,

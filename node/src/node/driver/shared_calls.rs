@@ -59,7 +59,7 @@ impl SharedCalls {
                 ..
             }
         );
-        (!has_key && !calls.is_deserted).then_some(&calls.waiting)
+        (!has_key && calls.ready > 0).then_some(&calls.waiting)
     }
 
     pub(super) fn has_queue(&self, inbox: InboxId) -> bool {
@@ -107,6 +107,20 @@ impl Driver {
             Delivery::Call { sticky_key, .. } => sticky_key,
             _ => None,
         };
+        let calls = &self.inboxes.shared_calls.queues[&queue];
+        let all_hang = calls.present > 0 && calls.ready == 0;
+        let may_move = key.is_none()
+            && matches!(
+                call,
+                Delivery::Call {
+                    is_narrowed: false,
+                    ..
+                }
+            );
+        // Its sender may only suspect that holder, and most suspects are alive.
+        if all_hang && may_move && self.engine.has_other_ready_holder(&calls.role) {
+            return self.hand_back(Arrival::Delivery(call));
+        }
         let mut call = Arrival::Delivery(call);
         if self.inboxes.shared_calls.queues[&queue].is_deserted {
             self.inboxes.shared_calls.note_deserted(queue);
