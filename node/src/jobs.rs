@@ -58,7 +58,7 @@ pub(crate) use info::jobs_in_memory;
 pub use info::{KeptQueueInfo, QueueInfo, WorkerInfo};
 pub use job::Job;
 pub use keyed::{KeyedJob, Part, Parts};
-pub(crate) use leases::Lease;
+pub(crate) use leases::{INTERRUPTED, Lease};
 pub(crate) use packet::FoundAttempt;
 pub use result::{JobError, JobResult};
 pub use submit::{Queue, Submit};

@@ -15,7 +15,7 @@ use super::adoption::KeptJob;
 use super::attempt::DROPPED;
 use super::detached::Detached;
 use super::keyed::{Assembly, Parts};
-use super::leases::Lease;
+use super::leases::{INTERRUPTED, Lease};
 use super::packet::{HEADER_BYTES_MAX, JobHeader, REASON_BYTES_MAX, reply_of};
 use super::worker::WorkerState;
 use crate::error::ReplyError;
@@ -229,6 +229,7 @@ impl Job {
     }
 
     /// Requeues the job for this worker or another one. This does not count against its attempts, but a kept job comes again with a higher number.
+    /// The program thereby states that the job may be begun again, even if it has only one attempt; otherwise, [fail](Self::failed) it.
     ///
     /// If its client waits only [until it is taken](super::Submit::until_taken) and has asked for no retries, the job has failed.
     ///
@@ -280,9 +281,7 @@ impl Job {
     #[doc(hidden)]
     pub fn interrupt(self) {
         if self.lease().is_some_and(|lease| lease.terms.runs_once) {
-            self.requeue(Outcome::Rejected(
-                "it was interrupted, so its outcome is unknown".to_owned(),
-            ));
+            self.requeue(Outcome::Rejected(INTERRUPTED.to_owned()));
         } else {
             self.give_back();
         }

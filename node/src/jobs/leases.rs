@@ -27,6 +27,7 @@ const DRAINS_WITHIN: Duration = Duration::from_secs(10);
 /// An outcome that is not stored after this long takes its slot again.
 const OCCUPIES_AFTER: Duration = Duration::from_secs(1);
 const UNKNOWN: &str = "its worker has lost the lease, so its outcome is unknown";
+pub(crate) const INTERRUPTED: &str = "it was interrupted, so its outcome is unknown";
 
 /// The attempt and its secret, which tells consumers and stores apart.
 type Key = (AttemptId, u64);

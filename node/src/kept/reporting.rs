@@ -17,7 +17,7 @@ use super::KeptError;
 use super::client::{self, Attempts, is_transient};
 use super::finding::KnownLeader;
 use crate::Node;
-use crate::jobs::Lease;
+use crate::jobs::{INTERRUPTED, Lease};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
@@ -288,8 +288,13 @@ impl ForeignAttempt {
     /// # Errors
     /// The keepers do not answer, or cannot store it at the moment.
     pub async fn report(&self, mut outcome: Option<Outcome>) -> Result<bool, KeptError> {
-        if let Some(Outcome::Done(result)) = &mut outcome {
-            result.truncate(crate::KEPT_BYTES_MAX + 1);
+        match &mut outcome {
+            Some(Outcome::Done(result)) => result.truncate(crate::KEPT_BYTES_MAX + 1),
+            // Only the node that has handed it out could know that it was not begun.
+            Some(outcome @ Outcome::Interrupted { .. }) if self.terms.runs_once => {
+                *outcome = Outcome::Rejected(INTERRUPTED.to_owned());
+            }
+            _ => {}
         }
         let news = outcome.map_or(
             News::Renew {

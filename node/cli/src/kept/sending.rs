@@ -224,14 +224,21 @@ impl KeptSend {
             unknown.get()
         };
         unless_closed(self.report(&stored, unknown, began.elapsed(), output))?;
-        match result {
-            Ok(()) => Ok(stored.receipts),
-            Err(Failure::Failed(why)) if unknown > 0 => Err(Failure::failed(format!(
+        let mut why = match result {
+            Ok(()) => return Ok(stored.receipts),
+            Err(Failure::Failed(why)) => why,
+            Err(failure) => return Err(failure),
+        };
+        if unknown > 0 {
+            why = format!(
                 "{why}; {} may be stored without a confirmation",
                 messages(unknown)
-            ))),
-            Err(failure) => Err(failure),
+            );
         }
+        if are_lines && common.id.is_some() {
+            why.push_str("; to go on, send the whole input again, because --id counts its lines");
+        }
+        Err(Failure::failed(why))
     }
 
     fn warn_of_eviction(&self, are_lines: bool, output: &Output) {

@@ -345,7 +345,11 @@ class BaseWorker:
     def give_back(self) -> None:
         """Give the jobs in hand back to their queue, which counts as no attempt."""
         for job in self._jobs_in_hand():
-            self.blocking.run(job._leave("back"))
+            is_begun = self._has_begun(job) and "worker" not in self._refused
+            self.blocking.run(job._leave("back?begun=true" if is_begun else "back"))
+
+    def _has_begun(self, job: BaseJob) -> bool:
+        return job is self.job
 
     def _jobs_in_hand(self) -> list[BaseJob]:
         return [] if (job := self.job) is None else [job]
@@ -360,6 +364,9 @@ class BaseWorker:
             del query["parts"]
         if "worker" not in self._refused:
             query |= {"worker": self._id, "take_id": self._take_number, "era": self._era}
+        if self._is_first_answer and query["as"] is not None:
+            # The answer has the era, which the worker needs as soon as its node restarts.
+            query["wait"] = 0
         return replace(self._take, query=query)
 
     def _begin(self, job: BaseJob) -> None:

@@ -156,7 +156,7 @@ class Worker(BaseWorker):
                 self._has_news.set()
                 if not self.is_draining:
                     return job
-                self.give_back()
+                self.blocking.run(job._leave("back"))
         return None
 
     def _send_heartbeats(self) -> None:

@@ -7,7 +7,7 @@ import { pollSockets } from "./runtime.js";
 /** How a job has ended. */
 export interface JobEnd {
   job: number;
-  end: "done" | "failed" | "reject" | "back";
+  end: "done" | "failed" | "reject" | "back" | "back?begun=true";
   /** The result or the reason. */
   body: Body;
 }
@@ -33,8 +33,9 @@ export class JobEnds {
 
   /** Returns whether the node took the end. While `persists` is true, it waits for the node. */
   async send({ job, end, body }: JobEnd, persists: () => boolean): Promise<boolean> {
-    if (end !== "back" && (await this.#sendInBatch({ job, end, body }))) return true;
-    const timeoutMs = end === "back" ? BACK_WITHIN_MS : this.#caller.timeoutMs;
+    const isBack = end.startsWith("back");
+    if (!isBack && (await this.#sendInBatch({ job, end, body }))) return true;
+    const timeoutMs = isBack ? BACK_WITHIN_MS : this.#caller.timeoutMs;
     const path = `/v1/jobs/${job}/${end}`;
     const what = `"${end}" for a job of ${this.#queue}`;
     return this.#caller.answer({ method: "POST", path, body, timeoutMs }, what, persists);

@@ -190,8 +190,8 @@ export class Attempt {
   }
 
   /** Requeues the job without counting an attempt, unless it has ended. It never rejects. */
-  async giveBack(): Promise<void> {
-    await (this.#ending ?? this.end("back")).catch((error) =>
+  async giveBack(isBegun = false): Promise<void> {
+    await (this.#ending ?? this.end(isBegun ? "back?begun=true" : "back")).catch((error) =>
       this.#worker.caller.warn(`a job of ${this.#worker.queue} could not be requeued`, error),
     );
   }

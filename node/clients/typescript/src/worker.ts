@@ -148,7 +148,7 @@ export class Worker implements Drainable {
   }
 
   async giveBack(): Promise<void> {
-    await Promise.all([...this.#attempts].map((attempt) => attempt.giveBack()));
+    await Promise.all([...this.#attempts].map((attempt) => attempt.giveBack(!this.#areIdsRefused)));
   }
 
   /** Works until it is drained. An error that lasts is thrown once the running jobs have ended. */
@@ -203,7 +203,9 @@ export class Worker implements Drainable {
     const ids = this.#areIdsRefused
       ? {}
       : { worker: this.#id, take_id: this.#takeNumber, era: this.#era };
-    const take = { ...this.#take, query: { ...this.#take.query, ...ids } };
+    // The first response has the era, which the worker needs as soon as its node restarts.
+    const wait = this.#hasAnswer || this.#options.keptAs === undefined ? {} : { wait: 0 };
+    const take = { ...this.#take, query: { ...this.#take.query, ...ids, ...wait } };
     const call =
       count === 1 ? take : { ...take, path: `${take.path}/batch`, query: { ...take.query, count } };
     const answer = await this.#state.caller.call(call);

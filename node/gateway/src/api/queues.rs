@@ -253,6 +253,14 @@ impl Api {
         Ok(object(&ListedJobs { jobs }))
     }
 
+    pub(super) async fn give_job_back(&self, call: Call<'_>) -> Answer {
+        if call.query.flag("begun")? {
+            // A job that is over still takes its end.
+            drop(self.jobs.heartbeat(call.number(0)?, Duration::ZERO).await);
+        }
+        self.end_job(call, End::Back).await
+    }
+
     pub(super) async fn end_job(&self, call: Call<'_>, end: End) -> Answer {
         let number = call.number(0)?;
         let (payload, _permit) = body::read(call.body, BODY_BYTES_MAX, &self.budget).await?;

@@ -11,7 +11,8 @@ use rolecast_membership::{May, NodeId};
 use rolecast_queue::{AttemptId, Outcome};
 use rolecast_quorum::LogIndex;
 
-use super::leading::{Leader, Proposal};
+use super::ending::policy_of;
+use super::leading::{Leader, Proposal, message_id};
 use super::scheduler::{Scheduler, Stage, Turn};
 use super::{Order, Output, QueryId};
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER};
@@ -462,13 +463,13 @@ impl Leader<'_> {
 
     /// The open attempt with a secret, among those that a node may work on. A result also finds an abandoned one.
     pub(super) fn find_attempt(
-        &self,
+        &mut self,
         may: &May,
         secret: u64,
         has_result: bool,
     ) -> Option<(ConsumerId, LeaseTerms)> {
         let mut allowed = self.state.schedulers.keys().filter(|id| may.hold(&id.role));
-        allowed.find_map(|id| {
+        let (id, mut terms) = allowed.find_map(|id| {
             let (_, consumer) = self.store.state.consumer(id)?;
             let attempts = &consumer.attempts;
             let abandoned = attempts
@@ -479,6 +480,17 @@ impl Leader<'_> {
             let mut all = attempts.open.values().map(|open| &open.id).chain(abandoned);
             let attempt = *all.find(|own| attempts.secret_of(**own) == Some(secret))?;
             Some((id.clone(), self.terms_of(consumer, attempt)?))
-        })
+        })?;
+        let position = terms.attempt.position;
+        let selected = self.state.schedulers[&id].selected.get(&position);
+        let kind = selected.and_then(|own| own.kind).or_else(|| {
+            let slot = message_id(&id.role, position);
+            self.store.state.slot(&slot)?;
+            Some(self.store.read(&slot).ok()?.properties().kind)
+        });
+        let (role, consumer) = self.store.state.consumer(&id)?;
+        // An unreadable job may have asked for one attempt.
+        terms.runs_once = kind.is_none() || policy_of(role, consumer, position, kind).attempts == 1;
+        Some((id, terms))
     }
 }

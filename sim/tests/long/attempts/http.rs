@@ -243,17 +243,24 @@ fn a_time_limit_or_a_cancellation_frees_the_group_of_a_worker_that_has_lost_its_
 }
 
 #[test]
-fn a_job_with_one_attempt_is_not_given_back_after_a_heartbeat() {
-    check(async |sim, nodes| {
-        let client = serve(sim, &nodes, 1);
-        let ticket = job(&nodes[2], "x").later().await.unwrap();
-        for actions in [&["back"][..], &["alive", "back"]] {
-            let taken = client.call(TAKE).await.body;
+fn a_job_with_one_attempt_is_not_given_back_if_it_may_have_begun() {
+    for (index, actions) in [
+        (0, &["alive", "back"][..]),
+        (0, &["back?begun=true"]),
+        (1, &["back"]),
+    ] {
+        check(async |sim, nodes| {
+            let clients = [1, 2].map(|place| serve(sim, &nodes, place));
+            let ticket = job(&nodes[2], "x").later().await.unwrap();
+            let unbegun = clients[0].call(TAKE).await.body;
+            assert_eq!(post(&clients[0], &unbegun, "back").await, 204);
+            let taken = clients[0].call(TAKE).await.body;
             for action in actions {
-                assert_eq!(post(&client, &taken, action).await, 204);
+                assert_eq!(post(&clients[index], &taken, action).await, 204);
             }
-        }
-        let error = ticket.result().await.unwrap_err();
-        assert!(error.to_string().contains("unknown"));
-    });
+            assert_eq!(clients[0].call(TAKE).await.status, 204);
+            let error = ticket.result().await.unwrap_err();
+            assert!(error.to_string().contains("unknown"));
+        });
+    }
 }

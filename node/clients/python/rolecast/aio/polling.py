@@ -94,6 +94,9 @@ class Poller(BaseWorker):
         if self._woken is not None:
             call_soon(self._woken.get_loop(), self._woken.cancel)
 
+    def _has_begun(self, job: BaseJob) -> bool:
+        return not self._unbegun.pop(job, False)
+
     def _jobs_in_hand(self) -> list[BaseJob]:
         return list(self._held)
 

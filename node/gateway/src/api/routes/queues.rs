@@ -216,17 +216,19 @@ fn reject() -> Route {
 
 fn give_job_back() -> Route {
     Route::post("/v1/jobs/{job}/back", |api, call| {
-        Box::pin(api.end_job(call, End::Back))
+        Box::pin(api.give_job_back(call))
     })
     .named(
         "giveJobBack",
         "Give a job back undone, which does not count against its attempts",
     )
     .access(Need::Nothing, Scope::Instance)
-    .takes([JOB])
+    .takes([
+        JOB,
+        query("begun", Kind::Flag, "The program has begun it, so a kept job with one attempt becomes a dead letter. A heartbeat says the same"),
+    ])
     .answers(Success::new(204, "Another worker gets it"))
     .fails(&[404, 408, 413, 415])
-    .fails(&[408, 413, 415])
 }
 
 fn read_part() -> Route {
