@@ -63,4 +63,4 @@ pub use secret::{MeshSecret, MeshSecrets, ParseSecretError};
 pub use shared::Tasks;
 pub use tls::expiry_of;
 pub use trust::{Trust, TrustError};
-pub use visitor::{VisitorToken, VisitorTokenError};
+pub use visitor::{VisitorSending, VisitorToken, VisitorTokenError};

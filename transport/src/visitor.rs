@@ -5,6 +5,7 @@
 //!
 //! The text is `rcv1` and these parts in base64url, with dots between them: the claims, their signature, and each certificate.
 //! The claims are the expiry in Unix milliseconds and the names, with spaces between them.
+//! A token that may send has a second line: a random number, the interval in microseconds, and those names. Nodes up to 0.1.3 refuse it.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -16,14 +17,24 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use crate::tls;
 use crate::trust::Trust;
 
-/// A token that lets its bearer subscribe to certain roles at any node's HTTP API, and do nothing else.
+/// A token that lets its bearer subscribe to certain roles at any node's HTTP API, and perhaps send to some.
 ///
 /// `Display` gives its text; `Debug` does not reveal it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct VisitorToken {
     text: String,
     names: Vec<RoleName>,
+    sending: Option<VisitorSending>,
     expires_unix_ms: u64,
+}
+
+/// To which names a visitor may send, and how often.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VisitorSending {
+    /// From [`VisitorToken::parse_names`].
+    pub names: Vec<RoleName>,
+    /// The least average time between two sends.
+    pub interval: Duration,
 }
 
 /// Why a visitor's token was not issued, or is not accepted.
@@ -55,10 +66,34 @@ impl VisitorToken {
     /// How long a token is valid unless its issuer says otherwise.
     pub const VALID_FOR_DEFAULT: Duration = Duration::from_secs(600);
 
+    /// The time between a visitor's sends unless its issuer says otherwise.
+    pub const SEND_INTERVAL_DEFAULT: Duration = Duration::from_millis(100);
+
     /// The roles and patterns to which it may subscribe.
     #[must_use]
     pub fn names(&self) -> &[RoleName] {
         &self.names
+    }
+
+    /// The roles and patterns within which it may send.
+    #[must_use]
+    pub fn send_names(&self) -> &[RoleName] {
+        self.sending.as_ref().map_or(&[], |own| &own.names)
+    }
+
+    /// The least average time between two of its sends at one node.
+    #[must_use]
+    pub fn send_interval(&self) -> Duration {
+        self.sending
+            .as_ref()
+            .map_or(VALID_FOR_MAX, |own| own.interval)
+    }
+
+    /// The signed part of its text. Its bearer could vary the rest, by adding certificates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn claims(&self) -> &str {
+        self.text.split('.').nth(1).unwrap_or_default()
     }
 
     /// When it expires, by the clock of the node that checks it.
@@ -90,7 +125,7 @@ impl VisitorToken {
         }
         if names.contains(&RoleName::everyone()) {
             return malformed(
-                "a visitor cannot subscribe to * alone: use a pattern such as user:17:*",
+                "a visitor cannot subscribe or send to * alone: use a pattern such as user:17:*",
             );
         }
         let bytes: usize = names.iter().map(|name| name.as_str().len() + 1).sum();
@@ -111,6 +146,26 @@ impl Trust {
         names: Vec<RoleName>,
         valid_for: Duration,
     ) -> Result<VisitorToken, VisitorTokenError> {
+        self.issue_sending_token(names, None, valid_for)
+    }
+
+    /// The same for a visitor that may also send.
+    ///
+    /// # Errors
+    /// Also if the interval is out of range.
+    pub fn issue_sending_token(
+        &self,
+        names: Vec<RoleName>,
+        sending: Option<VisitorSending>,
+        valid_for: Duration,
+    ) -> Result<VisitorToken, VisitorTokenError> {
+        if sending
+            .as_ref()
+            .is_some_and(|own| !SEND_INTERVALS.contains(&own.interval))
+        {
+            let why = "a visitor's rate is between one message a day and 1,000 a second";
+            return Err(VisitorTokenError::Malformed(why.to_owned()));
+        }
         if !(Duration::from_secs(1)..=VALID_FOR_MAX).contains(&valid_for) {
             let why = "a visitor's token is valid for at least 1 s and at most 24 h";
             return Err(VisitorTokenError::Malformed(why.to_owned()));
@@ -118,16 +173,29 @@ impl Trust {
         if !self.is_known_to_all() {
             return Err(VisitorTokenError::CannotSign);
         }
-        self.sign_visitor_token(names, unix_ms(SystemTime::now() + valid_for))
+        self.sign_visitor_token(names, sending, unix_ms(SystemTime::now() + valid_for))
     }
 
     fn sign_visitor_token(
         &self,
         names: Vec<RoleName>,
+        sending: Option<VisitorSending>,
         expires_unix_ms: u64,
     ) -> Result<VisitorToken, VisitorTokenError> {
-        let listed = Vec::from_iter(names.iter().map(RoleName::as_str)).join(" ");
-        let claims = format!("{expires_unix_ms} {listed}");
+        let list =
+            |names: &[RoleName]| Vec::from_iter(names.iter().map(RoleName::as_str)).join(" ");
+        let mut claims = format!("{expires_unix_ms} {}", list(&names));
+        if let Some(VisitorSending { names, interval }) = &sending {
+            // Two visitors with the same rights must not share a rate.
+            let random = ring::rand::generate(&ring::rand::SystemRandom::new());
+            let random =
+                u64::from_le_bytes(random.map_err(|_| VisitorTokenError::CannotSign)?.expose());
+            claims = format!(
+                "{claims}\n{random:x} {} {}",
+                interval.as_micros(),
+                list(names)
+            );
+        }
         let presented = &self.material().presented;
         let signature = tls::sign(presented, &[CONTEXT, claims.as_bytes()].concat());
         let signature = signature.ok_or(VisitorTokenError::CannotSign)?;
@@ -139,6 +207,7 @@ impl Trust {
         Ok(VisitorToken {
             text: format!("{PREFIX}{}", parts.join(".")),
             names,
+            sending,
             expires_unix_ms,
         })
     }
@@ -169,19 +238,38 @@ impl Trust {
         {
             return None;
         }
+        let (claims, sending) = match claims.split_once('\n') {
+            Some((first, second)) => (first, Some(parse_sending(second)?)),
+            None => (&*claims, None),
+        };
         let (expires, names) = claims.split_once(' ')?;
         let names = VisitorToken::parse_names(names.split(' ')).ok()?;
         let expires_unix_ms = expires.parse().ok()?;
         // An issuer's clock may be ahead, but a process that has lost its rights must not leave tokens that last for ever.
         let is_too_long = expires_unix_ms > unix_ms(SystemTime::now() + 2 * VALID_FOR_MAX);
         let may = self.may_of(&chain, now)?;
-        let is_allowed = !may.is_guest() && names.iter().all(|name| may.hold(name));
+        let is_allowed = !may.is_guest()
+            && names.iter().all(|name| may.hold(name))
+            && sending
+                .iter()
+                .flat_map(|own| &own.names)
+                .all(|name| may.send_to(name));
         (is_allowed && !is_too_long).then(|| VisitorToken {
             text: text.to_owned(),
             names,
+            sending,
             expires_unix_ms,
         })
     }
+}
+
+fn parse_sending(line: &str) -> Option<VisitorSending> {
+    let mut words = line.split(' ');
+    let interval = Duration::from_micros(words.nth(1)?.parse().ok()?);
+    let names = VisitorToken::parse_names(words).ok()?;
+    SEND_INTERVALS
+        .contains(&interval)
+        .then_some(VisitorSending { names, interval })
 }
 
 fn unix_ms(time: SystemTime) -> u64 {
@@ -208,6 +296,7 @@ const PREFIX: &str = "rcv1.";
 /// Precedes the claims in what is signed, so that no signature of a TLS handshake can pass for one of a token.
 const CONTEXT: &[u8] = b"rolecast visitor token, version 1\0";
 const VALID_FOR_MAX: Duration = Duration::from_secs(24 * 3_600);
+const SEND_INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(1)..=VALID_FOR_MAX;
 /// A token has to fit into the 8 KiB that nginx allows for an HTTP header.
 const NAMES_BYTES_MAX: usize = 2 << 10;
 /// The claims, the signature, and as long a chain as webpki follows.
@@ -228,7 +317,10 @@ mod tests {
     fn forced(issuer: &Trust, name: &str, from_now_ms: i64) -> String {
         let expires = unix_ms(SystemTime::now()).saturating_add_signed(from_now_ms);
         let names = VisitorToken::parse_names([name]).unwrap();
-        issuer.sign_visitor_token(names, expires).unwrap().text
+        issuer
+            .sign_visitor_token(names, None, expires)
+            .unwrap()
+            .text
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod sending;
 mod status;
 mod submitting;
 mod visitors;
+mod working;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -22,11 +23,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{Stream, StreamExt as _};
-use hyper::body::Incoming;
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
-use rolecast::{Headers, Node, NodeId, RoleName};
+use rolecast::{Headers, Node, NodeId, Right, RoleName};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -34,19 +34,22 @@ use tokio::time::Instant;
 use self::access::Client;
 use self::clients::Clients;
 use self::kept::KeeperCache;
-use self::route::Route;
+use self::route::{Need, Route};
 use self::routes::Resolved;
 use self::visitors::Visitors;
 use crate::daemon::programs::Programs;
 use crate::daemon::tenant::Tenant;
 use crate::describe;
 use crate::findings::Examiner;
-use crate::http::body::{Body, full, pieces};
+use crate::frames::exchange::Exchange;
+use crate::http::body::{Body, Incoming, full, pieces};
 use crate::http::budget::MemoryBudget;
 use crate::http::headers;
 use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
 use crate::http::query::Query;
+use crate::http::turns::Turns;
+use crate::jobs::feeds::Feeds;
 use crate::jobs::tickets::Tickets;
 use crate::jobs::{Handoff, Jobs};
 use crate::metrics::rates::Rates;
@@ -80,6 +83,8 @@ pub(crate) struct Call<'a> {
     body: Incoming,
     /// The jobs that the response carries.
     handoffs: &'a mut Vec<Handoff>,
+    /// `None` for a request over HTTP.
+    exchange: Option<&'a Arc<Exchange>>,
 }
 
 impl<'a> Call<'a> {
@@ -100,7 +105,23 @@ impl<'a> Call<'a> {
             names,
             body,
             handoffs,
+            exchange: None,
         })
+    }
+
+    /// Makes it a call of the client protocol, behind the earlier ones of its connection.
+    pub(crate) fn in_frames(mut self, exchange: &'a Arc<Exchange>, turns: &Turns) -> Self {
+        if self.route.keeps_order {
+            self.body.turn = turns.enter(&self.names[0]);
+        }
+        self.exchange = Some(exchange);
+        self
+    }
+
+    /// The name of its program, if it has stated one.
+    fn program(&self) -> Result<Option<&str>, Problem> {
+        let of_connection = self.exchange.and_then(|own| own.program.as_deref());
+        Ok(self.query.name("program")?.or(of_connection))
     }
 
     /// The first name in the path, as a role or a queue.
@@ -169,6 +190,7 @@ pub(crate) struct Api {
     /// The resources that the instance had until its node left, with what its readers have yet to confirm or fetch.
     former: Option<Arc<Api>>,
     pub(crate) jobs: Arc<Jobs>,
+    feeds: Feeds,
     pub(crate) tickets: Arc<Tickets>,
     /// The node at which the jobs of `tickets` wait.
     pub(crate) ticket_node: Node,
@@ -253,6 +275,7 @@ impl Api {
             readers: Arc::new(Readers::new(node.clone(), Arc::clone(&arrivals))),
             claims: Arc::new(Claims::new(node.clone(), Arc::clone(&arrivals))),
             jobs: Arc::new(Jobs::new(node.clone(), budget.clone())),
+            feeds: Feeds::default(),
             tickets: Arc::default(),
             ticket_node: node.clone(),
             issuer: node.clone(),
@@ -356,6 +379,8 @@ impl Api {
         }
         self.arrivals.requests.prune();
         self.tickets.prune();
+        self.visitors.prune();
+        self.feeds.prune();
     }
 
     /// Adds to the history of rates, if that is due.
@@ -368,6 +393,11 @@ impl Api {
     }
 
     pub(crate) async fn handle(&self, call: Call<'_>) -> Answer {
+        if let Client::Visitor(token) = call.client
+            && call.route.need == Need::Right(Right::Send)
+        {
+            self.visitors.count_send(token)?;
+        }
         (call.route.handler)(self, call).await
     }
 }

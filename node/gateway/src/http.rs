@@ -7,3 +7,4 @@ pub(crate) mod ids;
 pub(crate) mod problem;
 pub(crate) mod public_url;
 pub(crate) mod query;
+pub(crate) mod turns;

@@ -3,6 +3,7 @@
 //! Each worker that states who it is becomes one of the library's workers. Those that do not are one worker together.
 //! A worker has no connection while it works, so it sends heartbeats: a job without one for too long has failed.
 
+pub(crate) mod feeds;
 pub(crate) mod parts;
 mod pollers;
 mod supervising;

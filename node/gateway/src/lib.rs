@@ -9,6 +9,7 @@ mod auth;
 mod daemon;
 pub mod describe;
 pub mod findings;
+mod frames;
 mod history;
 mod http;
 mod jobs;

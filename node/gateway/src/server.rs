@@ -5,8 +5,10 @@ pub(crate) mod keys;
 #[cfg(target_os = "linux")]
 mod liveness;
 mod memory;
+mod session;
 mod socket;
 mod tenants;
+mod transports;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -303,6 +305,7 @@ impl Gateway {
         );
         let shared = Drain {
             api: Arc::new(api),
+            sessions: Arc::default(),
             tenants,
         };
         let drain = shared.clone();
@@ -376,6 +379,7 @@ impl Listener {
             server: stream.local_addr().unwrap_or(self.address),
             api: Arc::clone(&shared.api),
             tenants: shared.tenants.clone(),
+            sessions: Arc::clone(&shared.sessions),
             guard: self.guard.clone(),
             is_private: self.is_private,
             is_beyond_limit,
@@ -425,6 +429,7 @@ fn limits(files: usize) -> ConnectionLimits {
 /// Lets the HTTP workers of a gateway end their jobs before its node leaves.
 #[derive(Clone)]
 pub struct Drain {
+    sessions: Arc<transports::Sessions>,
     api: Arc<Api>,
     tenants: Option<Arc<Tenants>>,
 }

@@ -6,7 +6,7 @@
 //! | `hub.rs` | the programs that read one role, with their subscriptions and connections |
 //! | `backlog.rs` | one program's recent events, and each of its readers' position in them |
 //! | `calls.rs`, `requests.rs` | the calls that one reader has, and the requests that await a reply |
-//! | `arrivals.rs`, `event_log.rs` | events, and a log of them |
+//! | `arrivals.rs`, `event_log.rs`, `writer.rs` | events, a log of them, and their encodings |
 //! | `payloads.rs`, `spool.rs` | payloads that readers fetch |
 
 pub(crate) mod arrivals;
@@ -19,3 +19,4 @@ pub(crate) mod payloads;
 pub(crate) mod readers;
 pub(crate) mod requests;
 pub(crate) mod spool;
+pub(crate) mod writer;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rolecast_transport::{VisitorToken, VisitorTokenError};
+use rolecast_transport::{VisitorSending, VisitorToken, VisitorTokenError};
 
 use crate::node::Node;
 
@@ -29,7 +29,23 @@ impl Node {
         names: impl IntoIterator<Item: AsRef<str>>,
         valid_for: Duration,
     ) -> Result<VisitorToken, VisitorTokenError> {
-        self.visitor_token_for(self, names, valid_for)
+        self.sending_visitor_token(names, [""; 0], Duration::ZERO, valid_for)
+    }
+
+    /// As [`visitor_token`](Self::visitor_token), for a browser that may also send messages and requests of up to 64 KiB to the roles within `send`.
+    ///
+    /// Each node lets it send once in every `interval`, or a second's worth at once.
+    ///
+    /// # Errors
+    /// Also if this process may not send to a name itself, or if the interval is below 1 ms or above 24 hours.
+    pub fn sending_visitor_token(
+        &self,
+        subscribe: impl IntoIterator<Item: AsRef<str>>,
+        send: impl IntoIterator<Item: AsRef<str>>,
+        interval: Duration,
+        valid_for: Duration,
+    ) -> Result<VisitorToken, VisitorTokenError> {
+        self.visitor_token_for(self, subscribe, send, interval, valid_for)
     }
 
     /// The same on behalf of another node in this process, and within its rights.
@@ -38,6 +54,8 @@ impl Node {
         &self,
         asker: &Node,
         names: impl IntoIterator<Item: AsRef<str>>,
+        send: impl IntoIterator<Item: AsRef<str>>,
+        interval: Duration,
         valid_for: Duration,
     ) -> Result<VisitorToken, VisitorTokenError> {
         let names = VisitorToken::parse_names(names)?;
@@ -45,6 +63,15 @@ impl Node {
             let checked = asker.shared().restrictions.check_holding(name);
             checked.map_err(|why| VisitorTokenError::Forbidden(why.to_string()))?;
         }
-        self.trust().issue_visitor_token(names, valid_for)
+        let send = Vec::from_iter(send);
+        let send = (!send.is_empty())
+            .then(|| VisitorToken::parse_names(send))
+            .transpose()?;
+        for name in send.iter().flatten() {
+            let checked = asker.shared().restrictions.check_sending(name);
+            checked.map_err(|why| VisitorTokenError::Forbidden(why.to_string()))?;
+        }
+        let sending = send.map(|names| VisitorSending { names, interval });
+        self.trust().issue_sending_token(names, sending, valid_for)
     }
 }

@@ -43,6 +43,7 @@ const GATEWAY: Layers = &[
     &[&["describe"]],
     &[&["http"], &["history"]],
     &[&["auth"], &["daemon"], &["metrics"]],
+    &[&["frames"]],
     &[&["streams"], &["jobs"], &["findings"]],
     &[&["api"]],
     &[&["server"]],

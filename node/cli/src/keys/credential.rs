@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use rolecast::{Credential, CredentialId, NodeId, Revocation, Right, Rights};
 use rolecast_gateway::describe;
 use rolecast_host::control::{self, Question};
+use rolecast_usage::units::parse_rate;
 use serde_json::json;
 
 use crate::keys::secret::write_new;
@@ -58,6 +59,12 @@ struct VisitorArgs {
     /// Allow subscribing to this role or pattern, such as 'user:17:*'. Can be repeated
     #[arg(long, value_name = "ROLE", required = true)]
     subscribe: Vec<String>,
+    /// Also allow sending messages and requests to the roles within this name or pattern. Can be repeated
+    #[arg(long, value_name = "ROLE")]
+    send: Vec<String>,
+    /// How often it may send at each node, such as 30/m
+    #[arg(long, value_name = "RATE", default_value = "10/s", requires = "send", value_parser = parse_rate)]
+    send_rate: Duration,
     /// How long the token is valid, at most 24h
     #[arg(long = "for", value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     valid_for: Duration,
@@ -154,7 +161,8 @@ fn issue(args: NewArgs, output: &Output) -> Result<(), Failure> {
 fn issue_for_visitor(args: &VisitorArgs, output: &Output) -> Result<(), Failure> {
     let settings = args.node.settings(Part::Companion("credential"), output)?;
     visit(settings, output, async |node, _| {
-        let token = node.visitor_token(&args.subscribe, args.valid_for);
+        let token =
+            node.sending_visitor_token(&args.subscribe, &args.send, args.send_rate, args.valid_for);
         let token = token.map_err(|error| Failure::usage(error.to_string()))?;
         if !output.is_json() {
             return output.line(&token);

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use rolecast::{Right, RoleName, VisitorToken};
 
-use super::Call;
 use super::route::Need;
+use super::{Call, WAIT_MAX};
 use crate::auth::tokens::Token;
 use crate::daemon::tenant::Tenant;
 use crate::http::problem::Problem;
+
+const VISITOR_BYTES_MAX: usize = 64 << 10;
 
 /// Who a request's token says that its client is.
 pub(crate) enum Client {
@@ -26,8 +28,9 @@ impl Client {
         match self {
             Client::Limited(token) => token.authorize(call),
             Client::Visitor(_) if !call.route.is_for_visitors => Err(not_allowed(
-                "a visitor's token only allows subscribing".to_owned(),
+                "a visitor's token only allows subscribing, and sending to the names that it has for that".to_owned(),
             )),
+Client::Visitor(token) if call.route.need == Need::Right(Right::Send) => authorize_send(token, call),
             Client::Visitor(token) if matches!(call.route.need, Need::Right(_)) => {
                 granting(token, &call.role_or_pattern()?).map(drop)
             }
@@ -41,16 +44,54 @@ pub(super) fn granting<'a>(
     token: &'a VisitorToken,
     name: &RoleName,
 ) -> Result<&'a RoleName, Problem> {
-    let covers = |entry: &&RoleName| match entry.prefix() {
+    token
+        .names()
+        .iter()
+        .find(|entry| covers(entry, name))
+        .ok_or_else(|| {
+            let names = Vec::from_iter(token.names().iter().map(RoleName::as_str)).join(", ");
+            not_allowed(format!(
+                "this visitor's token does not cover {name}, and may subscribe to {names}"
+            ))
+        })
+}
+
+fn covers(entry: &RoleName, name: &RoleName) -> bool {
+    match entry.prefix() {
         Some(prefix) => name.as_str().starts_with(prefix),
-        None => *entry == name,
-    };
-    token.names().iter().find(covers).ok_or_else(|| {
-        let names = Vec::from_iter(token.names().iter().map(RoleName::as_str)).join(", ");
-        not_allowed(format!(
-            "this visitor's token does not cover {name}, and may subscribe to {names}"
-        ))
-    })
+        None => entry == name,
+    }
+}
+
+/// A visitor sends to one role at a time, and nothing that occupies the store, the electors or this node for long.
+fn authorize_send(token: &VisitorToken, call: &Call<'_>) -> Result<(), Problem> {
+    let name = call.role_or_pattern()?;
+    if token.send_names().is_empty() {
+        return Err(not_allowed(
+            "this visitor's token only allows subscribing".to_owned(),
+        ));
+    }
+    if name.is_pattern() || !token.send_names().iter().any(|entry| covers(entry, &name)) {
+        let names = Vec::from_iter(token.send_names().iter().map(RoleName::as_str)).join(", ");
+        return Err(not_allowed(format!(
+            "this visitor's token does not cover {name}, and may send to single roles within {names}"
+        )));
+    }
+    if let Some(option) = call.query.first_of(&["keep", "order", "service"]) {
+        return Err(not_allowed(format!(
+            "a visitor cannot send with `{option}`"
+        )));
+    }
+    if call.query.duration("timeout")? > Some(WAIT_MAX) {
+        return Err(not_allowed(format!(
+            "a visitor's timeout is at most {WAIT_MAX:?}"
+        )));
+    }
+    match call.body.length() {
+        Some(length) if length <= VISITOR_BYTES_MAX as u64 => Ok(()),
+        _ => Err(Problem::too_large(VISITOR_BYTES_MAX)
+            .with_hint("a visitor sends only short payloads of a known length")),
+    }
 }
 
 pub(super) fn not_allowed(detail: String) -> Problem {

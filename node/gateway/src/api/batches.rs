@@ -3,9 +3,12 @@
 //! A batch is checked as a whole before anything is done. After that, each of its items has a result of its own.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::task::Poll;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, maybe_done};
+use hyper::header::CONTENT_TYPE;
 use rolecast::{Channel, Headers, KeepOptions, RoleName, Spelling};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -17,10 +20,12 @@ use super::queues::End;
 use super::sending::{Deadlines, Multicasting};
 use super::{Answer, Api, Call, unsorted_object};
 use crate::describe::sending::{SentToAll, SentToKeepers};
+use crate::frames::batch::{self, BATCH};
 use crate::http::body::{self, BODY_BYTES_MAX};
 use crate::http::budget::{MemoryBudget, Permit};
 use crate::http::problem::{Problem, ProblemObject};
 use crate::http::query::Query;
+use crate::http::turns::Turn;
 
 /// The most items in one batch.
 const ITEMS_MAX: usize = 10_000;
@@ -48,6 +53,24 @@ struct OutgoingMessage {
     /// With `keep`: its key.
     key: Option<String>,
     /// With `keep`: its group.
+    group: Option<String>,
+    /// The payload, in a binary batch.
+    #[serde(skip)]
+    bytes: Option<Bytes>,
+}
+
+/// The list of a binary batch.
+#[derive(Deserialize)]
+struct BinaryMessages(#[serde(deserialize_with = "bounded")] Vec<BinaryMessage>);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct BinaryMessage {
+    /// Its length.
+    payload: usize,
+    headers: Option<BTreeMap<String, String>>,
+    id: Option<String>,
+    key: Option<String>,
     group: Option<String>,
 }
 
@@ -123,11 +146,18 @@ struct Checked {
 }
 
 impl Api {
-    pub(super) async fn send_many(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn send_many(&self, mut call: Call<'_>) -> Answer {
         let role = call.destination()?;
         let mut keep = unchecked_message_options(&call.query, &call.parts.headers)?;
-        let (mut batch, _permit) =
-            read::<OutgoingMessages>(call.body, &self.new_work_budget).await?;
+        let turn = call.body.take_turn();
+        let kind = call.parts.headers.get(CONTENT_TYPE);
+        let (mut batch, _permit) = if kind.is_some_and(|kind| kind == BATCH) {
+            let (bytes, permit) =
+                body::read(call.body, BODY_BYTES_MAX, &self.new_work_budget).await?;
+            (OutgoingMessages::from_binary(bytes)?, permit)
+        } else {
+            read::<OutgoingMessages>(call.body, &self.new_work_budget).await?
+        };
         if let Some(key) = keep.id.take() {
             derive_ids(&key, &mut batch.messages);
         }
@@ -135,10 +165,11 @@ impl Api {
         let messages = each_checked(batch.messages, |message| message.check(&keep, &common))?;
         let _caller = self.admit_caller()?;
         let results = if keep.time_to_live.is_some() {
-            self.keep_all(&role, &call.query, &keep, messages).await?
+            self.keep_all(&role, &call.query, &keep, messages, turn)
+                .await?
         } else {
             let options = Multicasting::parse(&role, &call.query)?;
-            multicast_all(&self.channel(&role, &call.query)?, options, messages).await
+            multicast_all(&self.channel(&role, &call.query)?, options, messages, turn).await
         };
         Ok(unsorted_object(&SendResults { results }))
     }
@@ -149,6 +180,7 @@ impl Api {
         query: &Query,
         keep: &KeepOptions,
         mut messages: Vec<Checked>,
+        turn: Turn,
     ) -> Result<Vec<SendResult>, Problem> {
         let storing = Storing::begin(self, role, keep, query).await?;
         let count = messages.len();
@@ -168,7 +200,25 @@ impl Api {
                 Err(problem) => SendResult::Failed(problem.object().into()),
             }
         };
-        let results = join_all(messages.into_iter().map(store)).await;
+        let mut stores = Vec::from_iter(
+            messages
+                .into_iter()
+                .map(|own| Box::pin(maybe_done(store(own)))),
+        );
+        turn.take().await;
+        // `join_all` may yield before it has begun them all, and a later call would pass the rest.
+        poll_fn(|cx| {
+            for store in &mut stores {
+                let _ = store.as_mut().poll(cx);
+            }
+            Poll::Ready(())
+        })
+        .await;
+        join_all(&mut stores).await;
+        let results = stores
+            .iter_mut()
+            .filter_map(|own| own.as_mut().take_output())
+            .collect();
         Ok(with_failure(
             results,
             refusal.map(|(_, problem)| problem),
@@ -205,6 +255,32 @@ impl Api {
     }
 }
 
+impl OutgoingMessages {
+    fn from_binary(bytes: Bytes) -> Result<Self, Problem> {
+        let mismatch = || Problem::malformed("the lengths in the batch do not add up to its body");
+        let (list, mut payloads) = batch::split(bytes).ok_or_else(mismatch)?;
+        let BinaryMessages(list) = serde_json::from_slice(&list)
+            .map_err(|error| Problem::malformed(format!("the list of the batch: {error}")))?;
+        let messages = list.into_iter().map(|own| {
+            (own.payload <= payloads.len()).then(|| OutgoingMessage {
+                payload: None,
+                payload_hex: None,
+                bytes: Some(payloads.split_to(own.payload)),
+                headers: own.headers,
+                id: own.id,
+                key: own.key,
+                group: own.group,
+            })
+        });
+        let messages = messages
+            .collect::<Option<_>>()
+            .filter(|_| payloads.is_empty());
+        Ok(OutgoingMessages {
+            messages: messages.ok_or_else(mismatch)?,
+        })
+    }
+}
+
 impl EndResults {
     fn of(outcomes: Vec<Result<(), Problem>>) -> Self {
         let problems = outcomes.into_iter().map(Result::err);
@@ -218,8 +294,10 @@ async fn multicast_all(
     channel: &Channel,
     options: Multicasting,
     messages: Vec<Checked>,
+    turn: Turn,
 ) -> Vec<SendResult> {
     let until = Instant::now().checked_add(options.limit);
+    turn.is_first().await;
     let count = messages.len();
     let mut receipts = Vec::with_capacity(count);
     let mut failure = None;
@@ -241,6 +319,7 @@ async fn multicast_all(
             }
         }
     }
+    drop(turn);
     let deadlines = Deadlines::new(until);
     let mut results = Vec::with_capacity(count);
     for receipt in &receipts {
@@ -288,9 +367,10 @@ fn derive_ids(key: &str, messages: &mut [OutgoingMessage]) {
             .flatten()
             .filter(|(name, _)| !["traceparent", "tracestate", "baggage"].contains(&name.as_str()))
             .flat_map(|(name, value)| [name.as_str(), value.as_str()]);
-        for part in fields.into_iter().chain(headers) {
+        let texts = fields.into_iter().chain(headers).map(str::as_bytes);
+        for part in texts.chain(message.bytes.as_deref()) {
             digest.update(&(part.len() as u64).to_le_bytes());
-            digest.update(part.as_bytes());
+            digest.update(part);
         }
         let content = data_encoding::HEXLOWER.encode(&digest.finish().as_ref()[..8]);
         let count = counts.entry(content.clone()).or_default();
@@ -317,7 +397,9 @@ impl OutgoingMessage {
             None => common.clone()?,
         }
         Ok(Checked {
-            payload: payload(self.payload, self.payload_hex)?,
+            payload: self
+                .bytes
+                .map_or_else(|| payload(self.payload, self.payload_hex), Ok)?,
             headers,
             options,
         })
@@ -360,7 +442,7 @@ fn each_checked<T, U>(
 
 /// Reads a body of JSON, and returns it with the permit for its memory.
 async fn read<T: DeserializeOwned>(
-    body: hyper::body::Incoming,
+    body: body::Incoming,
     budget: &MemoryBudget,
 ) -> Result<(T, Permit), Problem> {
     let (text, permit) = body::read(body, BODY_BYTES_MAX, budget).await?;

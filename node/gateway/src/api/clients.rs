@@ -7,25 +7,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use hyper::header::{HeaderName, USER_AGENT};
 use hyper::http::request::Parts;
 
-use crate::describe::mesh::Connection;
+use crate::describe::mesh::{ConnectedProgram, Connection};
 use crate::describe::unix_ms;
+use crate::frames::exchange::Exchange;
 
 /// Client-supplied strings are truncated to this length.
 const TEXT_BYTES_MAX: usize = 300;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Clients(Mutex<Open>);
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Open {
     last_number: u64,
     by_number: BTreeMap<u64, Arc<Mutex<Client>>>,
 }
 
 /// The strings are copied into reused buffers: slices of a request would pin the connection's buffer.
-#[derive(Debug)]
 struct Client {
     address: SocketAddr,
     since_ms: u64,
@@ -33,6 +33,14 @@ struct Client {
     last_request: Vec<u8>,
     agent: Vec<u8>,
     forwarded_for: Vec<u8>,
+    program: Option<Program>,
+}
+
+/// A client that speaks the client protocol.
+struct Program {
+    name: Option<String>,
+    transport: &'static str,
+    calls: BTreeMap<u32, Arc<Exchange>>,
 }
 
 /// Lists a connection until it is dropped.
@@ -51,6 +59,7 @@ impl Clients {
             last_request: Vec::new(),
             agent: Vec::new(),
             forwarded_for: Vec::new(),
+            program: None,
         }));
         let mut open = lock(&self.0);
         open.last_number += 1;
@@ -80,13 +89,66 @@ impl Clients {
                 since_ms: client.since_ms,
                 requests: client.requests,
                 last_request: text(&client.last_request),
+                program: client.program.as_ref().map(Program::describe),
             }
         };
         all.iter().map(describe).collect()
     }
 }
 
+impl Program {
+    fn describe(&self) -> ConnectedProgram {
+        let mut program = ConnectedProgram {
+            name: self.name.clone(),
+            transport: self.transport,
+            ..ConnectedProgram::default()
+        };
+        for call in self.calls.values() {
+            call.describe(&mut program);
+        }
+        program
+    }
+}
+
 impl ClientEntry<'_> {
+    pub(crate) fn begin_program(
+        &self,
+        name: Option<String>,
+        agent: Option<&str>,
+        transport: &'static str,
+    ) {
+        let mut client = lock(&self.client);
+        if let Some(agent) = agent {
+            overwrite(&mut client.agent, &[agent.as_bytes()]);
+        }
+        client.program = Some(Program {
+            name,
+            transport,
+            calls: BTreeMap::new(),
+        });
+    }
+
+    pub(crate) fn end_program(&self) {
+        lock(&self.client).program = None;
+    }
+
+    /// Records a call of its program, whose first frame has this content.
+    pub(crate) fn begin_call(&self, exchange: &Arc<Exchange>, content: &[u8]) {
+        let line = content.split(|byte| *byte == b'\n').next();
+        let mut client = lock(&self.client);
+        client.requests += 1;
+        overwrite(&mut client.last_request, line.as_slice());
+        if let Some(program) = &mut client.program {
+            program.calls.insert(exchange.id, Arc::clone(exchange));
+        }
+    }
+
+    pub(crate) fn end_call(&self, id: u32) {
+        if let Some(program) = &mut lock(&self.client).program {
+            program.calls.remove(&id);
+        }
+    }
+
     pub(crate) fn record(&self, parts: &Parts) {
         let header = |name| {
             parts

@@ -44,7 +44,11 @@ fn document(server: &str) -> Value {
     let mut tags = Vec::new();
     for section in TABLE.iter() {
         tags.push(json!({ "name": section.tag, "description": section.description }));
-        for route in section.routes.iter().filter(|route| !route.is_for_people) {
+        for route in section
+            .routes
+            .iter()
+            .filter(|route| !route.is_for_people && !route.is_for_frames)
+        {
             let method = route.method.as_str().to_ascii_lowercase();
             paths[route.path][method] = operation(route, section.tag, &mut inputs, &mut schemas);
         }

@@ -21,6 +21,7 @@ use crate::describe::jobs::{ListedJob, ListedJobs, Queue, Queues, TakenJob, Take
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
 use crate::http::problem::Problem;
+use crate::http::query::Query;
 use crate::jobs::parts::NextPart;
 use crate::jobs::{Handoff, TakeOptions, WAIT_MIN, WorkerKey, gone};
 
@@ -28,7 +29,7 @@ use crate::jobs::{Handoff, TakeOptions, WAIT_MIN, WorkerKey, gone};
 const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The most jobs that one call takes.
-const COUNT_MAX: usize = 1_000;
+pub(super) const COUNT_MAX: usize = 1_000;
 /// More than the library keeps of a reason.
 const REASON_BYTES_MAX: usize = 8 << 10;
 
@@ -86,25 +87,9 @@ impl Api {
         describe: impl Fn(u64, &Job) -> T + Copy,
         respond: impl FnOnce(Vec<T>) -> Response<Body>,
     ) -> Answer {
-        let queue = call.role()?;
         let query = &call.query;
-        let options = TakeOptions {
-            count,
-            wait: call.wait()?,
-            heartbeat_timeout: query
-                .duration("alive")?
-                .unwrap_or(DEFAULT_HEARTBEAT_TIMEOUT),
-            time_limit: query.parsed("time_limit", parse_duration)?,
-            interval: query.parsed("rate", parse_rate)?,
-            reads_parts: query.flag("parts")?,
-            take_id: query.name("take_id")?,
-        };
-        let mut worker = WorkerKey {
-            name: queue.clone(),
-            queue: queue.clone(),
-            program: query.name("program")?.map(str::to_owned),
-            id: query.name("worker")?.map(str::to_owned),
-        };
+        let options = take_options(query, count, call.wait()?)?;
+        let mut worker = worker_of(&call)?;
         if options.take_id.is_some() && worker.id.is_none() {
             return Err(Problem::malformed(
                 "take_id tells the takes of one worker apart: add worker=ID",
@@ -114,21 +99,8 @@ impl Api {
         drop(body::read(call.body, BODY_BYTES_MAX, &self.budget).await?);
         let mut consumer = self.consumer_take(&worker, query).await?;
         let until = Instant::now() + options.wait;
-        let taken = async {
-            match &mut consumer {
-                Some(consumer) => {
-                    worker.queue.clone_from(consumer.queue());
-                    self.take_kept(consumer, &worker, options, describe).await
-                }
-                None => self.jobs.take(&worker, options, pending, describe).await,
-            }
-        };
-        let taken = tokio::select! {
-            biased;
-            () = self.stopping() => None,
-            taken = taken => Some(taken),
-        };
-        let Some(taken) = taken.filter(|taken| taken.is_ok() || !self.is_stopping()) else {
+        let taken = self.next_jobs(consumer.as_mut(), &mut worker, options, describe);
+        let Some(taken) = taken.await else {
             // To an instance that is being stopped, the queue is empty.
             sleep_until(until).await;
             return Ok(no_content());
@@ -144,6 +116,30 @@ impl Api {
             consumer.add_fields(response.headers_mut());
         }
         Ok(response)
+    }
+
+    /// Waits for the jobs of a queue or a consumer; `None` for an instance that is being stopped.
+    pub(super) async fn next_jobs<T>(
+        &self,
+        consumer: Option<&mut ConsumerTake>,
+        worker: &mut WorkerKey,
+        options: TakeOptions<'_>,
+        describe: impl Fn(u64, &Job) -> T + Copy,
+    ) -> Option<Result<Vec<(Handoff, T)>, Problem>> {
+        let taken = async {
+            match consumer {
+                Some(consumer) => {
+                    worker.queue.clone_from(consumer.queue());
+                    self.take_kept(consumer, worker, options, describe).await
+                }
+                None => self.jobs.take(worker, options, pending, describe).await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.stopping() => None,
+            taken = taken => Some(taken).filter(|taken| taken.is_ok() || !self.is_stopping()),
+        }
     }
 
     /// Takes a consumer's next message. It polls the queue only while the take is admitted.
@@ -283,6 +279,34 @@ impl End {
             End::Back => AttemptOutcome::Interrupted { is_counted: false },
         }
     }
+}
+
+pub(super) fn take_options(
+    query: &Query,
+    count: usize,
+    wait: Duration,
+) -> Result<TakeOptions<'_>, Problem> {
+    Ok(TakeOptions {
+        count,
+        wait,
+        heartbeat_timeout: query
+            .duration("alive")?
+            .unwrap_or(DEFAULT_HEARTBEAT_TIMEOUT),
+        time_limit: query.parsed("time_limit", parse_duration)?,
+        interval: query.parsed("rate", parse_rate)?,
+        reads_parts: query.flag("parts")?,
+        take_id: query.name("take_id")?,
+    })
+}
+
+pub(super) fn worker_of(call: &Call<'_>) -> Result<WorkerKey, Problem> {
+    let queue = call.role()?;
+    Ok(WorkerKey {
+        name: queue.clone(),
+        queue,
+        program: call.program()?.map(str::to_owned),
+        id: call.query.name("worker")?.map(str::to_owned),
+    })
 }
 
 /// A report about an attempt may be repeated, also if the keepers may have got it.

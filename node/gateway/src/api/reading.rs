@@ -33,10 +33,9 @@ impl Api {
             filter: headers::filter(query)?,
             within,
         };
-        let program = query.name("program")?.unwrap_or_default();
         let releases = query.flag("release")?;
         let confirms = query.parsed("slow", waits_if_slow)? == Some(true);
-        if !is_holder && (confirms || options.is_some() || !program.is_empty()) {
+        if !is_holder && (confirms || options.is_some() || query.text("program").is_some()) {
             let detail = "a visitor or an observer holds nothing, and no sender waits for it: leave out unique=true, slow=wait and program";
             return Err(Problem::malformed(detail));
         }
@@ -60,7 +59,13 @@ impl Api {
         }
         let last_id = parts.headers.get(LAST_EVENT_ID);
         let last_id = last_id.and_then(|id| id.to_str().ok());
+        let program = call.program()?.filter(|_| is_holder).unwrap_or_default();
+        if let Some(exchange) = call.exchange.filter(|_| options.is_none()) {
+            let name = call.names[0].to_string();
+            exchange.set_activity(move |program| program.subscriptions.push(name.clone()));
+        }
         let reading = Reading {
+            exchange: call.exchange,
             // A node has one inbox for broadcasts.
             program: if *role == RoleName::everyone() {
                 ""
@@ -73,7 +78,7 @@ impl Api {
             confirms,
         };
         if let Client::Visitor(token) = call.client {
-            let admitted = self.visitors.admit(token, self.admit_lasting_caller()?)?;
+            let admitted = self.admit_visitor(token)?;
             let stream = self.readers.read(&key, reading).await?;
             let left = token.expires().duration_since(SystemTime::now());
             let expiry = sleep(left.unwrap_or_default()).map(|()| drop(admitted));

@@ -26,6 +26,10 @@ pub(crate) struct Route {
     pub(crate) scope: Scope,
     /// Whether it is a web page and no part of the API.
     pub(crate) is_for_people: bool,
+    /// Whether only the client protocol has it.
+    pub(super) is_for_frames: bool,
+    /// Whether it sends something, which the later calls of its connection must not overtake.
+    pub(super) keeps_order: bool,
     /// Whether a visitor's token may use it.
     pub(super) is_for_visitors: bool,
     /// Whether it is served even at the limit of connections.
@@ -160,6 +164,8 @@ impl Route {
             need: Need::Operator,
             scope: Scope::Operator,
             is_for_people: false,
+            is_for_frames: false,
+            keeps_order: false,
             is_for_visitors: false,
             is_for_monitoring: false,
             id: "",
@@ -203,6 +209,16 @@ impl Route {
 
     pub(super) fn for_people(mut self) -> Self {
         self.is_for_people = true;
+        self
+    }
+
+    pub(super) fn for_frames(mut self) -> Self {
+        self.is_for_frames = true;
+        self
+    }
+
+    pub(super) fn in_order(mut self) -> Self {
+        self.keeps_order = true;
         self
     }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
-use hyper::body::{Body as _, Incoming};
 use hyper::{HeaderMap, StatusCode};
 use rolecast::{Channel, Headers, NodeId, NotSent, Pick, Receipt, RoleName, SendError, Unknown};
 use tokio::time::{Instant, timeout_at};
@@ -16,7 +15,7 @@ use crate::describe::sending::{
     Acks, Answers, Reply, SentInOrder, SentToAll, SentToOne, SentToRole,
 };
 use crate::describe::values::{HeaderObject, Hex, Payload};
-use crate::http::body::{self, BODY_BYTES_MAX};
+use crate::http::body::{self, BODY_BYTES_MAX, Incoming};
 use crate::http::headers::{add_sticky_key, from_fields};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
@@ -330,7 +329,8 @@ async fn multicast(
     mut body: Incoming,
     publishes: bool,
 ) -> Result<Receipt, Problem> {
-    let length = body.size_hint().exact();
+    let length = body.length();
+    let turn = body.take_turn();
     let mut start = Vec::new();
     while start.len() <= BUFFERED_BYTES_MAX {
         match body::next_chunk(&mut body).await {
@@ -338,6 +338,7 @@ async fn multicast(
                 start.extend_from_slice(&piece.map_err(|error| body::read_failed(&error))?);
             }
             None => {
+                turn.take().await;
                 let sending = if publishes {
                     channel.publish(start)
                 } else {
@@ -350,6 +351,7 @@ async fn multicast(
     if channel.role().is_some_and(RoleName::is_pattern) {
         return Err(Problem::too_large(BUFFERED_BYTES_MAX));
     }
+    turn.take().await;
     let mut pieces = pin!(body::stream_after(start.into(), body));
     let mut sending = channel
         .multicast_stream(pieces.as_mut())

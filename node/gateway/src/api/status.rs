@@ -17,6 +17,7 @@ use crate::describe::mesh::{
 use crate::describe::unix_ms;
 use crate::describe::values::Hex;
 use crate::findings::Findings;
+use crate::frames::batch::Batch;
 use crate::http::problem::Problem;
 use crate::metrics::{self, Gauges};
 use crate::streams::event_log::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
@@ -156,7 +157,11 @@ impl Api {
 
     pub(super) async fn watch_mesh(&self, call: Call<'_>) -> Answer {
         let roles_max = call.query.number("roles_max")?;
-        Ok(events(mesh_events(&self.node, roles_max)))
+        let encode = match call.exchange {
+            Some(_) => |event: &MeshEvent| Batch::of(event).finish(),
+            None => |event: &MeshEvent| named_event(event),
+        };
+        Ok(events(mesh_events(&self.node, roles_max, encode)))
     }
 
     pub(super) async fn roles(&self, call: Call<'_>) -> Answer {
@@ -265,6 +270,7 @@ pub(super) const PROGRAM_ACTIONS: &[&str] = &["start", "stop", "restart", "rever
 fn mesh_events(
     node: &Node,
     roles_max: Option<usize>,
+    encode: fn(&MeshEvent) -> Bytes,
 ) -> impl Stream<Item = Bytes> + Send + 'static {
     let hello = MeshEvent {
         kind: MeshEventKind::Watching {
@@ -281,9 +287,9 @@ fn mesh_events(
             };
             if let Some(kind) = MeshEventKind::of(next?, roles_max) {
                 let unix_ms = Some(unix_ms());
-                return Some((named_event(&MeshEvent { kind, unix_ms }), events));
+                return Some((encode(&MeshEvent { kind, unix_ms }), events));
             }
         }
     });
-    stream::iter([named_event(&hello)]).chain(events)
+    stream::iter([encode(&hello)]).chain(events)
 }

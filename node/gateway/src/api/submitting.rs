@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::Response;
-use hyper::body::{Body as _, Incoming};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
 use rolecast::{
     Headers, JobOptions, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Spelling, Submit,
@@ -28,7 +27,7 @@ use crate::api::{
 use crate::describe::jobs::{JobResult, Progress, Ticket, TicketId};
 use crate::describe::values::{Hex, Payload};
 use crate::http::body::BODY_BYTES_MAX;
-use crate::http::body::{self, Body};
+use crate::http::body::{self, Body, Incoming};
 use crate::http::headers::from_fields;
 use crate::http::problem::{PART_NOT_KEPT, Problem};
 use crate::http::query::Query;
@@ -162,9 +161,11 @@ impl Api {
     }
 
     /// Reads a request's body as one part of a keyed job.
-    async fn send_part(&self, job: KeyedJob, body: Incoming) -> Result<PendingJob, Problem> {
+    async fn send_part(&self, job: KeyedJob, mut body: Incoming) -> Result<PendingJob, Problem> {
+        // Parts have no order.
+        drop(body.take_turn());
         let handle = JobHandle::Keyed(Box::new(job.clone()));
-        let length = body.size_hint().exact();
+        let length = body.length();
         let outcome = if length.is_some_and(|length| length <= BUFFERED_PART_BYTES_MAX as u64) {
             let (part, permit) =
                 body::read(body, BUFFERED_PART_BYTES_MAX, &self.new_work_budget).await?;

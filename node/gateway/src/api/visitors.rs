@@ -1,12 +1,16 @@
-//! The resource with which a web server gets tokens for its visitors, and the limits on their streams.
+//! The resource with which a web server gets tokens for its visitors, and the limits on their streams and sends.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use hyper::StatusCode;
 use rolecast::{Right, VisitorToken};
+use rolecast_usage::units::parse_rate;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
 use super::access::Client;
 use super::{Answer, Api, Call, object};
@@ -17,6 +21,10 @@ use crate::http::problem::Problem;
 const BODY_BYTES_MAX: usize = 16 << 10;
 /// The most streams with one token: enough for fifty tabs with five roles each.
 const TOKEN_STREAMS_MAX: usize = 256;
+/// A visitor may send at once what its rate allows in this time.
+const BURST: Duration = Duration::from_secs(1);
+/// The most tokens whose rates are followed.
+const SENDERS_MAX: usize = 65_536;
 
 /// The open streams of visitors.
 pub(super) struct Visitors {
@@ -28,10 +36,12 @@ pub(super) struct Visitors {
 struct Counts {
     all: usize,
     by_token: BTreeMap<String, usize>,
+    /// Until when each token has used up its rate.
+    sent_until: BTreeMap<Vec<u8>, Instant>,
 }
 
 /// Counts a visitor's stream until it is dropped.
-pub(super) struct Admitted {
+pub(crate) struct Admitted {
     visitors: Arc<Visitors>,
     token: String,
     _connection: OwnedSemaphorePermit,
@@ -81,6 +91,33 @@ impl Visitors {
         })
     }
 
+    /// Refuses a send beyond a token's rate.
+    pub(super) fn count_send(&self, token: &VisitorToken) -> Result<(), Problem> {
+        let now = Instant::now();
+        let interval = token.send_interval();
+        let key = ring::digest::digest(&ring::digest::SHA256, token.claims().as_bytes());
+        let senders = &mut self.counts().sent_until;
+        if senders.len() >= SENDERS_MAX && !senders.contains_key(key.as_ref()) {
+            return Err(Problem::busy("too many visitors send through this node"));
+        }
+        let until = senders.entry(key.as_ref().to_vec()).or_insert(now);
+        if *until > now + BURST.saturating_sub(interval) {
+            let detail = format!("this visitor's token allows one message every {interval:?}");
+            return Err(Problem::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too-fast",
+                detail,
+            ));
+        }
+        *until = now.max(*until) + interval;
+        Ok(())
+    }
+
+    pub(super) fn prune(&self) {
+        let now = Instant::now();
+        self.counts().sent_until.retain(|_, until| *until > now);
+    }
+
     fn counts(&self) -> MutexGuard<'_, Counts> {
         // The counts are well-formed at every point.
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
@@ -109,14 +146,28 @@ pub(super) struct VisitorRights {
     /// The roles and patterns to which it may subscribe, such as `user:17:*`.
     #[schemars(length(min = 1))]
     subscribe: Vec<String>,
+    /// Those to which it may send messages and requests of up to 64 KiB.
+    #[serde(default)]
+    send: Vec<String>,
+    /// With `send`: how often it may do that at each node, such as `30/m`; by default `10/s`.
+    send_rate: Option<String>,
 }
 
 impl Api {
+    /// Counts a visitor's stream or connection.
+    pub(crate) fn admit_visitor(&self, token: &VisitorToken) -> Result<Admitted, Problem> {
+        self.visitors.admit(token, self.admit_lasting_caller()?)
+    }
+
     pub(super) async fn issue_token(&self, call: Call<'_>) -> Answer {
         let valid_for = call.query.duration("valid_for")?;
         let valid_for = valid_for.unwrap_or(VisitorToken::VALID_FOR_DEFAULT);
         let (text, _permit) = body::read(call.body, BODY_BYTES_MAX, &self.budget).await?;
-        let VisitorRights { subscribe } = serde_json::from_slice(&text).map_err(|error| {
+        let VisitorRights {
+            subscribe,
+            send,
+            send_rate,
+        } = serde_json::from_slice(&text).map_err(|error| {
             Problem::malformed(format!(
                 "the body should be JSON such as {{\"subscribe\": [\"user:17:*\"]}}: {error}"
             ))
@@ -125,8 +176,18 @@ impl Api {
             for name in VisitorToken::parse_names(&subscribe)? {
                 token.require(Right::Hold, name.as_str())?;
             }
+            for name in &send {
+                token.require(Right::Send, name)?;
+            }
         }
-        let token = (self.issuer).visitor_token_for(&self.node, &subscribe, valid_for)?;
+        let interval = match send_rate {
+            Some(_) if send.is_empty() => Err("name the roles to which it may `send`".to_owned()),
+            Some(rate) => parse_rate(&rate),
+            None => Ok(VisitorToken::SEND_INTERVAL_DEFAULT),
+        };
+        let interval = interval.map_err(|why| Problem::malformed(format!("send_rate: {why}")))?;
+        let token =
+            (self.issuer).visitor_token_for(&self.node, &subscribe, &send, interval, valid_for)?;
         Ok(object(&IssuedToken::from(&token)))
     }
 }

@@ -87,11 +87,11 @@ impl Guard {
     }
 
     /// Refuses a request without one of the tokens, if there are any.
-    pub(crate) fn check_token(&self, headers: &HeaderMap) -> Result<Option<Grant>, Problem> {
+    pub(crate) fn check_token(&self, given: Option<&[u8]>) -> Result<Option<Grant>, Problem> {
         if !self.needs_token() {
             return Ok(None);
         }
-        let grant = bearer(headers).and_then(|given| self.tokens.grant(given));
+        let grant = given.and_then(|given| self.tokens.grant(given));
         grant.map(Some).ok_or_else(Problem::unauthorized)
     }
 }
@@ -186,7 +186,7 @@ mod tests {
         guard.tokens.replace(Some("open sesame"), &[]);
         let may = |value: &str| {
             let headers = headers(&[("authorization", value)]);
-            guard.check_token(&headers).is_ok()
+            guard.check_token(bearer(&headers)).is_ok()
         };
         assert!(may("Bearer open sesame") && may("bearer  open sesame "));
         for wrong in [

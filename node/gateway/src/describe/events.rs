@@ -48,6 +48,14 @@ impl<'a> MessageLine<'a> {
     pub fn new(message: &'a Message, origin: &'a str, unix_ms: u64) -> Self {
         let text = std::str::from_utf8(message.payload()).ok();
         MessageLine {
+            payload: text,
+            payload_hex: text.is_none().then(|| hex(message.payload())),
+            ..MessageLine::with_empty_payload(message, origin, unix_ms)
+        }
+    }
+
+    pub(crate) fn with_empty_payload(message: &'a Message, origin: &'a str, unix_ms: u64) -> Self {
+        MessageLine {
             event: "message",
             kind: kind(message),
             role: message.role().as_str(),
@@ -58,8 +66,8 @@ impl<'a> MessageLine<'a> {
             request: None,
             redelivered: None,
             headers: HeaderObject(message.headers().clone()),
-            payload: text,
-            payload_hex: text.is_none().then(|| hex(message.payload())),
+            payload: Some(""),
+            payload_hex: None,
             unix_ms,
         }
     }

@@ -282,6 +282,13 @@ impl Ticket {
 
 impl TakenJob {
     pub(crate) fn new(number: u64, job: &Job) -> Self {
+        TakenJob {
+            payload: Payload::new(job.payload()),
+            ..TakenJob::without_payload(number, job)
+        }
+    }
+
+    pub(crate) fn without_payload(number: u64, job: &Job) -> Self {
         let kept = job.kept().map(|kept| KeptOrigin {
             position: kept.position,
             id: kept.id.clone(),
@@ -296,7 +303,7 @@ impl TakenJob {
             kept,
             job_key: job.key().map(str::to_owned),
             headers: HeaderObject(job.headers().clone()),
-            payload: Payload::new(job.payload()),
+            payload: Payload::default(),
         }
     }
 }

@@ -140,6 +140,9 @@ pub(crate) struct IssuedToken {
     pub(crate) expires_unix_ms: u64,
     /// The roles and patterns to which it may subscribe.
     pub(crate) subscribe: Vec<String>,
+    /// Those to which it may send, if there are any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) send: Vec<String>,
 }
 
 /// A credential that is revoked.
@@ -263,6 +266,37 @@ pub(crate) struct Connection {
     /// How many requests it has carried.
     pub(crate) requests: u64,
     pub(crate) last_request: Option<String>,
+    /// Present if it speaks the client protocol.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) program: Option<ConnectedProgram>,
+}
+
+/// What a program does on its connection.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+pub(crate) struct ConnectedProgram {
+    pub(crate) name: Option<String>,
+    #[schemars(extend("enum" = ["websocket", "http"]))]
+    pub(crate) transport: &'static str,
+    /// The roles and patterns that it reads.
+    pub(crate) subscriptions: Vec<String>,
+    pub(crate) workers: Vec<ProgramWorker>,
+    pub(crate) locks: Vec<ProgramLock>,
+}
+
+/// One worker of a program.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct ProgramWorker {
+    pub(crate) queue: String,
+    /// How many jobs it is running.
+    pub(crate) jobs: usize,
+}
+
+/// A unique role that a program owns or waits for.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct ProgramLock {
+    pub(crate) role: String,
+    /// Null while it waits.
+    pub(crate) fence: Option<u64>,
 }
 
 /// All open connections.
@@ -391,6 +425,7 @@ impl From<&VisitorToken> for IssuedToken {
             token: token.to_string(),
             expires_unix_ms: since_1970_ms(token.expires()),
             subscribe: names(token.names()),
+            send: names(token.send_names()),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Request and response bodies.
 
 use std::io;
+use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -8,19 +9,68 @@ use futures_util::stream::{self, Stream, StreamExt as _};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::StatusCode;
-use hyper::body::{Body as _, Frame, Incoming};
+use hyper::body::{Body as _, Frame};
 use hyper::header::{CONTENT_ENCODING, HeaderMap, TRANSFER_ENCODING};
 use rolecast::PayloadError;
 use tokio::time::timeout;
 
 use crate::http::budget::{MemoryBudget, Permit};
 use crate::http::problem::Problem;
+use crate::http::turns::Turn;
 
 /// A response body.
 pub(crate) type Body = UnsyncBoxBody<Bytes, PayloadError>;
 
 /// How long a client may take for each chunk of its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) type Chunks = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send + Sync>>;
+
+/// The body of a request or a call.
+pub(crate) struct Incoming {
+    first: Bytes,
+    rest: Option<Chunks>,
+    /// How many bytes are left, if the client has said so.
+    length: Option<u64>,
+    /// [`read`] waits for it, unless the handler takes it out.
+    pub(crate) turn: Turn,
+}
+
+impl Incoming {
+    pub(crate) fn whole(bytes: Bytes) -> Self {
+        Incoming {
+            length: Some(bytes.len() as u64),
+            first: bytes,
+            rest: None,
+            turn: Turn::default(),
+        }
+    }
+
+    pub(crate) fn streamed(first: Bytes, rest: Chunks, length: Option<u64>) -> Self {
+        Incoming {
+            first,
+            rest: Some(rest),
+            length,
+            turn: Turn::default(),
+        }
+    }
+
+    pub(crate) fn length(&self) -> Option<u64> {
+        self.length
+    }
+
+    pub(crate) fn take_turn(&mut self) -> Turn {
+        std::mem::take(&mut self.turn)
+    }
+}
+
+impl From<hyper::body::Incoming> for Incoming {
+    fn from(body: hyper::body::Incoming) -> Self {
+        let length = body.size_hint().exact();
+        let rest = body.map_err(io::Error::other).into_data_stream();
+        Incoming::streamed(Bytes::new(), Box::pin(rest), length)
+    }
+}
 
 /// A buffered body.
 pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
@@ -63,7 +113,7 @@ pub(crate) async fn read(
     bytes_max: usize,
     budget: &MemoryBudget,
 ) -> Result<(Bytes, Permit), Problem> {
-    if body.size_hint().lower() > bytes_max as u64 {
+    if body.length > Some(bytes_max as u64) {
         discard(body).await;
         return Err(Problem::too_large(bytes_max));
     }
@@ -89,12 +139,14 @@ pub(crate) async fn read(
         all.extend_from_slice(&piece);
     }
     let whole = if all.is_empty() { first } else { all.freeze() };
+    body.turn.take().await;
     Ok((whole, permit))
 }
 
 /// Reads the rest of a body that is refused, for a moment: a proxy that cannot finish sending reports 502 instead of the refusal.
 pub(crate) async fn discard(mut body: Incoming) {
-    let reading = async { while let Some(Ok(_)) = body.frame().await {} };
+    drop(body.take_turn());
+    let reading = async { while let Some(Ok(_)) = next_chunk(&mut body).await {} };
     let _ = timeout(Duration::from_secs(2), reading).await;
 }
 
@@ -114,18 +166,24 @@ pub(crate) fn stream_after(
 
 /// Reads the next chunk of a body; fails if the client aborts or times out.
 pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<io::Result<Bytes>> {
-    loop {
-        let frame = match timeout(READ_TIMEOUT, body.frame()).await {
-            Ok(frame) => frame?,
-            Err(_) => return Some(Err(io::ErrorKind::TimedOut.into())),
-        };
-        match frame.map(Frame::into_data) {
-            Ok(Ok(piece)) => return Some(Ok(piece)),
-            // Trailers are ignored.
-            Ok(Err(_)) => {}
-            Err(error) => return Some(Err(io::Error::other(error))),
+    let next = match &mut body.rest {
+        _ if !body.first.is_empty() => Some(Ok(std::mem::take(&mut body.first))),
+        Some(rest) => match timeout(READ_TIMEOUT, rest.next()).await {
+            Ok(next) => next,
+            Err(_) => Some(Err(io::ErrorKind::TimedOut.into())),
+        },
+        None => None,
+    };
+    match (&next, &mut body.length) {
+        (Some(Ok(piece)), Some(left)) if piece.len() as u64 <= *left => *left -= piece.len() as u64,
+        (Some(Ok(_)), Some(_)) | (None, Some(1..)) => {
+            return Some(Err(io::Error::other(
+                "it does not have the length of its content-length",
+            )));
         }
+        _ => {}
     }
+    next
 }
 
 /// The error for a body that could not be read.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use hyper::body::Incoming;
+use futures_util::future::join;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
@@ -14,7 +14,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rolecast::VisitorToken;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::access::Client;
@@ -26,11 +26,12 @@ use crate::auth::guard::{Guard, bearer};
 use crate::auth::origins;
 use crate::auth::tokens::Grant;
 use crate::daemon::tenant::Tenant;
-use crate::http::body::{self, Body, check_encoding};
+use crate::http::body::{self, Body, Incoming, check_encoding};
 use crate::http::problem::Problem;
 use crate::jobs::Handoff;
 use crate::server::socket::{Responding, WriteTimeout};
 use crate::server::tenants::Tenants;
+use crate::server::transports::{self, Opened, Sessions};
 
 /// How long a client may take to send a request's headers. It is also the idle timeout.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,6 +47,7 @@ pub(crate) struct Connection {
     pub(crate) server: SocketAddr,
     pub(crate) api: Arc<Api>,
     pub(crate) tenants: Option<Arc<Tenants>>,
+    pub(super) sessions: Arc<Sessions>,
     pub(crate) guard: Guard,
     /// The token of the last request that had one of the listener's.
     pub(crate) grant: Mutex<Option<Grant>>,
@@ -72,17 +74,27 @@ impl Connection {
     pub(crate) async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let stream = WriteTimeout::new(stream, self.responding.clone());
         let entry = self.api.clients.add(self.client);
-        let service = service_fn(|request| self.handle(request, &entry));
+        let (opening, mut opened) = mpsc::channel(1);
+        let this = &self;
+        let entry = &entry;
+        let service = service_fn(move |request| this.handle(request, entry, opening.clone()));
+        let sessions = async {
+            while let Some(session) = opened.recv().await {
+                Box::pin(self.serve_frames(session, entry)).await;
+            }
+        };
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.header_timeout())
             .keep_alive(!self.is_beyond_limit)
             .max_buf_size(2 * HEAD_BYTES_MAX)
-            .serve_connection(TokioIo::new(stream), service);
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades();
+        // A connection error is the client's concern.
+        let served = async move { drop(served.await) };
         tokio::select! {
             biased;
-            // A connection error is the client's concern.
-            _ = served => {}
+            _ = join(served, sessions) => {}
             // A stream must not outlive the token with which it was opened.
             () = self.guard.tokens.withdrawn(|| self.last_grant().clone()) => {}
             () = self.expired() => {}
@@ -108,8 +120,9 @@ impl Connection {
 
     async fn handle(
         &self,
-        request: Request<Incoming>,
+        request: Request<hyper::body::Incoming>,
         entry: &ClientEntry<'_>,
+        opening: mpsc::Sender<Opened>,
     ) -> Result<Response<Body>, Infallible> {
         let (mut parts, body) = request.into_parts();
         if let Some(url) = &self.api.public_url {
@@ -120,7 +133,15 @@ impl Connection {
         }
         entry.record(&parts);
         let mut handoffs = Vec::new();
-        let mut response = match self.route(&parts, body, &mut handoffs).await {
+        let is_session = parts.uri.path() == transports::PATH
+            && !origins::is_preflight(&parts)
+            && !self.is_beyond_limit;
+        let answer = if is_session {
+            Box::pin(self.carry_frames(&mut parts, body.into(), opening)).await
+        } else {
+            self.route(&parts, body.into(), &mut handoffs).await
+        };
+        let mut response = match answer {
             Ok(response) => response,
             Err(problem) => {
                 self.api.programs.on_problem(self.client, &parts, &problem);
@@ -128,7 +149,9 @@ impl Connection {
             }
         };
         let kind = response.headers().get(CONTENT_TYPE);
-        (self.responding).begin(handoffs, kind.is_some_and(|kind| kind == EVENT_STREAM));
+        let is_stream = kind.is_some_and(|kind| kind == EVENT_STREAM)
+            || (is_session && parts.method == Method::GET);
+        self.responding.begin(handoffs, is_stream);
         self.api.counters.record(response.status());
         let headers = response.headers_mut();
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -163,6 +186,11 @@ impl Connection {
         };
         (self.expires_at).send_if_modified(|own| std::mem::replace(own, expires_at) != expires_at);
         let call = Call::new(resolved?, parts, &client, body, handoffs)?;
+        self.dispatch(call, parts, &client).await
+    }
+
+    /// Checks the rights of a request or a call, and runs its handler.
+    pub(super) async fn dispatch(&self, call: Call<'_>, parts: &Parts, client: &Client) -> Answer {
         client.authorize(&call).inspect_err(|problem| {
             // Anyone on the internet may be a visitor, and must not fill the log.
             if let Client::Limited(_) = client {
@@ -173,7 +201,7 @@ impl Connection {
             check_encoding(&parts.headers)?;
         }
         let api = match &self.tenants {
-            Some(tenants) => Box::pin(self.tenant_api(tenants, &client, call.route.scope)).await?,
+            Some(tenants) => Box::pin(self.tenant_api(tenants, client, call.route.scope)).await?,
             None => None,
         };
         api.as_ref().unwrap_or(&self.api).handle(call).await
@@ -227,26 +255,31 @@ impl Connection {
         } else {
             self.guard.check_origin(&parts.headers)?;
         }
-        let tenant = self.tenants.as_ref().and_then(|tenants| {
-            let token = str::from_utf8(bearer(&parts.headers)?).ok()?;
-            tenants.host.by_token(token)
-        });
+        // The page asks for the token itself.
+        if is_page && !self.is_private {
+            return Ok(Client::Other);
+        }
+        self.identify(bearer(&parts.headers))
+    }
+
+    /// The client that has this token.
+    pub(super) fn identify(&self, token: Option<&[u8]>) -> Result<Client, Problem> {
+        let given = token.and_then(|token| str::from_utf8(token).ok());
+        let tenant = self
+            .tenants
+            .as_ref()
+            .and_then(|tenants| tenants.host.by_token(given?));
         if let Some(tenant) = tenant {
             return Ok(Client::Instance(Box::new(tenant)));
         }
         if self.is_private {
             return Err(Problem::no_instance());
         }
-        // The page asks for the token itself.
-        if is_page {
-            return Ok(Client::Other);
-        }
-        let given = bearer(&parts.headers).and_then(|token| str::from_utf8(token).ok());
         if let Some(token) = given.filter(|token| VisitorToken::has_prefix(token)) {
             let trust = self.api.node.trust();
             return Ok(Client::Visitor(trust.check_visitor_token(token)?));
         }
-        let grant = self.guard.check_token(&parts.headers)?;
+        let grant = self.guard.check_token(token)?;
         self.last_grant().clone_from(&grant);
         Ok((grant.and_then(|grant| grant.limited)).map_or(Client::Other, Client::Limited))
     }

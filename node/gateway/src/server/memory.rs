@@ -39,6 +39,7 @@ impl InMemory {
             server: address,
             api: Arc::clone(&self.0.api),
             tenants: None,
+            sessions: Arc::clone(&self.0.sessions),
             guard: Guard::new(Tokens::default(), None),
             is_private: false,
             is_beyond_limit: false,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use rolecast::{DeferredAck, InboxItem, LargeMessage, Message, RoleName};
 
 use crate::daemon::tenant::Tenant;
@@ -77,24 +76,23 @@ impl Arrivals {
     }
 }
 
-/// The lines of a message. A request has the number under which it is answered.
-pub(super) fn message_text(message: &Message, request: Option<u64>) -> Bytes {
+/// The event of a message. A request has the number under which it is answered.
+pub(super) fn message_event(message: &Message, request: Option<u64>) -> Event {
     let origin = message.origin().to_hex();
-    let line = MessageLine::new(message, &origin, unix_ms()).request(request);
-    event("message", &line)
+    let line = MessageLine::with_empty_payload(message, &origin, unix_ms()).request(request);
+    Event::with_payload(&event("message", &line), message.payload())
 }
 
 /// The event of a multicast or an ordered message.
 pub(super) fn multicast_event(message: &Message) -> Event {
     Event {
-        text: message_text(message, None),
         role: Some(message.role().clone()),
         kind: EventKind::ToAll {
             headers: message.headers().clone(),
             report: message.skip_report(),
             window_bytes: message.payload().len() + MESSAGE_WINDOW_BYTES,
         },
-        payload: None,
+        ..message_event(message, None)
     }
 }
 
@@ -102,15 +100,26 @@ pub(super) fn multicast_event(message: &Message) -> Event {
 pub(super) async fn load(large: LargeMessage) -> (Event, Option<DeferredAck>) {
     let describe = describer(&large);
     let mut content = LargeContent::default();
-    let mut ack = None;
     match large.into_unacknowledged().await {
-        Ok((payload, deferred)) => {
-            content.payload = values::Payload::new(&payload);
-            ack = deferred;
+        Ok((payload, ack)) => {
+            content.payload = values::Payload::new(&[]);
+            let Event {
+                text, role, kind, ..
+            } = describe(content);
+            (
+                Event {
+                    role,
+                    kind,
+                    ..Event::with_payload(&text, &payload)
+                },
+                ack,
+            )
         }
-        Err(problem) => content.problem = Some(problem.to_string()),
+        Err(problem) => {
+            content.problem = Some(problem.to_string());
+            (describe(content), None)
+        }
     }
-    (describe(content), ack)
 }
 
 /// The event of an item that reports on a role's messages.
@@ -158,7 +167,7 @@ fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Event + use<>
                 report,
                 window_bytes: LARGE_WINDOW_BYTES,
             },
-            payload: None,
+            ..Event::default()
         }
     }
 }

@@ -20,8 +20,9 @@ use tokio::time::Instant;
 
 use self::receipts::Receipts;
 use crate::streams::event_log::{
-    BYTES_MAX, Entry, Event, EventId, EventKind, EventLog, EventWriter, Selection, skipped_event,
+    BYTES_MAX, Entry, Event, EventId, EventKind, EventLog, Selection, skipped_event,
 };
+use crate::streams::writer::{EventWriter, Format};
 
 /// The approximate size of one chunk of a response.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -143,11 +144,10 @@ impl Backlog {
     }
 
     /// Adds a call for one holder, and returns its number there.
-    pub(crate) fn push_call(&mut self, reader: u64, text: Bytes, is_repeat: bool) -> u64 {
+    pub(crate) fn push_call(&mut self, reader: u64, event: Event, is_repeat: bool) -> u64 {
         let mut entry = self.next_entry(Event {
-            text,
             kind: EventKind::Call,
-            ..Event::default()
+            ..event
         });
         entry.is_repeat = is_repeat;
         let key = self.readers[&reader].log;
@@ -162,7 +162,12 @@ impl Backlog {
     }
 
     /// Returns a reader's next events; `None` after the last one, or if the reader has gone on over another connection.
-    pub(crate) fn read(&mut self, cursor: Cursor, waker: &Waker) -> Poll<Option<Bytes>> {
+    pub(crate) fn read(
+        &mut self,
+        cursor: Cursor,
+        format: Format,
+        waker: &Waker,
+    ) -> Poll<Option<Bytes>> {
         if !self.is_current(cursor) {
             return Poll::Ready(None);
         }
@@ -174,21 +179,21 @@ impl Backlog {
         let log = self.logs.get_mut(&log).expect("it has a reader");
         if next < log.end() {
             let capacity = log.bytes_since(next).min(CHUNK_BYTES) * 9 / 8;
-            let mut writer = EventWriter::new(reader.tag, cursor.reader, capacity);
+            let mut writer = EventWriter::new(format, reader.tag, cursor.reader, capacity);
             if let missed @ 1.. = log.first().saturating_sub(next) {
                 self.skipped += missed;
                 reader.next = log.first();
                 writer.write(log.first() - 1, &skipped_event(Some(missed)));
             }
             for (number, entry) in log.since(next) {
-                if writer.chunk.len() >= CHUNK_BYTES {
+                if writer.len() >= CHUNK_BYTES {
                     break;
                 }
                 writer.write_entry(number, entry);
                 reader.next = number + 1;
             }
-            if !writer.chunk.is_empty() {
-                return Poll::Ready(Some(writer.chunk.freeze()));
+            if writer.len() > 0 {
+                return Poll::Ready(Some(writer.finish()));
             }
         }
         if self.is_closed {

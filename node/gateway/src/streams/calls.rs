@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use rolecast::{Availability, Inbox, RelayedCall};
 
+use crate::frames::exchange::Exchange;
 use crate::http::ids::next_id;
-use crate::streams::arrivals::{Arrivals, message_text};
+use crate::streams::arrivals::{Arrivals, message_event};
 use crate::streams::backlog::{Backlog, Progress};
 use crate::streams::event_log::BYTES_MAX;
 use crate::streams::requests::{Load, Requests, Workload};
@@ -25,6 +26,8 @@ pub(super) struct ReaderCalls {
     reader: u64,
     /// `None` for a reader of broadcasts, and for a claimant that does not own its role.
     pub(super) subscription: Option<Inbox>,
+    /// Its call, if it speaks the client protocol.
+    pub(super) exchange: Option<Arc<Exchange>>,
     availability: Availability,
     pub(super) load: Arc<Load>,
     /// Counts the signs that it is still there: resuming, and saying that it stops.
@@ -70,6 +73,7 @@ impl ReaderCalls {
         ReaderCalls {
             reader,
             subscription,
+            exchange: None,
             availability: Availability::Ready,
             load: Arc::default(),
             signs: Arc::default(),
@@ -92,6 +96,13 @@ impl ReaderCalls {
         self.is_full
     }
 
+    /// Whether its client wants another call. An event stream cannot say so.
+    pub(super) fn has_slot(&self, hub: &Waker) -> bool {
+        self.exchange
+            .as_ref()
+            .is_none_or(|own| own.slots.poll(hub).is_ready())
+    }
+
     pub(super) fn note_sign(&self) {
         self.signs.fetch_add(1, Ordering::Relaxed);
     }
@@ -110,7 +121,7 @@ impl ReaderCalls {
             hangs,
             requests,
             pace,
-        } = self.load.get(hub);
+        } = self.load.get(hub, !self.has_slot(hub));
         self.set_availability(if hangs {
             Availability::Unready
         } else {
@@ -147,7 +158,7 @@ impl ReaderCalls {
         turn: u64,
     ) {
         let request = call.message().is_request().then(next_id);
-        let text = message_text(call.message(), request);
+        let event = message_event(call.message(), request);
         let is_repeat = call.is_repeat();
         let call = match request {
             Some(request) => {
@@ -162,12 +173,15 @@ impl ReaderCalls {
             }
         };
         let bytes_before = self.taken_bytes;
-        self.taken_bytes = bytes_before.wrapping_add(text.len());
+        self.taken_bytes = bytes_before.wrapping_add(event.text.len());
         self.taken.push_back(Taken {
-            number: backlog.push_call(self.reader, text, is_repeat),
+            number: backlog.push_call(self.reader, event, is_repeat),
             bytes_before,
             call,
         });
+        if let Some(exchange) = &self.exchange {
+            exchange.slots.spend(1);
+        }
         self.last_turn = turn;
     }
 

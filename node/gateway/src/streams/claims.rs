@@ -18,7 +18,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::describe::events::NoticeKind;
-use crate::describe::mesh::Renewal;
+use crate::describe::mesh::{ProgramLock, Renewal};
 use crate::describe::values::Hex;
 use crate::describe::{self, ms, unix_ms};
 use crate::http::ids::next_id;
@@ -145,6 +145,7 @@ impl Claims {
         if let Some(claim) = known.filter(|own| own.hub.role == role && own.options == options)
             && let Some(events) = claim.hub.resume(reading, &greeting(claim.number))
         {
+            claim.show_in(reading);
             return Ok(events);
         }
         drop(self.admit()?);
@@ -176,6 +177,7 @@ impl Claims {
             node_stops: Notify::new(),
         });
         self.admit()?.by_number.insert(number, Arc::clone(&claim));
+        claim.show_in(reading);
         tokio::spawn(Arc::clone(self).run(claim, locking));
         Ok(events)
     }
@@ -359,6 +361,22 @@ impl Claims {
 }
 
 impl Claim {
+    /// Lists it among the locks of its reader's program.
+    fn show_in(self: &Arc<Self>, reading: Reading<'_>) {
+        let Some(exchange) = reading.exchange else {
+            return;
+        };
+        let claim = Arc::downgrade(self);
+        exchange.set_activity(move |program| {
+            program
+                .locks
+                .extend(claim.upgrade().map(|claim| ProgramLock {
+                    role: claim.hub.role.to_string(),
+                    fence: lock(&claim.state).lock.as_deref().map(LockGuard::fence),
+                }));
+        });
+    }
+
     /// Serves its reader, and resolves when its program has stopped renewing it or, if it is plain, reading it.
     async fn expired(&self) {
         let mut status = Status::default();

@@ -4,13 +4,12 @@
 //! So it takes no room there, has no number, and is not counted when a reader is told what it has missed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Waker;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use rolecast::{Filter, Headers, RoleName, SkipReport};
 
 use crate::describe;
@@ -25,8 +24,8 @@ pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n");
 /// Enough for the event of a short message.
 const USUAL_EVENT_BYTES: usize = 512;
-/// How the data of every event ends.
-const END: &[u8] = b"}\n\n";
+/// What an event has where its payload belongs.
+pub(super) const EMPTY_PAYLOAD: &[u8] = br#""payload":"""#;
 
 /// Which of a role's or a pattern's events a reader wants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -50,13 +49,21 @@ impl Selection {
 /// An event as the node makes it.
 #[derive(Default)]
 pub(crate) struct Event {
-    /// Its lines, without the id.
+    /// Its lines without the id, and then its payload as it is.
     pub(crate) text: Bytes,
+    pub(crate) inlined: Option<Inlined>,
     /// The role that it concerns, behind a pattern.
     pub(crate) role: Option<RoleName>,
     pub(crate) kind: EventKind,
     /// The payload, if readers have to fetch it.
     pub(crate) payload: Option<Arc<Payload>>,
+}
+
+/// Where the text of an event has its [`EMPTY_PAYLOAD`], and where the real one begins.
+#[derive(Clone, Copy)]
+pub(crate) struct Inlined {
+    pub(super) member: u32,
+    pub(super) payload: u32,
 }
 
 #[derive(Default)]
@@ -116,18 +123,27 @@ pub(crate) struct EventId {
     pub(crate) number: u64,
 }
 
-/// Writes the events of one reader.
-pub(crate) struct EventWriter {
-    reader: u64,
-    /// The start of their `id` lines.
-    prefix: String,
-    pub(crate) chunk: BytesMut,
-}
-
 impl Event {
     pub(crate) fn notice(text: Bytes) -> Self {
         Event {
             text,
+            ..Event::default()
+        }
+    }
+
+    /// Gives a payload to lines that have an empty one. Readers need it in different encodings.
+    pub(crate) fn with_payload(lines: &[u8], payload: &[u8]) -> Self {
+        // A header may have the same name, and comes earlier.
+        let member = lines
+            .windows(EMPTY_PAYLOAD.len())
+            .rposition(|own| own == EMPTY_PAYLOAD);
+        let inlined = Inlined {
+            member: member.expect("it has an empty payload") as u32,
+            payload: lines.len() as u32,
+        };
+        Event {
+            text: [lines, payload].concat().into(),
+            inlined: Some(inlined),
             ..Event::default()
         }
     }
@@ -284,43 +300,6 @@ impl EventId {
     }
 }
 
-impl EventWriter {
-    pub(crate) fn new(tag: u64, reader: u64, capacity: usize) -> Self {
-        EventWriter {
-            reader,
-            prefix: format!("id: {tag}-{reader}-"),
-            chunk: BytesMut::with_capacity(capacity),
-        }
-    }
-
-    /// Appends an event, with this number at the end of its id.
-    pub(crate) fn write(&mut self, number: u64, text: &[u8]) {
-        self.chunk.extend_from_slice(self.prefix.as_bytes());
-        writeln!(self.chunk, "{number}").expect("the buffer grows");
-        self.chunk.extend_from_slice(text);
-    }
-
-    /// The same for an entry of a log, with what differs from reader to reader.
-    pub(crate) fn write_entry(&mut self, number: u64, entry: &Entry) {
-        let Some(event) = entry.event() else {
-            return;
-        };
-        self.write(number, &event.text);
-        if let Some(payload) = &event.payload {
-            self.add_member("payload_at", payload.url_for(self.reader).into());
-        }
-        if entry.is_repeat && !matches!(event.kind, EventKind::Notice) {
-            self.add_member("redelivered", true.into());
-        }
-    }
-
-    fn add_member(&mut self, name: &str, value: serde_json::Value) {
-        self.chunk.truncate(self.chunk.len() - END.len());
-        write!(self.chunk, ",\"{name}\":{value}").expect("the buffer grows");
-        self.chunk.extend_from_slice(END);
-    }
-}
-
 /// Formats an event, without its id.
 pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     let mut text = Vec::with_capacity(USUAL_EVENT_BYTES);
@@ -329,16 +308,22 @@ pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     }
     serde_json::to_writer(&mut text, data).expect("its maps have string keys");
     text.extend_from_slice(b"\n\n");
-    if text.is_ascii() {
-        // A log counts the length of an event, so the rest of the buffer must not stay.
-        return Bytes::copy_from_slice(&text);
+    escape_line_ends(&mut text, 0);
+    // A log counts the length of an event, so the rest of the buffer must not stay.
+    Bytes::copy_from_slice(&text)
+}
+
+/// JSON escapes line ends, except for these, at which some clients also split a stream.
+pub(super) fn escape_line_ends(json: &mut Vec<u8>, from: usize) {
+    if json[from..].is_ascii() {
+        return;
     }
-    // JSON escapes line ends, except for these, at which some clients also split a stream.
-    let text = String::from_utf8(text).expect("JSON is UTF-8");
-    let text = text.replace('\u{85}', "\\u0085");
-    (text.replace('\u{2028}', "\\u2028"))
-        .replace('\u{2029}', "\\u2029")
-        .into()
+    let text = String::from_utf8(json.split_off(from)).expect("JSON is UTF-8");
+    let text = text
+        .replace('\u{85}', "\\u0085")
+        .replace('\u{2028}', "\\u2028")
+        .replace('\u{2029}', "\\u2029");
+    json.extend_from_slice(text.as_bytes());
 }
 
 /// Formats an event whose data has its name in `event`.

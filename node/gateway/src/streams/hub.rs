@@ -19,11 +19,13 @@ use rolecast::{Inbox, LockGuard, RoleName};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::frames::exchange::Exchange;
 use crate::http::ids::next_id;
 use crate::streams::arrivals::Arrivals;
 use crate::streams::backlog::{Backlog, Cursor, Readership, Trimmed, fair_share};
 use crate::streams::calls::ReaderCalls;
 use crate::streams::event_log::{EventId, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Selection};
+use crate::streams::writer::Format;
 
 /// How long a disconnected reader may resume, and how long its program is waited for.
 const RECONNECT_GRACE: Duration = Duration::from_secs(30);
@@ -47,6 +49,15 @@ pub(crate) struct Reading<'a> {
     pub(crate) releases: bool,
     /// Whether it confirms what it has handled, and the senders wait for that.
     pub(crate) confirms: bool,
+    /// Its call, if it speaks the client protocol.
+    pub(crate) exchange: Option<&'a Arc<Exchange>>,
+}
+
+impl Reading<'_> {
+    fn format(&self) -> Format {
+        self.exchange
+            .map_or(Format::EventStream, |_| Format::Batches)
+    }
 }
 
 /// For whom a hub subscribes.
@@ -175,8 +186,10 @@ impl Hub {
             .calls
             .get(&id.reader)
             .inspect(|calls| calls.note_sign());
-        let first = program.backlog.greet(cursor, greeting, false);
-        Some(self.connect(&mut state, cursor, first, reading.releases))
+        let first = program
+            .backlog
+            .greet(cursor, reading.format(), greeting, false);
+        Some(self.connect(&mut state, cursor, first, reading))
     }
 
     /// Records that a reader has handled all events up to this id. Returns false if the id is unknown.
@@ -338,15 +351,24 @@ impl Hub {
         state: &mut State,
         cursor: Cursor,
         first: Bytes,
-        releases: bool,
+        reading: Reading<'_>,
     ) -> Events {
+        let program = state.program_of(cursor.reader).expect("it is known");
+        if let Some(calls) = program.calls.get_mut(&cursor.reader) {
+            calls.exchange = reading.exchange.cloned();
+        }
         state.deserted_at = None;
         state.wake();
         let connection = Connection {
             hub: Arc::clone(self),
             cursor,
-            releases,
+            format: reading.format(),
+            releases: reading.releases,
         };
+        if connection.format == Format::Batches {
+            let rest = stream::poll_fn(move |cx| connection.poll_next(cx));
+            return stream::iter([first]).chain(rest).boxed();
+        }
         let rest = stream::unfold(connection, |connection| async {
             let next = timeout(KEEP_ALIVE_INTERVAL, poll_fn(|cx| connection.poll_next(cx))).await;
             Some((next.unwrap_or(Some(KEEP_ALIVE))?, connection))
@@ -476,7 +498,12 @@ impl Joiner {
         };
         let backlog = &mut program.backlog;
         let (cursor, succeeded) = backlog.join(reader, tag, reading.selection, reading.confirms);
-        let first = backlog.greet(cursor, greeting, reading.last_id.is_some());
+        let first = backlog.greet(
+            cursor,
+            reading.format(),
+            greeting,
+            reading.last_id.is_some(),
+        );
         for predecessor in succeeded {
             program.put_back_unconfirmed(predecessor);
         }
@@ -486,7 +513,7 @@ impl Joiner {
                 .calls
                 .insert(reader, ReaderCalls::new(reader, calls));
         }
-        hub.connect(&mut state, cursor, first, reading.releases)
+        hub.connect(&mut state, cursor, first, reading)
     }
 }
 
@@ -559,6 +586,7 @@ impl Program {
 struct Connection {
     hub: Arc<Hub>,
     cursor: Cursor,
+    format: Format,
     releases: bool,
 }
 
@@ -570,7 +598,7 @@ impl Connection {
             return Poll::Ready(None);
         };
         let was_full = program.calls.get(&reader).is_some_and(ReaderCalls::is_full);
-        let next = program.backlog.read(self.cursor, cx.waker());
+        let next = program.backlog.read(self.cursor, self.format, cx.waker());
         program.advance(reader);
         if was_full && next.is_ready() {
             state.wake();
@@ -592,5 +620,13 @@ impl Drop for Connection {
             self.hub.await_sign(reader, calls);
         }
         self.hub.leave(&mut state, reader, self.releases);
+        // A client of the protocol says that it stops before it disconnects, so its sibling need not wait.
+        if self.format == Format::Batches
+            && let Some(program) = state.program_of(reader)
+            && program.backlog.is_named()
+            && program.backlog.connected_readers() > 0
+        {
+            program.put_back_unconfirmed(reader);
+        }
     }
 }

@@ -258,6 +258,7 @@ mod tests {
             last_id: None,
             releases: false,
             confirms: false,
+            exchange: None,
         };
         let read = async |role: &str| {
             let key = (role.parse().unwrap(), Audience::Holders);

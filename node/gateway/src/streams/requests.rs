@@ -73,7 +73,8 @@ pub(crate) struct Workload {
 }
 
 impl Load {
-    pub(crate) fn get(&self, hub: &Waker) -> Workload {
+    /// A reader that `is_stalled` grants no credit, so one unanswered request is proof enough.
+    pub(crate) fn get(&self, hub: &Waker, is_stalled: bool) -> Workload {
         let mut state = lock(&self.0);
         state.hub.get_or_insert_with(|| hub.clone()).clone_from(hub);
         let hangs = state.unanswered_count >= HANGS_AFTER
@@ -81,7 +82,7 @@ impl Load {
         let busy_since = state.progress_at.filter(|_| !state.open.is_empty());
         let stalled_for = busy_since.map_or(Duration::ZERO, |since| since.elapsed());
         Workload {
-            hangs,
+            hangs: hangs || (is_stalled && state.unanswered_count > 0),
             requests: state.open.len(),
             pace: state.pace.max(stalled_for).max(PACE_MIN),
         }

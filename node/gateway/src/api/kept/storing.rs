@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
 use hyper::header::{HeaderMap, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -19,7 +18,7 @@ use crate::api::submitting::{Submission, cancelled, result, set};
 use crate::api::{Api, accepted, object};
 use crate::describe::jobs::{Ticket, TicketId};
 use crate::describe::sending::SentToKeepers;
-use crate::http::body::{self, Body};
+use crate::http::body::{self, Body, Incoming};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 
@@ -193,11 +192,13 @@ impl Api {
         options: KeepOptions,
         query: &Query,
         headers: &Headers,
-        body: Incoming,
+        mut body: Incoming,
     ) -> Result<Response<Body>, Problem> {
+        let turn = body.take_turn();
         let (payload, permit) = body::read(body, KEPT_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
         let storing = Storing::begin(self, role, &options, query).await?;
+        turn.take().await;
         let stored = storing.store(payload, headers, options, permit).await?;
         if stored.outcome == Some(WAITING) {
             Ok(accepted(&stored))
@@ -213,8 +214,9 @@ impl Api {
         queue: &RoleName,
         submission: &Submission,
         time_to_live: Duration,
-        body: Incoming,
+        mut body: Incoming,
     ) -> Result<Response<Body>, Problem> {
+        let turn = body.take_turn();
         let (payload, permit) = body::read(body, KEPT_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
         let began = Instant::now();
@@ -222,6 +224,7 @@ impl Api {
         let limit = options.timeout.unwrap_or(DEFAULT_TIMEOUT);
         self.reach_keepers_to_send(&self.node.kept(queue.as_str()), limit)
             .await?;
+        turn.take().await;
         let job = submission.job(&self.node.queue(queue.as_str()), payload);
         let job = job.keep(time_to_live).options(options.keep.clone());
         let ticket = job

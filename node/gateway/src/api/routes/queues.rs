@@ -31,6 +31,8 @@ pub(super) fn routes() -> Vec<Route> {
         alive(),
         take_many(),
         end_many(),
+        work(),
+        stop_working(),
     ]
 }
 
@@ -69,6 +71,7 @@ fn submit() -> Route {
         .named("submit", "Submit a job, and wait for its result or get a ticket")
         .details("`parts` and `part` need `key`, and `deadline` does not go with it. `keep` goes with neither, and takes at most 1 MiB.")
         .access(Need::Right(Right::Send), Scope::Instance)
+        .in_order()
         .takes([
             QUEUE,
             query("priority", Kind::Integer(0, 255), "Larger ones go first"),
@@ -285,6 +288,31 @@ fn end_many() -> Route {
         .access(Need::Nothing, Scope::Instance)
         .json::<JobEnds>("At most 10,000 jobs, and 16 MiB")
         .answers(Success::new(200, "What has become of each").json::<EndResults>())
+}
+
+fn work() -> Route {
+    let is_for_polls = |own: &Parameter| ["wait", "take_id"].contains(&own.name);
+    Route::post("/v1/queues/{queue}/work", |api, call| {
+        Box::pin(api.work(call))
+    })
+    .named("work", "Get a job for each slot")
+    .access(Need::Right(Right::Hold), Scope::Instance)
+    .for_frames()
+    .takes([QUEUE])
+    .takes(TAKING.into_iter().filter(|own| !is_for_polls(own)))
+}
+
+fn stop_working() -> Route {
+    Route::delete("/v1/feeds/{feed}", |api, call| {
+        Box::pin(api.stop_working(call))
+    })
+    .named("stopWorking", "Requeue the jobs that have not arrived")
+    .access(Need::Nothing, Scope::Instance)
+    .for_frames()
+    .takes([
+        path("feed", Kind::NUMBER, "`feed` of the event `working`"),
+        query("after", Kind::NUMBER, "How many jobs have arrived").required(),
+    ])
 }
 
 /// A worker's settings.

@@ -96,6 +96,8 @@ fn send() -> Route {
         .named("send", "Send a message to the holders of a role")
         .details("`to`, `order` and `ack` exclude each other. `keep` goes with `ack` only, and takes at most 1 MiB. A pattern goes with neither `to` nor `order`, and takes at most 64 KiB.")
         .access(Need::Right(Right::Send), Scope::Instance)
+        .in_order()
+        .for_visitors()
         .takes([
             ROLE,
             query("to", Kind::Pattern("^(one|all|[0-9a-f]{64})$"), "`one` for any one holder, or the id of a certain one; with `all` or without it, every holder gets the message").example("one"),
@@ -148,6 +150,8 @@ fn ask() -> Route {
     Route::post("/v1/roles/{role}/requests", |api, call| Box::pin(api.request(call)))
         .named("ask", "Ask one holder of a role, or all of them")
         .access(Need::Right(Right::Send), Scope::Instance)
+        .in_order()
+        .for_visitors()
         .takes([
             ROLE,
             query("to", Kind::Pattern("^(one|all|[0-9a-f]{64})$"), "The id of a certain holder, or `all`, which a pattern needs; with `one` or without it, any one holder").example("all"),
@@ -266,6 +270,7 @@ fn send_many() -> Route {
         .named("sendMany", "Send many messages to every holder of a role, in order")
         .details("A malformed message refuses the whole batch. After a multicast has failed, the later ones are not sent.")
         .access(Need::Right(Right::Send), Scope::Instance)
+        .in_order()
         .takes([ROLE, TIMEOUT, ACK, IF_NOBODY, KEEP, REPLACE, DELAY, HISTORY])
         .takes(PLACE)
         .json::<OutgoingMessages>("At most 10,000 messages, and 16 MiB")

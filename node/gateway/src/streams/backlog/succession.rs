@@ -9,8 +9,9 @@ use tokio::time::Instant;
 
 use super::{Absence, Backlog, Cursor, Reader};
 use crate::streams::event_log::{
-    Entry, Event, EventId, EventLog, EventWriter, Selection, Stored, skipped_event,
+    Entry, Event, EventId, EventLog, Selection, Stored, skipped_event,
 };
+use crate::streams::writer::{EventWriter, Format};
 
 impl Backlog {
     /// Adds a reader. Returns its cursor, and the absent readers whose place it takes.
@@ -72,15 +73,21 @@ impl Backlog {
     }
 
     /// The first events of a connection: the greeting, preceded by a `skipped` without a count if its reader `is_lost`.
-    pub(crate) fn greet(&self, cursor: Cursor, greeting: &[u8], is_lost: bool) -> Bytes {
+    pub(crate) fn greet(
+        &self,
+        cursor: Cursor,
+        format: Format,
+        greeting: &[u8],
+        is_lost: bool,
+    ) -> Bytes {
         let Reader { tag, next, .. } = self.readers[&cursor.reader];
-        let mut writer = EventWriter::new(tag, cursor.reader, 0);
+        let mut writer = EventWriter::new(format, tag, cursor.reader, 0);
         if is_lost {
             writer.write(next - 1, &skipped_event(None));
         }
         // The greeting has an id, so a reader that disconnects before the first event loses nothing.
         writer.write(next - 1, greeting);
-        writer.chunk.freeze()
+        writer.finish()
     }
 
     /// Marks a reader as disconnected, unless it is already.

@@ -73,7 +73,7 @@ impl Backlog {
     /// What a reader gets: a message as its number, with `!` if it is redelivered, and missed ones as their count with `-`.
     fn got(&mut self, cursor: Cursor) -> String {
         let mut events = Vec::new();
-        while let Poll::Ready(Some(chunk)) = self.read(cursor, Waker::noop()) {
+        while let Poll::Ready(Some(chunk)) = self.read(cursor, Format::EventStream, Waker::noop()) {
             for text in str::from_utf8(&chunk).unwrap().split_terminator("\n\n") {
                 let data: Value =
                     serde_json::from_str(text.rsplit("data: ").next().unwrap()).unwrap();
@@ -146,7 +146,10 @@ fn a_reader_that_was_cut_off_resumes_after_the_last_event_also_beside_another() 
         ..id(first, 1)
     }));
     let resumed = backlog.resume(id(first, 1), false);
-    assert_eq!(backlog.read(first, Waker::noop()), Poll::Ready(None));
+    assert_eq!(
+        backlog.read(first, Format::EventStream, Waker::noop()),
+        Poll::Ready(None)
+    );
     assert_eq!(backlog.got(resumed), "2 3 4");
     assert_eq!(backlog.got(other), "1 2 3 4");
 }
@@ -314,8 +317,8 @@ fn a_call_is_for_one_reader_and_is_not_inherited() {
     let mut backlog = holders();
     let reader = backlog.add_confirming(1);
     let text = |number: u64| event("message", &json!({ "number": number }));
-    backlog.push_call(1, text(1), true);
-    let withdrawn = backlog.push_call(1, text(2), false);
+    backlog.push_call(1, Event::notice(text(1)), true);
+    let withdrawn = backlog.push_call(1, Event::notice(text(2)), false);
     backlog.send(3..4);
     backlog.erase(1, withdrawn);
     let sibling = backlog.add_confirming(2);

@@ -102,6 +102,7 @@ impl Hub {
             .take_requests_to_all(cx);
             for (&reader, calls) in &mut program.calls {
                 let turn = calls.review(&program.backlog, cx.waker());
+                let turn = turn.filter(|_| calls.has_slot(cx.waker()));
                 turns.extend(turn.map(|turn| ((turn, reader), number)));
             }
         }
@@ -137,6 +138,7 @@ impl Hub {
             let calls = program.calls.get_mut(&reader).expect("it takes calls");
             calls.give(call, &mut program.backlog, &self.arrivals, turn);
             let turn = calls.review(&program.backlog, cx.waker());
+            let turn = turn.filter(|_| calls.has_slot(cx.waker()));
             turns.extend(turn.map(|turn| ((turn, reader), number)));
             taken += 1;
             if taken == ITEMS_PER_PASS {

@@ -1,0 +1,156 @@
+//! A worker of the client protocol, which gets a job for each slot that it grants.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::{HeaderMap, StatusCode};
+use rolecast::Job;
+use serde::Serialize;
+
+use super::kept::ConsumerTake;
+use super::queues::{COUNT_MAX, take_options, worker_of};
+use super::{Answer, Api, Call, no_content};
+use crate::describe::jobs::TakenJob;
+use crate::describe::mesh::ProgramWorker;
+use crate::frames::batch::Batch;
+use crate::frames::exchange::Exchange;
+use crate::http::problem::Problem;
+use crate::http::query::Query;
+use crate::jobs::feeds::Feed;
+use crate::jobs::{Handoff, WorkerKey};
+
+/// How soon an idle worker hears that its consumer has changed.
+const REVIEWED_EVERY: Duration = Duration::from_secs(10);
+
+/// The first event of a feed, which is repeated when it changes.
+#[derive(PartialEq, Serialize)]
+#[serde(tag = "event", rename = "working")]
+struct Working {
+    feed: u64,
+    era: Option<String>,
+    notice: Option<String>,
+    warning: Option<String>,
+    start_ignored: bool,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "event", rename = "job")]
+struct JobEvent {
+    #[serde(flatten)]
+    job: TakenJob,
+    /// Its length.
+    payload: usize,
+}
+
+impl Api {
+    pub(super) async fn work(&self, call: Call<'_>) -> Answer {
+        let Some(exchange) = call.exchange else {
+            return Err(Problem::not_found(
+                "this resource is part of the client protocol: over HTTP, use `take`",
+            ));
+        };
+        let mut worker = worker_of(&call)?;
+        let feed = self.feeds.open();
+        worker.id.get_or_insert_with(|| feed.id.to_string());
+        let queue = worker.name.to_string();
+        let shown = Arc::clone(&feed);
+        exchange.set_activity(move |program| {
+            program.workers.push(ProgramWorker {
+                queue: queue.clone(),
+                jobs: shown.unfinished(),
+            });
+        });
+        let name = worker.name.clone();
+        let closed = async {
+            self.jobs.closed_to(&name).await;
+            // To an instance that is being stopped, the queue is empty.
+            if self.is_stopping() {
+                pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = feed.stopped() => {}
+            () = closed => return Err(Problem::draining()),
+            fed = self.feed(exchange, &feed, worker, &call.query) => fed?,
+        }
+        Ok(no_content())
+    }
+
+    pub(super) async fn stop_working(&self, call: Call<'_>) -> Answer {
+        let missing = || Problem::malformed("say how many jobs have arrived: after=N");
+        let received = call.query.number("after")?.ok_or_else(missing)?;
+        if self.feeds.stop(call.number(0)?, received) {
+            return Ok(no_content());
+        }
+        let detail = "this feed has ended, or belongs to another node";
+        Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail))
+    }
+
+    /// Sends jobs until the feed has stopped. Cancel safe: those of an unfinished batch are requeued.
+    async fn feed(
+        &self,
+        exchange: &Exchange,
+        feed: &Feed,
+        mut worker: WorkerKey,
+        query: &Query,
+    ) -> Result<(), Problem> {
+        let mut options = take_options(query, 1, REVIEWED_EVERY)?;
+        let mut told = None;
+        loop {
+            exchange.bytes.available().await;
+            if told.is_some() {
+                options.count = exchange.slots.available().await.min(COUNT_MAX);
+            }
+            let mut consumer = self.consumer_take(&worker, query).await?;
+            let working = Some(Working::new(feed, consumer.as_ref()));
+            if working != told {
+                exchange.send_batch(Batch::of(&working).finish()).await;
+                told = working;
+                continue;
+            }
+            let describe = |number, job: &Job| {
+                (
+                    TakenJob::without_payload(number, job),
+                    job.payload().clone(),
+                )
+            };
+            let taken = self.next_jobs(consumer.as_mut(), &mut worker, options, describe);
+            let Some(taken) = taken.await else {
+                return pending().await;
+            };
+            let (handoffs, jobs): (Vec<_>, Vec<_>) = taken?.into_iter().unzip();
+            if !handoffs.iter().all(|handoff| feed.add(handoff)) {
+                return Ok(());
+            }
+            if !jobs.is_empty() {
+                exchange.slots.spend(jobs.len());
+                let mut batch = Batch::default();
+                for (job, bytes) in jobs {
+                    let payload = bytes.len();
+                    batch.push(&JobEvent { job, payload }, &bytes);
+                }
+                exchange.send_batch(batch.finish()).await;
+                handoffs.into_iter().for_each(Handoff::confirm);
+            }
+        }
+    }
+}
+
+impl Working {
+    fn new(feed: &Feed, consumer: Option<&ConsumerTake>) -> Self {
+        let mut fields = HeaderMap::new();
+        if let Some(consumer) = consumer {
+            consumer.add_fields(&mut fields);
+        }
+        let text = |name| Some(fields.get(name)?.to_str().ok()?.to_owned());
+        Working {
+            feed: feed.id,
+            era: text("rolecast-era"),
+            notice: text("rolecast-notice"),
+            warning: text("rolecast-warning"),
+            start_ignored: fields.contains_key("rolecast-start-ignored"),
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! One call on a connection: what its client has granted, and the way back to that client.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+
+use super::codec::{Credit, Frame, Kind};
+use super::outbox::Outbox;
+use crate::describe::mesh::ConnectedProgram;
+
+/// Adds what a call does to the description of its program.
+type Activity = Arc<dyn Fn(&mut ConnectedProgram) + Send + Sync>;
+
+pub(crate) struct Exchange {
+    pub(crate) id: u32,
+    pub(crate) outbox: Arc<Outbox>,
+    /// The name that its program has stated.
+    pub(crate) program: Option<Arc<str>>,
+    /// For batches.
+    pub(crate) bytes: Allowance,
+    /// For jobs, requests, and messages to one holder.
+    pub(crate) slots: Allowance,
+    activity: Mutex<Option<Activity>>,
+}
+
+/// What is granted and not used. It can be overdrawn, so that a batch of any size can pass. One task waits for it.
+#[derive(Default)]
+pub(crate) struct Allowance(Mutex<Balance>);
+
+#[derive(Default)]
+struct Balance {
+    left: i64,
+    waiter: Option<Waker>,
+}
+
+impl Exchange {
+    pub(crate) fn new(id: u32, outbox: &Arc<Outbox>, program: Option<Arc<str>>) -> Self {
+        Exchange {
+            id,
+            outbox: Arc::clone(outbox),
+            program,
+            bytes: Allowance::default(),
+            slots: Allowance::default(),
+            activity: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn on_credit(&self, credit: Credit) {
+        self.bytes.grant(credit.bytes);
+        self.slots.grant(credit.slots);
+    }
+
+    /// Sends a batch, for which the caller has awaited [`bytes`](Self::bytes).
+    pub(crate) async fn send_batch(&self, batch: Bytes) {
+        self.bytes.spend(batch.len());
+        self.outbox
+            .send(Frame::new(Kind::Batch, self.id, batch))
+            .await;
+    }
+
+    pub(crate) fn set_activity(
+        &self,
+        activity: impl Fn(&mut ConnectedProgram) + Send + Sync + 'static,
+    ) {
+        *lock(&self.activity) = Some(Arc::new(activity));
+    }
+
+    pub(crate) fn describe(&self, program: &mut ConnectedProgram) {
+        let activity = lock(&self.activity).clone();
+        if let Some(activity) = activity {
+            activity(program);
+        }
+    }
+}
+
+impl Allowance {
+    /// Returns what is left, once there is anything.
+    pub(crate) fn poll(&self, waker: &Waker) -> Poll<usize> {
+        let mut balance = lock(&self.0);
+        if balance.left > 0 {
+            return Poll::Ready(usize::try_from(balance.left).unwrap_or(usize::MAX));
+        }
+        balance.waiter = Some(waker.clone());
+        Poll::Pending
+    }
+
+    /// The same. Cancel safe.
+    pub(crate) async fn available(&self) -> usize {
+        poll_fn(|cx| self.poll(cx.waker())).await
+    }
+
+    pub(crate) fn spend(&self, amount: usize) {
+        lock(&self.0).left -= amount as i64;
+    }
+
+    fn grant(&self, amount: u32) {
+        let mut balance = lock(&self.0);
+        balance.left = balance.left.saturating_add(amount.into());
+        if let Some(waiter) = balance.waiter.take() {
+            waiter.wake();
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // The data is well-formed at every point.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,152 @@
+//! The frames that wait to be written to one client. Whatever is ready together leaves together.
+//!
+//! Sockets and proxies buffer megabytes, behind which the response to a renewal would come too late.
+//! So long frames wait for a window, which the client's pongs open, and short ones pass them.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::{Notify, Semaphore};
+
+use super::codec::{CONTENT_BYTES_MAX, Frame, Kind};
+
+/// How many bytes of long frames may be in flight: half a second at 4 Mbit/s.
+const WINDOW_BYTES: usize = 256 << 10;
+const SHORT_BYTES_MAX: usize = 1 << 10;
+/// Beyond this, short frames need the window too, and the client's frames are not read.
+const FULL_BYTES: usize = 1 << 20;
+
+pub(crate) struct Outbox {
+    state: Mutex<State>,
+    window: Semaphore,
+    /// Whether the client can answer pings.
+    is_paced: bool,
+    filled: Notify,
+    emptied: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    frames: BytesMut,
+    /// How much of the window the frames since the last ping use, and the same for each unanswered ping.
+    unpinged_bytes: usize,
+    pings: VecDeque<usize>,
+    is_closed: bool,
+}
+
+impl Outbox {
+    pub(crate) fn new(is_paced: bool) -> Self {
+        Outbox {
+            state: Mutex::default(),
+            window: Semaphore::new(WINDOW_BYTES),
+            is_paced,
+            filled: Notify::new(),
+            emptied: Notify::new(),
+        }
+    }
+
+    /// Adds a short frame at once.
+    pub(crate) fn push(&self, frame: &Frame) {
+        self.append(frame, 0);
+    }
+
+    /// Adds content of any length, in as many frames as it needs.
+    pub(crate) async fn send(&self, mut rest: Frame) {
+        while rest.content.len() > CONTENT_BYTES_MAX {
+            let content = rest.content.split_to(CONTENT_BYTES_MAX);
+            self.send_one(&Frame {
+                has_more: true,
+                content,
+                ..rest
+            })
+            .await;
+            rest.kind = Kind::Continuation;
+        }
+        self.send_one(&rest).await;
+    }
+
+    /// Tells an idle client that the node is there.
+    pub(crate) fn push_heartbeat(&self) {
+        if self.state().frames.is_empty() {
+            self.push(&Frame::new(Kind::Pong, 0, ""));
+        }
+    }
+
+    pub(crate) fn on_pong(&self) {
+        if let Some(bytes) = self.state().pings.pop_front() {
+            self.window.add_permits(bytes);
+        }
+    }
+
+    /// Cancel safe.
+    pub(crate) async fn has_room(&self) {
+        while self.is_full() {
+            self.emptied.notified().await;
+        }
+    }
+
+    /// Makes the present frames the last ones.
+    pub(crate) fn close(&self) {
+        self.state().is_closed = true;
+        self.filled.notify_one();
+    }
+
+    /// Takes all frames, as soon as there are any; `None` after the last ones. Cancel safe.
+    pub(crate) async fn next(&self) -> Option<Bytes> {
+        loop {
+            {
+                let mut state = self.state();
+                if !state.frames.is_empty() {
+                    return Some(self.take(&mut state));
+                }
+                if state.is_closed {
+                    return None;
+                }
+            }
+            self.filled.notified().await;
+        }
+    }
+
+    fn take(&self, state: &mut State) -> Bytes {
+        if state.unpinged_bytes >= CONTENT_BYTES_MAX && !state.is_closed {
+            let bytes = std::mem::take(&mut state.unpinged_bytes);
+            if self.is_paced {
+                state.pings.push_back(bytes);
+                Frame::new(Kind::Ping, 1, "").write(&mut state.frames);
+            } else {
+                self.window.add_permits(bytes);
+            }
+        }
+        self.emptied.notify_one();
+        std::mem::take(&mut state.frames).freeze()
+    }
+
+    async fn send_one(&self, frame: &Frame) {
+        if frame.content.len() <= SHORT_BYTES_MAX && !frame.has_more && !self.is_full() {
+            return self.push(frame);
+        }
+        let bytes = frame.content.len().max(1);
+        let permit = self.window.acquire_many(bytes as u32).await;
+        permit.expect("the window is never closed").forget();
+        self.append(frame, bytes);
+    }
+
+    fn append(&self, frame: &Frame, window_bytes: usize) {
+        let mut state = self.state();
+        if !state.is_closed {
+            frame.write(&mut state.frames);
+            state.unpinged_bytes += window_bytes;
+            self.filled.notify_one();
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.state().frames.len() >= FULL_BYTES
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The state is well-formed at every point.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

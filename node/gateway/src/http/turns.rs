@@ -1,0 +1,75 @@
+//! The order in which the calls of one connection reach the library, which keeps it from there on.
+//!
+//! All calls of a connection run in one task. So a call that takes its turn and then sends, without waiting in between, is first.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+
+/// A line for each role or queue.
+#[derive(Clone, Default)]
+pub(crate) struct Turns(Arc<Mutex<Lines>>);
+
+#[derive(Default)]
+struct Lines {
+    last_number: u64,
+    waiting: BTreeMap<Place, Option<Waker>>,
+}
+
+type Place = (Arc<str>, u64);
+
+/// A place in line, which is given up when this is dropped. The default is in no line.
+#[derive(Default)]
+pub(crate) struct Turn(Option<(Turns, Place)>);
+
+impl Turns {
+    pub(crate) fn enter(&self, name: &str) -> Turn {
+        let mut lines = self.lock();
+        lines.last_number += 1;
+        let place = (Arc::from(name), lines.last_number);
+        lines.waiting.insert(place.clone(), None);
+        Turn(Some((self.clone(), place)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Lines> {
+        // The lines are well-formed at every point.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Turn {
+    /// Waits for the earlier calls, and lets the later ones follow.
+    pub(crate) async fn take(self) {
+        self.is_first().await;
+    }
+
+    /// Waits for the earlier calls, and goes on holding the later ones back.
+    pub(crate) async fn is_first(&self) {
+        let Some((turns, place)) = &self.0 else {
+            return;
+        };
+        poll_fn(|cx| {
+            let waiting = &mut turns.lock().waiting;
+            let before = waiting.range::<Place, _>(..place).next_back();
+            if before.is_none_or(|((name, _), _)| *name != place.0) {
+                return Poll::Ready(());
+            }
+            waiting.insert(place.clone(), Some(cx.waker().clone()));
+            Poll::Pending
+        })
+        .await;
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if let Some((turns, place)) = self.0.take() {
+            let waiting = &mut turns.lock().waiting;
+            waiting.remove(&place);
+            if let Some((_, Some(next))) = waiting.range(place..).next() {
+                next.wake_by_ref();
+            }
+        }
+    }
+}

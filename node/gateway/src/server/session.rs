@@ -1,0 +1,481 @@
+//! One connection of the client protocol: its greeting, and its calls, which all run in one task.
+//!
+//! When it ends, its calls are dropped like requests whose client has disconnected. Jobs, locks and subscriptions outlive them by their own rules.
+
+use std::collections::BTreeMap;
+use std::future::{pending, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures_util::future::{AbortHandle, BoxFuture, abortable};
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
+use http_body_util::BodyExt as _;
+use hyper::Response;
+use hyper::body::Body as _;
+use hyper::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE};
+use hyper::http::request::Parts;
+use rolecast::VisitorTokenError;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::task::coop::{consume_budget, unconstrained};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::connection::Connection;
+use crate::api::access::Client;
+use crate::api::clients::ClientEntry;
+use crate::api::routes::resolve;
+use crate::api::{Answer, Call, EVENT_STREAM};
+use crate::frames::codec::{CONTENT_BYTES_MAX, Credit, Frame, Kind, parse_call, response_head};
+use crate::frames::exchange::Exchange;
+use crate::frames::outbox::Outbox;
+use crate::frames::upload::Upload;
+use crate::http::body::{Body, Incoming};
+use crate::http::budget::{MemoryBudget, Permit};
+use crate::http::problem::Problem;
+use crate::http::query::NAME_CHARS_MAX;
+use crate::http::turns::Turns;
+use crate::jobs::Handoff;
+use crate::streams::event_log::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL};
+
+const PROTOCOL: u32 = 1;
+const HELLO_WITHIN: Duration = Duration::from_secs(10);
+/// The most open calls: more than a node admits of waiting sends, roles, claims and jobs together.
+const CALLS_MAX: usize = 32_768;
+const VISITOR_CALLS_MAX: usize = 512;
+/// An estimate of the memory that a call needs besides its frames.
+const CALL_BYTES: usize = 4 << 10;
+/// How many frames are read before their calls run.
+const FRAMES_PER_PASS: usize = 256;
+
+/// What a transport has received. After the last input, the open calls are finished.
+pub(super) enum Input {
+    Message(Bytes),
+    Refused(Problem),
+    Closed,
+}
+
+pub(super) struct Session<'a> {
+    pub(super) connection: &'a Connection,
+    pub(super) entry: &'a ClientEntry<'a>,
+    pub(super) outbox: &'a Arc<Outbox>,
+    pub(super) transport: &'static str,
+    pub(super) token: Option<Vec<u8>>,
+}
+
+#[derive(Deserialize)]
+struct Hello {
+    protocol: u32,
+    token: Option<String>,
+    program: Option<String>,
+    agent: Option<String>,
+}
+
+/// A session whose client is known.
+struct Caller<'a> {
+    session: Session<'a>,
+    client: Client,
+    program: Option<Arc<str>>,
+    turns: Turns,
+    /// It leaves room for short calls, such as renewals.
+    payload_budget: MemoryBudget,
+}
+
+struct Calls<'a> {
+    caller: &'a Caller<'a>,
+    open: BTreeMap<u32, OpenCall>,
+    /// Each returns its id, unless it was cancelled. They are first polled in the order of their frames.
+    running: FuturesUnordered<BoxFuture<'a, Option<u32>>>,
+}
+
+struct OpenCall {
+    exchange: Arc<Exchange>,
+    upload: Option<Upload>,
+    abort: AbortHandle,
+}
+
+impl<'a> Session<'a> {
+    pub(super) async fn run(self, inputs: impl Stream<Item = Input>) {
+        let outbox = self.outbox;
+        if let Err(problem) = self.serve(pin!(inputs)).await {
+            outbox.push(&Frame::new(Kind::Close, 0, problem.body()));
+        }
+        outbox.close();
+    }
+
+    async fn serve(self, mut inputs: impl Stream<Item = Input> + Unpin) -> Result<(), Problem> {
+        let mut first = match timeout(HELLO_WITHIN, inputs.next()).await {
+            Ok(Some(Input::Message(message))) => message,
+            Ok(Some(Input::Refused(problem))) => return Err(problem),
+            Ok(Some(Input::Closed) | None) => return Ok(()),
+            Err(_) => {
+                return Err(Problem::busy(format!(
+                    "no hello has come within {HELLO_WITHIN:?}"
+                )));
+            }
+        };
+        let caller = self.greet(&Frame::parse(&mut first)?)?;
+        let Session {
+            connection, outbox, ..
+        } = caller.session;
+        // A visitor's connection counts like one of its streams, even while it has none.
+        let _admitted = match &caller.client {
+            Client::Visitor(token) => Some(connection.api.admit_visitor(token)?),
+            _ => None,
+        };
+        let hello = json!({
+            "protocol": PROTOCOL,
+            "node": connection.api.node.id().to_hex(),
+            "version": env!("CARGO_PKG_VERSION"),
+            "stopping": connection.api.is_draining(),
+        });
+        outbox.push(&Frame::new(Kind::Hello, 0, hello.to_string()));
+        let calls = Calls {
+            caller: &caller,
+            open: BTreeMap::new(),
+            running: FuturesUnordered::new(),
+        };
+        let heartbeats = async {
+            loop {
+                sleep(KEEP_ALIVE_INTERVAL).await;
+                outbox.push_heartbeat();
+            }
+        };
+        tokio::select! {
+            biased;
+            () = caller.expired() => Err(VisitorTokenError::Expired.into()),
+            never = heartbeats => never,
+            served = calls.serve(first, inputs) => served,
+        }
+    }
+
+    fn greet(mut self, frame: &Frame) -> Result<Caller<'a>, Problem> {
+        let hello = serde_json::from_slice::<Hello>(&frame.content).ok();
+        let Some(hello) = hello.filter(|_| frame.kind == Kind::Hello) else {
+            return Err(Problem::malformed(
+                "the first frame is a hello such as {\"protocol\": 1}",
+            ));
+        };
+        if hello.protocol != PROTOCOL {
+            return Err(Problem::malformed(format!(
+                "this node speaks version {PROTOCOL} of the protocol: upgrade the nodes before their clients"
+            )));
+        }
+        let is_valid = |name: &String| (1..=NAME_CHARS_MAX).contains(&name.chars().count());
+        if !hello.program.as_ref().is_none_or(is_valid) {
+            return Err(Problem::malformed(format!(
+                "program must have 1 to {NAME_CHARS_MAX} characters"
+            )));
+        }
+        self.token = hello.token.map(|own| own.trim().into()).or(self.token);
+        let client = self.connection.identify(self.token.as_deref())?;
+        // A visitor must not pose as a program.
+        let program = hello
+            .program
+            .filter(|_| !matches!(client, Client::Visitor(_)));
+        self.entry
+            .begin_program(program.clone(), hello.agent.as_deref(), self.transport);
+        Ok(Caller {
+            payload_budget: self.connection.sessions.budget.for_new_work(),
+            session: self,
+            client,
+            program: program.map(Arc::from),
+            turns: Turns::default(),
+        })
+    }
+}
+
+impl Calls<'_> {
+    async fn serve(
+        mut self,
+        mut message: Bytes,
+        mut inputs: impl Stream<Item = Input> + Unpin,
+    ) -> Result<(), Problem> {
+        let outbox = self.caller.session.outbox;
+        loop {
+            let next = async {
+                outbox.has_room().await;
+                consume_budget().await;
+                if message.is_empty() {
+                    inputs.next().await
+                } else {
+                    Some(Input::Message(message))
+                }
+            };
+            let mut next = pin!(next);
+            let input = poll_fn(|cx| {
+                let _ = self.poll_finished(cx);
+                next.as_mut().poll(cx)
+            });
+            message = match input.await {
+                Some(Input::Message(message)) => message,
+                Some(Input::Refused(problem)) => return Err(problem),
+                Some(Input::Closed) => return Ok(()),
+                None => break,
+            };
+            for _ in 0..FRAMES_PER_PASS {
+                if message.is_empty() {
+                    break;
+                }
+                self.on_frame(Frame::parse(&mut message)?)?;
+            }
+        }
+        self.open.values_mut().for_each(|call| call.upload = None);
+        poll_fn(|cx| self.poll_finished(cx)).await;
+        Ok(())
+    }
+
+    /// Runs the calls, and is ready when there are none.
+    fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while let Some(ended) = std::task::ready!(self.running.poll_next_unpin(cx)) {
+            if let Some(id) = ended {
+                self.remove(id);
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// A frame for an unknown call is ignored, because that call may just have ended.
+    fn on_frame(&mut self, frame: Frame) -> Result<(), Problem> {
+        let outbox = self.caller.session.outbox;
+        let id = frame.id;
+        match frame.kind {
+            Kind::Call if self.open.contains_key(&id) => {
+                return Err(Problem::malformed(format!(
+                    "two open calls have the id {id}"
+                )));
+            }
+            Kind::Call => {
+                if let Err(problem) = self.begin(&frame) {
+                    self.refuse(id, &problem);
+                }
+            }
+            Kind::Continuation => {
+                if let Some(call) = self.open.get_mut(&id)
+                    && let Some(upload) = call.upload.take()
+                {
+                    match upload.push(&frame, &self.caller.payload_budget) {
+                        Ok(upload) => call.upload = upload,
+                        // A long multicast is sent as it comes.
+                        Err(problem) => self.refuse(id, &problem.may_have_arrived(true)),
+                    }
+                }
+            }
+            Kind::Credit => {
+                let credit = Credit::parse(frame.content)?;
+                if let Some(call) = self.open.get(&id) {
+                    call.exchange.on_credit(credit);
+                }
+            }
+            Kind::Cancel => self.remove(id),
+            Kind::Ping => outbox.push(&Frame::new(Kind::Pong, id, "")),
+            Kind::Pong if id == 0 => {}
+            Kind::Pong => outbox.on_pong(),
+            kind @ (Kind::Hello | Kind::Response | Kind::Batch | Kind::Close) => {
+                return Err(Problem::malformed(format!(
+                    "a frame of kind {} is not expected",
+                    kind as u8
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, frame: &Frame) -> Result<(), Problem> {
+        let caller = self.caller;
+        let memory = caller.admit(self.open.len(), frame.content.len())?;
+        let (parts, first) = parse_call(&frame.content)?;
+        let id = frame.id;
+        let exchange = Arc::new(Exchange::new(
+            id,
+            caller.session.outbox,
+            caller.program.clone(),
+        ));
+        let (upload, body) = if frame.has_more {
+            let length = parts.headers.get(CONTENT_LENGTH).map(|own| {
+                let length = own.to_str().ok().and_then(|own| own.parse().ok());
+                length.ok_or_else(|| Problem::malformed("content-length is not a number"))
+            });
+            let (upload, rest) = Upload::begin(Arc::clone(&exchange));
+            (
+                Some(upload),
+                Incoming::streamed(first, rest, length.transpose()?),
+            )
+        } else {
+            (None, Incoming::whole(first))
+        };
+        caller.session.entry.begin_call(&exchange, &frame.content);
+        let (call, abort) = abortable(caller.call(Arc::clone(&exchange), parts, body, memory));
+        // A call that tokio makes yield after it has taken its turn would be overtaken.
+        let call =
+            futures_util::FutureExt::map(unconstrained(call), move |ended| ended.ok().map(|()| id));
+        self.running.push(Box::pin(call));
+        self.open.insert(
+            id,
+            OpenCall {
+                exchange,
+                upload,
+                abort,
+            },
+        );
+        Ok(())
+    }
+
+    fn refuse(&mut self, id: u32, problem: &Problem) {
+        self.remove(id);
+        let Session {
+            connection, outbox, ..
+        } = self.caller.session;
+        let response = problem.response();
+        connection.api.counters.record(response.status());
+        let head = response_head(response.status(), response.headers());
+        let content = [&head, problem.body().as_bytes()].concat();
+        outbox.push(&Frame::new(Kind::Response, id, content));
+    }
+
+    fn remove(&mut self, id: u32) {
+        if let Some(call) = self.open.remove(&id) {
+            call.abort.abort();
+            self.caller.session.entry.end_call(id);
+        }
+    }
+}
+
+impl Caller<'_> {
+    /// Reserves the memory for a call whose first frame has this length, beside so many open ones.
+    fn admit(&self, open: usize, bytes: usize) -> Result<Permit, Problem> {
+        let is_visitor = matches!(self.client, Client::Visitor(_));
+        let calls_max = if is_visitor {
+            VISITOR_CALLS_MAX
+        } else {
+            CALLS_MAX
+        };
+        if open >= calls_max {
+            return Err(Problem::busy(format!(
+                "this connection has {calls_max} open calls"
+            )));
+        }
+        if is_visitor || bytes > CALL_BYTES {
+            self.payload_budget.reserve(CALL_BYTES + bytes)
+        } else {
+            self.session
+                .connection
+                .sessions
+                .budget
+                .reserve(CALL_BYTES + bytes)
+        }
+    }
+
+    async fn call(&self, exchange: Arc<Exchange>, parts: Parts, body: Incoming, _memory: Permit) {
+        let Connection { api, client, .. } = self.session.connection;
+        let mut handoffs = Vec::new();
+        let answer = self.answer(&exchange, &parts, body, &mut handoffs).await;
+        let response = answer.unwrap_or_else(|problem| {
+            api.programs.on_problem(*client, &parts, &problem);
+            problem.response()
+        });
+        api.counters.record(response.status());
+        let kind = response.headers().get(CONTENT_TYPE);
+        if kind.is_some_and(|kind| kind == EVENT_STREAM) {
+            return send_events(&exchange, response.into_body()).await;
+        }
+        // The client decides how many responses wait for it.
+        let length = response.body().size_hint().lower() as usize;
+        match (length > CALL_BYTES)
+            .then(|| self.payload_budget.reserve(length))
+            .transpose()
+        {
+            Ok(_memory) => {
+                send_response(&exchange, response).await;
+                handoffs.into_iter().for_each(Handoff::confirm);
+            }
+            Err(problem) => {
+                drop(response);
+                send_response(&exchange, problem.may_have_arrived(true).response()).await;
+            }
+        }
+    }
+
+    async fn answer(
+        &self,
+        exchange: &Arc<Exchange>,
+        parts: &Parts,
+        body: Incoming,
+        handoffs: &mut Vec<Handoff>,
+    ) -> Answer {
+        let connection = self.session.connection;
+        // The rights of any other token can change.
+        let client = match &self.client {
+            visitor @ Client::Visitor(_) => visitor,
+            _ => &connection.identify(self.session.token.as_deref())?,
+        };
+        let call = Call::new(resolve(parts)?, parts, client, body, handoffs)?;
+        connection
+            .dispatch(call.in_frames(exchange, &self.turns), parts, client)
+            .await
+    }
+
+    /// Resolves when a visitor's token has expired.
+    async fn expired(&self) {
+        let Client::Visitor(token) = &self.client else {
+            return pending().await;
+        };
+        let left = token.expires().duration_since(SystemTime::now());
+        let at = Instant::now() + left.unwrap_or_default();
+        self.session.connection.expires_at.send_replace(Some(at));
+        sleep_until(at).await;
+    }
+}
+
+/// Each piece of this body is a batch.
+async fn send_events(exchange: &Exchange, body: Body) {
+    let mut batches = body.into_data_stream();
+    loop {
+        exchange.bytes.available().await;
+        match batches.next().await {
+            Some(Ok(batch)) if batch == KEEP_ALIVE => {}
+            Some(Ok(batch)) => exchange.send_batch(batch).await,
+            _ => return send_response(exchange, crate::api::no_content()).await,
+        }
+    }
+}
+
+async fn send_response(Exchange { id, outbox, .. }: &Exchange, response: Response<Body>) {
+    let (mut parts, mut body) = response.into_parts();
+    parts.headers.remove(CONNECTION);
+    let mut head = Some(response_head(parts.status, &parts.headers));
+    loop {
+        let piece = match body.frame().await {
+            Some(Ok(frame)) => Some(frame.into_data().unwrap_or_default()),
+            Some(Err(_)) => return outbox.push(&Frame::new(Kind::Cancel, *id, "")),
+            None => None,
+        };
+        let has_more = piece.is_some() && !body.is_end_stream();
+        let mut content = piece.unwrap_or_default();
+        if let Some(mut head) = head.take() {
+            let room = CONTENT_BYTES_MAX.saturating_sub(head.len());
+            head.extend_from_slice(&content.split_to(room.min(content.len())));
+            let has_more = has_more || !content.is_empty();
+            outbox
+                .send(Frame {
+                    has_more,
+                    ..Frame::new(Kind::Response, *id, head)
+                })
+                .await;
+            if !has_more {
+                return;
+            }
+        }
+        outbox
+            .send(Frame {
+                has_more,
+                ..Frame::new(Kind::Continuation, *id, content)
+            })
+            .await;
+        if !has_more {
+            return;
+        }
+    }
+}
