@@ -6,6 +6,8 @@
 //! `ROLECAST_SIM_SEEDS=0..2000 cargo test-long gateway::` runs a sweep.
 
 pub(crate) mod client;
+mod connection;
+mod frames;
 mod history;
 mod model;
 mod readers;
@@ -22,6 +24,7 @@ use rolecast_test_support::effort;
 use tokio::task::JoinSet;
 
 use client::Client;
+use connection::Transport;
 use history::History;
 use readers::{Habit, Service};
 use senders::Sender;
@@ -41,6 +44,8 @@ struct World {
     begins_at: Duration,
     /// Whether the readers of messages to one holder state their programs' names, which released clients do not.
     is_mail_named: bool,
+    /// Whether most processes speak the client protocol.
+    has_frames: bool,
 }
 
 #[test]
@@ -48,36 +53,45 @@ fn programs_behind_a_gateway_get_what_they_are_promised() {
     let check = Check::new().seeds(0..effort(6, 200)).within(secs(900));
     // The sender wrongly suspected the healthy node, and sent a request to the one whose reader hung.
     let check = check.also(970_782);
-    check.run(|sim| async move {
-        let mut nodes = vec![sim.builder().elector(1, 1).start().await.unwrap()];
-        nodes.extend(sim.start(GATEWAYS.len()).await);
-        sim.meet(&nodes).await;
-        sim.sleep(secs(3)).await;
-        let world = World {
-            history: Arc::new(History::new(sim.below(5) < 3)),
-            begins_at: sim.now() + secs(4),
-            is_mail_named: sim.below(2) == 0,
-            sim,
-        };
-        let mut processes = JoinSet::new();
-        for place in GATEWAYS {
-            let (serving, gateway) = InMemory::serve(nodes[place].clone());
-            world.sim.spawn(place, serving);
-            let client = Client::new(&world.sim, place, nodes[place].id(), gateway);
-            world.start_programs(&client, &mut processes);
-        }
-        world.sim.sleep(secs(4)).await;
-        let sender = Sender::new(&world, &nodes[SENDER]);
-        tokio::join!(sender.send_during_trouble(), world.break_the_network());
-        world.sim.meet(&nodes).await;
-        sender.probe().await;
-        while let Some(ended) = processes.try_join_next() {
-            ended.expect("a process has found a fault");
-        }
-        model::check(&world.history.lock());
-        processes.shutdown().await;
-        world.assert_nothing_is_left().await;
-    });
+    check.run(|sim| play(sim, false));
+}
+
+#[test]
+fn connected_programs_get_the_same() {
+    let check = Check::new().seeds(0..effort(6, 200)).within(secs(900));
+    check.run(|sim| play(sim, true));
+}
+
+async fn play(sim: Sim, has_frames: bool) {
+    let mut nodes = vec![sim.builder().elector(1, 1).start().await.unwrap()];
+    nodes.extend(sim.start(GATEWAYS.len()).await);
+    sim.meet(&nodes).await;
+    sim.sleep(secs(3)).await;
+    let world = World {
+        history: Arc::new(History::new(sim.below(5) < 3)),
+        begins_at: sim.now() + secs(4),
+        is_mail_named: sim.below(2) == 0,
+        has_frames,
+        sim,
+    };
+    let mut processes = JoinSet::new();
+    for place in GATEWAYS {
+        let (serving, gateway) = InMemory::serve(nodes[place].clone());
+        world.sim.spawn(place, serving);
+        let client = Client::new(&world.sim, place, nodes[place].id(), gateway);
+        world.start_programs(&client, &mut processes);
+    }
+    world.sim.sleep(secs(4)).await;
+    let sender = Sender::new(&world, &nodes[SENDER]);
+    tokio::join!(sender.send_during_trouble(), world.break_the_network());
+    world.sim.meet(&nodes).await;
+    sender.probe().await;
+    while let Some(ended) = processes.try_join_next() {
+        ended.expect("a process has found a fault");
+    }
+    model::check(&world.history.lock());
+    processes.shutdown().await;
+    world.assert_nothing_is_left().await;
 }
 
 impl World {
@@ -88,19 +102,48 @@ impl World {
             let steady = (is_steady && service.takes_calls()).then_some(Habit::Steady);
             let fickle = (0..self.sim.below(3)).map(|_| Habit::Fickle);
             for habit in steady.into_iter().chain(fickle) {
-                processes.spawn(readers::run(self.clone(), client.clone(), service, habit));
+                processes.spawn(readers::run(
+                    self.clone(),
+                    self.process_at(client),
+                    service,
+                    habit,
+                ));
             }
         }
         for _ in 0..1 + self.sim.below(2) {
-            processes.spawn(readers::own(self.clone(), client.clone()));
+            processes.spawn(readers::own(self.clone(), self.process_at(client)));
         }
         if is_steady {
             for queue in [workers::RETRIED, workers::ONCE] {
-                processes.spawn(workers::work(self.clone(), client.clone(), queue, false));
+                processes.spawn(workers::work(
+                    self.clone(),
+                    self.process_at(client),
+                    queue,
+                    false,
+                ));
             }
-            let broken = workers::work(self.clone(), client.clone(), workers::RETRIED, true);
+            let broken = workers::work(
+                self.clone(),
+                self.process_at(client),
+                workers::RETRIED,
+                true,
+            );
             processes.spawn(broken);
         }
+    }
+
+    fn process_at(&self, client: &Client) -> Client {
+        let transports = [
+            None,
+            Some(Transport::Http),
+            Some(Transport::WebSocket),
+            Some(Transport::WebSocket),
+        ];
+        client.with(
+            self.has_frames
+                .then(|| transports[self.sim.below(transports.len())])
+                .flatten(),
+        )
     }
 
     async fn break_the_network(&self) {

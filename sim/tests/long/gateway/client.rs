@@ -1,13 +1,17 @@
-//! An HTTP client over connections in memory, one for each request.
+//! An HTTP client over connections in memory, one for each request. A process may make its calls in frames instead.
+
+use std::sync::{Arc, Mutex, Weak};
 
 use rolecast::{Node, NodeId};
 use rolecast_gateway::InMemory;
 use rolecast_sim::Sim;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, Lines,
     duplex,
 };
+
+use super::connection::{Call, Connection, Transport};
 
 /// As much as a socket buffers.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -18,6 +22,9 @@ pub(crate) struct Client {
     pub(crate) place: usize,
     pub(crate) node: NodeId,
     gateway: InMemory,
+    pub(crate) transport: Option<Transport>,
+    /// Its stream keeps it open.
+    connection: Arc<Mutex<Weak<Connection>>>,
 }
 
 pub(crate) struct Response {
@@ -27,10 +34,16 @@ pub(crate) struct Response {
     pub(crate) body: Value,
 }
 
-/// A stream of server-sent events.
-pub(crate) struct Events {
-    lines: Lines<BufReader<DuplexStream>>,
-    id: String,
+/// A stream of events. Dropping it breaks its connection.
+pub(crate) enum Events {
+    Lines {
+        lines: Lines<BufReader<DuplexStream>>,
+        id: String,
+    },
+    Frames {
+        call: Call,
+        _connection: Arc<Connection>,
+    },
 }
 
 impl Client {
@@ -40,15 +53,47 @@ impl Client {
             place,
             node,
             gateway,
+            transport: None,
+            connection: Arc::default(),
         }
+    }
+
+    /// The client of another process.
+    pub(crate) fn with(&self, transport: Option<Transport>) -> Self {
+        Client {
+            transport,
+            connection: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Its present connection or a new one, if it speaks the client protocol.
+    pub(crate) fn connection(&self) -> Option<Arc<Connection>> {
+        let transport = self.transport?;
+        let mut present = self.connection.lock().unwrap();
+        let open = || Arc::new(Connection::open(self.clone(), transport, json!({})));
+        let connection = present.upgrade().unwrap_or_else(open);
+        *present = Arc::downgrade(&connection);
+        Some(connection)
     }
 
     /// Makes a request such as `POST /v1/jobs/17/done`.
     pub(crate) async fn call(&self, request: &str) -> Response {
-        self.call_with(request, "", "").await
+        let Some(connection) = self.connection() else {
+            return self.call_with(request, "", "").await;
+        };
+        let response = connection.call(request, "").response().await;
+        assert_ne!(response.status, 400, "{request}: {}", response.body);
+        response
     }
 
-    pub(crate) async fn call_with(&self, request: &str, fields: &str, body: &str) -> Response {
+    pub(crate) async fn call_with(
+        &self,
+        request: &str,
+        fields: &str,
+        body: impl AsRef<[u8]>,
+    ) -> Response {
+        let body = body.as_ref();
         let mut text = String::new();
         let length = if body.is_empty() {
             String::new()
@@ -56,7 +101,7 @@ impl Client {
             format!("Content-Length: {}\r\n", body.len())
         };
         let mut stream = self.send(request, &(length + fields)).await;
-        stream.write_all(body.as_bytes()).await.unwrap();
+        stream.write_all(body).await.unwrap();
         stream.read_to_string(&mut text).await.unwrap();
         let (head, body) = text.split_once("\r\n\r\n").expect("it is a response");
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
@@ -76,20 +121,37 @@ impl Client {
         } else {
             format!("Last-Event-ID: {last_id}\r\n")
         };
+        if let Some(connection) = self.connection() {
+            let call = connection.call(format!("GET {target}\n{field}").trim_end(), "");
+            call.grant(
+                [1, 1 << 16][self.sim.below(2)],
+                [1, 4, 1_000][self.sim.below(3)],
+            );
+            return Events::Frames {
+                call,
+                _connection: connection,
+            };
+        }
         let stream = self.send(&format!("GET {target}"), &field).await;
         let mut lines = BufReader::new(stream).lines();
         let status = lines.next_line().await.unwrap().unwrap();
         assert!(status.contains(" 200 "), "{target}: {status}");
         let id = String::new();
-        Events { lines, id }
+        Events::Lines { lines, id }
     }
 
     /// HTTP/1.0 has no chunks, and ends each response by closing its connection.
-    async fn send(&self, request: &str, fields: &str) -> DuplexStream {
+    pub(crate) async fn send(&self, request: &str, fields: &str) -> DuplexStream {
+        self.connect(&format!(
+            "{request} HTTP/1.0\r\nHost: localhost\r\n{fields}\r\n"
+        ))
+        .await
+    }
+
+    pub(crate) async fn connect(&self, head: &str) -> DuplexStream {
         let (mut own, other) = duplex(BUFFER_BYTES);
         let serving = self.gateway.clone().accept(other);
         self.sim.spawn(self.place, serving);
-        let head = format!("{request} HTTP/1.0\r\nHost: localhost\r\n{fields}\r\n");
         own.write_all(head.as_bytes()).await.unwrap();
         own
     }
@@ -98,12 +160,22 @@ impl Client {
 impl Events {
     /// The next event with its id; `None` at the end. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<(String, Value)> {
+        let (lines, last_id) = match self {
+            Events::Lines { lines, id } => (lines, id),
+            Events::Frames { call, .. } => {
+                let event = call.next().await?;
+                if event["kind"] == "request" || event["kind"] == "single" {
+                    call.grant(0, 1);
+                }
+                return Some((event["id"].as_str().unwrap().to_owned(), event));
+            }
+        };
         loop {
-            let line = self.lines.next_line().await.unwrap()?;
+            let line = lines.next_line().await.unwrap()?;
             match line.split_once(": ") {
-                Some(("id", id)) => id.clone_into(&mut self.id),
+                Some(("id", id)) => id.clone_into(last_id),
                 Some(("data", data)) => {
-                    return Some((self.id.clone(), serde_json::from_str(data).unwrap()));
+                    return Some((last_id.clone(), serde_json::from_str(data).unwrap()));
                 }
                 _ => {}
             }

@@ -1,0 +1,251 @@
+//! What only the client protocol promises: order, credit, and a quick refusal of anything else.
+
+use futures_util::future::join_all;
+use rolecast::Node;
+use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_test_support::effort;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::client::serve;
+use super::connection::{
+    CALL, CANCEL, CONTINUATION, CREDIT, Call, Connection, MORE, Transport, frame,
+};
+use crate::kept_jobs::start;
+
+/// Runs a test over both transports. It can connect to the node at place 1, with a hello.
+fn check(test: impl AsyncFn(&Sim, &[Node], &dyn Fn(Value) -> Connection)) {
+    for transport in [Transport::WebSocket, Transport::Http] {
+        let check = Check::new().seeds(0..effort(1, 10)).within(secs(900));
+        check.run(async |sim| {
+            let nodes = start(&sim, 1).await;
+            let client = serve(&sim, &nodes, 1);
+            test(&sim, &nodes, &|hello| {
+                Connection::open(client.clone(), transport, hello)
+            })
+            .await;
+        });
+    }
+}
+
+/// Opens a stream, and returns it with its first event.
+async fn stream(connection: &Connection, head: &str, bytes: u32, slots: u32) -> (Call, Value) {
+    let mut call = connection.call(head, "");
+    call.grant(bytes, slots);
+    let first = call.next().await.unwrap();
+    (call, first)
+}
+
+/// The payloads that come without a pause of three seconds.
+async fn payloads(call: &mut Call) -> Vec<Value> {
+    let mut all = Vec::new();
+    while let Ok(Some(item)) = timeout(secs(3), call.next()).await {
+        all.extend(item.get("payload").cloned());
+    }
+    all
+}
+
+#[test]
+fn sends_keep_the_order_of_their_frames_behind_a_slow_or_cancelled_upload() {
+    check(async |sim, _, connect| {
+        let connection = connect(json!({}));
+        for (role, option) in [("a", ""), ("b", "order=total"), ("c", "keep=1h")] {
+            let head = format!("GET /v1/roles/{role}/messages");
+            let (mut reader, _) = stream(&connection, &head, 1 << 20, 0).await;
+            sim.sleep(secs(2)).await;
+            let head = format!("POST /v1/roles/{role}/messages?{option}");
+            let mut calls = vec![connection.begin(CALL | MORE, &head, "")];
+            let cancelled = connection.begin(CALL | MORE, &head, "never");
+            calls.extend((2..=200).map(|number| connection.call(&head, &number.to_string())));
+            connection.send(frame(CANCEL, cancelled.id, ""));
+            let other = connection.call("POST /v1/roles/other/messages?if_nobody=drop", "");
+            assert_eq!(other.response().await.status, 200);
+            connection.send(frame(CONTINUATION, calls[0].id, "1"));
+            let responses = join_all(calls.into_iter().map(Call::response)).await;
+            if role == "c" {
+                assert!(
+                    responses
+                        .iter()
+                        .map(|own| own.body["position"].as_u64())
+                        .eq((1..=200).map(Some))
+                );
+            } else {
+                assert_eq!(
+                    payloads(&mut reader).await,
+                    Vec::from_iter((1..=200).map(|own| own.to_string()))
+                );
+            }
+        }
+    });
+}
+
+#[test]
+fn requests_and_jobs_come_only_for_slots() {
+    check(async |_, _, connect| {
+        let connection = connect(json!({}));
+        for (head, send) in [
+            ("GET /v1/roles/a/messages", "POST /v1/roles/a/requests"),
+            ("POST /v1/queues/q/work", "POST /v1/queues/q/jobs"),
+        ] {
+            let (mut first, _) = stream(&connection, head, 1 << 20, 2).await;
+            let _calls = ["1", "2", "3", "4", "5"].map(|body| connection.call(send, body));
+            assert_eq!(payloads(&mut first).await.len(), 2);
+            first.grant(0, 1);
+            assert_eq!(payloads(&mut first).await.len(), 1);
+            let (mut second, _) = stream(&connection, head, 1 << 20, 9).await;
+            assert_eq!(payloads(&mut second).await.len(), 2);
+        }
+    });
+}
+
+#[test]
+fn neither_an_unread_subscription_nor_a_large_payload_holds_up_a_renewal() {
+    check(async |sim, nodes, connect| {
+        let connection = connect(json!({}));
+        let claim = "GET /v1/roles/lock/messages?unique=true&renew=true&lease=60";
+        let (_lock, holding) = stream(&connection, claim, 1 << 20, 0).await;
+        let (files, _) = stream(&connection, "GET /v1/roles/files/messages", 1, 0).await;
+        connection.withhold_pongs();
+        for length in [1, 2 << 20] {
+            nodes[1]
+                .channel("files")
+                .multicast(vec![0; length])
+                .await
+                .unwrap();
+            sim.sleep(secs(3)).await;
+        }
+        assert!(connection.received_bytes() < 2_000);
+        files.grant(1 << 30, 0);
+        sim.sleep(secs(1)).await;
+        let renewal = connection.call(&format!("POST /v1/claims/{}/renew", holding["claim"]), "");
+        assert!(renewal.response().await.body["fence"].is_u64());
+        assert!((200_000..300_000).contains(&connection.received_bytes()));
+    });
+}
+
+#[test]
+fn a_sibling_takes_over_at_once_what_a_lost_connection_has_not_confirmed() {
+    check(async |_, _, connect| {
+        let [first, second] = [(); 2].map(|()| connect(json!({ "program": "mailer" })));
+        let head = "GET /v1/roles/mail/messages?slow=wait";
+        let (mut lost, _) = stream(&first, head, 1 << 20, 1).await;
+        let _call = second.call("POST /v1/roles/mail/messages?to=one", "hello");
+        lost.next().await;
+        let (mut sibling, _) = stream(&second, head, 1 << 20, 1).await;
+        drop(first);
+        let again = timeout(millis(100), sibling.next()).await.unwrap().unwrap();
+        assert_eq!(again["redelivered"], true);
+    });
+}
+
+#[test]
+fn a_visitor_sends_within_its_names_and_its_rate_until_its_token_expires() {
+    check(async |sim, nodes, connect| {
+        let token =
+            nodes[2].sending_visitor_token(["room:*"], ["room:1:*"], millis(250), secs(600));
+        let hello = json!({ "token": token.unwrap().to_string() });
+        let tabs = [connect(hello.clone()), connect(hello)];
+        let (mut room, _) = stream(&tabs[0], "GET /v1/roles/room:*/messages", 1 << 20, 0).await;
+        for path in [
+            "roles/room:2/messages",
+            "roles/room:1:*/messages",
+            "roles/room:1:a/messages?keep=1h",
+            "roles/room:1:a/messages/batch",
+            "queues/room:1:a/jobs",
+            "queues/room:1:a/work",
+        ] {
+            let refused = tabs[0].call(&format!("POST /v1/{path}"), "");
+            assert_eq!(refused.response().await.status, 403, "{path}");
+        }
+        for _ in 0..2 {
+            let sends = (0..6).map(|index| {
+                tabs[index % 2]
+                    .call("POST /v1/roles/room:1:a/messages", "hi")
+                    .response()
+            });
+            assert_eq!(
+                join_all(sends)
+                    .await
+                    .iter()
+                    .filter(|own| own.status == 429)
+                    .count(),
+                2
+            );
+            assert_eq!(payloads(&mut room).await.len(), 4);
+        }
+        sim.sleep(secs(600)).await;
+        assert_eq!(tabs[0].closed().unwrap()["status"], 401);
+    });
+}
+
+#[test]
+fn an_upload_that_exceeds_its_credit_or_its_length_fails_alone() {
+    check(async |_, _, connect| {
+        let connection = connect(json!({}));
+        for (head, count) in [
+            ("POST /v1/queues/q/work", 5),
+            ("POST /v1/queues/q/jobs\ncontent-length: 9", 1),
+        ] {
+            let call = connection.begin(CALL | MORE, head, "");
+            connection.send(frame(CONTINUATION | MORE, call.id, [0; 60_000]).repeat(count));
+            assert_eq!(call.response().await.status, 400);
+        }
+    });
+}
+
+#[test]
+fn random_frames_end_at_most_their_own_connection_and_leave_nothing_behind() {
+    let heads = [
+        "GET /v1/roles/a/messages?slow=wait",
+        "POST /v1/roles/a/requests",
+        "POST /v1/roles/a/messages",
+        "POST /v1/roles/a/messages/batch\ncontent-type: application/vnd.rolecast.batch",
+        "POST /v1/queues/q/work?alive=1",
+        "POST /v1/queues/q/jobs",
+        "GET /v1/events",
+        "GET /v1/connection",
+        "GET",
+    ];
+    check(async |sim, _, connect| {
+        let mut refusals = 0;
+        for _ in 0..40 {
+            let connection = connect(json!({}));
+            for next_id in 100..130 {
+                let noise = Vec::from_iter((0..8).map(|_| [0, 0, 1, 255][sim.below(4)]));
+                let id = next_id - sim.below(4) as u32;
+                let more = [0, 0, MORE][sim.below(3)];
+                connection.send(match sim.below(50) {
+                    0 => noise,
+                    1 => frame(sim.below(12) as u8, id, noise),
+                    2..20 => frame(
+                        CALL | more,
+                        next_id,
+                        [heads[sim.below(heads.len())].as_bytes(), b"\n\n", &noise].concat(),
+                    ),
+                    _ => frame(
+                        [CONTINUATION | more, CREDIT, CREDIT, CANCEL][sim.below(4)],
+                        id,
+                        noise,
+                    ),
+                });
+                sim.sleep(millis(1)).await;
+            }
+            if let Some(error) = connection.closed() {
+                assert_eq!(error["status"], 400);
+                refusals += 1;
+            } else {
+                assert_eq!(
+                    connection.call("GET /v1/node", "").response().await.status,
+                    200
+                );
+            }
+        }
+        assert!((1..40).contains(&refusals));
+        sim.sleep(secs(90)).await;
+        let connection = connect(json!({}));
+        let role = connection.call("GET /v1/roles/a", "").response().await;
+        assert_eq!(role.body["holders"], json!([]));
+        let all = connection.call("GET /v1/clients", "").response().await.body;
+        assert_eq!(all.to_string().matches("transport").count(), 1);
+    });
+}
