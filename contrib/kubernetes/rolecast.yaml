@@ -42,7 +42,8 @@ kind: Service
 metadata:
   name: rolecast-http
 spec:
-  # Only one node knows the ids of a client's requests, jobs and locks.
+  # A client's WebSocket stays with its pod while that drains.
+  # Affinity does not: it only helps programs that use plain HTTP, and ends when the pod stops being ready.
   sessionAffinity: ClientIP
   selector:
     app.kubernetes.io/name: rolecast
@@ -92,6 +93,8 @@ spec:
               labelSelector:
                 matchLabels:
                   app.kubernetes.io/name: rolecast
+      # A node stops once its workers have finished their jobs. Make this longer than your longest job.
+      terminationGracePeriodSeconds: 900
       automountServiceAccountToken: false
       # The links would be variables named ROLECAST_*, like the command's own settings.
       enableServiceLinks: false

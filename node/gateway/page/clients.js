@@ -29,6 +29,7 @@ const ACTIVITIES = [
   [/^GET v1\/tickets\//, () => "follows a ticket"],
   [/^DELETE v1\/tickets\//, () => "cancels a job"],
   [/^GET v1\/payloads\//, () => "fetches a payload"],
+  [/^(?:GET|POST) v1\/connection$/, () => "is connected"],
   [/^GET metrics$/, () => "collects metrics"],
   [/^(?:GET|HEAD) (?:healthz|readyz)$/, () => "checks health"],
   [/^GET (?:v1\/|favicon\.ico$|$)/, () => "watches the mesh"],
@@ -68,20 +69,40 @@ function agentName(agent) {
   return found ? ({ Edg: `Edge ${found[2]}`, Safari: "Safari" }[found[1]] ?? `${found[1]} ${found[2]}`) : agent;
 }
 
-/** Connections with the same machine and `User-Agent` count as one client, since the node cannot tell processes apart. */
+/** What a program has open on its connection. */
+function activitiesOf({ subscriptions, workers, locks }) {
+  return [
+    ...subscriptions.map((role) => `reads ${role}`),
+    ...workers.map(({ queue, jobs }) => `works on ${queue} (${numberOf(jobs, "job")})`),
+    ...locks.map(({ role, fence }) => `${fence === null ? "waits for" : "owns"} ${role}`),
+  ];
+}
+
+/** Connections with the same program, machine and `User-Agent` count as one client. */
 function clientsOf(connections) {
   const clients = new Map();
-  for (const { address, forwarded_for, agent, since_ms, requests, last_request } of connections) {
+  for (const { address, forwarded_for, agent, since_ms, requests, last_request, program } of connections) {
     const peer = withoutPort(address);
     const from = forwarded_for ? `${forwarded_for} via ${peer}` : peer;
-    const key = JSON.stringify([from, agent]);
+    const name = program?.name ?? "";
+    const key = JSON.stringify([name, from, agent]);
     if (!clients.has(key))
-      clients.set(key, { key, from, agent: agent ?? "", since_ms, connections: 0, requests: 0, activities: new Set() });
+      clients.set(key, {
+        key,
+        name,
+        from,
+        agent: agent ?? "",
+        since_ms,
+        connections: 0,
+        requests: 0,
+        activities: new Set(),
+      });
     const client = clients.get(key);
     client.since_ms = Math.min(client.since_ms, since_ms);
     client.connections += 1;
     client.requests += requests;
-    client.activities.add(activityOf(last_request));
+    const open = program ? activitiesOf(program) : [];
+    for (const activity of open.length ? open : [activityOf(last_request)]) client.activities.add(activity);
   }
   return [...clients.values()].sort((a, b) => order(a.key, b.key));
 }
@@ -100,14 +121,14 @@ function showClients(connections) {
 const showClientRows = follow(
   tableBody("client-table"),
   ({ key }) => key,
-  ({ from, agent }) => {
-    const name = element("span", { title: agent }, agentName(agent) || "no User-Agent");
+  ({ name: program, from, agent }) => {
+    const name = element("span", { title: agent }, program || agentName(agent) || "no User-Agent");
     const [does, since] = [element("td"), element("td", { class: "number" })];
     const [connections, requests] = [element("span"), element("small")];
     const root = element(
       "tr",
       {},
-      element("td", {}, name, element("small", {}, from)),
+      element("td", {}, name, element("small", {}, program ? `${agentName(agent)}, ${from}` : from)),
       does,
       element("td", { class: "number" }, connections, requests),
       since,

@@ -122,6 +122,7 @@ fn send() -> Route {
         .answers(Success::new(200, "It was sent").json::<SentToKeepers>().json::<SentToAll>().json::<SentToOne>().json::<SentInOrder>())
         .answers(Success::new(202, "With `keep` and `ack`: it is stored, and was not taken in time").json::<SentToKeepers>())
         .fails(&[502, 504, 507])
+        .fails_with(429, "A visitor has exceeded its rate")
 }
 
 fn listen() -> Route {
@@ -165,6 +166,7 @@ fn ask() -> Route {
             field("Rolecast-Node", Kind::NODE_ID, "The node that answered, unless all were asked"),
         ]))
         .fails(&[502, 504])
+        .fails_with(429, "A visitor has exceeded its rate")
 }
 
 fn reply() -> Route {
